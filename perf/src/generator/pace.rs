@@ -41,8 +41,12 @@ pub(super) struct Pace {
 impl Pace {
     /// From now on.
     pub(super) fn new(packets_per_second: Option<f64>, burst: u64) -> Self {
-        let frequency = cpu::tsc_frequency() as f64;
-        let interval = packets_per_second.map(|rate| frequency / rate);
+        Self::by_clock(cpu::tsc_frequency(), packets_per_second, burst)
+    }
+
+    /// The same by a counter of so many clocks a second.
+    fn by_clock(frequency: u64, packets_per_second: Option<f64>, burst: u64) -> Self {
+        let interval = packets_per_second.map(|rate| frequency as f64 / rate);
         Self { start: Instant::now(), interval, burst: burst.max(1), planned: 0 }
     }
 
@@ -54,12 +58,13 @@ impl Pace {
             return Some(now);
         };
         let first_of_burst = self.planned - self.planned % self.burst;
+        // To the nearest clock: a quotient may be a hair less than the whole number that it stands for.
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
             reason = "days of clocks"
         )]
-        let due = Instant(self.start.0 + (first_of_burst as f64 * interval) as u64);
+        let due = Instant(self.start.0 + (first_of_burst as f64 * interval + 0.5) as u64);
         (due <= now).then(|| {
             self.planned += count;
             due
@@ -100,11 +105,15 @@ mod tests {
 
     #[test]
     fn frames_leave_at_equal_distances_and_none_is_forgotten() {
-        let frequency = cpu::tsc_frequency();
-        let mut pace = Pace::new(Some(frequency as f64 / 100.0), 1);
-        assert_eq!([0, 99, 100, 350].map(|clocks| due(&mut pace, clocks)), [1, 0, 1, 2]);
-        let mut bursts = Pace::new(Some(frequency as f64 / 100.0), 7);
-        assert_eq!([0, 699, 700].map(|clocks| due(&mut bursts, clocks)), [7, 0, 7]);
+        for frequency in (1_000_000_000..5_000_000_000).step_by(1_000_003) {
+            let rate = Some(frequency as f64 / 100.0);
+            let mut pace = Pace::by_clock(frequency, rate, 1);
+            let left = [0, 99, 100, 350].map(|clocks| due(&mut pace, clocks));
+            assert_eq!(left, [1, 0, 1, 2], "at {frequency} Hz");
+            let mut bursts = Pace::by_clock(frequency, rate, 7);
+            let left = [0, 699, 700].map(|clocks| due(&mut bursts, clocks));
+            assert_eq!(left, [7, 0, 7], "at {frequency} Hz");
+        }
     }
 
     #[test]
