@@ -24,7 +24,7 @@ use std::rc::Rc;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use crate::config::{Census, Config, Host, Problem, Report};
+use crate::config::{Census, Config, Host, Problem, Report, strangers};
 use crate::ipam;
 use crate::keys::{Identity, StartError, identity};
 use crate::manual::{self, Manual};
@@ -158,6 +158,12 @@ pub enum Error {
         /// That host's name.
         host: String,
     },
+    /// All hosts of the cluster have it as it was made.
+    #[error(
+        "the network `{0}` belongs to this host's cluster, where networks stay as they were made: make another one, or \
+         change its endpoints"
+    )]
+    SharedNetwork(String),
     /// An object keeps its name.
     #[error("the {kind} `{name}` can't be renamed to {found}: make another one")]
     Renamed {
@@ -202,6 +208,9 @@ pub struct Reloaded {
     pub left_out: Vec<String>,
     /// Keys of `[host]` whose new values count from the next start.
     pub needs_restart: Vec<String>,
+    /// What is not there yet of what the file names, a sentence each.
+    #[serde(default)]
+    pub waiting: Vec<String>,
 }
 
 impl Daemon {
@@ -327,7 +336,11 @@ impl Daemon {
         }
         let Reloaded { added, changed, removed, .. } = reloaded;
         tracing::info!(added, changed, removed, "reloaded");
-        Ok(reloaded)
+        let ports = self.switch.ports.iter().filter_map(|(_, port)| {
+            port.reason().map(|reason| format!("{} waits for its device: {reason}", port.name()))
+        });
+        let waiting = ports.chain(strangers(self.switch.inventory.model())).collect();
+        Ok(Reloaded { waiting, ..reloaded })
     }
 
     /// Forgets addresses that have rested enough, and devices that are gone.

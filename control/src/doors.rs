@@ -7,7 +7,10 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use serde_json::{Value, json};
+use ipnet::IpNet;
+use serde_json::{Map, Value, json};
+
+use crate::config::Network;
 
 /// What of a list can be read.
 pub(crate) fn list<T: FromStr>(json: &Value) -> Vec<T> {
@@ -25,6 +28,41 @@ pub(crate) fn hops(network: &Value) -> Vec<IpAddr> {
     let routers = ["router", "router6"].map(|key| &network["reserved"][key]).into_iter();
     let routers = routers.filter_map(|router| router.as_str()?.parse().ok());
     routers.chain(gateways(network)).collect()
+}
+
+/// Holds a network that heddle has, as the API shows it, to what people have said of it by keys of `[[network]]`.
+///
+/// # Errors
+///
+/// The first key in which it is another one, such as a network in clear that was to be encrypted.
+pub(crate) fn hold_to(shown: &Value, said: &Map<String, Value>) -> Result<(), String> {
+    let mut there = shown.as_object().cloned().unwrap_or_default();
+    there.retain(|key, _| !["origin", "gateway_mac", "endpoints"].contains(&key.as_str()));
+    let Some((key, value)) = said.iter().find(|(key, value)| !is_so(&there, key, value)) else {
+        return Ok(());
+    };
+    let name = shown["name"].as_str().unwrap_or_default();
+    let has = there.get(key).map_or_else(|| "not set".to_owned(), Value::to_string);
+    Err(format!(
+        "heddle has a network `{name}` whose `{key}` is {has}, not {value}: take it as it is, or `heddle network rm {name}`"
+    ))
+}
+
+/// Whether a network has this value at a key, in whichever way that is written. It may have more subnets than are named.
+fn is_so(network: &Map<String, Value>, key: &str, value: &Value) -> bool {
+    let has = network.get(key).unwrap_or(&Value::Bool(false));
+    if has == value || *value == "auto" || *value == json!([]) {
+        return true;
+    }
+    if let ("subnets", Some(named)) = (key, value.as_array()) {
+        let (read, own) = (list::<IpNet>(value), list::<IpNet>(has));
+        return read.len() == named.len() && read.iter().all(|subnet| own.contains(subnet));
+    }
+    let mut wished = network.clone();
+    wished.insert(key.to_owned(), value.clone());
+    let [wished, there] =
+        [wished, network.clone()].map(|body| Network::from_json(body.into()).ok());
+    wished.is_some() && wished == there
 }
 
 /// A port of a service that leads from one of this host's, `published`, to one of a container's.
@@ -66,4 +104,30 @@ pub(crate) fn services_of(endpoint: &str, shown: &Value) -> BTreeSet<String> {
     let names = listeners.filter_map(|listener| listener["service"].as_str());
     let begins = format!("{endpoint}-");
     names.filter(|name| name.starts_with(&begins)).map(str::to_owned).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_network_that_is_there_has_to_be_what_was_said() {
+        let web = json!({ "name": "web", "driver": "overlay", "subnets": ["10.67.0.0/24", "fd00:66::/64"] });
+        let mut shown = Network::from_json(web).unwrap().to_json();
+        (shown["origin"], shown["mtu"]) = ("api".into(), 1450.into());
+        let hold = |said: Value| hold_to(&shown, said.as_object().unwrap());
+        let same = json!({
+            "subnets": ["FD00:66:0::/64"], "gateway6": [], "mtu": "auto", "encrypted": false,
+            "gateway": "10.67.0.1",
+        });
+        assert_eq!(hold(same), Ok(()));
+        for (said, why) in [
+            (json!({ "encrypted": true }), "`encrypted` is false, not true"),
+            (json!({ "subnets": ["10.66.0.0/24"] }), "`subnets` is [\"10.67.0.0/24\","),
+            (json!({ "colour": "red" }), "`colour` is not set"),
+        ] {
+            let refusal = hold(said).unwrap_err();
+            assert!(refusal.contains(why), "{refusal}");
+        }
+    }
 }

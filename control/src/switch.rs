@@ -223,6 +223,7 @@ impl Switch {
         self.remove(&going, next.model())?;
         self.add(&coming, next.model())?;
         self.inventory = next;
+        self.take_in_published()?;
         self.attend_way_out();
         self.plane.names().follow(named, self.inventory.model());
         if let Err(error) = self.inventory.release(&retired) {
@@ -355,12 +356,19 @@ impl Switch {
         let device = model.underlay.as_ref().map(|underlay| &*underlay.spec.device);
         let is_another =
             heard && device.is_some_and(|device| look_at(device) != *self.inventory.link());
-        let rerouted = self.scout.find(&self.ports, model, &mut self.ways);
         let underlay = model.underlay.as_ref().map(|underlay| underlay.id);
-        self.reroute(&rerouted)?;
-        self.lead_out()?;
+        self.find_ways()?;
         self.attend_served(underlay)?;
         Ok(is_another)
+    }
+
+    /// Has the underlay be driven as published ports need it, after the tables say by which frames packets leave.
+    fn take_in_published(&mut self) -> Result<(), SwitchError> {
+        let Some(underlay) = &self.inventory.model().underlay else { return Ok(()) };
+        if self.ports.take_in_published(&self.plane, underlay.id)? {
+            self.find_ways()?;
+        }
+        Ok(())
     }
 
     /// Finds out what paths carry from an address that is here by now.

@@ -293,8 +293,8 @@ pub enum Inserted {
     New(Connection),
     /// Another worker was faster; this is how it decided.
     Known(Connection),
-    /// The client has so many connections to the same backend from the same port, by other addresses, that what
-    /// comes back could not be told apart.
+    /// The client has so many open connections to the same backend from the same port, by other addresses, that
+    /// what comes back could not be told apart.
     Clash,
     /// Both buckets are full of connections that are established.
     Full,
@@ -353,11 +353,16 @@ impl Table {
         {
             return Inserted::Known(found.connection);
         }
-        let is_free = |port: &u16| {
-            let client = Socket { port: *port, ..client };
-            is_alone || find(question(client, Way::FromBackend(connection.backend))).is_none()
+        let who_has = |port: u16| {
+            let client = Socket { port, ..client };
+            find(question(client, Way::FromBackend(connection.backend)))
         };
-        let Some(source) = connection.sources().find(is_free) else { return Inserted::Clash };
+        let source = if is_alone {
+            connection.sources().next()
+        } else {
+            first_free(connection.sources(), who_has, now)
+        };
+        let Some(source) = source else { return Inserted::Clash };
         let connection = Connection { source, ..*connection };
         let Some(place) = self.room(hash, now) else { return Inserted::Full };
         self.fill(place, hash, connection, now)
@@ -419,16 +424,22 @@ impl Table {
 impl Table {
     /// The place that a new connection may have: a free one, or that of the connection which is worth least.
     fn room(&self, hash: u64, now: Tick) -> Option<((usize, usize), State)> {
-        let (first, second) = self.both(hash);
-        if let Some((bucket, way)) = self.free(first, second, now) {
-            let state = State(self.lines[bucket * LINES].0[way].load(Ordering::Acquire));
-            if !state.is_alive(now) {
-                return Some(((bucket, way), state));
-            }
+        if let Some(place) = self.vacant(hash, now) {
+            return Some(place);
         }
+        let (first, second) = self.both(hash);
         let places = [first, second].into_iter().flat_map(|bucket| self.places(bucket));
         let worth = places.filter_map(|place| Some((place.1.gives_way()?, place)));
         worth.min_by_key(|(worth, _)| *worth).map(|(_, place)| place)
+    }
+
+    /// A place that nobody has, and its state.
+    #[inline(always)]
+    fn vacant(&self, hash: u64, now: Tick) -> Option<((usize, usize), State)> {
+        let (first, second) = self.both(hash);
+        let (bucket, way) = self.free(first, second, now)?;
+        let state = State(self.lines[bucket * LINES].0[way].load(Ordering::Acquire));
+        (!state.is_alive(now)).then_some(((bucket, way), state))
     }
 
     /// A free place of the emptier one of two buckets: were the first filled first, seven times as many would find no
@@ -557,6 +568,26 @@ impl Table {
             state: later,
         })
     }
+}
+
+/// The first of these ports that nobody has, or else that of the connection which has been over for the longest time, and
+/// ends: its other end may know of it for as long as it would last, and takes a new one then perhaps when it is asked again.
+fn first_free<'t>(
+    ports: impl Iterator<Item = u16>,
+    who_has: impl Fn(u16) -> Option<Found<'t>>,
+    now: Tick,
+) -> Option<u16> {
+    let mut oldest: Option<(u16, Found<'t>)> = None;
+    for port in ports {
+        let Some(found) = who_has(port) else { return Some(port) };
+        let left = |found: &Found<'_>| found.state.left(now);
+        let is_older = oldest.as_ref().is_none_or(|(_, other)| left(&found) < left(other));
+        if found.phase().is_over() && is_older {
+            oldest = Some((port, found));
+        }
+    }
+    let (port, found) = oldest?;
+    found.end().then_some(port)
 }
 
 /// Bits of a hash that buckets don't follow from alone.

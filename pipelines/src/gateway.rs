@@ -15,6 +15,7 @@ use zerocopy::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::classify::Addresses;
+use crate::connections::outside::Outside;
 use crate::guard::{layer3, layer4};
 use crate::origin::Origin;
 use crate::service::{outside, programs};
@@ -65,7 +66,7 @@ fn receive<T: Trace>(
         Some(address) if gateway.owns(address) => {
             if tables.exit.as_ref().is_some_and(|exit| exit.segment == from.segment) {
                 programs::enter::<T>(state, tables, from, packet)?;
-                outside::arrive::<T>(state, tables, from, packet)?;
+                outside::arrive::<T>(state, tables, (from, Outside::Own), packet)?;
             }
             Break(punt(state, from, packet))
         }

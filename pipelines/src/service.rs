@@ -101,7 +101,7 @@ impl Settings {
 /// Which backend a new connection goes to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Balance {
-    /// The one that follows from the client's address and port.
+    /// The one that follows from the client's address and port, and from those that he asks.
     #[default]
     Maglev,
     /// The one with the fewest connections from this host, beside its weight.
@@ -219,15 +219,17 @@ impl Service {
         self.backends.iter().position(|own| own.socket == backend)
     }
 
-    /// The backends for a client's new connection, the one that it should have first. One that takes no new ones is
-    /// among them if it is at the station that another host has `chosen`, which may know of that later.
+    /// The backends for a client's new connection to `own`, the one that it should have first. One that takes no new
+    /// ones is among them if it is at the station that another host has `chosen`, which may know of that later.
     fn choices(
         &self,
-        client: Socket,
+        [client, own]: [Socket; 2],
         last: Option<Socket>,
         chosen: Option<MacAddr>,
     ) -> impl Iterator<Item = &Backend> {
-        let follows = || self.ring.as_ref().map_or(0, |ring| ring.pick(client.identity()));
+        // Who asks several hosts from the same port should not look the same to one backend.
+        let flow = client.identity() ^ own.identity();
+        let follows = || self.ring.as_ref().map_or(0, |ring| ring.pick(flow));
         let first = last.and_then(|last| self.number(last)).unwrap_or_else(|| {
             match self.settings.balance {
                 Balance::Maglev => follows(),

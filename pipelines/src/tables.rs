@@ -9,8 +9,7 @@ use dataplane::time::Tick;
 use dataplane::wire::vlan::Vid;
 
 use crate::address::{Address, Neighbor, Neighbors, Peers, Vnis};
-use crate::connections::outside::PORTS;
-use crate::connections::{Connection, Socket};
+use crate::connections::Connection;
 use crate::drops;
 use crate::esp;
 use crate::fdb::{PortGeneration, Row};
@@ -349,17 +348,23 @@ impl Tables {
         if self.disguises(connection) {
             return true;
         }
-        // A client from outside, whose next hop is remembered instead.
-        let service = services.published(Entrance::at(protocol, service));
-        service.is_some_and(|service| service.backends().iter().any(|one| one.socket == backend))
+        // A client from outside. The host that he has come to remembers his next hop instead of the backend's station.
+        let is_entry = self.peers.find(service.address).is_none();
+        let published = services.published(Entrance::at(protocol, service));
+        let mut backends = published.into_iter().flat_map(|service| service.backends());
+        backends.any(|one| one.socket == backend && (is_entry || one.station == station))
     }
 
     /// Whether it is by this connection that a backend takes a client for the gateway.
     fn disguises(&self, connection: &Connection) -> bool {
-        let Socket { address, port } = connection.service;
-        let gateway = self.segment(connection.segment).and_then(|row| row.gateway.as_ref());
-        PORTS.contains(&port)
-            && gateway.is_some_and(|gateway| gateway.first(address.is_v4()) == Some(address))
+        let address = connection.service.address;
+        self.disguise(connection.segment, address) == Some(address)
+    }
+
+    /// The address by which a backend of this network takes clients for the gateway: of the same IP version as `like`.
+    #[inline(always)]
+    pub fn disguise(&self, segment: SegmentId, like: Address) -> Option<Address> {
+        self.segment(segment)?.gateway.as_ref()?.first(like.is_v4())
     }
 
     fn leads_out(&self, connection: &Connection) -> bool {

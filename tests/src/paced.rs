@@ -16,6 +16,10 @@ const LAST: Duration = Duration::from_millis(300);
 /// Bytes that may wait while the receiver has no core: what does not fit there was not lost on its way.
 const BUFFER: usize = 64 << 20;
 
+/// Datagrams that are sent at once, at most, by a sender that had no core. What all of a long pause comes to is more than
+/// the queues on its way hold, and no steady flow.
+const BURST: u32 = 128;
+
 /// A flow that runs until [`Paced::stop`].
 #[derive(Debug)]
 pub struct Paced {
@@ -111,16 +115,18 @@ fn connected(address: SocketAddr) -> UdpSocket {
     socket
 }
 
-/// Sends at the pace, catching up after a delay. What the own kernel refuses counts as sent: it
+/// Sends at the pace, catching up after a short delay. What the own kernel refuses counts as sent: it
 /// is a loss that the flow is to show.
 fn send(client: &UdpSocket, interval: Duration, stop: &Flag) -> u64 {
     let started = Instant::now();
     let mut due = Duration::ZERO;
     let mut sent = 0_u64;
     while !stop.is_set() {
-        if let Some(early) = due.checked_sub(started.elapsed()) {
+        let now = started.elapsed();
+        if let Some(early) = due.checked_sub(now) {
             thread::sleep(early);
         }
+        due = due.max(now.saturating_sub(interval * BURST));
         let _ = client.send(&sent.to_be_bytes());
         sent += 1;
         due += interval;

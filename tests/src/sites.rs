@@ -11,7 +11,7 @@ use perf::lab::traffic::ping::ping;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use serde_json::Value;
 
-use crate::{End, Turn, heddle, next_heddle};
+use crate::{End, PATIENCE, Turn, eventually, heddle, next_heddle};
 
 /// Several hosts with their containers on an overlay network, alive. Everything panics that does
 /// not do what the test relies on; dropping it removes all.
@@ -126,6 +126,15 @@ impl Sites {
         let switch = self.topology.switch(host).expect("heddle runs");
         switch.configure(&text).unwrap();
         switch.reload().unwrap();
+    }
+
+    /// Waits until the first two hosts have agreed on keys.
+    pub fn wait_for_keys(&self) {
+        for host in [0, 1] {
+            eventually("hosts have agreed on keys", PATIENCE, || {
+                self.show(host, "keys")["peers"][0]["age"].as_u64()
+            });
+        }
     }
 
     /// Echoes that one container does not get back of another: of three, with so many bytes.

@@ -123,6 +123,7 @@ impl From<Error> for Answer {
             | Error::Occupied { .. }
             | Error::OwnedByFile { .. }
             | Error::OwnedByCluster(_)
+            | Error::SharedNetwork(_)
             | Error::OwnedByHost { .. }
             | Error::Renamed { .. }
             | Error::InUse { .. }

@@ -52,9 +52,9 @@ fn outcome(report: &Report) -> String {
 }
 
 fn text(reloaded: &Reloaded) -> String {
-    let Reloaded { added, changed, removed, left_out, needs_restart } = reloaded;
+    let Reloaded { added, changed, removed, left_out, needs_restart, waiting } = reloaded;
     let mut lines = vec![format!("reloaded: {added} added, {changed} changed, {removed} removed")];
-    lines.extend(left_out.iter().map(|sentence| format!("note: {sentence}")));
+    lines.extend(left_out.iter().chain(waiting).map(|sentence| format!("note: {sentence}")));
     let restart = needs_restart.iter();
     lines.extend(restart.map(|key| format!("note: `{key}` counts from the next start of heddle")));
     lines.join("\n")

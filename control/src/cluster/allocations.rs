@@ -6,6 +6,7 @@
 //! order comes to the same answers.
 
 mod ask;
+mod bounds;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,11 +32,6 @@ const PORTS: (u16, u16) = (30_000, 32_767);
 const SLICES: u32 = 5;
 const MOST_BITS: u32 = 6;
 const PART: u128 = 16;
-/// Networks of a cluster, subnets and reserved addresses of each, and octets of all that its hosts say of one.
-const MOST_NETWORKS: usize = 4096;
-const MOST_SUBNETS: usize = 16;
-const MOST_RESERVED: usize = 256;
-const MOST_TOLD: usize = 16 << 10;
 /// Has what no host may have: gateways, and what is reserved.
 const NETWORK: HostId = HostId(0);
 
@@ -140,12 +136,14 @@ impl Allocations {
         underlay: &[IpAddr],
         now: Duration,
     ) -> Result<Grant, Refusal> {
+        if !self.has_room_for(&ask, now) {
+            return Err(Refusal::TooMuch);
+        }
         match ask {
             Ask::Review => Ok(Grant::All(self.held_by(host))),
             // It is nothing that is handed out.
             Ask::Attend { .. } => Ok(Grant::Done),
             Ask::CreateNetwork { name, subnets, vni, settings } => {
-                self.bound(&name, subnets.as_deref().unwrap_or_default(), &settings)?;
                 let subnets = self.subnets(&name, subnets, underlay, now)?;
                 let vni = self.vni(&name, vni, now)?;
                 let network = Network { vni, subnets, settings };
@@ -210,19 +208,6 @@ impl Allocations {
         let own = self.ports.held().filter(|(_, publisher)| publisher.host == host);
         let own: Vec<_> = own.map(|((first, _), publisher)| (first, publisher.clone())).collect();
         own.iter().for_each(|(first, publisher)| _ = self.ports.release(*first, publisher, now));
-    }
-
-    /// Refuses what would make too much of what every host is told.
-    fn bound(&self, name: &str, subnets: &[Wanted], settings: &str) -> Result<(), Refusal> {
-        let reserved = |subnet: &Wanted| match subnet {
-            Wanted::Given { kept, .. } => kept.len(),
-            Wanted::V4 | Wanted::V6 => 0,
-        };
-        let fits = self.networks.len() < MOST_NETWORKS
-            && subnets.len() <= MOST_SUBNETS
-            && subnets.iter().map(reserved).sum::<usize>() <= MOST_RESERVED
-            && name.len() + settings.len() <= MOST_TOLD;
-        if fits { Ok(()) } else { Err(Refusal::TooMuch) }
     }
 
     /// A slice of the first subnet of an IP version that has one left.

@@ -6,9 +6,6 @@ use super::HostId;
 use super::allocations::{Ask, Grant, Refusal};
 use super::state::{Reply, Request, Session};
 
-/// Asks in one request, at most.
-const MOST: usize = 64;
-
 /// What a host has asked for and does not have yet. It does no I/O: whoever does sends the
 /// [request](Asker::request) to a manager, and again to the same one or another until there is a reply.
 #[derive(Debug)]
@@ -35,7 +32,7 @@ impl<Asked> Asker<Asked> {
     /// What is to be sent now; `None` if nothing is asked.
     pub fn request(&mut self) -> Option<Request> {
         if self.sent.is_empty() {
-            let next = self.waiting.len().min(MOST);
+            let next = Request::room_for(self.waiting.iter().map(|(_, ask)| ask));
             self.sent.extend(self.waiting.drain(..next));
             self.serial += u64::from(next > 0);
         }

@@ -23,7 +23,7 @@ const FILE_NAME: &str = "cluster.json";
 pub(super) struct Card {
     /// Number, role and certificates.
     pub(super) admission: Admission,
-    /// When that was, since 1970.
+    /// When that was, since 1970, as the certificate says: this host's clock may have been wrong.
     pub(super) admitted: Duration,
     /// Where this host takes what others say about the cluster.
     pub(super) listen: SocketAddr,
@@ -43,7 +43,7 @@ impl Card {
     /// Of a host that has just been admitted.
     pub(super) fn new(admission: Admission, listen: SocketAddr, sponsor: SocketAddr) -> Self {
         let (seeds, view, start) = Default::default();
-        let admitted = since_epoch();
+        let admitted = admission.issued();
         let mut card = Self { admission, admitted, listen, sponsor, seeds, view, start };
         card.begin();
         card

@@ -19,7 +19,7 @@ use super::roster::Role;
 /// For how long a certificate is good.
 pub const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 /// Other hosts' clocks may be behind.
-const SKEW: Duration = Duration::from_secs(3_600);
+pub const SKEW: Duration = Duration::from_secs(3_600);
 /// The end of the name that a certificate gives its host.
 const DOMAIN: &str = "heddle";
 /// What comes before the point of a P-256 key in its `SubjectPublicKeyInfo` (RFC 5480, 2).
@@ -126,6 +126,17 @@ impl Pass {
     }
 }
 
+/// When a certificate was issued, since 1970, by the clock of who did that; `None` if it does not say.
+pub fn issued(shown: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Option<Duration> {
+    // `webpki` tells dates only to who comes at the wrong time.
+    match Pass::of(shown, authority, Duration::ZERO) {
+        Err(Error::Foreign(webpki::Error::CertNotValidYet { not_before, .. })) => {
+            Some(Duration::from_secs(not_before.as_secs()) + SKEW)
+        }
+        _ => None,
+    }
+}
+
 /// Reads a certificate in PEM.
 ///
 /// # Errors
@@ -178,6 +189,7 @@ mod tests {
         let of = |authority: &Authority, now| {
             Pass::of(&issued, &der(&authority.certificate).unwrap(), now)
         };
+        assert_eq!(super::issued(&issued, &der(&one.certificate).unwrap()), Some(NOW));
         assert_eq!(of(&one, NOW).unwrap(), PASS);
         assert_eq!(of(&one, NOW - SKEW / 2).unwrap(), PASS);
         assert!(matches!(of(&one, NOW + LIFETIME + SKEW), Err(Error::Foreign(_))));

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::HostId;
-use super::certificate::Pass;
+use super::certificate::{Pass, der, issued};
 use super::library::Library;
 use super::line::{Caller, Desk, Failure};
 use super::manager::{Manager, Places};
@@ -70,6 +70,14 @@ pub(super) struct Admission {
     pub(super) authority: String,
     /// The host's own one, in PEM.
     pub(super) certificate: String,
+}
+
+impl Admission {
+    /// When it was given, since 1970. One that can't be read is as old as can be.
+    pub(super) fn issued(&self) -> Duration {
+        let read = || issued(&der(&self.certificate).ok()?, &der(&self.authority).ok()?);
+        read().unwrap_or_default()
+    }
 }
 
 /// Where a host answers others.
@@ -215,6 +223,9 @@ impl Manager {
                 if request.host != host {
                     return refused("a host asks for itself alone");
                 }
+                if !request.is_bounded() {
+                    return refused("a request with more, or with other names, than managers keep");
+                }
                 said(&self.command(Wish::Serve(request)).await?)
             }
             TELL => {
@@ -350,7 +361,7 @@ mod tests {
             let directory = tempfile::tempdir().unwrap();
             let identity = Identity::open(directory.path()).unwrap();
             let issuer = Authority::new().unwrap();
-            let authority = super::super::certificate::der(&issuer.certificate).unwrap();
+            let authority = der(&issuer.certificate).unwrap();
             let side = |host| {
                 let role = Role::Worker;
                 let certificate =

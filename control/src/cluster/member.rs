@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use super::HostId;
 use super::allocations::Ask;
 use super::card::Card;
-use super::certificate::{Authority, LIFETIME, Pass, der};
+use super::certificate::{Authority, LIFETIME, Pass, SKEW, der};
 use super::contact::{Contact, Teller};
 use super::desk::{Admission, Introduction, JOIN, Office, RENEW};
 use super::detector::{self, Liveness};
@@ -124,7 +124,7 @@ impl Membership {
         let seeds = watch::Sender::new(card.seeds.clone());
         let contact = Contact { client, managers, seeds };
         let ((asks, asked), mut supplier) = (unbounded_channel(), JoinSet::new());
-        let supply = Supply { way, book, board: Rc::clone(&board), asks: asked, review: None };
+        let supply = Supply::new(way, (book, Rc::clone(&board)), asked);
         supplier.spawn_local(supply.run(card.admission.host));
         let host = card.admission.host;
         let library = Rc::new(Library::new(host, authority.clone(), pen, card.start));
@@ -383,7 +383,9 @@ impl Membership {
             }
             None => {}
         }
-        let is_old = since_epoch() > self.card.admitted + LIFETIME / 2;
+        let (now, admitted) = (since_epoch(), self.card.admitted);
+        // One from a time when the clock was ahead is not good yet.
+        let is_old = now > admitted + LIFETIME / 2 || now + SKEW < admitted;
         if is_old || (role != self.card.admission.role && (role == Role::Manager || !is_needed)) {
             self.renew()?;
         }
@@ -419,7 +421,7 @@ impl Membership {
         let certified = certified(&admission, &self.identity)?;
         self.library.seal_by(Pen::new(admission.certificate.clone(), &certified)?);
         self.side.show(certified);
-        self.card = Card { admission, admitted: since_epoch(), ..self.card.clone() };
+        self.card = Card { admitted: admission.issued(), admission, ..self.card.clone() };
         self.is_news = true;
         Ok(())
     }

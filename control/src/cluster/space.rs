@@ -107,8 +107,13 @@ impl<Holder: Clone + PartialEq> Space<Holder> {
         self.blocks.range(..=last).map(overlap).fold(0, u128::saturating_add)
     }
 
+    /// How many blocks somebody has, or has had.
+    pub fn count(&self) -> usize {
+        self.blocks.len()
+    }
+
     /// Forgets what has rested enough.
-    fn expire(&mut self, now: Duration) {
+    pub fn expire(&mut self, now: Duration) {
         while let Some(&(until, first)) = self.resting.first().filter(|(until, _)| *until <= now) {
             self.resting.remove(&(until, first));
             self.blocks.remove(&first);

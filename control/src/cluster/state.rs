@@ -12,6 +12,9 @@ use super::private::Private;
 use super::ring::Ring;
 use super::roster::{self, Change, Roster};
 
+/// Asks in one request, at most.
+const MOST_ASKS: usize = 64;
+
 /// What managers put into their log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command {
@@ -119,6 +122,23 @@ struct Answered {
     answers: Vec<Result<Grant, Refusal>>,
 }
 
+impl Request {
+    /// How many of these, from the first on, go into one request: no more than one of them is [long](Ask::is_long).
+    pub(super) fn room_for<'a>(asks: impl Iterator<Item = &'a Ask>) -> usize {
+        let mut long = 0;
+        let fits = |ask: &&Ask| {
+            long += usize::from(ask.is_long());
+            long <= 1
+        };
+        asks.take(MOST_ASKS).take_while(fits).count()
+    }
+
+    /// Whether it may go into the managers' log.
+    pub(super) fn is_bounded(&self) -> bool {
+        Self::room_for(self.asks.iter()) == self.asks.len() && self.asks.iter().all(Ask::is_bounded)
+    }
+}
+
 impl State {
     /// Obeys.
     pub fn apply(&mut self, Command { time, wish }: Command) -> Reply {
@@ -192,6 +212,10 @@ impl State {
                 return Reply::Late { generation };
             }
         }
+        // It may have asked before it heard of that. Nobody would give back what it gets now.
+        if self.roster.was_dismissed(host) {
+            return Reply::Done { serial, answers: vec![Err(Refusal::NotHeld); asks.len()] };
+        }
         let changes = |ask: &Ask| {
             matches!(
                 ask,
@@ -244,6 +268,30 @@ mod tests {
         Command { time: Duration::from_secs(7), wish }
     }
 
+    fn member(role: Role, number: u8) -> Member {
+        Member {
+            name: format!("host-{number}"),
+            role,
+            address: ([192, 0, 2, number], 7946).into(),
+            underlay: vec![[192, 0, 2, number].into()],
+            fingerprint: Fingerprint([number; 32]),
+            version: 1,
+        }
+    }
+
+    #[test]
+    fn who_is_no_member_any_more_gets_nothing() {
+        let mut state = State::default();
+        for number in [1, 2] {
+            let admit = Change::Admit(member(Role::Manager, number));
+            state.change(admit, Duration::ZERO).unwrap();
+        }
+        state.change(Change::Dismiss(HostId(1)), Duration::ZERO).unwrap();
+        let reply = state.apply(request((1, 1), 1));
+        assert_eq!(reply, Reply::Done { serial: 1, answers: vec![Err(Refusal::NotHeld)] });
+        assert!(state.allocations.publishing().is_empty());
+    }
+
     #[test]
     fn a_request_is_done_once() {
         let mut state = State::default();
@@ -285,15 +333,7 @@ mod tests {
             is_due
         };
         assert_eq!([1, 2, 700].map(|minutes| turn(&mut state, minutes)), [true, false, false]);
-        let found = |role: Role, number: u8| Member {
-            name: format!("host-{number}"),
-            role,
-            address: ([192, 0, 2, number], 7946).into(),
-            underlay: vec![[192, 0, 2, number].into()],
-            fingerprint: Fingerprint([number; 32]),
-            version: 1,
-        };
-        for member in [found(Role::Manager, 1), found(Role::Worker, 2)] {
+        for member in [member(Role::Manager, 1), member(Role::Worker, 2)] {
             state.change(Change::Admit(member), Duration::ZERO).unwrap();
         }
         assert!(!turn(&mut state, 701));

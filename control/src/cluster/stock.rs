@@ -108,14 +108,15 @@ pub fn weigh(ipam: &Ipam, name: &str, own: &[Slice], now: Duration) -> (Vec<Ask>
     let leases: Vec<_> = ipam.leases_of(name).collect();
     let held = leases.iter().filter(|(_, lease)| lease.rests_until.is_none());
     let strange = held.filter(|(address, _)| !own.iter().any(|slice| slice.contains(*address)));
-    let claim = |address| Ask::Claim { network: name.to_owned(), address };
-    let mut asks: Vec<_> = strange.map(|(address, _)| claim(*address)).collect();
-    let mut idle = Vec::new();
+    let strange: Vec<IpAddr> = strange.map(|(address, _)| *address).collect();
+    let (mut asks, mut idle) = (Vec::new(), Vec::new());
     for family in [Family::V4, Family::V6] {
         let mut left = ipam.left_to_choose(name, family, now);
         let own = own.iter().filter(|slice| Family::of(slice.first) == family);
         let (single, several): (Vec<_>, Vec<_>) = own.partition(|s| s.first == s.last);
-        if !several.is_empty() && left < SPARE {
+        // Who has joined with addresses needs others for those that another host turns out to have.
+        let is_new = strange.iter().any(|address| Family::of(*address) == family);
+        if left < SPARE && (is_new || !several.is_empty()) {
             asks.push(Ask::Lease { network: name.to_owned(), v6: family == Family::V6 });
         }
         let is_free = |slice: &Slice| !leases.iter().any(|(own, _)| slice.contains(*own));
@@ -129,5 +130,9 @@ pub fn weigh(ipam: &Ipam, name: &str, own: &[Slice], now: Duration) -> (Vec<Ask>
             }
         }
     }
+    // Last, so that there is something to choose from when one is refused.
+    asks.extend(
+        strange.into_iter().map(|address| Ask::Claim { network: name.to_owned(), address }),
+    );
     (asks, idle)
 }

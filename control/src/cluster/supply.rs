@@ -4,6 +4,9 @@
 //! After a start it is asked first what the managers know of: a grant may have been on its way when the host went.
 //! What is given back is forgotten here before anybody hears of it, so that nobody else has it by then.
 
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::future::pending;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -23,7 +26,7 @@ use super::allocations::{Ask, Grant, Refusal};
 use super::asker::Asker;
 use super::consensus::Random;
 use super::desk::ASK;
-use super::envoy::{PAUSE, ask_any};
+use super::envoy::{PATIENCE, PAUSE, ask_any};
 use super::line::Failure;
 use super::records::Board;
 use super::state::{Reply, Request};
@@ -183,17 +186,67 @@ impl Way for Managers {
     }
 }
 
+/// What managers are not asked for yet, each for as long as somebody waits for it.
+struct Queue {
+    asks: UnboundedReceiver<(Ask, Answered)>,
+    /// What has come while managers were asked for something else, and until when it is waited for.
+    late: VecDeque<(Instant, Ask, Answered)>,
+}
+
+impl Queue {
+    /// The next one, or `None` when nobody is left who may want something.
+    async fn next(&mut self) -> Option<(Ask, Answered)> {
+        match self.late.pop_front() {
+            Some((_, ask, answered)) => Some((ask, answered)),
+            None => self.asks.recv().await,
+        }
+    }
+
+    /// The next one that is there already.
+    fn take(&mut self) -> Option<(Ask, Answered)> {
+        let late = self.late.pop_front().map(|(_, ask, answered)| (ask, answered));
+        late.or_else(|| self.asks.try_recv().ok())
+    }
+
+    /// Refuses whoever has waited for long enough, for as long as managers are asked for something else.
+    async fn turn_away(&mut self, why: &str) -> Infallible {
+        loop {
+            let until = self.late.front().map(|(until, ..)| *until);
+            tokio::select! {
+                biased;
+                Some((ask, answered)) = self.asks.recv() => {
+                    self.late.push_back((Instant::now() + PATIENCE, ask, answered));
+                }
+                () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => {
+                    let gone = self.late.pop_front();
+                    gone.into_iter().for_each(|(.., answered)| tell(answered, Err(undecided(why))));
+                }
+                else => pending().await,
+            }
+        }
+    }
+}
+
 /// Who asks the managers.
 pub(super) struct Supply<W> {
-    pub(super) way: W,
-    pub(super) book: Rc<Book>,
-    pub(super) board: Rc<Board>,
-    pub(super) asks: UnboundedReceiver<(Ask, Answered)>,
+    way: W,
+    book: Rc<Book>,
+    board: Rc<Board>,
+    queue: Queue,
     /// When managers are asked again what this host has, if not all of that could be kept.
-    pub(super) review: Option<Instant>,
+    review: Option<Instant>,
 }
 
 impl<W: Way> Supply<W> {
+    pub(super) fn new(
+        way: W,
+        (book, board): (Rc<Book>, Rc<Board>),
+        asks: UnboundedReceiver<(Ask, Answered)>,
+    ) -> Self {
+        let queue = Queue { asks, late: VecDeque::new() };
+        Self { way, book, board, queue, review: None }
+    }
+
     /// Asks for a host, as long as there is somebody who may want something. Managers are told in which networks it is.
     pub(super) async fn run(mut self, host: HostId) {
         let mut asker = Asker::new(host, Random.next_u64());
@@ -203,7 +256,7 @@ impl<W: Way> Supply<W> {
             // By itself: what is given back is forgotten here at once, and would be there again.
             let is_alone = next.0 == Ask::Review;
             self.put(&mut asker, next);
-            while !is_alone && let Ok(more) = self.asks.try_recv() {
+            while !is_alone && let Some(more) = self.queue.take() {
                 self.put(&mut asker, more);
             }
             self.settle(&mut asker).await;
@@ -212,7 +265,7 @@ impl<W: Way> Supply<W> {
                 () = sleep_until(review.unwrap_or_else(Instant::now)), if review.is_some() => {
                     (Ask::Review, nobody())
                 }
-                asked = self.asks.recv() => match asked {
+                asked = self.queue.next() => match asked {
                     Some(asked) => asked,
                     None => return,
                 },
@@ -225,6 +278,10 @@ impl<W: Way> Supply<W> {
     }
 
     fn put(&self, asker: &mut Asker<Answered>, (ask, answered): (Ask, Answered)) {
+        // Managers would refuse all that comes with it.
+        if !ask.is_bounded() {
+            return tell(answered, Err(Refusal::TooMuch.into()));
+        }
         match self.book.change(|held| held.forget(&ask)) {
             Ok(()) => asker.ask(answered, ask),
             Err(error) => tell(answered, Err(unkept(&error))),
@@ -233,8 +290,14 @@ impl<W: Way> Supply<W> {
 
     /// Asks until there is an answer to everything.
     async fn settle(&mut self, asker: &mut Asker<Answered>) {
+        let mut trouble = String::new();
         while let Some(request) = asker.request() {
-            match self.way.request(&request).await {
+            let answer = tokio::select! {
+                biased;
+                answer = self.way.request(&request) => answer,
+                never = self.queue.turn_away(&trouble) => match never {},
+            };
+            match answer {
                 Ok(reply) => {
                     for (answered, answer) in asker.reply(reply) {
                         tell(answered, answer.map_err(Denied::from).and_then(|g| self.keep(g)));
@@ -247,15 +310,11 @@ impl<W: Way> Supply<W> {
                     sleep(PAUSE).await;
                 }
                 Err(failure) => {
-                    let why = || Err(Denied::Unanswered(format!("{UNDECIDED}: {failure}")));
+                    trouble = format!(": {failure}");
                     asker.waiting().for_each(|waits| {
-                        tell(std::mem::replace(waits, nobody()), why());
+                        tell(std::mem::replace(waits, nobody()), Err(undecided(&trouble)));
                     });
                     sleep(PAUSE).await;
-                    // Of these, nobody has heard.
-                    while let Ok((_, answered)) = self.asks.try_recv() {
-                        tell(answered, why());
-                    }
                 }
             }
         }
@@ -283,6 +342,10 @@ fn nobody() -> Answered {
     oneshot::channel().0
 }
 
+fn undecided(why: &str) -> Denied {
+    Denied::Unanswered(format!("{UNDECIDED}{why}"))
+}
+
 fn unkept(error: &io::Error) -> Denied {
     tracing::error!(%error, "what the cluster gives this host can't be stored");
     Denied::Unanswered(format!("{FILE_NAME}: {error}"))
@@ -295,7 +358,13 @@ fn tell(answered: Answered, answer: Result<Grant, Denied>) {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::RefCell;
+
+    use tokio::sync::mpsc::unbounded_channel;
+
     use super::*;
+    use crate::cluster::envoy::try_each;
+    use crate::cluster::state::{Command, State, Wish};
 
     #[test]
     fn what_was_given_is_there_after_a_start() {
@@ -315,5 +384,50 @@ mod tests {
         assert!(!both[0].contains("10.0.9.16".parse().unwrap()));
         std::fs::write(directory.path().join(FILE_NAME), "[{").unwrap();
         assert!(Book::open(directory.path().to_owned()).is_err());
+    }
+
+    /// Managers that nobody reaches until then.
+    struct Away(Instant, RefCell<State>);
+
+    impl Way for Away {
+        async fn request(&self, request: &Request) -> Result<Reply, Failure> {
+            let managers = watch::Sender::new(vec!["192.0.2.1:7946".parse().unwrap()]).subscribe();
+            let ask = async |at| match Instant::now() < self.0 {
+                true => Err(Failure::Silent(at)),
+                false => {
+                    let wish = Wish::Serve(request.clone());
+                    Ok(self.1.borrow_mut().apply(Command { time: Duration::ZERO, wish }))
+                }
+            };
+            Ok(try_each(&managers, ask).await?.0)
+        }
+    }
+
+    #[test]
+    fn managers_have_as_long_for_whoever_asks_late() {
+        let directory = tempfile::tempdir().unwrap();
+        let book = Rc::new(Book::open(directory.path().to_owned()).unwrap());
+        let mut runtime = tokio::runtime::Builder::new_current_thread();
+        runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
+            let begun = Instant::now();
+            let managers = Away(begun + PATIENCE + 2 * PAUSE, RefCell::default());
+            let (asks, asked) = unbounded_channel();
+            let ask = async |after| {
+                sleep(after).await;
+                let (answered, answer) = oneshot::channel();
+                let (port, service, network) = (None, "web".to_owned(), "web".to_owned());
+                let ask = Ask::Publish { protocol: 6, port, service, network };
+                asks.send((ask, answered)).unwrap();
+                (answer.await.unwrap(), begun.elapsed())
+            };
+            let both = async { tokio::join!(ask(Duration::ZERO), ask(PATIENCE - PAUSE)) };
+            let (early, late) = tokio::select! {
+                () = Supply::new(managers, (book, Rc::default()), asked).run(HostId(1)) => panic!(),
+                both = both => both,
+            };
+            assert!(matches!(early.0, Err(Denied::Unanswered(_))), "{early:?}");
+            assert!((PATIENCE..=PATIENCE + PAUSE).contains(&early.1), "{early:?}");
+            assert!(matches!(late.0, Ok(Grant::Port { .. })), "{late:?}");
+        });
     }
 }

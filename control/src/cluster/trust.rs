@@ -1,7 +1,9 @@
 //! Whose certificates a host of a cluster takes.
 
+use std::sync::Arc;
+
 use rustls::pki_types::CertificateDer;
-use rustls::{CertificateError, Error};
+use rustls::{CertificateError, Error, OtherError};
 
 use super::HostId;
 use super::certificate::Pass;
@@ -39,9 +41,18 @@ impl Trust for ByToken {
     ) -> Result<(), Error> {
         let authority = issuers.iter().find(|issuer| fingerprint(issuer) == self.0);
         let authority = authority.ok_or(CertificateError::UnknownIssuer)?;
+        let pass = Pass::of(own, authority, since_epoch());
+        if pass.is_ok_and(|pass| pass.role == Role::Worker) {
+            return Err(Error::Other(OtherError(Arc::new(Worker))));
+        }
         admits(own, authority, |pass| pass.role == Role::Manager)
     }
 }
+
+/// Said to who wants to join.
+#[derive(Debug, thiserror::Error)]
+#[error("that host is a worker of its cluster: name a manager")]
+struct Worker;
 
 fn admits(
     own: &CertificateDer<'_>,

@@ -121,6 +121,17 @@ impl Attachments {
         Ok(())
     }
 
+    /// Removes endpoints whose names begin so, and whose containers' namespaces are gone: of those that ran before the
+    /// host's last start, nobody may take leave any more.
+    pub(super) fn sweep(&self, prefix: &str) -> Result<(), Refusal> {
+        let shown = self.heddle.fetch("/v1/ports")?;
+        let is_gone = |netns: &str| netns.starts_with('/') && !Path::new(netns).exists();
+        let ports = shown["ports"].as_array().into_iter().flatten();
+        let gone = ports.filter(|port| port["netns"].as_str().is_some_and(is_gone));
+        let names = gone.filter_map(|port| port["name"].as_str());
+        names.filter(|name| name.starts_with(prefix)).try_for_each(|name| self.detach(name))
+    }
+
     /// Refuses an endpoint that heddle does not serve, with the reason.
     pub(super) fn check(&self, name: &str) -> Result<(), Refusal> {
         let shown = self.heddle.fetch("/v1/ports")?;

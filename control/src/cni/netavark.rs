@@ -16,6 +16,8 @@ use super::ipam::{Given, Ip};
 use super::refusal::Refusal;
 use super::result::{self, Made};
 use crate::cli::{Failure, print};
+use crate::config::is_name;
+use crate::doors::hold_to;
 
 /// What netavark has done.
 #[derive(Debug, Subcommand)]
@@ -122,7 +124,7 @@ fn read<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
 /// Does with a container what needs no heddle.
 pub(crate) fn rehearse(text: &str) -> Result<(), String> {
     let done = read(text).and_then(|container: Container| {
-        container.network.body(Path::new("/"))?;
+        container.network.said(Path::new("/"))?;
         container.ports()
     });
     done.map(drop).map_err(|refusal| refusal.message().to_owned())
@@ -132,8 +134,9 @@ pub(crate) fn rehearse(text: &str) -> Result<(), String> {
 fn create(api: &Path, mut network: Value) -> Result<Value, Refusal> {
     let decode = |error: serde_json::Error| Refusal::new(Refusal::DECODE, error.to_string());
     let wanted: Network = serde_json::from_value(network.clone()).map_err(decode)?;
-    let (api, body) = wanted.body(api)?;
-    let made = Attachments::at(&api)?.network(&body)?;
+    let (api, said) = wanted.said(api)?;
+    let made = Attachments::at(&api)?.network(&body(said.clone()))?;
+    hold_to(&made, &said).map_err(|why| Refusal::new(Refusal::CONFIG, why))?;
     let subnets = result::ips(&made["subnets"], &made).into_iter();
     let subnets = subnets.map(|ip| json!({ "subnet": ip.address, "gateway": ip.gateway }));
     network["subnets"] = subnets.collect();
@@ -144,14 +147,16 @@ fn create(api: &Path, mut network: Value) -> Result<Value, Refusal> {
 
 fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, Refusal> {
     let wishes = &container.network_options;
-    let (api, network) = container.network.body(api)?;
+    let (api, said) = container.network.said(api)?;
     let heddle = Attachments::at(&api)?;
-    let network = heddle.network(&network)?;
-    let aliases = wishes.aliases.iter().flatten().chain([&container.container_name]);
+    let network = heddle.network(&body(said))?;
+    heddle.sweep(&format!("{OWN}-"))?;
+    let own = Some(&container.container_name).filter(|name| is_name(name));
+    let aliases = wishes.aliases.iter().flatten().chain(own);
     let aliases: BTreeSet<&str> = aliases.map(String::as_str).collect();
     let wanted = Endpoint {
         name: container.endpoint(),
-        network: &container.network.name,
+        network: network["name"].as_str().unwrap_or(&container.network.name),
         netns,
         device: &wishes.interface_name,
         address: wishes.static_ips.iter().flatten().map(ToString::to_string).collect(),
@@ -171,7 +176,7 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, Refusa
 }
 
 fn teardown(api: &Path, container: &Container) -> Result<Value, Refusal> {
-    let (api, _) = container.network.body(api)?;
+    let (api, _) = container.network.said(api)?;
     Attachments::at(&api)?.detach(&container.endpoint())?;
     Ok(Value::Null)
 }
@@ -204,8 +209,8 @@ impl Container {
 }
 
 impl Network {
-    /// Where heddle's API is, and the network as a body that it takes.
-    fn body(&self, api: &Path) -> Result<(PathBuf, Value), Refusal> {
+    /// Where heddle's API is, and what people have said of the network, by keys of `[[network]]`.
+    fn said(&self, api: &Path) -> Result<(PathBuf, Map<String, Value>), Refusal> {
         let subnets = || self.subnets.iter().flatten();
         if subnets().any(|subnet| subnet.lease_range.is_some()) {
             let why = "heddle takes a range of addresses as `-o ip_range=10.66.0.64/26`";
@@ -213,8 +218,9 @@ impl Network {
         }
         let mut body = Map::new();
         body.insert("name".to_owned(), self.name.as_str().into());
-        body.insert("driver".to_owned(), "bridge".into());
-        body.insert("internal".to_owned(), self.internal.into());
+        if self.internal {
+            body.insert("internal".to_owned(), true.into());
+        }
         let ip = |subnet: &Subnet| Ip { address: subnet.subnet, gateway: subnet.gateway };
         attachments::set_subnets(&mut body, &subnets().map(ip).collect::<Vec<_>>());
         // Numbers and truths are texts there.
@@ -224,6 +230,12 @@ impl Network {
         let own = body.remove("api");
         let api =
             own.as_ref().and_then(Value::as_str).map_or_else(|| api.to_owned(), PathBuf::from);
-        Ok((api, body.into()))
+        Ok((api, body))
     }
+}
+
+/// What heddle is to make of that, if it has no network of the name.
+fn body(mut said: Map<String, Value>) -> Value {
+    said.entry("driver").or_insert_with(|| "bridge".into());
+    said.into()
 }

@@ -81,49 +81,40 @@ impl fmt::Display for Summary {
             let mut services = services.filter_map(|service| model.services.get(&service.name));
             services.try_for_each(|service| show_service(f, service))?;
         }
-        show_strangers(f, model)
+        strangers(model).iter().try_for_each(|sentence| writeln!(f, "\n{sentence}"))
     }
 }
 
-/// Whom rules and mirrors name without anybody being called so: he may still come, or is misspelt.
-fn show_strangers(f: &mut fmt::Formatter<'_>, model: &Model) -> fmt::Result {
+/// Whom rules and mirrors name without anybody being called so, a sentence each: he may still come, or is misspelt.
+pub fn strangers(model: &Model) -> Vec<String> {
     let knows = |segment: SegmentId, name: &str| {
         model.resident(segment, &Place::Endpoint(name.to_owned())).is_some()
             || model.services.get(name).is_some_and(|service| service.segment == segment)
             || model.networks.contains_key(name)
     };
+    let mut sentences = Vec::new();
     let networks = model.networks.values().map(|one| (one.id, &one.spec.name, &one.spec.acl));
     let endpoints =
         model.endpoints.values().map(|one| (one.segment, &one.spec.name, &one.spec.acl));
     for (segment, whose, acl) in networks.chain(endpoints) {
         let names: BTreeSet<&str> = acl.iter().flatten().flat_map(Rule::names).collect();
-        for name in names.into_iter().filter(|name| !knows(segment, name)) {
-            writeln!(
-                f,
-                "\nnobody is called `{name}`: access rules of {whose} that name it are met by nobody yet"
-            )?;
-        }
+        sentences.extend(names.into_iter().filter(|name| !knows(segment, name)).map(|name| {
+            format!("nobody is called `{name}`: access rules of {whose} that name it are met by nobody yet")
+        }));
     }
     for endpoint in model.endpoints.values() {
-        let Some(mirror) = &endpoint.spec.mirror else { continue };
+        let (name, Some(mirror)) = (&endpoint.spec.name, &endpoint.spec.mirror) else { continue };
         let port = &mirror.port;
         match model.endpoints.get(port) {
-            None => writeln!(
-                f,
-                "\nno port is called `{port}`: {} is not copied yet",
-                endpoint.spec.name
-            )?,
+            None => sentences.push(format!("no port is called `{port}`: {name} is not copied yet")),
             Some(probe) if probe.spec.mirror.is_some() => {
-                writeln!(
-                    f,
-                    "\n`{port}` is copied itself, so it gets no copies of {}",
-                    endpoint.spec.name
-                )?;
+                sentences
+                    .push(format!("`{port}` is copied itself, so it gets no copies of {name}"));
             }
             Some(_) => {}
         }
     }
-    Ok(())
+    sentences
 }
 
 fn counted(count: usize, what: &str) -> String {

@@ -46,12 +46,13 @@ mod values;
 use std::io::{Error, ErrorKind, Read};
 use std::path::Path as FilePath;
 use std::sync::Arc;
+use std::time::Duration;
 
 use toml::de::DeTable;
 
 pub use acl::{BadRule, Rule, Who};
 pub use census::{Census, MOST_OBJECTS};
-pub use check::{Summary, check};
+pub use check::{Summary, check, strangers};
 pub use cluster::Cluster;
 pub use device::{Device, Io, Netns};
 pub use dns::Dns;
@@ -77,7 +78,7 @@ pub use service::Service;
 pub use sharing::{Affinity, Balance, Idle, Sharing};
 pub use subnet::Subnet;
 pub use underlay::{Transport, Underlay};
-pub(crate) use values::is_device;
+pub(crate) use values::{is_device, is_name};
 
 use document::{Node, Value};
 use fields::Fields;
@@ -85,6 +86,10 @@ use report::MOST_PROBLEMS;
 
 /// A larger file is not read.
 pub const MOST_BYTES: usize = 16 << 20;
+/// How long a file must have been left alone before it counts.
+const QUIET: Duration = Duration::from_millis(20);
+/// How often it is read at most.
+const MOST_READS: usize = 8;
 
 /// A checked configuration: every reference resolves and every default is filled in.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -121,7 +126,7 @@ impl Config {
     /// Everything that is wrong with it, or why it can't be read.
     pub fn load(path: &FilePath) -> Result<Self, Report> {
         let name = path.display().to_string();
-        let text = read_text(path).map_err(|error| {
+        let text = read_text(path, QUIET).map_err(|error| {
             let advice = "name a readable file with --config";
             let found = error.to_string();
             Report::whole(&name, Kind::Unreadable, found, "a TOML file in UTF-8", advice)
@@ -243,13 +248,31 @@ fn object<T>(
     object.ok_or(problems)
 }
 
-fn read_text(path: &FilePath) -> std::io::Result<String> {
-    // One byte more than is allowed, to see that it is too long.
-    let limit = u64::try_from(MOST_BYTES + 1).unwrap_or(u64::MAX);
+/// The whole text of a file that has been left alone for so long, unless it never is. Whoever writes one has often emptied
+/// it first: what is there then must not be taken for all that is wanted.
+fn read_text(path: &FilePath, quiet: Duration) -> std::io::Result<String> {
     let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(limit).read_to_end(&mut bytes)?;
+    for _ in 0..MOST_READS {
+        bytes.clear();
+        let file = std::fs::File::open(path)?;
+        // One byte more than is allowed, to see that it is too long.
+        let limit = u64::try_from(MOST_BYTES + 1).unwrap_or(u64::MAX);
+        (&file).take(limit).read_to_end(&mut bytes)?;
+        let metadata = file.metadata()?;
+        // Where there is no such time, or it is yet to come, nobody can tell; and what a pipe has can be read once.
+        let written = metadata.modified().ok().filter(|_| metadata.is_file());
+        let written = written.and_then(|time| time.elapsed().ok());
+        match written.and_then(|ago| quiet.checked_sub(ago)) {
+            Some(rest) => std::thread::sleep(rest),
+            None => break,
+        }
+    }
     if bytes.len() > MOST_BYTES {
         return Err(Error::new(ErrorKind::FileTooLarge, "the file has more than 16 MiB"));
+    }
+    if bytes.is_empty() {
+        let text = "an empty file, perhaps of somebody who could not write it; a comment would do";
+        return Err(Error::new(ErrorKind::UnexpectedEof, text));
     }
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();

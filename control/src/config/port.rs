@@ -18,6 +18,7 @@ use super::mirror::Mirror;
 use super::report::Problem;
 use super::schema;
 use super::values;
+use crate::ipam::Family;
 
 /// A port with all defaults filled in that don't depend on what else there is.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,8 +29,7 @@ pub struct Port {
     pub name: String,
     /// What its device is.
     pub device: Device,
-    /// The addresses that it must have. Of a family without any, one is allocated, if the
-    /// network has a subnet of that family.
+    /// The addresses that it must have. [Others](Self::is_given) may be allocated.
     pub addresses: Vec<Address>,
     /// Whether it takes these also while they rest: whoever asks for them keeps account of addresses himself.
     pub reuse: bool,
@@ -84,6 +84,16 @@ impl Port {
             mirror: Mirror::read(&mut fields),
         };
         (fields.problems() == before).then_some(port)
+    }
+
+    /// Whether heddle adds addresses to those that it names. An engine that names some gives its container no others.
+    pub fn takes_more(&self) -> bool {
+        self.addresses.is_empty() || !self.device.is_an_engines()
+    }
+
+    /// Whether it is allocated an address of this family, if its network has a subnet of that.
+    pub fn is_given(&self, family: Family) -> bool {
+        self.takes_more() && !self.addresses.iter().any(|own| Family::of(own.ip) == family)
     }
 
     /// The port as a body that the API takes: reading it gives the same port.

@@ -541,7 +541,8 @@ pub(crate) const PORT: Schema = Schema {
         Key::new(
             "address",
             Shape::Several(&ADDRESS_ON_LINK),
-            "Its addresses. Of each IP version of which none is named, one is allocated.",
+            "Its addresses. Of each IP version of which none is named, one is allocated. A handover that names some has no \
+             others.",
         )
         .or("[]"),
         Key::new(
@@ -655,9 +656,9 @@ pub(crate) const SERVICE: Schema = Schema {
         Key::new(
             "balance",
             Shape::Words(&["maglev", "least_connections", "local_first"]),
-            "Which backend a new connection gets. maglev: the one that follows from the client's address and port; \
-             least_connections: the one with the fewest; local_first: as by maglev, of those on this host if there \
-             are any.",
+            "Which backend a new connection gets. maglev: the one that follows from the addresses and ports \
+             of the client and of what it asks; least_connections: the one with the fewest; local_first: as by maglev, \
+             of those on this host if there are any.",
         )
         .or("\"maglev\""),
         Key::new(

@@ -33,7 +33,7 @@ pub struct Sharing {
 /// Which backend a new connection gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Balance {
-    /// The one that follows from the client's address and port.
+    /// The one that follows from the addresses and ports of the client and of what it asks.
     #[default]
     Maglev,
     /// The one with the fewest connections from this host.

@@ -106,7 +106,8 @@ pub(super) fn name(node: &Node) -> Result<String, Mismatch> {
     is_name(text).then(|| text.to_owned()).ok_or_else(|| Mismatch::value(expected, ""))
 }
 
-pub(super) fn is_name(text: &str) -> bool {
+/// Whether something may be called so.
+pub(crate) fn is_name(text: &str) -> bool {
     let good = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     let first = text.bytes().next().is_some_and(|byte| byte.is_ascii_alphanumeric());
     first && text.len() <= 63 && text.bytes().all(good)

@@ -10,6 +10,7 @@ use super::{Daemon, Error, Kind, backends, kind};
 use crate::config::service::Listener;
 use crate::config::{self, Problem};
 use crate::model::{Origin, Plan, Remote, Skipped, Step, Stored};
+use crate::plane::Port;
 use crate::programs;
 use crate::store::Edit;
 
@@ -34,6 +35,14 @@ impl Daemon {
                 let found = made.or_else(|| model.remotes.values().find(named));
                 found.map(|remote| kind::remote_json(remote))
             }
+            Kind::Endpoint => kind.inspect(model, name).map(|mut json| {
+                let endpoint = &model.endpoints[name];
+                let port = self.switch.ports.port(endpoint.id);
+                if let Some(reason) = port.and_then(Port::reason) {
+                    json["waiting"] = reason.into();
+                }
+                json
+            }),
             _ => kind.inspect(model, name).or_else(|| self.inspect_definition(kind, name)),
         };
         found.ok_or_else(|| Error::NotFound { kind, name: name.to_owned() })
@@ -87,6 +96,9 @@ impl Daemon {
     ///
     /// [`enum@Error`]; but for [`Error::Switch`], nothing was changed.
     pub fn update(&mut self, kind: Kind, name: &str, mut patch: Value) -> Result<(), Error> {
+        if kind == Kind::Network && self.is_everywhere(name) {
+            return Err(Error::SharedNetwork(name.to_owned()));
+        }
         let mut body = self.own(kind, name)?.clone();
         if kind == Kind::Service {
             let service = || name.to_owned();

@@ -183,7 +183,9 @@ pub(super) fn concerns(error: &PlanError, object: &Stored) -> bool {
         PlanError::Vip { service, .. }
         | PlanError::Published { service, .. }
         | PlanError::NoPort { service } => kind == Kind::Service && service == object.name(),
-        PlanError::Address { endpoint, .. } | PlanError::GatewayMac { endpoint, .. } => {
+        PlanError::Address { endpoint, .. }
+        | PlanError::GatewayMac { endpoint, .. }
+        | PlanError::TakenMac { endpoint, .. } => {
             kind == Kind::Endpoint && endpoint == object.name()
         }
         PlanError::Vlans { network, .. } | PlanError::Mtu { network, .. } => {

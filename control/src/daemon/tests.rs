@@ -229,6 +229,19 @@ fn a_wrong_file_is_not_taken_up() {
 }
 
 #[test]
+fn a_reload_names_what_is_not_there() {
+    let mut world = World::new(WEB);
+    let late = "kind = \"device\"\ndevice = \"nobodys\"\nacl = [\"deny any to web-22\"]\n";
+    world.configure(&format!("{WEB}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{late}"));
+    let waiting = world.daemon.reload().unwrap().waiting;
+    assert!(world.endpoint("late")["waiting"].as_str().unwrap().contains("`nobodys`"));
+    assert!(
+        matches!(&waiting[..], [device, name] if device.contains("`nobodys`") && name.contains("`web-22`")),
+        "{waiting:?}"
+    );
+}
+
+#[test]
 fn the_file_is_served_whatever_was_made_at_run_time() {
     let mut world = World::new(WEB);
     world.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();

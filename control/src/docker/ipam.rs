@@ -17,7 +17,7 @@ use super::forgotten::is_own;
 use super::message::{CreateNetwork, OfAddress, RequestPool};
 use super::options::{self, PORT};
 use crate::cluster::private::Private;
-use crate::doors::{gateways, list};
+use crate::doors::{gateways, hold_to, list};
 
 /// The engine's networks whose addresses are heddle's have this in their `AddressSpace`.
 pub(super) const SPACE: &str = "heddle";
@@ -45,13 +45,11 @@ impl Driver {
         let name = name.ok_or(
             "heddle gives addresses of its own networks alone: say which one by --ipam-opt name=NAME",
         )?;
-        let offered = match self.find("networks", &name).await? {
-            Some(network) => self.offer(&name, &network, request),
-            None => {
-                let network = self.make_network(&name, body, request).await?;
-                self.offer(&name, &network, request)
-            }
+        let network = match self.find("networks", &name).await? {
+            Some(network) => network,
+            None => self.make_network(&name, body.clone(), request).await?,
         };
+        let offered = hold_to(&network, &body).and_then(|()| self.offer(&name, &network, request));
         if offered.is_err() && self.book.sharers(&name).is_empty() {
             self.give_up(&name).await?;
         }

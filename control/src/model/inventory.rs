@@ -190,6 +190,8 @@ pub(super) struct Planner<'a> {
     pub(super) published: Vec<PublishedRecord>,
     /// The addresses of each endpoint and service, by the name that it has as their owner.
     pub(super) addresses: HashMap<String, Vec<IpNet>>,
+    /// The addresses that nobody has any more who had them, by network.
+    given_up: HashSet<(String, IpAddr)>,
     /// Whether the underlay's MTU is known, not assumed.
     pub(super) underlay_is_measured: bool,
     pub(super) errors: Vec<PlanError>,
@@ -201,6 +203,7 @@ impl<'a> Planner<'a> {
         let next = Inventory { ids, ipam, vnis, drains, published, ..Inventory::default() };
         let (records, vnis, drains, published, addresses) = Default::default();
         let (underlay_is_measured, errors, old) = (false, Vec::new(), &current.model);
+        let given_up = HashSet::new();
         Self {
             old,
             next,
@@ -209,6 +212,7 @@ impl<'a> Planner<'a> {
             drains,
             published,
             addresses,
+            given_up,
             underlay_is_measured,
             errors,
         }
@@ -320,6 +324,7 @@ impl<'a> Planner<'a> {
         for (network, address, owner) in unwanted {
             let released = self.next.ipam.release(&network, address, &owner, now);
             self.records.extend(released);
+            self.given_up.insert((network, address));
         }
         self.next.ipam.forget_yielded();
     }
@@ -341,6 +346,10 @@ impl<'a> Planner<'a> {
     }
 
     fn claim(&mut self, network: &str, address: IpAddr, owner: &str, now: Duration) {
+        // What one gives up so that another has it need not rest.
+        if self.given_up.contains(&(network.to_owned(), address)) {
+            self.next.ipam.wake(network, address);
+        }
         let before = self.next.ipam.lease(network, address).cloned();
         let claim = self.next.ipam.claim(network, address, owner, now);
         self.take(owner, before, claim);
@@ -351,9 +360,8 @@ impl<'a> Planner<'a> {
             for family in [Family::V4, Family::V6] {
                 let has =
                     |addresses: &Vec<IpNet>| addresses.iter().any(|a| is_of(family, a.addr()));
-                let asked = port.addresses.iter().any(|address| is_of(family, address.ip));
-                let served = asked || self.addresses.get(&port.name).is_some_and(has);
-                if !served && self.has_subnet(&port.network, family) {
+                let served = self.addresses.get(&port.name).is_some_and(has);
+                if port.is_given(family) && !served && self.has_subnet(&port.network, family) {
                     let given = self.next.ipam.allocate(&port.network, family, &port.name, now);
                     self.take(&port.name, None, given);
                 }
@@ -387,6 +395,8 @@ impl<'a> Planner<'a> {
                 self.addresses.entry(owner.to_owned()).or_default().push(net);
                 self.records.extend((before != record.lease).then_some(record));
             }
+            // What is wrong with the network is said already.
+            Err(ipam::Error::NoNetwork(_)) if !self.errors.is_empty() => {}
             Err(source) => self.errors.push(PlanError::address(owner, source)),
         }
     }
@@ -399,8 +409,36 @@ impl<'a> Planner<'a> {
         // Those that ask for an address come first, so that nobody is given it by default.
         let (asking, others): (Vec<_>, Vec<_>) =
             desired.ports.iter().partition(|(_, port)| port.mac.is_some());
+        self.refuse_macs(&asking, &others);
         for (origin, port) in asking.into_iter().chain(others) {
             self.place_endpoint(*origin, port, &mut macs);
+        }
+    }
+
+    /// Refuses to take the address away that somebody has by default, and that others know him by.
+    fn refuse_macs(
+        &mut self,
+        asking: &[&(Origin, config::Port)],
+        others: &[&(Origin, config::Port)],
+    ) {
+        if asking.is_empty() {
+            return;
+        }
+        let mut had = HashMap::new();
+        for (_, port) in others {
+            let old = self.old.endpoints.get(&port.name);
+            if let Some(old) = old.filter(|old| old.spec.network == port.network) {
+                had.insert((&*port.network, old.mac), &port.name);
+            }
+        }
+        for (_, port) in asking {
+            let Some(mac) = port.mac else { continue };
+            let is_new = self.old.endpoints.get(&port.name).is_none_or(|old| old.mac != mac);
+            if let Some(owner) = had.get(&(&*port.network, mac)).filter(|_| is_new) {
+                let (endpoint, network) = (port.name.clone(), port.network.clone());
+                let owner = (*owner).clone();
+                self.errors.push(PlanError::TakenMac { endpoint, network, mac, owner });
+            }
         }
     }
 
@@ -474,7 +512,7 @@ fn numbers(model: &Model) -> (BTreeSet<SegmentId>, BTreeSet<PortId>) {
 }
 
 /// Whether a port keeps an address that it has: one that it asks for, or of a family in which it
-/// asks for none, the first that is still an endpoint's. The latter is added to `kept`.
+/// is given one, the first that is still an endpoint's. The latter is added to `kept`.
 fn keep(
     port: &config::Port,
     network: &config::Network,
@@ -485,12 +523,11 @@ fn keep(
         return true;
     }
     let family = Family::of(address);
-    let asks = port.addresses.iter().any(|asked| is_of(family, asked.ip));
     let has = kept.iter().any(|net| is_of(family, net.addr()));
     let subnet =
         network.subnet_of(address).filter(|s| s.is_host(address) && s.gateway != Some(address));
     match subnet {
-        Some(subnet) if !asks && !has && network.reservation(address).is_none() => {
+        Some(subnet) if port.is_given(family) && !has && network.reservation(address).is_none() => {
             kept.push(IpNet::new_assert(address, subnet.prefix.prefix_len()));
             true
         }

@@ -245,8 +245,12 @@ impl Planner<'_> {
         let least = Mtu::new(if v6 { IPV6_MTU } else { 68 })?;
         let old = self.old.networks.get(&spec.name).map(|old| &old.spec);
         let had = old.filter(|_| underlay.spec.mtu.is_none());
-        let had =
-            had.filter(|old| old.overlay.is_some_and(|o| o.derives_mtu == overlay.derives_mtu));
+        // Whoever has it encrypted from now on wants it to be as small as that takes.
+        let had = had.filter(|old| {
+            old.overlay.is_some_and(|old| {
+                (old.derives_mtu, old.encrypted) == (overlay.derives_mtu, overlay.encrypted)
+            })
+        });
         let had = had.map(|old| old.mtu);
         let wanted = match overlay.derives_mtu {
             true => least.max(most.unwrap_or(least)).max(had.unwrap_or(least)),

@@ -56,6 +56,18 @@ pub enum PlanError {
         /// The address.
         mac: MacAddr,
     },
+    /// An endpoint asks for the MAC address that another one was given.
+    #[error("endpoint `{endpoint}`: {mac} is that of `{owner}` in the network `{network}`")]
+    TakenMac {
+        /// The endpoint's name.
+        endpoint: String,
+        /// The network's name.
+        network: String,
+        /// The address.
+        mac: MacAddr,
+        /// Who has it.
+        owner: String,
+    },
     /// The underlay has no address, and neither has its device.
     #[error(
         "[underlay]: {device} has no {family:?} address: give it one, or name the host's own with \

@@ -296,7 +296,7 @@ impl Stepper<'_> {
         Some(())
     }
 
-    /// The addresses that a new port asks for, and one of each other family that its network has.
+    /// The addresses that a new port asks for, and those that it is given.
     fn lease(
         &mut self,
         port: &config::Port,
@@ -312,9 +312,8 @@ impl Stepper<'_> {
             given.push(ipam.claim(&port.network, address.ip, name, now));
         }
         for family in [Family::V4, Family::V6] {
-            let asked = port.addresses.iter().any(|address| is_of(family, address.ip));
-            let subnets = &network.spec.subnets;
-            if !asked && subnets.iter().any(|subnet| is_of(family, subnet.prefix.network())) {
+            let mut subnets = network.spec.subnets.iter();
+            if port.is_given(family) && subnets.any(|one| is_of(family, one.prefix.network())) {
                 given.push(ipam.allocate(&port.network, family, name, now));
             }
         }

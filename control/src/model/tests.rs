@@ -410,3 +410,29 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn an_address_goes_from_one_name_to_another_at_once() {
+    let first = plan(&Inventory::default(), BASE, 0).next;
+    let renamed = BASE.replace("name = \"b\"", "name = \"c\"");
+    let next = plan(&first, &renamed, 1).next;
+    assert_eq!(addresses(&next, "c")[0], "10.0.9.2/24");
+    assert!(next.model().endpoints.get("b").is_none());
+}
+
+#[test]
+fn nobody_takes_the_mac_of_one_who_runs() {
+    let first = plan(&Inventory::default(), BASE, 0).next;
+    let [mac, other] = ["02:42:0a:00:09:03", "02:42:0a:00:09:07"];
+    let with = |mac| {
+        format!(
+            "{BASE}[[port]]\nnetwork = \"lan\"\nname = \"c\"\nkind = \"memory\"\nmac = \"{mac}\"\n"
+        )
+    };
+    let refused = first.plan(&desired(&with(mac)), at(1)).unwrap_err();
+    assert!(matches!(&refused[..], [PlanError::TakenMac { owner, .. }] if owner == "a"));
+    let both = plan(&first, &with(other), 1).next;
+    // Who had one first keeps it.
+    let next = plan(&both, &with(other), 2).next;
+    assert_eq!(next.model(), both.model());
+}

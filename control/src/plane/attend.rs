@@ -105,7 +105,8 @@ impl Port {
         }
     }
 
-    fn reason(&self) -> Option<&str> {
+    /// Why it is not served, if it waits for its device.
+    pub fn reason(&self) -> Option<&str> {
         match &self.device {
             Device::Waiting { reason, .. } => Some(reason),
             _ => None,

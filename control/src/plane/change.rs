@@ -34,7 +34,6 @@ impl Port {
             self.lose(plane, "it is to be driven otherwise")?;
             return self.serve(plane);
         }
-        self.take_in_published(plane)?;
         self.take_in_esp(plane)?;
         self.adapt(plane);
         self.measure();

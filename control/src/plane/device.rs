@@ -178,6 +178,7 @@ impl Site {
             let mut netlink = Netlink::open()?;
             for link in netlink.links()? {
                 if link.alias.as_ref() == Some(&self.alias) {
+                    netlink.remove_source_routes(link.index)?;
                     netlink.delete(link.index)?;
                 }
             }
@@ -221,14 +222,15 @@ pub(super) fn prepare(
         netlink.remove_queue(link.index)?;
     }
     netlink.set_queue_length(link.index, QUEUE_LENGTH)?;
-    for address in &wanted.addresses {
-        netlink.add_address(link.index, (address.addr(), address.prefix_len()))?;
-    }
     for stale in netlink.addresses(link.index)? {
         let wanted = wanted.addresses.iter().any(|net| (net.addr(), net.prefix_len()) == stale);
         if !wanted && !is_link_local(stale.0) {
             netlink.remove_address(link.index, stale)?;
         }
+    }
+    // Last, since others of a subnet may go with its first address (`net.ipv4.conf.all.promote_secondaries`).
+    for address in &wanted.addresses {
+        netlink.add_address(link.index, (address.addr(), address.prefix_len()))?;
     }
     Ok(())
 }
@@ -246,7 +248,7 @@ pub(super) fn set_up(
     netlink.set_up(link.index)?;
     for v6 in [false, true] {
         match wanted.gateways.iter().find(|gateway| gateway.is_ipv6() == v6) {
-            Some(gateway) => netlink.add_default_route(*gateway, link.index)?,
+            Some(gateway) => netlink.offer_default_route(*gateway, link.index)?,
             None => netlink.remove_default_route(v6, link.index)?,
         }
     }

@@ -19,6 +19,7 @@ use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::{self, Frames, Membership, Options, Socket};
 use dataplane::port::af_xdp::{self, Meter};
 use dataplane::port::udp;
+use dataplane::wire;
 use dataplane::worker::Handle;
 use pipelines::switch::Switch;
 
@@ -122,8 +123,7 @@ pub enum Why {
 ///
 /// [`DriveError`]; nothing stays open.
 pub(super) fn open(task: &Task<'_>) -> Result<Opened, DriveError> {
-    let has_zero_copy = || task.netns.run(|| netdev::has_zero_copy(task.link.index));
-    match choose(&task.claim, task.link.kind.as_deref(), || Ok(has_zero_copy()??))? {
+    match choice(task)? {
         (By::Xdp, Why::Hardware) => match open_xdp(task, Why::Hardware) {
             Err(error) if error.is_of_the_device() => {
                 tracing::info!(device = task.link.name, %error, "AF_XDP can't be had");
@@ -134,6 +134,24 @@ pub(super) fn open(task: &Task<'_>) -> Result<Opened, DriveError> {
         (By::Xdp, why) => open_xdp(task, why),
         (By::Sockets, why) => open_sockets(task, why),
     }
+}
+
+/// Opens sockets of the network stack on a device that was driven by them before ports were published.
+///
+/// # Errors
+///
+/// [`DriveError`]; nothing stays open.
+pub(super) fn reopen_sockets(task: &Task<'_>) -> Result<Opened, DriveError> {
+    let why = match choice(task)? {
+        (By::Xdp, _) => Why::NoXdp,
+        (By::Sockets, why) => why,
+    };
+    open_sockets(task, why)
+}
+
+fn choice(task: &Task<'_>) -> Result<(By, Why), DriveError> {
+    let has_zero_copy = || Ok(task.netns.run(|| netdev::has_zero_copy(task.link.index))??);
+    choose(&task.claim, task.link.kind.as_deref(), has_zero_copy)
 }
 
 /// By what a device can be driven.
@@ -181,12 +199,20 @@ fn open_packet(task: &Task<'_>, frames: Frames, why: Why) -> Result<Opened, Driv
     Ok(Opened { places: sockets.into_iter().map(here).collect(), drive: Drive::Packet(why) })
 }
 
-/// Sockets find their way by themselves: the device is there to be named, and watched.
+/// Sockets find their way by themselves: the device is there to be named, and watched. Those for ESP are tried again later if
+/// they can't be had.
 fn open_udp(task: &Task<'_>, tunnels: &Tunnels, why: Why) -> Result<Opened, DriveError> {
-    let queues =
-        udp_queues(task.netns, task.workers.len(), task.port, tunnels.address, tunnels.port)?;
-    let drive = Drive::Udp { why, esp: esp::Sockets::Unwanted, refused: None };
-    Ok(Opened { places: queues.map(Place::Here).collect(), drive })
+    let open = |port| udp_queues(task.netns, task.workers.len(), task.port, tunnels.address, port);
+    let clear = open(tunnels.port)?;
+    let sealed = if tunnels.sealed { open(wire::esp::UDP_PORT).ok() } else { None };
+    let (esp, places) = match sealed {
+        Some(sealed) => {
+            let both = clear.zip(sealed).map(|(clear, sealed)| udp::Both::new([clear, sealed]));
+            (esp::Sockets::Open, both.map(|both| Place::Here(Box::new(both))).collect())
+        }
+        None => (esp::Sockets::Unwanted, clear.map(Place::Here).collect()),
+    };
+    Ok(Opened { places, drive: Drive::Udp { why, esp, refused: None } })
 }
 
 /// Opens sockets on a UDP port of an address, by worker.
@@ -221,8 +247,7 @@ fn packet_sockets(
 }
 
 impl Drive {
-    /// Lets the device go: nothing of heddle's stays on it. To be called when no worker has a
-    /// queue of it any more.
+    /// Lets the device go: nothing of heddle's stays on it, and queues that workers still have get nothing more.
     ///
     /// # Errors
     ///

@@ -479,6 +479,11 @@ impl Port {
             }
             Device::Tap { .. } | Device::Memory(_) => return,
         };
+        self.stop(plane, drive);
+    }
+
+    /// Takes off the device what has driven it.
+    pub(super) fn stop(&mut self, plane: &Plane, drive: Drive) {
         if let Drive::Xdp { meters, .. } = &drive {
             self.closed = Some(self.closed.unwrap_or_default().with(meters));
         }

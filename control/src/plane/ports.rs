@@ -261,6 +261,24 @@ impl Ports {
         copies.map(|copy| copy.map(|(door, socket)| (door, files.add(socket)))).collect()
     }
 
+    /// Has the underlay be driven as published ports need it now, once it is known by which frames packets leave. Answers
+    /// whether that was to be done.
+    ///
+    /// # Errors
+    ///
+    /// [`WorkerError`] when a worker is gone.
+    pub fn take_in_published(
+        &mut self,
+        plane: &Plane,
+        underlay: PortId,
+    ) -> Result<bool, WorkerError> {
+        let port = self.ports.get_mut(&underlay).filter(|port| port.is_behind());
+        let Some(port) = port else { return Ok(false) };
+        port.take_in_published(plane)?;
+        port.take_in_esp(plane)?;
+        Ok(true)
+    }
+
     /// Looks after containers and devices that came, went, or were replaced by others of the same
     /// name. Answers whether anything was heard of the host's own devices.
     ///

@@ -9,7 +9,7 @@ use dataplane::worker::WorkerError;
 use super::Plane;
 use super::attend::AGAIN;
 use super::claim::Claim;
-use super::drive::{self, Drive, DriveError, Opened, Why};
+use super::drive::{self, Drive, DriveError, Opened, Task, Why};
 use super::port::{Device, Port};
 
 /// The longest time until AF_XDP is tried again: with some hardware each try interrupts the link.
@@ -32,6 +32,17 @@ impl fmt::Display for Refused {
 }
 
 impl Port {
+    /// Whether an underlay is still driven as it was before ports were published, or were no more. What could not be had is
+    /// not counted.
+    pub fn is_behind(&self) -> bool {
+        let publishes = self.wish.claim().is_some_and(|claim| claim.publishes());
+        match &self.device {
+            Device::Driven { drive: Drive::Udp { refused: None, .. }, .. } => publishes,
+            Device::Driven { drive: Drive::Xdp { why: Why::Published, .. }, .. } => !publishes,
+            _ => false,
+        }
+    }
+
     /// Has an underlay be driven as published ports need it. If that can't be had, networks go on by UDP sockets, and it is tried
     /// again.
     pub(super) fn take_in_published(&mut self, plane: &Plane) -> Result<(), WorkerError> {
@@ -41,12 +52,11 @@ impl Port {
             // The heddle before this one still has its queues.
             _ if plane.is_heir() => Ok(()),
             Drive::Xdp { why: Why::Published, .. } if !claim.publishes() => {
-                self.lose(plane, "no port is published any more")?;
-                self.serve(plane)
+                self.exchange(plane, drive::reopen_sockets)
             }
             Drive::Udp { refused, .. } if claim.publishes() => match refused {
                 Some(Refused { tried, pause, .. }) if tried.elapsed() < *pause => Ok(()),
-                _ => self.exchange(plane),
+                _ => self.exchange(plane, |task| drive::open_xdp(task, Why::Published)),
             },
             Drive::Udp { refused, .. } => {
                 *refused = None;
@@ -56,14 +66,17 @@ impl Port {
         }
     }
 
-    /// Puts AF_XDP in the place of UDP sockets. What comes meanwhile waits in its queues, and the old ones are emptied before
-    /// they are closed.
-    fn exchange(&mut self, plane: &Plane) -> Result<(), WorkerError> {
+    /// Has the device be driven in another way. What comes meanwhile waits in the new queues, and the old ones are emptied
+    /// before they are closed.
+    fn exchange(
+        &mut self,
+        plane: &Plane,
+        open: impl FnOnce(&Task<'_>) -> Result<Opened, DriveError>,
+    ) -> Result<(), WorkerError> {
         let Device::Driven { link, .. } = &self.device else { return Ok(()) };
         let Some(claim) = self.wish.claim() else { return Ok(()) };
-        let opened = self.home(plane).map_err(DriveError::from).and_then(|home| {
-            drive::open_xdp(&self.task(plane, &home, link, claim), Why::Published)
-        });
+        let opened = self.home(plane).map_err(DriveError::from);
+        let opened = opened.and_then(|home| open(&self.task(plane, &home, link, claim)));
         let Opened { places, drive } = match opened {
             Ok(opened) => opened,
             Err(error) => {
@@ -71,9 +84,10 @@ impl Port {
                 return Ok(());
             }
         };
-        if let Device::Driven { drive: before, .. } = &mut self.device {
-            *before = drive;
-        }
+        let Device::Driven { drive: current, .. } = &mut self.device else { return Ok(()) };
+        let before = std::mem::replace(current, drive);
+        // From here on, nothing comes to the old queues.
+        self.stop(plane, before);
         match self.attach(plane, places) {
             Err(error) if !matches!(error, WorkerError::Ended(_)) => {
                 // Opened anew as soon as it can be.

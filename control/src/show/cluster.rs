@@ -112,12 +112,19 @@ impl View {
         let columns = ["host", "name", "role", "state", "address", "fingerprint"];
         let columns = columns.map(|column| (column, Align::Left));
         let mut table = Table::new(&columns, "this host belongs to no cluster");
+        let is_dead = |member: &Member| member.state == Liveness::Dead;
+        let deciding = self.members.iter().filter(|member| member.decides);
+        let (dead, others): (Vec<_>, Vec<_>) = deciding.partition(|member| is_dead(member));
+        let can_decide = others.len() > dead.len();
         for member in &self.members {
             let own = if self.host == Some(member.host) { " (this one)" } else { "" };
             let role = match (member.role, member.decides, member.leads) {
                 (Role::Worker, false, _) => "worker",
                 (Role::Worker, true, _) => "worker soon",
                 (Role::Manager, false, _) => "manager soon",
+                (Role::Manager, true, _) if !can_decide && !is_dead(member) => {
+                    "manager, no majority"
+                }
                 (Role::Manager, true, false) => "manager",
                 (Role::Manager, true, true) => "manager, leads",
             };
@@ -172,6 +179,11 @@ mod tests {
             "3     host-3             worker          dead 67s   192.0.2.3:7946",
         ];
         assert_eq!(lines, expected);
+        let mut parted = view.clone();
+        parted.members[1].decides = true;
+        parted.members[1].state = Liveness::Dead;
+        let text = parted.table().to_string();
+        assert!(text.contains("manager, no majority  alive") && !text.contains("leads"), "{text}");
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(serde_json::from_value::<View>(json).unwrap(), view);
         let alone = View {

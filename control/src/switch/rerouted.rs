@@ -62,8 +62,15 @@ impl Switch {
         Ok(())
     }
 
+    /// Takes up how peers and hosts outside are reached now.
+    pub(super) fn find_ways(&mut self) -> Result<(), SwitchError> {
+        let rerouted = self.scout.find(&self.ports, self.inventory.model(), &mut self.ways);
+        self.reroute(&rerouted)?;
+        self.lead_out()
+    }
+
     /// Has workers go by other ways to hosts outside, if any are.
-    pub(super) fn lead_out(&mut self) -> Result<(), SwitchError> {
+    fn lead_out(&mut self) -> Result<(), SwitchError> {
         let (tables, model) = (self.plane.tables(), self.inventory.model());
         let tables = compile::lead_out(&tables, model, &self.ways);
         tables.map_or(Ok(()), |tables| Ok(self.plane.publish(tables)?))

@@ -25,8 +25,10 @@ impl Scout {
     /// Takes up how peers are reached now, by a port that may be driven otherwise than before. What
     /// the kernel does not say now is asked again with the next call.
     pub(super) fn find(&mut self, ports: &Ports, model: &Model, ways: &mut Ways) -> Rerouted {
-        let is_raw = |underlay: &Underlay| ports.port(underlay.id).is_some_and(Port::is_raw);
-        let Some(underlay) = model.underlay.as_ref().filter(|underlay| is_raw(underlay)) else {
+        // Sockets take frames that are written whole, too.
+        let is_raw = |port: &Port| port.is_raw() || port.is_behind();
+        let is_raw = |underlay: &&Arc<Underlay>| ports.port(underlay.id).is_some_and(is_raw);
+        let Some(underlay) = model.underlay.as_ref().filter(is_raw) else {
             self.close();
             ways.look_beyond(None);
             let other = ways.leave_to_sockets();

@@ -246,8 +246,6 @@ mod tests {
     fn leftovers_of_a_dead_process_go_and_only_those() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let dead = Identity::of(child.id()).unwrap();
-        child.kill().unwrap();
-        child.wait().unwrap();
         let prefix = format!("{PREFIX}-{}-{}-0", dead.pid, dead.start);
         let (ours, other) = (format!("{prefix}-web-1"), format!("hdlx-{}", std::process::id()));
         Netns::create(&ours).unwrap();
@@ -258,6 +256,9 @@ mod tests {
         let orphan_identity = Identity::of(orphan.id()).unwrap();
         let record = directory.join(format!("{}.pid", orphan.id()));
         fs::write(record, orphan_identity.start.to_string()).unwrap();
+        // Until now it could have come back for them: others that look for leftovers meanwhile leave them alone, too.
+        child.kill().unwrap();
+        child.wait().unwrap();
 
         remove_leftovers();
         let ended = orphan.wait().unwrap();

@@ -4,6 +4,7 @@
 use dataplane::sync::Arc;
 use loom::thread;
 
+use super::outside::Outside;
 use super::*;
 
 fn table() -> Arc<Table> {
@@ -83,8 +84,9 @@ fn loom_no_two_have_the_same_port_outside() {
             service: Socket { port: 0, ..connection(1, 2).service },
             ..connection(443, own)
         };
-        let other = thread::spawn(move || theirs.insert_outward(&outward(1), Tick(9)));
-        let ours = table.insert_outward(&outward(2), Tick(9));
+        let outside = Outside::Own;
+        let other = thread::spawn(move || theirs.insert_outward(&outward(1), outside, Tick(9)));
+        let ours = table.insert_outward(&outward(2), outside, Tick(9));
         let theirs = other.join().unwrap();
         let (Inserted::New(ours), Inserted::New(theirs)) = (ours, theirs) else {
             assert!([ours, theirs].contains(&Inserted::Busy), "{ours:?} {theirs:?}");
@@ -92,7 +94,7 @@ fn loom_no_two_have_the_same_port_outside() {
         };
         assert_ne!(ours.service, theirs.service);
         for one in [ours, theirs] {
-            let found = table.inward(one.protocol, one.client, one.service, Tick(9));
+            let found = table.inward(one.protocol, one.client, (one.service, outside), Tick(9));
             assert_eq!(found.map(|found| found.connection), Some(one));
         }
     });

@@ -6,21 +6,77 @@
 //! for, the endpoint is the backend, and the service is how it is known outside.
 
 use dataplane::ids::SegmentId;
+use dataplane::sync::Ordering;
 use dataplane::time::Tick;
 
-use super::{Connection, Found, Inserted, Socket, Table, mix};
+use super::{Connection, Found, Inserted, Socket, State, Table, first_free, mix};
 
-/// The ports that endpoints have outside: the last 4,096, beyond those that hosts give their own connections
-/// (Linux: 32,768 to 60,999).
+/// The ports that endpoints have at an address which is not heddle's alone: the last 4,096, beyond those that hosts give
+/// their own connections (Linux: 32,768 to 60,999). At other addresses heddle itself has them.
 pub const PORTS: std::ops::RangeInclusive<u16> = FIRST..=u16::MAX;
 
 const FIRST: u16 = 0xf000;
-/// Bits of a port that tell the lane.
-const LANE: u32 = 8;
-/// Ports of a lane, as many as two buckets have places: who finds a place finds a port.
-const CHOICES: u16 = 16;
-const _: () = assert!(2 * super::WAYS <= CHOICES as usize);
-const _: () = assert!(FIRST as usize + (CHOICES as usize) * (1 << LANE) == 1 << 16);
+/// Ports below are for who may have them (`net.ipv4.ip_unprivileged_port_start`).
+const UNPRIVILEGED: u16 = 1024;
+/// Where ports are few, who finds a place finds a port.
+const _: () = assert!(2 * super::WAYS <= Outside::Shared.choices() as usize);
+
+/// Whose the address is as which endpoints are known outside.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Outside {
+    /// Also that of others, who leave [`PORTS`] to endpoints.
+    Shared,
+    /// heddle's alone. Endpoints keep their ports where nobody else has them, so that who uses one again is known by his
+    /// sequence numbers and timestamps (RFC 6191) to a host that still waits for the end of the connection before.
+    Own,
+}
+
+impl Outside {
+    /// Bits of a port that tell the lane.
+    const fn bits(self) -> u32 {
+        match self {
+            Self::Shared => 8,
+            Self::Own => 13,
+        }
+    }
+
+    /// Ports of a lane.
+    const fn choices(self) -> u16 {
+        match self {
+            Self::Shared => 1 << (12 - self.bits()),
+            Self::Own => 1 << (16 - self.bits()),
+        }
+    }
+
+    /// Whether endpoints may have this port.
+    #[inline(always)]
+    pub fn has(self, port: u16) -> bool {
+        match self {
+            Self::Shared => PORTS.contains(&port),
+            Self::Own => (UNPRIVILEGED..FIRST).contains(&port),
+        }
+    }
+
+    /// The lane of a port. Linux gives connections even ports as long as there are some.
+    const fn lane(self, port: u16) -> u16 {
+        let bits = match self {
+            Self::Shared => port,
+            Self::Own => port >> 1,
+        };
+        bits & ((1 << self.bits()) - 1)
+    }
+
+    /// The ports of a lane for an endpoint's, the best first: its own, and others that few have by themselves.
+    fn ports(self, lane: u16, own: u16) -> impl Iterator<Item = u16> {
+        let choice = move |number: u16| match self {
+            Self::Shared => FIRST | number << self.bits() | lane,
+            Self::Own => number >> 1 << (self.bits() + 1) | lane << 1 | number & 1,
+        };
+        let kept = Some(own).filter(|_| self == Self::Own && self.lane(own) == lane);
+        let others = (2..self.choices()).chain(0..2).map(choice);
+        kept.into_iter().chain(others).filter(move |port| self.has(*port))
+    }
+}
 
 /// An endpoint's packet for a host outside, or one that comes back.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,79 +92,129 @@ pub struct Outward {
 }
 
 impl Outward {
-    fn is_of(&self, connection: &Connection) -> bool {
+    fn is_of(&self, connection: &Connection, outside: Outside) -> bool {
         let Connection { segment, protocol, client, backend, service, .. } = *connection;
         let found = Self { segment, protocol, own: backend, remote: client };
-        *self == found && PORTS.contains(&service.port)
+        *self == found && outside.has(service.port)
     }
 }
 
 impl Table {
     /// The connection that an endpoint's packet belongs to, as whomever it is known outside.
     #[inline]
-    pub fn outward(&self, packet: &Outward, now: Tick) -> Option<Found<'_>> {
-        let hash = self.lane_hash(self.lane(packet), packet.protocol, packet.remote);
-        self.search(hash, now, |connection| packet.is_of(connection))
+    pub fn outward(&self, packet: &Outward, outside: Outside, now: Tick) -> Option<Found<'_>> {
+        self.lanes(packet, outside).find_map(|lane| {
+            let hash = self.lane_hash(lane, outside, packet.protocol, packet.remote);
+            self.search(hash, now, |connection| packet.is_of(connection, outside))
+        })
     }
 
-    /// The connection that a packet from outside belongs to.
+    /// The connection that a packet from outside belongs to, which is for `known`.
     #[inline]
     pub fn inward(
         &self,
         protocol: u8,
         remote: Socket,
-        outside: Socket,
+        (known, outside): (Socket, Outside),
         now: Tick,
     ) -> Option<Found<'_>> {
-        if !PORTS.contains(&outside.port) {
+        if !outside.has(known.port) {
             return None;
         }
-        let hash = self.lane_hash(outside.port & ((1 << LANE) - 1), protocol, remote);
+        let hash = self.lane_hash(outside.lane(known.port), outside, protocol, remote);
         self.search(hash, now, |connection| {
             (connection.protocol, connection.client, connection.service)
-                == (protocol, remote, outside)
+                == (protocol, remote, known)
+        })
+    }
+
+    /// Whether an endpoint's new connection would get a port that no connection has had lately.
+    pub fn has_port(&self, packet: &Outward, outside: Outside, now: Tick) -> bool {
+        self.lanes(packet, outside).any(|lane| {
+            let hash = self.lane_hash(lane, outside, packet.protocol, packet.remote);
+            let (first, second) = self.both(hash);
+            self.free(first, second, now).is_some()
         })
     }
 
     /// Adds a connection to the outside, whose service has the address that is seen there. It gets a port that no
     /// other connection with the same host and port has.
-    pub fn insert_outward(&self, connection: &Connection, now: Tick) -> Inserted {
-        let Connection { segment, protocol, client: remote, backend: own, service, .. } =
-            *connection;
+    pub fn insert_outward(&self, connection: &Connection, outside: Outside, now: Tick) -> Inserted {
+        let Connection { segment, protocol, client: remote, backend: own, .. } = *connection;
         let packet = Outward { segment, protocol, own, remote };
-        let lane = self.lane(&packet);
-        let hash = self.lane_hash(lane, protocol, remote);
+        let mut inserted = Inserted::Full;
+        // Nobody gives way as long as one of the lanes has room.
+        for others_stay in [true, false] {
+            for lane in self.lanes(&packet, outside) {
+                inserted = self.insert_in((lane, others_stay), &packet, (connection, outside), now);
+                if !matches!(inserted, Inserted::Clash | Inserted::Full) {
+                    return inserted;
+                }
+            }
+        }
+        inserted
+    }
+
+    fn insert_in(
+        &self,
+        (lane, others_stay): (u16, bool),
+        packet: &Outward,
+        (connection, outside): (&Connection, Outside),
+        now: Tick,
+    ) -> Inserted {
+        let Outward { protocol, own, remote, .. } = *packet;
+        let service = connection.service;
+        let hash = self.lane_hash(lane, outside, protocol, remote);
         let (first, second) = self.both(hash);
         let Some(_locked) = self.locks.try_both(first, second) else { return Inserted::Busy };
-        if let Some(found) = self.search(hash, now, |other| packet.is_of(other)) {
+        if let Some(found) = self.outward(packet, outside, now) {
             return Inserted::Known(found.connection);
         }
-        let Some(place) = self.room(hash, now) else { return Inserted::Full };
-        let at = |choice: u16| Socket { port: FIRST | choice << LANE | lane, ..service };
-        let is_free = |outside: &Socket| self.inward(protocol, remote, *outside, now).is_none();
-        let outside = (0..CHOICES).map(at).find(is_free);
-        // All are taken only if the place is as well, with one of them.
-        let Some(service) = outside.or_else(|| self.yielded(place.0, service)) else {
-            return Inserted::Clash;
+        let room = if others_stay { self.vacant(hash, now) } else { self.room(hash, now) };
+        let Some((place, state)) = room else { return Inserted::Full };
+        // What gives way leaves its port, too.
+        let Some(state) = self.vacate(place, state, now) else { return Inserted::Busy };
+        let who_has =
+            |port: u16| self.inward(protocol, remote, (Socket { port, ..service }, outside), now);
+        let mut ports = outside.ports(lane, own.port);
+        let port = if others_stay {
+            ports.find(|port| who_has(*port).is_none())
+        } else {
+            first_free(ports, who_has, now)
         };
-        self.fill(place, hash, Connection { service, source: remote.port, ..*connection }, now)
+        let Some(port) = port else { return Inserted::Clash };
+        let service = Socket { port, ..service };
+        let connection = Connection { service, source: remote.port, ..*connection };
+        self.fill((place, state), hash, connection, now)
     }
 
-    /// How the connection that gives way there is known outside.
-    fn yielded(&self, (bucket, way): (usize, usize), service: Socket) -> Option<Socket> {
-        let yielded = Connection::read(&self.lines[bucket * super::LINES + 1 + way]).service;
-        (yielded.address == service.address && PORTS.contains(&yielded.port)).then_some(yielded)
+    /// Ends the connection that is at a place, if one is. `None` if its state has changed.
+    fn vacate(&self, (bucket, way): (usize, usize), state: State, now: Tick) -> Option<State> {
+        if !state.is_alive(now) {
+            return Some(state);
+        }
+        let place = &self.lines[bucket * super::LINES].0[way];
+        let (ended, relaxed) = (state.ended(), Ordering::Relaxed);
+        place.compare_exchange(state.0, ended.0, relaxed, relaxed).ok()?;
+        Some(ended)
     }
 
-    fn lane(&self, packet: &Outward) -> u16 {
-        let [high, low] = packet.own.address.to_words();
-        let rest = u64::from(packet.segment.0) << 16 | u64::from(packet.own.port);
-        let hash = mix(mix(high ^ self.seed).wrapping_add(low) ^ rest.rotate_left(29));
-        u16::try_from(hash >> (64 - LANE)).unwrap_or_default()
+    /// Where an endpoint's connection may be: in the lane of its own port, if it may have that outside; and in one that
+    /// follows from all that it is, since many may have the same port, as all servers of a kind do.
+    fn lanes(&self, packet: &Outward, outside: Outside) -> impl Iterator<Item = u16> {
+        let Outward { segment, own, .. } = *packet;
+        let kept = (outside == Outside::Own).then(|| outside.lane(own.port));
+        kept.into_iter().chain(std::iter::once_with(move || {
+            let [high, low] = own.address.to_words();
+            let rest = u64::from(segment.0) << 16 | u64::from(own.port);
+            let hash = mix(mix(high ^ self.seed).wrapping_add(low) ^ rest.rotate_left(29));
+            u16::try_from(hash >> (64 - outside.bits())).unwrap_or_default()
+        }))
     }
 
     /// Lanes are where networks are for connections to services, and must not be taken for them.
-    fn lane_hash(&self, lane: u16, protocol: u8, remote: Socket) -> u64 {
-        mix(!self.hash(SegmentId(lane), protocol, remote))
+    fn lane_hash(&self, lane: u16, outside: Outside, protocol: u8, remote: Socket) -> u64 {
+        let lane = SegmentId(lane | u16::from(outside == Outside::Own) << 15);
+        mix(!self.hash(lane, protocol, remote))
     }
 }

@@ -30,6 +30,8 @@ pub enum Phase {
     ClientGone = 8,
     /// The same of the backend.
     BackendGone = 9,
+    /// It seemed open, but the backend has accepted once more, as somebody says: it is open if the client speaks on.
+    Doubted = 10,
 }
 
 impl Phase {
@@ -46,6 +48,8 @@ pub enum Turn {
     Asked,
     /// Nothing but that it is in use.
     Spoken,
+    /// The backend accepts, perhaps once more: it still waits for the end of the handshake.
+    Accepted,
     /// The backend answers.
     Answered,
     /// The client has finished.
@@ -68,6 +72,7 @@ impl Turn {
             (fin, true) if fin & tcp::FIN != 0 => Self::ClientDone,
             (fin, false) if fin & tcp::FIN != 0 => Self::BackendDone,
             (syn, true) if syn & tcp::SYN != 0 => Self::Asked,
+            (syn, false) if syn & tcp::SYN != 0 => Self::Accepted,
             (_, true) => Self::Spoken,
             (_, false) => Self::Answered,
         }
@@ -95,7 +100,8 @@ impl State {
             6 => Phase::BackendDone,
             7 => Phase::Closing,
             8 => Phase::ClientGone,
-            _ => Phase::BackendGone,
+            9 => Phase::BackendGone,
+            _ => Phase::Doubted,
         }
     }
 
@@ -109,8 +115,13 @@ impl State {
     #[inline(always)]
     pub(super) const fn is_alive(self, now: Tick) -> bool {
         // The clocks of two workers need not step together: half of all distances are ahead.
-        let left = self.until().0.wrapping_sub(now.0);
-        self.0 >> 32 & 0xff > Phase::Filling as u64 && left <= u32::MAX / 2
+        self.0 >> 32 & 0xff > Phase::Filling as u64 && self.left(now) <= u32::MAX / 2
+    }
+
+    /// Seconds until its time is over.
+    #[inline(always)]
+    pub(super) const fn left(self, now: Tick) -> u32 {
+        self.until().0.wrapping_sub(now.0)
     }
 
     /// Whether nobody has filled the place anew.
@@ -123,7 +134,7 @@ impl State {
     pub(super) const fn gives_way(self) -> Option<u8> {
         match self.phase() {
             phase if phase.is_over() => Some(0),
-            Phase::Opening | Phase::Answered => Some(1),
+            Phase::Opening | Phase::Answered | Phase::Doubted => Some(1),
             _ => None,
         }
     }
@@ -157,6 +168,8 @@ impl State {
     ///
     /// Sequence numbers are not known here, so anybody can forge a reset. One that its receiver does not believe
     /// (RFC 5961, 3.2) changes nothing for long: who has seemed to give up speaks on. That alone does not open a connection.
+    /// Nor does a forged end of a handshake last: the backend does not believe it, and accepts once more. A client that is
+    /// there acknowledges that (RFC 5961, 4.2).
     #[inline(never)]
     pub(super) fn after(self, turn: Turn, connection: &Connection, now: Tick) -> Self {
         let phase = match (self.phase(), turn) {
@@ -169,6 +182,8 @@ impl State {
             (Phase::ClientGone, Turn::Spoken) | (Phase::BackendGone, Turn::Answered) => Phase::Open,
             (over, Turn::Asked) if over.is_over() => Phase::Opening,
             (over, _) if over.is_over() => over,
+            (Phase::Opening | Phase::Answered, Turn::Accepted) => Phase::Answered,
+            (_, Turn::Accepted) => Phase::Doubted,
             (Phase::BackendDone, Turn::ClientDone) | (Phase::ClientDone, Turn::BackendDone) => {
                 Phase::Closing
             }
@@ -179,7 +194,9 @@ impl State {
             (Phase::Opening, Turn::Answered) if connection.protocol == protocol::TCP => {
                 Phase::Answered
             }
-            (Phase::Opening, Turn::Answered) | (Phase::Answered, Turn::Spoken) => Phase::Open,
+            (Phase::Opening, Turn::Answered) | (Phase::Answered | Phase::Doubted, Turn::Spoken) => {
+                Phase::Open
+            }
             (phase, _) => phase,
         };
         let left = now.age(self.until());

@@ -111,6 +111,13 @@ fn a_backend_can_tell_connections_from_one_port_apart() {
     };
     assert_eq!(table.insert(&of_sctp(1), Tick(9)), Inserted::New(of_sctp(1)));
     assert_eq!(table.insert(&of_sctp(2), Tick(9)), Inserted::Clash);
+    // There is room again when one of them is over, even if it would last longer.
+    let third = Connection { source: sources[2], ..connection(socket(5, 1000), 12, 2) };
+    let about = question(&third, Way::ToService(third.service));
+    table.find(&about, Tick(9)).unwrap().note(Turn::ClientReset, Tick(9));
+    let later = Connection { source: third.source, ..connection(socket(5, 1000), 16, 2) };
+    assert_eq!(table.insert(&later, Tick(9)), Inserted::New(later));
+    assert!(table.find(&about, Tick(9)).is_none());
 }
 
 #[test]
@@ -222,6 +229,28 @@ fn a_forged_reset_ends_nothing_and_a_real_one_does() {
 }
 
 #[test]
+fn a_handshake_that_the_backend_does_not_believe_holds_no_place() {
+    use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
+    let (asks, accepts) = (|flags| Turn::of(flags, true), Turn::of(SYN | ACK, false));
+    let lasts = |turns: &[Turn]| {
+        let (table, connection) = (table(64), connection(socket(5, 1000), 1, 2));
+        assert_eq!(table.insert(&connection, Tick(0)), Inserted::New(connection));
+        let question = question(&connection, Way::ToService(connection.service));
+        for turn in turns {
+            table.find(&question, Tick(0)).unwrap().note(*turn, Tick(0));
+        }
+        find(&table, &connection, Tick(70)).is_some()
+    };
+    assert!(!lasts(&[accepts, asks(ACK), accepts]));
+    assert!(!lasts(&[accepts, asks(FIN | ACK), accepts]));
+    assert!(!lasts(&[accepts, asks(ACK), Turn::of(RST, false), accepts]));
+    assert!(lasts(&[accepts, asks(ACK)]));
+    assert!(lasts(&[accepts, asks(ACK), accepts, asks(ACK)]), "the first one was lost");
+    let forged = [accepts, asks(ACK), accepts, Turn::of(RST, false), Turn::of(ACK, false)];
+    assert!(lasts(&forged), "somebody has said both in the name of a backend that speaks on");
+}
+
+#[test]
 fn one_that_is_used_does_not_expire_and_is_seldom_stored() {
     let table = table(64);
     let (protocol, idle) = (protocol::UDP, Idle::UDP);
@@ -319,7 +348,7 @@ mod outward {
 
     use std::collections::HashSet;
 
-    use super::super::outside::{Outward, PORTS};
+    use super::super::outside::{Outside, Outward};
     use super::*;
 
     /// As whom endpoints are known.
@@ -342,46 +371,99 @@ mod outward {
     }
 
     /// The connection as it is found by what leaves and by what comes back.
-    fn both_ways(table: &Table, asked: &Outward, now: Tick) -> Option<Connection> {
-        let there = table.outward(asked, now)?.connection;
-        let back = table.inward(there.protocol, there.client, there.service, now);
+    fn both_ways(
+        table: &Table,
+        asked: &Outward,
+        outside: Outside,
+        now: Tick,
+    ) -> Option<Connection> {
+        let there = table.outward(asked, outside, now)?.connection;
+        let back = table.inward(there.protocol, there.client, (there.service, outside), now);
         assert_eq!(back.map(|found| found.connection), Some(there), "it comes back");
         Some(there)
     }
 
-    #[test]
-    fn a_thousand_reach_the_same_host_and_port() {
-        let table = table(1 << 16);
-        let (remote, mut taken) = (socket(9, 443), HashSet::new());
-        for port in 10_000..14_096 {
-            let new = outward(1 + port % 3, socket(5, port), remote);
-            let Inserted::New(given) = table.insert_outward(&new, Tick(9)) else { break };
-            assert!(PORTS.contains(&given.service.port) && taken.insert(given.service.port));
+    /// How many connections to the same host and port there is room for, and how many of them keep their ports.
+    fn room(outside: Outside, own: impl Iterator<Item = Socket>) -> [usize; 2] {
+        let table = table(1 << 17);
+        let (remote, mut taken, mut kept) = (socket(9, 443), HashSet::new(), 0);
+        for own in own {
+            let new = outward(1, own, remote);
+            let Inserted::New(given) = table.insert_outward(&new, outside, Tick(9)) else { break };
+            assert!(taken.insert(given.service.port) && given.service.port >= 1024);
+            kept += usize::from(given.service.port == own.port);
             for turn in [Turn::Answered, Turn::Spoken] {
-                let found = table.outward(&asked(&new), Tick(9));
+                let found = table.outward(&asked(&new), outside, Tick(9));
                 found.unwrap().note(turn, Tick(9));
             }
-            let found = both_ways(&table, &asked(&new), Tick(9));
-            assert_eq!(found, Some(given));
-            assert_eq!(table.insert_outward(&new, Tick(9)), Inserted::Known(given));
+            assert_eq!(both_ways(&table, &asked(&new), outside, Tick(9)), Some(given));
+            assert_eq!(table.insert_outward(&new, outside, Tick(9)), Inserted::Known(given));
         }
-        assert!(taken.len() > 1_000, "{}", taken.len());
-        println!("room for {}", taken.len());
+        [taken.len(), kept]
+    }
+
+    #[test]
+    fn thousands_reach_the_same_host_and_port() {
+        let [few, _] = room(Outside::Shared, (10_000..14_096).map(|port| socket(5, port)));
+        assert!(few > 1_000, "{few}");
+        // As many as a host has ports for its own connections: of one endpoint, or of two that have the same ports.
+        let all = |host| (32_768..61_000).map(move |port| socket(host, port));
+        assert_eq!(room(Outside::Own, all(5)), [28_232; 2]);
+        let even = |host| all(host).step_by(2);
+        let both = even(5).zip(even(6)).flat_map(|(one, other)| [one, other]);
+        assert_eq!(room(Outside::Own, both), [28_232, 14_116]);
+        // All of a network whose time servers ask from the same port.
+        assert_eq!(room(Outside::Own, (0..=255).map(|host| socket(host, 1123))), [256, 1]);
     }
 
     #[test]
     fn one_that_is_over_leaves_its_port() {
-        // Two buckets: all share them.
+        for outside in [Outside::Shared, Outside::Own] {
+            // Two buckets: all share them.
+            let table = Table::new(SharedLines::heap(2 * LINES), SEED);
+            let new = |port| outward(1, socket(5, port), socket(9, 443));
+            for port in 1..500 {
+                let Inserted::New(given) = table.insert_outward(&new(port), outside, Tick(9))
+                else {
+                    panic!("half open ones give way")
+                };
+                let found = both_ways(&table, &asked(&new(port)), outside, Tick(9));
+                assert_eq!(found, Some(given));
+            }
+            let found: Vec<_> = table.iter(Tick(9)).map(|(one, _)| one.service).collect();
+            assert_eq!(found.iter().collect::<HashSet<_>>().len(), found.len());
+        }
+    }
+
+    /// Its last connection may still be known to the server.
+    #[test]
+    fn who_asks_from_the_same_port_as_many_gets_one_that_nobody_has_had() {
+        let (table, mut taken) = (table(1 << 17), HashSet::new());
+        for host in 0..=255 {
+            let new = outward(1, socket(host, 5060), socket(9, 443));
+            let given = table.insert_outward(&new, Outside::Own, Tick(9));
+            let Inserted::New(given) = given else { panic!("{given:?}") };
+            assert!(taken.insert(given.service.port));
+            let found = table.outward(&asked(&new), Outside::Own, Tick(9));
+            found.unwrap().note(Turn::ClientReset, Tick(9));
+        }
+    }
+
+    /// Who would have to share a port with somebody else's last connection can ask first.
+    #[test]
+    fn ports_that_nobody_has_had_lately_are_known() {
         let table = Table::new(SharedLines::heap(2 * LINES), SEED);
         let new = |port| outward(1, socket(5, port), socket(9, 443));
-        for port in 1..500 {
-            let Inserted::New(given) = table.insert_outward(&new(port), Tick(9)) else {
-                panic!("half open ones give way")
-            };
-            assert_eq!(both_ways(&table, &asked(&new(port)), Tick(9)), Some(given));
+        let has_port = |port, now| table.has_port(&asked(&new(port)), Outside::Shared, now);
+        for port in 0..16 {
+            assert!(has_port(port, Tick(9)));
+            let given = table.insert_outward(&new(port), Outside::Shared, Tick(9));
+            assert!(matches!(given, Inserted::New(_)), "{given:?}");
+            let found = table.outward(&asked(&new(port)), Outside::Shared, Tick(9));
+            found.unwrap().note(Turn::ClientReset, Tick(9));
         }
-        let found: Vec<_> = table.iter(Tick(9)).map(|(one, _)| one.service).collect();
-        assert_eq!(found.iter().collect::<HashSet<_>>().len(), found.len());
+        assert!(!has_port(16, Tick(60)));
+        assert!(has_port(16, Tick(80)));
     }
 
     proptest! {
@@ -389,25 +471,30 @@ mod outward {
         /// theirs.
         #[test]
         fn no_two_look_the_same(
-            steps in prop::collection::vec((1u16..4, 1u8..4, 1u16..67, 0u8..4, 0u32..40), 0..500)
+            steps in prop::collection::vec((1u16..4, 1u8..4, 1u16..67, 0u8..4, 0u32..40), 0..500),
+            is_own in any::<bool>(),
         ) {
+            let outside = if is_own { Outside::Own } else { Outside::Shared };
             let table = Table::new(SharedLines::heap(3 * LINES), SEED);
             let mut now = Tick(9);
             for (segment, host, port, what, pause) in steps {
                 now = now.after(pause / 8);
+                // Few lanes, each with several ports.
+                let port = (port % 8) | ((port / 8) << 12);
                 let new = outward(segment, socket(host, port), socket(9, 443));
                 match what {
                     0 => {
                         let _ = table.insert(&connection(socket(host, port), 1, 2), now);
                     }
-                    1 => if let Some(found) = table.outward(&asked(&new), now) {
+                    1 => if let Some(found) = table.outward(&asked(&new), outside, now) {
                         found.note(Turn::Answered, now);
                         found.note(Turn::Spoken, now);
                     },
                     _ => if let Inserted::New(given) | Inserted::Known(given) =
-                        table.insert_outward(&new, now)
+                        table.insert_outward(&new, outside, now)
                     {
-                        prop_assert_eq!(both_ways(&table, &asked(&new), now), Some(given));
+                        let found = both_ways(&table, &asked(&new), outside, now);
+                        prop_assert_eq!(found, Some(given));
                         prop_assert_eq!(asked(&given), asked(&new));
                     },
                 }

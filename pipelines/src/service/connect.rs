@@ -72,7 +72,7 @@ fn begin(
     let settings = service.settings();
     let last = settings.affinity.and_then(|_| state.connections.last(question, state.tick));
     let mut clash = false;
-    for backend in service.choices(client, last, chosen) {
+    for backend in service.choices([client, listener], last, chosen) {
         let Some(station) = station(backend) else { continue };
         let connection = Connection {
             segment,

@@ -7,11 +7,11 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use dataplane::ids::MacAddr;
+use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::pipeline::{Step, Verdict};
 
 use super::ingress::Entrance;
-use crate::connections::outside::Outward;
+use crate::connections::outside::{Outside, Outward};
 use crate::connections::{Connection, Inserted, Socket, Turn};
 use crate::drops;
 use crate::state::WorkerState;
@@ -56,13 +56,13 @@ fn disguised(
 ) -> Step<Socket> {
     let Connection { segment, protocol, backend, idle, .. } = *connection;
     let asked = Outward { segment, protocol, own, remote: backend };
-    if let Some(found) = state.connections.outward(&asked, state.tick) {
+    if let Some(found) = state.connections.outward(&asked, Outside::Own, state.tick) {
         found.note(turn, state.tick);
         return Continue(found.connection.service);
     }
-    let gateway = tables.segment(segment).and_then(|row| row.gateway.as_ref());
-    let address = gateway.and_then(|gateway| gateway.first(backend.address.is_v4()));
-    let Some(address) = address else { return Break(Verdict::Drop(drops::SPOOFED_IP)) };
+    let Some(address) = tables.disguise(segment, backend.address) else {
+        return Break(Verdict::Drop(drops::SPOOFED_IP));
+    };
     let new = Connection {
         segment,
         protocol,
@@ -73,7 +73,7 @@ fn disguised(
         station: MacAddr::default(),
         idle,
     };
-    match state.connections.insert_outward(&new, state.tick) {
+    match state.connections.insert_outward(&new, Outside::Own, state.tick) {
         Inserted::New(connection) => {
             state.balancing.masqueraded.add(1);
             Continue(connection.service)
@@ -90,18 +90,22 @@ pub(super) fn known(state: &WorkerState, connection: &Connection) -> Option<Sock
     let Connection { segment, protocol, client, source, backend, .. } = *connection;
     let own = Socket { port: source, ..client };
     let asked = Outward { segment, protocol, own, remote: backend };
-    Some(state.connections.outward(&asked, state.tick)?.connection.service)
+    Some(state.connections.outward(&asked, Outside::Own, state.tick)?.connection.service)
 }
 
 /// The client whom a backend sees as `seen`, if that is not himself.
 #[inline(always)]
 pub(super) fn unveil(
     state: &WorkerState,
-    protocol: u8,
+    tables: &Tables,
+    (segment, protocol): (SegmentId, u8),
     [backend, seen]: [Socket; 2],
     turn: Option<Turn>,
 ) -> Option<Socket> {
-    let found = state.connections.inward(protocol, backend, seen, state.tick)?;
+    if tables.disguise(segment, backend.address) != Some(seen.address) {
+        return None;
+    }
+    let found = state.connections.inward(protocol, backend, (seen, Outside::Own), state.tick)?;
     turn.inspect(|turn| found.note(*turn, state.tick));
     Some(found.connection.backend)
 }

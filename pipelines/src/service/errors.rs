@@ -48,7 +48,7 @@ pub(super) fn translate<T: Trace>(
     } else if for_gateway {
         let found = of_client(state, from, &error);
         if found.is_none()
-            && let Some((connection, ends, quoted)) = of_backend(state, from, &error)
+            && let Some((connection, ends, quoted)) = of_backend(state, tables, from, &error)
         {
             error.rewrite(packet, &ends, &quoted);
             let client = Neighbor { segment: from.segment, address: connection.client.address };
@@ -64,7 +64,7 @@ pub(super) fn translate<T: Trace>(
     } else if is_elsewhere(tables, from, addresses.destination) {
         None
     } else {
-        of_backend(state, from, &error)
+        of_backend(state, tables, from, &error)
     };
     let Some((connection, ends, quoted)) = found else { return Continue(addresses) };
     let Connection { service, backend, .. } = connection;
@@ -149,11 +149,13 @@ fn of_client(
 /// One about what a client has sent to a backend, for the client; perhaps from that backend.
 fn of_backend(
     state: &WorkerState,
+    tables: &Tables,
     from: &Origin<'_>,
     error: &Error,
 ) -> Option<(Connection, Ends, Ends)> {
     let Ends { source: seen, destination: backend } = error.quoted;
-    let client = disguise::unveil(state, error.inner.protocol, [backend, seen], None);
+    let way = (from.segment, error.inner.protocol);
+    let client = disguise::unveil(state, tables, way, [backend, seen], None);
     let way = Way::FromBackend(backend);
     let connection = find(state, from, error, client.unwrap_or(seen), way)?;
     let destination = client.map_or(error.ends.destination, |own| Socket { port: 0, ..own });

@@ -5,7 +5,7 @@
 
 use dataplane::ids::SegmentId;
 use dataplane::memory::{Kind, Packet};
-use dataplane::pipeline::Egress;
+use dataplane::pipeline::Verdict;
 use dataplane::time::Nanos;
 use dataplane::wire::{ethernet, ipv4, ipv6};
 use zerocopy::FromBytes;
@@ -52,8 +52,8 @@ pub(super) struct Way {
     pub(super) returned: bool,
     /// Bytes of layer 4 in it: others begin behind them.
     pub(super) reached: u16,
-    /// Where it left, if it went outside or came from there.
-    pub(super) leaves: Option<Egress>,
+    /// How it left, if it went outside or came from there.
+    pub(super) leaves: Option<Verdict>,
 }
 
 /// A piece of a packet with ports.

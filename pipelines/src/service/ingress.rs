@@ -162,7 +162,7 @@ fn lead<T: Trace>(
     if let Some(piece) = piece
         && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
-        let (ends, leaves) = (ends.without_ports(), Some(egress));
+        let (ends, leaves) = (ends.without_ports(), Some(Verdict::Forward(egress)));
         let way = fragments::Way { ends, l2, returned: false, reached: 0, leaves };
         state.fragments.lead(SegmentId::NONE, &piece, way, state.now);
     }
@@ -180,12 +180,12 @@ fn follow(state: &mut WorkerState, piece: &Piece, packet: &mut Packet) -> Step {
         Some(Known::Way(way)) => way,
         _ => return Continue(()),
     };
-    let Some(egress) = way.leaves else { return Continue(()) };
+    let Some(verdict) = way.leaves else { return Continue(()) };
     readdress(packet, &piece.headers, &piece.ends, &way.ends);
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
         *l2 = way.l2;
     }
-    Break(Verdict::Forward(egress))
+    Break(verdict)
 }
 
 /// Whether another host sends what came from outside, or is for somebody there.

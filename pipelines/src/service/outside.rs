@@ -12,24 +12,24 @@ use std::sync::Arc;
 
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::{Kind, Packet};
-use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::pipeline::{Egress, List, Step, Trace, Verdict};
 use dataplane::wire::{ethernet, protocol, tcp};
 use zerocopy::FromBytes;
 
 use super::errors::Error;
 use super::fragments::{self, Known, Piece};
 use crate::address::{Address, Neighbor};
-use crate::connections::outside::{Outward, PORTS};
-use crate::connections::{Connection, Idle, Inserted, Socket, Turn};
+use crate::connections::outside::{Outside, Outward, PORTS};
+use crate::connections::{Connection, Found, Idle, Inserted, Socket, Turn};
 use crate::fdb::Key;
 use crate::gateway::at;
 use crate::hops::Hops;
 use crate::origin::Origin;
 use crate::readdress::{Ends, Headers, has_ports, readdress};
 use crate::state::WorkerState;
-use crate::tables::{Port, Role, Tables};
+use crate::tables::{Role, Tables};
 use crate::trace::Told;
-use crate::{drops, mss, route, too_big};
+use crate::{drops, guard, mss, route, too_big};
 
 /// Where packets for hosts outside leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,9 +67,9 @@ impl Exit {
     }
 
     /// The way there.
-    fn way<'t>(&self, tables: &'t Tables) -> Way<'t> {
+    fn way(&self) -> Way {
         let egress = Egress { port: self.port, segment: self.segment };
-        ([self.station, self.next_hop], egress, tables.port(self.port))
+        Way { stations: [self.station, self.next_hop], egress, floods: false }
     }
 }
 
@@ -113,21 +113,21 @@ impl Direct {
     }
 
     /// The way to a host outside, if there still is one.
-    fn way<'t>(&self, tables: &'t Tables, remote: Socket) -> Step<Way<'t>> {
+    fn way(&self, remote: Socket) -> Step<Way> {
         let Some(next_hop) = self.next_hop(remote.address) else {
             return Break(Verdict::Drop(drops::NO_NEXT_HOP));
         };
         // It is in no network any more.
         let egress = Egress { port: self.underlay, segment: SegmentId::NONE };
-        Continue(([self.station, next_hop], egress, tables.port(self.underlay)))
+        Continue(Way { stations: [self.station, next_hop], egress, floods: false })
     }
 }
 
 /// By which way a connection has begun.
-fn way_out<'t>(tables: &'t Tables, exit: &Exit, connection: &Connection) -> Step<Way<'t>> {
+fn way_out(tables: &Tables, exit: &Exit, connection: &Connection) -> Step<Way> {
     match tables.direct.as_deref().filter(|direct| direct.has(connection)) {
-        Some(direct) => direct.way(tables, connection.client),
-        None => Continue(exit.way(tables)),
+        Some(direct) => direct.way(connection.client),
+        None => Continue(exit.way()),
     }
 }
 
@@ -183,8 +183,24 @@ impl Part {
     }
 }
 
-/// How a packet goes on: its stations, the way, and what is there.
-type Way<'t> = ([MacAddr; 2], Egress, &'t Port);
+/// How a packet goes on.
+struct Way {
+    /// From which, and to which.
+    stations: [MacAddr; 2],
+    egress: Egress,
+    /// Whether the station may be behind other ports of the segment as well as behind that one.
+    floods: bool,
+}
+
+impl Way {
+    fn verdict(&self) -> Verdict {
+        if self.floods {
+            Verdict::Flood(self.egress.segment, List::ALL)
+        } else {
+            Verdict::Forward(self.egress)
+        }
+    }
+}
 
 /// Sends a network's packet outside.
 #[inline(never)]
@@ -198,14 +214,20 @@ pub fn leave<T: Trace>(
     match Part::of(packet) {
         Part::Flow(flow, piece) => {
             let connection = begin(state, tables, from, (exit, flow), packet)?;
-            let way = way_out(tables, exit, &connection)?;
-            fit::<T>(state, from, &way, packet)?;
+            let way = match way_out(tables, exit, &connection) {
+                Break(verdict) => {
+                    give_up(state, tables, &connection);
+                    return Break(verdict);
+                }
+                Continue(way) => way,
+            };
+            fit::<T>(state, tables, from, &way, packet)?;
             let ends = Ends { source: connection.service, ..flow.ends };
             exchange::<T>(state, from, (flow, piece), (ends, &way), packet)
         }
         Part::Piece(piece) => follow(state, from, &piece, packet),
         Part::Other => {
-            let Some((error, connection)) = complaint(state, from, packet) else {
+            let Some((error, connection)) = complaint(state, tables, from, packet) else {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
             };
             let way = way_out(tables, exit, &connection)?;
@@ -230,14 +252,17 @@ fn begin(
     let (segment, protocol) = (from.segment, flow.headers.protocol);
     let asked = Outward { segment, protocol, own, remote };
     let station = stations(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
-    if let Some(found) = state.connections.outward(&asked, state.tick) {
+    if let Some(found) = find(state, tables, &asked) {
         found.note(Turn::of(flow.flags, true), state.tick);
         found.move_to(station);
         return Continue(found.connection);
     }
     let direct = tables.direct.as_ref().and_then(|direct| direct.address(protocol, remote));
-    let outside = direct.or_else(|| exit.address(packet.layers.kind));
-    let Some(service) = outside.filter(|_| !is_tunnel(tables, protocol, remote)) else {
+    // The other way has more ports.
+    let direct = direct.filter(|_| state.connections.has_port(&asked, Outside::Shared, state.tick));
+    let outside = direct.map(|own| (own, Outside::Shared));
+    let outside = outside.or_else(|| Some((exit.address(packet.layers.kind)?, Outside::Own)));
+    let Some((service, outside)) = outside.filter(|_| !is_tunnel(tables, protocol, remote)) else {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     };
     if !tables.admits(Neighbor { segment, address: own.address }) {
@@ -253,12 +278,33 @@ fn begin(
         station,
         idle: Idle::of(protocol),
     };
-    match state.count(state.connections.insert_outward(&connection, state.tick)) {
+    match state.count(state.connections.insert_outward(&connection, outside, state.tick)) {
         Inserted::New(connection) | Inserted::Known(connection) => Continue(connection),
         Inserted::Clash | Inserted::Full | Inserted::Busy => {
             Break(Verdict::Drop(drops::CONNECTIONS_FULL))
         }
     }
+}
+
+/// Ends a connection whose way is gone: its next packet begins another, by the way that there is then. One of TCP waits,
+/// since its server knows it by its port.
+#[cold]
+fn give_up(state: &WorkerState, tables: &Tables, connection: &Connection) {
+    let Connection { segment, protocol, client: remote, backend: own, .. } = *connection;
+    if protocol != protocol::TCP
+        && let Some(found) = find(state, tables, &Outward { segment, protocol, own, remote })
+    {
+        // If not, it has just been used, and its next packet comes here.
+        found.end();
+    }
+}
+
+/// The connection that an endpoint's packet belongs to, whichever way it has begun by.
+#[inline(always)]
+fn find<'s>(state: &'s WorkerState, tables: &Tables, asked: &Outward) -> Option<Found<'s>> {
+    let find = |outside| state.connections.outward(asked, outside, state.tick);
+    let direct = tables.direct.as_ref().filter(|direct| direct.masquerades);
+    direct.and_then(|_| find(Outside::Shared)).or_else(|| find(Outside::Own))
 }
 
 /// Whether a peer would take it for a packet of this host's tunnels, which have this host's address as well.
@@ -273,14 +319,14 @@ fn is_tunnel(tables: &Tables, protocol: u8, remote: Socket) -> bool {
 /// An endpoint's error about what came from outside, and the connection by which that did.
 fn complaint(
     state: &WorkerState,
+    tables: &Tables,
     from: &Origin<'_>,
     packet: &Packet,
 ) -> Option<(Error, Connection)> {
     let error = Error::of(packet)?;
     let Ends { source: remote, destination: own } = error.quoted;
     let asked = Outward { segment: from.segment, protocol: error.inner.protocol, own, remote };
-    let found = state.connections.outward(&asked, state.tick)?;
-    Some((error, found.connection))
+    Some((error, find(state, tables, &asked)?.connection))
 }
 
 /// Brings what comes from outside by the underlay to the endpoint that has asked for it. Everything else goes on.
@@ -295,7 +341,7 @@ pub fn enter<T: Trace>(
         Some(direct)
             if direct.masquerades && direct.underlay == from.id && may_be_answer(packet) =>
         {
-            arrive::<T>(state, tables, from, packet)
+            arrive::<T>(state, tables, (from, Outside::Shared), packet)
         }
         _ => Continue(()),
     }
@@ -314,14 +360,14 @@ fn may_be_answer(packet: &Packet) -> bool {
 pub fn arrive<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
-    from: &Origin<'_>,
+    (from, by): (&Origin<'_>, Outside),
     packet: &mut Packet,
 ) -> Step {
     match Part::of(packet) {
         Part::Flow(flow, piece) => {
             let Ends { source: remote, destination: outside } = flow.ends;
             let protocol = flow.headers.protocol;
-            let found = state.connections.inward(protocol, remote, outside, state.tick);
+            let found = state.connections.inward(protocol, remote, (outside, by), state.tick);
             let Some(found) = found else { return Continue(()) };
             found.note(Turn::of(flow.flags, false), state.tick);
             let connection = found.connection;
@@ -334,7 +380,7 @@ pub fn arrive<T: Trace>(
             let Some(error) = Error::of(packet) else { return Continue(()) };
             let Ends { source: outside, destination: remote } = error.quoted;
             let protocol = error.inner.protocol;
-            let found = state.connections.inward(protocol, remote, outside, state.tick);
+            let found = state.connections.inward(protocol, remote, (outside, by), state.tick);
             let Some(connection) = found.map(|found| found.connection) else {
                 return Continue(());
             };
@@ -347,14 +393,15 @@ pub fn arrive<T: Trace>(
     }
 }
 
-/// The way to the endpoint of a connection.
-fn way_in<'t, T: Trace>(
+/// The way to the endpoint of a connection. A station that was only learned may have been silent for too long, and is
+/// looked for as a bridge does it; where nothing is learned, one that is not known is gone.
+fn way_in<T: Trace>(
     state: &mut WorkerState,
-    tables: &'t Tables,
+    tables: &Tables,
     from: &Origin<'_>,
     connection: &Connection,
     packet: &mut Packet,
-) -> Step<Way<'t>> {
+) -> Step<Way> {
     let Connection { segment, station, .. } = *connection;
     let row = tables.segment(segment);
     let gateway = row.and_then(|row| row.gateway.as_ref());
@@ -364,10 +411,18 @@ fn way_in<'t, T: Trace>(
             (tables.port(entry.port).generation == entry.generation).then_some(entry.port)
         })
     });
-    let found = gateway.zip(port).filter(|(_, port)| tables.port(*port).role.carries(segment));
-    let Some((gateway, port)) = found else { return Break(Verdict::Drop(drops::NO_ROUTE)) };
-    let way = ([gateway.mac, station], Egress { port, segment }, tables.port(port));
-    fit::<T>(state, from, &way, packet)?;
+    let known = port.filter(|port| tables.port(*port).role.carries(segment));
+    let learning = || row?.members.iter().copied().find(|port| tables.port(*port).learns);
+    let Some((gateway, port)) = gateway.zip(known.or_else(learning)) else {
+        return Break(Verdict::Drop(drops::NO_ROUTE));
+    };
+    let floods = known.is_none();
+    if floods {
+        state.tell::<T>(|| Told::Unknown(station));
+        guard::calm(state, from.port)?;
+    }
+    let way = Way { stations: [gateway.mac, station], egress: Egress { port, segment }, floods };
+    fit::<T>(state, tables, from, &way, packet)?;
     Continue(way)
 }
 
@@ -375,11 +430,13 @@ fn way_in<'t, T: Trace>(
 #[inline(always)]
 fn fit<T: Trace>(
     state: &mut WorkerState,
+    tables: &Tables,
     from: &Origin<'_>,
-    (_, egress, to): &Way<'_>,
+    way: &Way,
     packet: &mut Packet,
 ) -> Step {
-    too_big::answer::<T>(state, from, (*egress, to), packet)?;
+    let to = tables.port(way.egress.port);
+    too_big::answer::<T>(state, from, (way.egress, to), packet)?;
     if from.port.mtu != to.mtu {
         mss::limit::<T>(state, from.port.mtu.min(to.mtu), packet);
     }
@@ -392,15 +449,15 @@ fn exchange<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
     (flow, piece): (Flow, Option<Piece>),
-    (ends, way): (Ends, &Way<'_>),
+    (ends, way): (Ends, &Way),
     packet: &mut Packet,
 ) -> Step {
     state.tell::<T>(|| Told::Masqueraded { old: flow.ends, new: ends });
     readdress(packet, &flow.headers, &flow.ends, &ends);
     let step = hand_over(way, packet);
     if let (Some(piece), Some(l2)) = (piece, stations(packet)) {
-        let ends = ends.without_ports();
-        let way = fragments::Way { ends, l2, returned: false, reached: 0, leaves: Some(way.1) };
+        let (ends, leaves) = (ends.without_ports(), Some(way.verdict()));
+        let way = fragments::Way { ends, l2, returned: false, reached: 0, leaves };
         state.fragments.lead(beyond(from.segment), &piece, way, state.now);
     }
     step
@@ -410,11 +467,11 @@ fn exchange<T: Trace>(
 #[inline(never)]
 fn follow(state: &mut WorkerState, from: &Origin<'_>, piece: &Piece, packet: &mut Packet) -> Step {
     let known = state.fragments.follow(beyond(from.segment), piece, true, state.now);
-    let (way, egress) = match known {
+    let (way, verdict) = match known {
         Some(Known::Way(way)) if way.overlaps(piece) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }
-        Some(Known::Way(way @ fragments::Way { leaves: Some(egress), .. })) => (way, egress),
+        Some(Known::Way(way @ fragments::Way { leaves: Some(verdict), .. })) => (way, verdict),
         Some(Known::Waits) if matches!(from.port.role, Role::Endpoint(_)) => {
             return Break(Verdict::Handoff(state.worker));
         }
@@ -425,16 +482,16 @@ fn follow(state: &mut WorkerState, from: &Origin<'_>, piece: &Piece, packet: &mu
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
         *l2 = way.l2;
     }
-    Break(Verdict::Forward(egress))
+    Break(verdict)
 }
 
 #[inline(always)]
-fn hand_over(([source, destination], egress, _): &Way<'_>, packet: &mut Packet) -> Step {
+fn hand_over(way: &Way, packet: &mut Packet) -> Step {
     route::count_hop(packet);
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
-        (l2.source, l2.destination) = (*source, *destination);
+        [l2.source, l2.destination] = way.stations;
     }
-    Break(Verdict::Forward(*egress))
+    Break(way.verdict())
 }
 
 fn stations(packet: &Packet) -> Option<ethernet::Header> {

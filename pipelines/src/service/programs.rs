@@ -39,7 +39,9 @@ pub fn enter<T: Trace>(
     let Some((exit, published)) = exit.zip(published) else { return Continue(()) };
     let kind = packet.layers.kind;
     let Some((ends, own)) = exit.ends(kind).zip(published.own(kind)) else { return Continue(()) };
-    if addresses(packet) != Some(ends) {
+    // The host complains of what endpoints have sent outside as well.
+    let is_of_other = |error: Error| error.quoted.destination.address != ends[0];
+    if addresses(packet) != Some(ends) || Error::of(packet).is_some_and(is_of_other) {
         return Continue(());
     }
     rename(state, [own; 2], packet);

@@ -97,7 +97,7 @@ fn other<T: Trace>(
     let Some(flow) = Flow::read(packet, piece.headers) else { return Continue(addresses) };
     let step = whole::<T>(state, (tables, services), from, (addresses, flow), packet);
     let leaves = match step {
-        Break(Verdict::Forward(egress)) => Some(egress),
+        Break(verdict @ Verdict::Forward(_)) => Some(verdict),
         _ => None,
     };
     if (for_gateway || leaves.is_some() || state.translated.is_some())
@@ -135,8 +135,8 @@ fn follow(
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
         *l2 = way.l2;
     }
-    if let Some(egress) = way.leaves {
-        return Break(Verdict::Forward(egress));
+    if let Some(verdict) = way.leaves {
+        return Break(verdict);
     }
     if way.returned {
         return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
@@ -199,7 +199,8 @@ fn back<T: Trace>(
     };
     let itself = Socket { port: destination.port, ..backend };
     let turn = Turn::of(flow.flags, false);
-    let client = disguise::unveil(state, flow.protocol(), [backend, destination], Some(turn));
+    let way = (from.segment, flow.protocol());
+    let client = disguise::unveil(state, tables, way, [backend, destination], Some(turn));
     if let Some(found) = find(client.unwrap_or(destination)) {
         let connection = found.connection;
         let neighbor = Neighbor { segment: from.segment, address: connection.client.address };

@@ -117,6 +117,17 @@ fn a_connection_stays_with_its_way() {
 }
 
 #[test]
+fn datagrams_take_another_way_when_theirs_is_gone() {
+    let mut bench = bench();
+    out(&mut bench, 1_000, protocol::UDP, false);
+    let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
+    let again = packet([mac(0), GATEWAY], ends, protocol::UDP, b"odd");
+    bench.change(|tables| direct(tables, None));
+    assert_eq!(bench.send(0, &again).dropped, ["no_next_hop"]);
+    assert_eq!(bench.send(0, &again).ports(), [u16::from(HOST)]);
+}
+
+#[test]
 fn fragments_follow_the_first_one_out_and_back() {
     let (mut bench, payload) = (bench(), counting(4_001));
     let outside = out(&mut bench, 1_000, protocol::UDP, false);

@@ -23,6 +23,9 @@ use crate::services::packet;
 /// Somebody outside with the address of port 2's endpoint.
 const TWIN: (IpAddr, u16) = (IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 9, 12)), 50_000);
 
+/// Somebody with a port that the gateway keeps for itself.
+const OTHER: (IpAddr, u16) = (CLIENT.0, 61_440);
+
 /// The gateway has a subnet, and perhaps backends see nobody else.
 fn hide(tables: &mut Tables, masquerade: bool) {
     let row = tables.segments.row_mut(GUARDED.index());
@@ -47,7 +50,8 @@ fn asked(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
 /// As whom endpoint 1 or 70 sees a client.
 fn seen(arrived: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) -> (IpAddr, u16) {
     let seen = (V4_GATEWAY.into(), port_of(arrived));
-    assert!(PORTS.contains(&seen.1) && seen != client, "{seen:?}");
+    assert_eq!(seen.1 == client.1, client != OTHER, "{seen:?}");
+    assert!(!PORTS.contains(&seen.1), "the gateway asks from there itself");
     let backend = (IpAddr::from(v4(endpoint)), TARGET);
     let expected = packet([GATEWAY, mac(endpoint)], [seen, backend], protocol, b"question");
     assert_eq!(arrived, expected);
@@ -56,7 +60,7 @@ fn seen(arrived: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) -> (I
 
 #[test]
 fn backends_see_the_gateway_and_answers_find_back() {
-    for (client, masquerade) in [(CLIENT, true), (TWIN, false)] {
+    for (client, masquerade) in [(CLIENT, true), (OTHER, true), (TWIN, false)] {
         for protocol in [protocol::TCP, protocol::UDP] {
             let mut bench = Bench::with(|tables| {
                 publish(tables, HERE, THERE, &[(1, 1)]);
@@ -90,7 +94,7 @@ fn backends_see_the_gateway_and_answers_find_back() {
 
 #[test]
 fn the_backends_host_does_it_for_another_one() {
-    for (client, masquerade) in [(CLIENT, true), (TWIN, false)] {
+    for (client, masquerade) in [(CLIENT, true), (OTHER, true), (TWIN, false)] {
         let mut entry = Bench::with(|tables| {
             publish(tables, HERE, THERE, &[(70, 1)]);
             hide(tables, masquerade);
@@ -120,7 +124,7 @@ fn what_a_backend_knows_of_a_client_lasts_as_long_as_there_are_services() {
         protocol: protocol::TCP,
         client: socket((IpAddr::from(v4(1)), TARGET)),
         source: TARGET,
-        service: socket((V4_GATEWAY.into(), *PORTS.start())),
+        service: socket((V4_GATEWAY.into(), TWIN.1)),
         backend: socket(TWIN),
         station: MacAddr::default(),
         idle: Idle::TCP,

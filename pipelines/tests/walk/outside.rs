@@ -3,20 +3,21 @@
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
 
 use dataplane::ids::{Mtu, PortId, SegmentId};
 use dataplane::offload::{Checksum, Offload};
 use dataplane::wire::protocol;
 use etherparse::PacketBuilder;
 use pipelines::address::Neighbor;
-use pipelines::connections::outside::PORTS;
+use pipelines::connections::outside::Outside;
 use pipelines::connections::{Connection, Idle};
 use pipelines::service::Services;
 use pipelines::service::outside::Exit;
 use pipelines::tables::{Identity, Tables};
 use pipelines::trace::Told;
 
-use crate::bench::{Bench, GATEWAY, GUARDED, LONELY, OPEN, mac};
+use crate::bench::{AGEING, Bench, GATEWAY, GUARDED, LONELY, OPEN, mac};
 use crate::frames::counting;
 use crate::overlay::{HERE, THERE, overlay};
 use crate::routing::{address, ip, route, with_hops};
@@ -79,7 +80,7 @@ fn out(bench: &mut Bench, from: u8, port: u16, protocol: u8, is_v6: bool) -> u16
     let sent = packet([mac(from), GATEWAY], ends, protocol, b"");
     let got = bench.send(from.into(), &sent).only(HOST.into());
     let outside = port_of(&got);
-    assert!(PORTS.contains(&outside), "{outside}");
+    assert!(Outside::Own.has(outside), "{outside}");
     let expected = packet([GATEWAY, mac(HOST)], [(own, outside), (remote, 443)], protocol, b"");
     assert_eq!(got, with_hops(expected, 63));
     outside
@@ -101,15 +102,39 @@ fn back(bench: &mut Bench, to: u8, (port, outside): (u16, u16), protocol: u8, is
 fn endpoints_with_the_same_address_and_port_get_their_own_answers() {
     for (is_v6, protocol) in [(false, 6), (false, 17), (true, 6), (true, 17)] {
         let (mut bench, mut taken) = (Bench::with(lead_out), HashSet::new());
-        for port in 1_000..1_007 {
+        for port in 50_000..50_007 {
             let first = out(&mut bench, 0, port, protocol, is_v6);
             let second = out(&mut bench, 6, port, protocol, is_v6);
             assert!(taken.insert(first) && taken.insert(second), "{first} or {second} again");
+            assert_eq!((first, second == port), (port, false), "who has none alike keeps it");
             assert_eq!(out(&mut bench, 0, port, protocol, is_v6), first, "it keeps its port");
             back(&mut bench, 0, (port, first), protocol, is_v6);
             back(&mut bench, 6, (port, second), protocol, is_v6);
         }
     }
+}
+
+#[test]
+fn answers_look_for_a_station_that_was_silent_but_not_for_one_that_is_gone() {
+    let (mut bench, silent) = (Bench::with(lead_out), mac(67));
+    bench.change(|tables| {
+        let port = tables.ports.row_mut(0);
+        (port.identity, port.learns) = (None, true);
+    });
+    let (inside, remote) = ((ip("10.0.9.67"), 50_000), (ip(REMOTE[0]), 443));
+    let asked = packet([silent, GATEWAY], [inside, remote], protocol::TCP, b"");
+    let outside = (ip(OWN[0]), port_of(&bench.send(0, &asked).only(HOST.into())));
+    let answer = packet([mac(HOST), GATEWAY], [remote, outside], protocol::TCP, b"answer");
+    let expected = bench.send(HOST.into(), &answer).only(0);
+    bench.wait(Duration::from_secs(2 * AGEING));
+    let flooded = bench.send(HOST.into(), &answer);
+    assert_eq!((flooded.ports(), &flooded.out[0].1), (vec![0, 1, 2], &expected));
+    let long = packet([mac(HOST), GATEWAY], [remote, outside], protocol::TCP, &[7; 4_001]);
+    for piece in cut(&long, 7) {
+        assert_eq!(bench.send(HOST.into(), &piece).ports(), [0, 1, 2]);
+    }
+    bench.change(|tables| tables.ports.row_mut(0).learns = false);
+    assert_eq!(bench.send(HOST.into(), &answer).dropped, ["no_route"]);
 }
 
 #[test]
@@ -289,7 +314,7 @@ fn a_connection_lasts_as_long_as_its_network_leads_out() {
         protocol: protocol::TCP,
         client: socket(ip(REMOTE[0]), 443),
         source: 443,
-        service: socket(ip(OWN[0]), *PORTS.start()),
+        service: socket(ip(OWN[0]), 50_000),
         backend: socket(address(0, false), 1_000),
         station: mac(0),
         idle: Idle::TCP,

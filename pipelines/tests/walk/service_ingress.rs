@@ -8,7 +8,7 @@ use dataplane::wire::checksum::Sum;
 use dataplane::wire::protocol;
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, PacketBuilder};
-use pipelines::connections::Socket;
+use pipelines::connections::{Connection, Idle, Socket};
 use pipelines::fdb::Key;
 use pipelines::service::ingress::{Entrance, Published};
 use pipelines::service::{Backend, Service, Services, Settings};
@@ -116,6 +116,26 @@ fn a_backend_that_drains_takes_what_another_host_still_sends() {
     assert_eq!(second(&[(70, 0)]).send(UNDERLAY.0, &between).ports(), [1]);
     let own = second(&[(70, 0)]).send(UNDERLAY.0, &request(THERE[0], protocol::TCP, b""));
     assert_eq!(own.ports(), [UNDERLAY.0], "what comes to itself is refused");
+}
+
+#[test]
+fn what_comes_by_another_host_does_not_stay_with_a_station_that_its_backend_has_left() {
+    let socket = |(address, port): (IpAddr, u16)| Socket { address: address.into(), port };
+    let connection = |entry: &str, station| Connection {
+        segment: GUARDED,
+        protocol: protocol::UDP,
+        client: socket(CLIENT),
+        source: CLIENT.1,
+        service: socket((entry.parse().unwrap(), PUBLISHED)),
+        backend: socket((v4(70).into(), TARGET)),
+        station,
+        idle: Idle::UDP,
+    };
+    second(&[(70, 1)]).change(|tables| {
+        assert!(tables.serves(&connection(HERE, mac(70))));
+        assert!(!tables.serves(&connection(HERE, mac(71))));
+        assert!(tables.serves(&connection(THERE[0], ROUTER)), "he has come to this host");
+    });
 }
 
 /// From one port to one backend, by two hosts.

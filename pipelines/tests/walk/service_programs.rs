@@ -5,9 +5,9 @@ use std::net::IpAddr;
 use dataplane::wire::protocol;
 
 use crate::bench::{Bench, GATEWAY, UNDERLAY, mac, v4};
-use crate::outside::{AT_HOST, HOST, OWN, exit};
+use crate::outside::{AT_HOST, HOST, OWN, REMOTE, exit, lead_out};
 use crate::overlay::{HERE, THERE};
-use crate::routing::ip;
+use crate::routing::{address, ip};
 use crate::service_fragments::cut;
 use crate::service_ingress::{PUBLISHED, TARGET, complaint, publish, quoted, second};
 use crate::services::packet;
@@ -93,6 +93,20 @@ fn errors_speak_of_what_each_end_knows() {
     dataplane::wire::ipv4::fill_checksum(&mut question[14..34]);
     let report = self::bench(70).send(HOST.into(), &question).only(HOST.into());
     assert_eq!((&report[..6], quoted(&report)), (&mac(HOST).0[..], [program(), own]));
+}
+
+/// What an endpoint has sent outside may be too big for the way there, of which its host tells it as itself.
+#[test]
+fn the_host_complains_to_endpoints_too() {
+    let mut bench = Bench::with(|tables| {
+        lead_out(tables);
+        publish(tables, HERE, THERE, &[(1, 1)]);
+    });
+    let ends = [(address(0, false), 50_000), (ip(REMOTE[0]), 443)];
+    let sent = packet([mac(0), GATEWAY], ends, protocol::UDP, b"question");
+    let got = bench.send(0, &sent).only(HOST.into());
+    let complaint = complaint([mac(HOST), GATEWAY], [program().0, ip(OWN[0])], &got);
+    assert_eq!(quoted(&bench.send(HOST.into(), &complaint).only(0)), ends);
 }
 
 #[test]

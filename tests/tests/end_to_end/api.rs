@@ -31,6 +31,27 @@ fn objects_made_at_run_time_carry_traffic_and_survive_a_crash() {
     assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
 }
 
+/// With its first address, the kernel takes the others of the subnet from a device, unless it is told not to.
+#[test]
+fn an_endpoint_gets_other_addresses() {
+    let world = World::start(Plan::pair(""));
+    let late = world.lab().container("late").unwrap();
+    let setting = "/proc/sys/net/ipv4/conf/all/promote_secondaries";
+    late.netns().run(|| std::fs::write(setting, "0")).unwrap().unwrap();
+    let create = ["endpoint", "create", "late", "--network", "web", "--netns", late.netns_name()];
+    world.call(&create).unwrap();
+    late.wait_until_running(DEVICE, PATIENCE, world.cancel()).unwrap();
+    for address in ["10.200.1.101", "10.200.1.102", "10.200.1.103"] {
+        world.call(&["endpoint", "update", "late", "--address", address]).unwrap();
+        let ping = perf::lab::traffic::ping::ping;
+        let address = address.parse().unwrap();
+        assert_eq!(ping(world.netns("a"), address, 1, 56, world.cancel()).unwrap().lost(), 0);
+        let gateway = world.plan().gateway(1, Family::V4);
+        let leads = |netlink: &mut Netlink| netlink.route([192, 0, 2, 67].into(), None);
+        assert_eq!(late.netlink(leads).unwrap().unwrap().hops[0].gateway, Some(gateway));
+    }
+}
+
 #[test]
 fn what_the_file_owns_is_not_removed() {
     let world = World::start(Plan::pair(""));

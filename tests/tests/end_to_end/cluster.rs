@@ -127,6 +127,45 @@ fn a_host_starts_anew_while_no_manager_answers() {
     eventually("it knows that it is out", PATIENCE, || (members(&sites, 2) == 0).then_some(()));
 }
 
+/// Both hosts have given the same addresses before they knew each other.
+#[test]
+fn containers_of_a_host_that_joins_get_other_addresses_once() {
+    let plan = Plan::new("", Underlay::default()).host(By::Heddle, 2).host(By::Heddle, 2);
+    let mut sites = Sites::start(plan.clone());
+    for host in [0, 1] {
+        let own = [2 * host, 2 * host + 1].map(|member| {
+            let netns = sites.container(member).netns_name();
+            format!("[[port]]\nname = \"app-{member}\"\nkind = \"tap\"\nnetns = \"{netns}\"\nnetwork = \"app\"\n")
+        });
+        let network = "name = \"app\"\ndriver = \"overlay\"\nsubnets = [\"10.50.0.0/24\"]\n";
+        sites.reconfigure(host, |text| {
+            format!("{}\n[[network]]\n{network}{}", bare(&text), own.concat())
+        });
+    }
+    let address = |sites: &Sites, member: usize| {
+        let words = ["endpoint", "inspect", &format!("app-{member}")];
+        let shown: Value = serde_json::from_str(&run(sites, member / 2, &words)).unwrap();
+        shown["address"][0].as_str().unwrap().split('/').next().unwrap().to_owned()
+    };
+    assert_eq!(address(&sites, 0), address(&sites, 2));
+    gather(&sites, 2, plan.host_address(0));
+    for _ in 0..2 {
+        let (begun, mut seen) = (Instant::now(), [2, 3].map(|_| BTreeSet::new()));
+        while begun.elapsed() < Duration::from_secs(5) {
+            let now = [2, 3].map(|member| address(&sites, member));
+            seen.iter_mut().zip(now).for_each(|(seen, now)| _ = seen.insert(now));
+        }
+        assert!(seen.iter().all(|seen| seen.len() <= 2), "{seen:?}");
+        for ends in [[0, 2], [2, 0], [1, 3], [3, 1]] {
+            let to = address(&sites, ends[1]).parse().unwrap();
+            assert_eq!(echoes_lost(&sites, ends[0], to), 0, "{ends:?}");
+        }
+        run(&sites, 1, &["cluster", "leave"]);
+        let token = run(&sites, 0, &["cluster", "token"]);
+        run(&sites, 1, &["cluster", "join", token.trim(), &plan.host_address(0).to_string()]);
+    }
+}
+
 /// A container on a network, by a command on its host; answers its address.
 fn plug(sites: &Sites, (host, member): (usize, usize), network: &str) -> IpAddr {
     let (name, netns) = (format!("app-{member}"), sites.container(member).netns_name());

@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 use std::{fs, thread};
 
+use dataplane::device::netns::Netns;
 use perf::lab::Cancel;
 use perf::lab::host::Container;
 use perf::lab::overlay::{By, Plan};
@@ -287,6 +288,7 @@ fn podman_has_networks_of_heddle() {
             "static_mac": "aa:bb:cc:dd:aa:00",
         },
     });
+    let ports = json!({ "port_mappings": wishes["port_mappings"] });
     let [server, client] = ["server", "client"].map(|name| sites.lone_container(name));
     let path = |of: &Container| of.netns().path().to_str().unwrap().to_owned();
     let made = runtime.run_with(&["setup", &path(&server)], &container("server", wishes)).unwrap();
@@ -315,6 +317,15 @@ fn podman_has_networks_of_heddle() {
     }
     assert!(!said(&client, "ip link").contains("eth0"));
     refused(&["setup", "/run/netns/nowhere"], &plain, "/run/netns/nowhere");
+
+    // After the host's last start, nobody takes leave of a container that ran before.
+    refused(&["setup", &path(&client)], &container("client", ports.clone()), "8080");
+    Netns::remove(server.netns_name()).unwrap();
+    runtime.run_with(&["setup", &path(&client)], &container("client", ports)).unwrap();
+    let mut internal = network.clone();
+    internal["internal"] = true.into();
+    refused(&["create"], &internal, "`internal` is false, not true");
+    refused(&["create"], &podmans_network(&sites, json!({ "mtu": "1300" })), "1400, not 1300");
 }
 
 #[test]

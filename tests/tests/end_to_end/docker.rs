@@ -268,6 +268,32 @@ fn engines_on_two_hosts_share_an_encrypted_network() {
     });
 }
 
+#[test]
+fn a_network_that_heddle_has_is_taken_for_what_it_is() {
+    let sites = host();
+    let engine = Engine::start(&sites, 0);
+    let subnets = ["--subnet", "10.66.0.0/24", "--subnet", "fd00:66::/64"];
+    heddle(
+        &sites,
+        0,
+        &[&["network", "create", "both", "--driver", "overlay"][..], &subnets].concat(),
+    );
+    let driver = engine.driver();
+    let create = ["network", "create", "--driver", &driver, "--ipam-driver", &driver];
+    let create = [&create[..], &["--ipam-opt", "name=both", "web"]].concat();
+    let why = engine.refusal(&[&create[..], &["--ipam-opt", "encrypted=true"]].concat());
+    assert!(why.contains("`encrypted` is false, not true"), "{why}");
+
+    // Without `--ipv6` its containers have no such address, and their names none either.
+    engine.run(&[&create[..], &["--ipam-opt", "driver=overlay"], &subnets[..2]].concat());
+    engine.container("server", "name=web,driver-opt=aliases=db", &["--ip", "10.66.0.67"], &SLEEP);
+    let found = ["A", "AAAA"].map(|kind| {
+        let dig = || Command::new("dig").args(["+short", "@10.66.0.1", "db", kind]).output();
+        String::from_utf8(netns_of(&engine, "server").run(dig).unwrap().unwrap().stdout).unwrap()
+    });
+    assert_eq!(found, ["10.66.0.67\n", ""]);
+}
+
 /// A container's namespace.
 fn netns_of(engine: &Engine, name: &str) -> Netns {
     let format = "{{.NetworkSettings.SandboxKey}}";

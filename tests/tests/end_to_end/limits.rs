@@ -13,9 +13,9 @@ fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
     Plan::new().network("web", "").port("a", &limits).of(kind).port("b", "")
 }
 
-/// What TCP moves from the limited port, or to it, in Mbit/s.
+/// What TCP moves from the limited port, or to it, in Mbit/s: for so long that what waits in a queue at the end hardly counts.
 fn rate(world: &World, direction: Direction) -> f64 {
-    let amount = Amount::Time(Duration::from_secs(1));
+    let amount = Amount::Time(Duration::from_secs(3));
     let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
     let moved = bulk(&world.pair("a", "b", Family::V4), &plan, world.cancel()).unwrap();
     moved.bits_per_second() / 1e6

@@ -9,11 +9,13 @@ use std::time::{Duration, Instant};
 use dataplane::device::netlink::Netlink;
 use dataplane::device::netns::Netns;
 use dataplane::device::xdp::{MOUNT_POINT, Pins, Program};
-use perf::lab::overlay::{By, Plan, Settings};
+use perf::lab::overlay::{By, Encryption, Plan, Settings};
 use perf::lab::underlay::{DEVICE, Family, Underlay};
 use serde_json::Value;
 use tests::greeter::{carry, connect, greeted, read, serve};
 use tests::{End, PATIENCE, Paced, Sites, eventually};
+
+use crate::way_out::{OFTEN, ask_often};
 
 /// Where clients ask, and where backends listen.
 const PORTS: [u16; 2] = [8080, 8000];
@@ -93,10 +95,17 @@ fn a_published_port_answers_on_every_host_and_backends_see_the_client() {
     }
 }
 
-/// With the first published port, AF_XDP takes the place of UDP sockets between hosts. What they say to each other goes on.
+/// With the first published port, AF_XDP takes the place of UDP sockets between hosts, and gives it back after the last one. What
+/// they say to each other goes on.
 #[test]
-fn the_first_published_port_interrupts_nobody_for_long() {
-    let plan = Plan { settings: Settings::default(), ..plan() };
+fn the_first_published_port_and_the_last_cost_no_packet() {
+    for encryption in [None, Some(Encryption::Agreed)] {
+        let hosts = vec![By::Heddle; 3];
+        publish_between(Plan { settings: Settings::default(), encryption, hosts, ..plan() });
+    }
+}
+
+fn publish_between(plan: Plan) {
     let port = format!("{{ target = {}, published = {} }}", PORTS[1], PORTS[0]);
     let backend = format!("{{ address = \"{}\" }}", plan.addresses(0)[0]);
     let service = service("frontend", &[port], &[backend]);
@@ -104,20 +113,32 @@ fn the_first_published_port_interrupts_nobody_for_long() {
     let client = Netns::open(sites.topology().host(OUTSIDE).netns().path()).unwrap();
     serve(sites.container(0).netns(), PORTS[1], 0);
     let ways = [[0, 1], [1, 0]];
+    if plan.encryption.is_some() {
+        sites.wait_for_keys();
+    }
     ways.iter().for_each(|ends| assert_eq!(sites.lost(*ends, Family::V4, 56), 0));
-    let began = Instant::now();
-    let flows =
-        ways.map(|[from, to]| Paced::start(&sites.topology().pair(from, to, Family::V4), PACE));
-    for host in [0, 1] {
+    let mut interrupt = |what: &str, change: &mut dyn FnMut(&mut Sites, usize)| {
+        let began = Instant::now();
+        let flows =
+            ways.map(|[from, to]| Paced::start(&sites.topology().pair(from, to, Family::V4), PACE));
+        (0..2).for_each(|host| change(&mut sites, host));
+        for flow in flows.map(Paced::stop) {
+            let (lost, gap) = (flow.lost().len(), flow.longest_gap(began, Instant::now()).unwrap());
+            let (sent, how) = (flow.sent, plan.encryption);
+            println!("figure: {what}, {how:?}: {lost} of {sent} lost, the longest gap is {gap:?}");
+            assert!(lost == 0 && gap < PAUSE);
+        }
+    };
+    interrupt("the first port", &mut |sites, host| {
         sites.reconfigure(host, |text| text + &service);
         let entry = plan.host_address(host).to_string();
         eventually("the port answers", PATIENCE, || connect(&client, (&entry, PORTS[0])).ok());
-    }
-    for flow in flows.map(Paced::stop) {
-        let (lost, gap) = (flow.lost().len(), flow.longest_gap(began, Instant::now()).unwrap());
-        println!("figure: {lost} of {} lost, the longest gap is {gap:?}", flow.sent);
-        assert!(gap < PAUSE && PACE * u32::try_from(lost).unwrap() < PAUSE);
-    }
+    });
+    interrupt("the last port", &mut |sites, host| {
+        sites.reconfigure(host, |text| text.replace(&service, ""));
+        let shown = sites.show(host, "ports").to_string();
+        assert!(shown.contains("\"udp ("), "{shown}");
+    });
 }
 
 /// Another program has the device for XDP, as those of other switches do.
@@ -414,6 +435,20 @@ fn a_backends_host_may_answer_by_itself() {
     });
     let refused = connect(&client, (entry, LOCAL)).unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::ConnectionRefused);
+}
+
+/// The gateway has as many ports there as a host has for its own connections.
+#[test]
+fn clients_whom_a_backend_takes_for_the_gateway_ask_thousands_of_times() {
+    let mut plan = plan();
+    plan.settings.network = "internal = true\n".to_owned();
+    let port = format!("{{ target = {OFTEN}, published = {OFTEN} }}");
+    let backend = format!("{{ address = \"{}\" }}", plan.addresses(0)[0]);
+    plan.settings.more = service("frontend", &[port], &[backend]) + "masquerade = true\n";
+    let sites = Sites::start(plan.clone());
+    let client = sites.topology().host(OUTSIDE).netns();
+    let addresses = ["10.200.1.1".parse().unwrap(), plan.host_address(0)];
+    ask_often(client, sites.container(0).netns(), addresses);
 }
 
 #[test]

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -16,6 +16,8 @@ use tests::{DEVICE, End, Family, Kind, PATIENCE, Paced, Plan, World, eventually}
 
 /// On a machine that is busy with other things one start may take longer, but not all.
 const STARTS: usize = 5;
+/// Streams go on until they have been seen to survive. This ends those of a test that has failed.
+const LONGEST: Duration = Duration::from_secs(120);
 
 #[test]
 fn tcp_survives_a_crash() {
@@ -135,7 +137,7 @@ fn goes_on(kind: Kind) -> Duration {
 fn tcp_survives(end: End, kind: Kind) {
     let mut world = World::start(pair_of(kind));
     let before = ["a", "b"].map(|port| identity(&world, port));
-    let transfers = Family::BOTH.map(|family| Streams::start(&world, family, lasts(kind)));
+    let transfers = Family::BOTH.map(|family| Streams::start(&world, family));
     for _ in 0..2 {
         transfers.iter().for_each(Streams::wait_for_each);
         world.restart(end);
@@ -143,38 +145,36 @@ fn tcp_survives(end: End, kind: Kind) {
     }
     transfers.iter().for_each(Streams::wait_for_each);
     for transfer in transfers {
+        transfer.is_enough.store(true, Ordering::Relaxed);
         let done = transfer.thread.join().unwrap();
         assert_eq!(done.unwrap_or_else(|error| panic!("{kind:?}: {error}")).checksum_errors(), 0);
     }
     assert_eq!(["a", "b"].map(|port| identity(&world, port)), before, "{kind:?}");
 }
 
-/// Two starts fit in, and every stream goes on after each.
-fn lasts(kind: Kind) -> Duration {
-    Duration::from_secs(if kind.is_xdp() { 4 } else { 2 })
-}
-
 /// Streams of TCP from `a` to `b`, with what each has received.
 struct Streams {
     received: Arc<[AtomicU64; 3]>,
+    is_enough: Arc<AtomicBool>,
     thread: JoinHandle<Result<tcp::Transfer, traffic::Error>>,
 }
 
 impl Streams {
-    fn start(world: &World, family: Family, time: Duration) -> Self {
+    fn start(world: &World, family: Family) -> Self {
+        let is_enough = Arc::<AtomicBool>::default();
         let received = Arc::<[AtomicU64; 3]>::default();
         let [client, server] = ["a", "b"].map(|port| world.netns(port).path().to_owned());
         let address = world.plan().address("b", family);
-        let (cancel, watched) = (world.cancel().clone(), received.clone());
+        let (cancel, watched, ends) = (world.cancel().clone(), received.clone(), is_enough.clone());
         let thread = thread::spawn(move || {
             let [client, server] = [client, server].map(|path| Netns::open(path).unwrap());
             let pair = Pair { client: &client, server: &server, address };
-            let (amount, direction) = (Amount::Time(time), Direction::ClientSends);
+            let (amount, direction) = (Amount::Time(LONGEST), Direction::ClientSends);
             let plan = Bulk { streams: watched.len(), amount, direction, verify: Some(67) };
             let note = |stream: usize, bytes| watched[stream].store(bytes, Ordering::Relaxed);
-            tcp::watched_bulk(&pair, &plan, &cancel, &note)
+            tcp::watched_bulk(&pair, &plan, &cancel, &ends, &note)
         });
-        Self { received, thread }
+        Self { received, is_enough, thread }
     }
 
     /// Waits until some 100 KB more have arrived on each stream: TCP doubles its patience with each

@@ -16,7 +16,7 @@ use perf::lab::host::Container;
 use perf::lab::overlay::{By, Encryption, Family, Plan};
 use perf::lab::traffic::ping::ping;
 use perf::lab::underlay::Underlay;
-use serde_json::{Value, json};
+use serde_json::json;
 use tests::greeter::{connect, greeted, serve};
 use tests::{Api, DEVICE, DeviceCounters, Memory, PATIENCE, Paced, Sites, eventually};
 
@@ -45,9 +45,9 @@ fn everything_at_once_for_long() {
     for member in [1, 2] {
         serve(sites.container(member).netns(), PORT, member);
     }
-    eventually("hosts have agreed on keys", PATIENCE, || {
-        sites.show(0, "keys")["peers"][0]["age"].as_u64()
-    });
+    sites.wait_for_keys();
+    // Until then, what kernels say to everybody in the network does not leave.
+    let early = [0, 1].map(|host| dropped(&sites, host));
     let pairs = [[0, 2], [2, 0], [1, 0]];
     for [from, to] in pairs {
         assert_eq!(sites.lost([from, to], Family::V4, 56), 0);
@@ -94,8 +94,8 @@ fn everything_at_once_for_long() {
             Counted::of(&sites, member).agrees_since(before).then_some(())
         });
     }
-    for host in [0, 1] {
-        are_expected(&sites.show(host, "drops"));
+    for (host, early) in early.iter().enumerate() {
+        are_expected(early, &dropped(&sites, host));
     }
 }
 
@@ -236,12 +236,20 @@ impl Visitor {
     }
 }
 
-/// Every drop has a reason that this test gives.
-fn are_expected(shown: &Value) {
+/// How many packets a host has dropped, by reason.
+fn dropped(sites: &Sites, host: usize) -> BTreeMap<String, u64> {
+    let shown = sites.show(host, "drops");
     let drops = shown["drops"].as_array().unwrap().iter();
-    let met = drops.filter(|drop| drop["count"].as_u64() != Some(0));
-    let met: BTreeMap<_, _> =
-        met.map(|drop| (drop["reason"].as_str().unwrap(), drop["count"].as_u64())).collect();
+    drops
+        .map(|d| (d["reason"].as_str().unwrap().to_owned(), d["count"].as_u64().unwrap()))
+        .collect()
+}
+
+/// Every drop since then has a reason that this test gives.
+fn are_expected(before: &BTreeMap<String, u64>, dropped: &BTreeMap<String, u64>) {
+    let earlier = |reason| before.get(reason).copied().unwrap_or_default();
+    let met = dropped.iter().map(|(reason, count)| (reason.as_str(), count - earlier(reason)));
+    let met: BTreeMap<_, _> = met.filter(|(_, count)| *count > 0).collect();
     println!("figure: dropped: {met:?}");
     let unexpected = met.keys().find(|reason| !EXPECTED.contains(reason));
     assert_eq!(unexpected, None, "{met:?}");

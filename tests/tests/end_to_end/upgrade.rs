@@ -198,11 +198,7 @@ fn encrypted(io: &str, more: &str) -> Sites {
     plan.settings.underlay = format!("io = \"{io}\"\n");
     more.clone_into(&mut plan.settings.more);
     let sites = Sites::start(plan);
-    for host in [0, 1] {
-        eventually("there are keys", PATIENCE, || {
-            sites.show(host, "keys")["peers"][0]["age"].as_u64()
-        });
-    }
+    sites.wait_for_keys();
     for ends in [[0, 1], [1, 0]] {
         assert_eq!(sites.lost(ends, overlay::Family::V4, 56), 0);
     }

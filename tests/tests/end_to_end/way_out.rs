@@ -6,10 +6,12 @@ use std::process::Command;
 use std::time::Duration;
 
 use dataplane::device::netlink::Netlink;
+use dataplane::device::netns::Netns;
 use perf::lab::Cancel;
 use perf::lab::host::{Container, Lab};
 use perf::lab::switch::Switch;
 use perf::lab::traffic::Pair;
+use perf::lab::traffic::http::{Clients, Server};
 use perf::lab::traffic::ping::ping;
 use perf::lab::traffic::tcp::{Bulk, bulk};
 use serde_json::json;
@@ -122,6 +124,34 @@ fn endpoints_reach_what_is_outside_as_their_host() {
     assert!(ping(there.netns(), ip(&same[0]), 1, 56, world.cancel()).unwrap().lost() > 0);
 }
 
+/// Where [`ask_often`] asks.
+pub(crate) const OFTEN: u16 = 8067;
+
+/// Has a container ask a host outside again and again, by a connection each time, until all of its ports have come again.
+/// The server closes them, and so knows of each for another minute: as those of `seen`.
+pub(crate) fn ask_often(client: &Netns, there: &Netns, [seen, address]: [IpAddr; 2]) {
+    let server = Server::start(there, OFTEN, "there").unwrap();
+    eventually("there is a way", PATIENCE, || {
+        greeter::connect(client, (&address.to_string(), OFTEN)).ok()
+    });
+    let clients = Clients::start(client, seen, (address, OFTEN).into(), 2).unwrap();
+    let outcome = eventually("it has asked often", PATIENCE * 3, || {
+        let outcome = clients.outcome();
+        (outcome.sent() > 20_000 || outcome.failed > 0).then_some(outcome)
+    });
+    assert_eq!((outcome.failed, outcome.mistaken), (0, 0), "of {}", outcome.sent());
+    drop((clients, server));
+}
+
+#[test]
+fn who_opens_thousands_of_connections_to_one_server_loses_none() {
+    let (world, there) = start(Plan::pair(""));
+    for (own, address) in HOST.into_iter().zip(THERE) {
+        wait_for(&world, world.container("a"), address);
+        ask_often(world.netns("a"), there.netns(), [ip(own), ip(address)]);
+    }
+}
+
 #[test]
 fn internal_networks_have_no_way_out() {
     let plan = Plan::new().network("web", "").port("a", "").network("db", "internal = true");
@@ -162,6 +192,34 @@ fn subnets_of_one_network_reach_each_other() {
         assert_eq!(greeter::greeted(&mut stream), (2, ip(own)), "it sees who asks");
         assert_eq!(ask(&one, address), (2, ip(own)));
     }
+}
+
+/// A container in two networks goes outside by the first, unless it has a better way of its own, and by the second when that is gone.
+#[test]
+fn a_second_network_leaves_the_first_its_default_route() {
+    let (world, _there) = start(Plan::pair(""));
+    let second = json!({ "name": "second", "driver": "bridge", "subnets": ["10.201.1.0/24"] });
+    world.api().create("networks", &second).unwrap();
+    let container = world.container("a");
+    let way = || {
+        let route = container.netlink(|netlink| netlink.route(ip(THERE[0]), None)).unwrap();
+        route.unwrap().hops[0].gateway
+    };
+    let before = way();
+    assert_eq!(before, Some(world.plan().gateway(1, Family::V4)));
+    let body = json!({
+        "network": "second", "name": "other", "kind": "tap", "netns": container.netns_name(),
+        "device": "eth1", "address": ["10.201.1.67"],
+    });
+    world.api().create("endpoints", &body).unwrap();
+    container.wait_until_running("eth1", PATIENCE, world.cancel()).unwrap();
+    assert_eq!(way(), before);
+    world.api().update("networks", "second", &json!({ "mtu": 1400 })).unwrap();
+    assert_eq!(way(), before);
+    let first = world.link("a").expect("heddle's device").index;
+    container.netlink(|netlink| netlink.set_down(first)).unwrap();
+    assert_eq!(way(), Some(ip("10.201.1.1")));
+    wait_for(&world, container, THERE[0]);
 }
 
 /// The table by which a host masquerades, as `nft` shows it; empty if there is none.

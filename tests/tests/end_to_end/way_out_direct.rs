@@ -12,6 +12,8 @@ use perf::lab::underlay::{Family, Underlay};
 use tests::greeter::{carry, connect, greeted, read, serve};
 use tests::{End, PATIENCE, Sites, eventually};
 
+use crate::way_out::ask_often;
+
 const PORT: u16 = 6767;
 /// Among those by which endpoints are known outside.
 const TAKEN: u16 = 65_000;
@@ -99,6 +101,16 @@ fn endpoints_reach_hosts_outside_without_the_kernel() {
             wait(&sites, true);
         }
     }
+}
+
+/// Those that find no port which nobody has had lately leave by the host's kernel, which has more.
+#[test]
+fn who_opens_thousands_of_connections_to_one_server_loses_none() {
+    let sites = start(Underlay::default());
+    wait(&sites, true);
+    let there = sites.topology().host(THERE).netns();
+    let addresses = [HOST, THERE].map(|host| address(&sites, host));
+    ask_often(sites.container(0).netns(), there, addresses);
 }
 
 /// A program of the host that has one of the ports hears from outside as before.

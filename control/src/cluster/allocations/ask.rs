@@ -7,7 +7,10 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use super::{MOST_NETWORKS, MOST_RESERVED, MOST_SUBNETS, MOST_TOLD, NETWORK, PORTS};
+use super::bounds::{
+    ALL_TOLD, MOST_BLOCKS, MOST_NETWORKS, MOST_PORTS, MOST_RESERVED, MOST_SUBNETS, MOST_TOLD,
+};
+use super::{NETWORK, PORTS};
 use crate::cluster::HostId;
 
 /// A subnet that a network is to have.
@@ -221,9 +224,10 @@ pub enum Refusal {
     /// All ports that can be chosen are taken.
     #[error("no port from {} to {} is left to be published", PORTS.0, PORTS.1)]
     NoPort,
-    /// More than every host can be told.
+    /// More than managers keep, or every host can be told.
     #[error(
-        "a cluster has at most {MOST_NETWORKS} networks, each with {MOST_SUBNETS} subnets, {MOST_RESERVED} reserved addresses and {MOST_TOLD} octets of settings"
+        "a cluster has at most {MOST_NETWORKS} networks, each with {MOST_SUBNETS} subnets, {MOST_RESERVED} reserved addresses and {MOST_TOLD} octets \
+         of settings ({ALL_TOLD} together), {MOST_BLOCKS} slices of addresses, and {MOST_PORTS} published ports"
     )]
     TooMuch,
     /// It is not the host's own.

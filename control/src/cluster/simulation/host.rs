@@ -25,7 +25,6 @@ use crate::cluster::consensus::Random;
 use crate::cluster::envoy::try_each;
 use crate::cluster::line::Failure;
 use crate::cluster::machine::View;
-use crate::cluster::records::Board;
 use crate::cluster::state::{Reply, Request, Wish};
 use crate::cluster::stock::{self, Returned, Waiting};
 use crate::cluster::supply::{Answered, Book, Denied, Held, Slice, Supply, Way};
@@ -101,8 +100,7 @@ impl Host {
             let (asks, asked) = unbounded_channel();
             let daemon = Daemon::new(self.clone(), store, (book.watch(), asks));
             let way = Wire::new(self.clone());
-            let board = Rc::new(Board::default());
-            let supply = Supply { way, book, board, asks: asked, review: None };
+            let supply = Supply::new(way, (book, Rc::default()), asked);
             tokio::select! {
                 biased;
                 () = supply.run(self.id) => unreachable!("somebody may ask"),

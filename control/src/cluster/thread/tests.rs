@@ -1,5 +1,6 @@
 //! Several hosts on loopback, each with a thread and a directory of its own.
 
+mod certified;
 mod moved;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,9 @@
 //! Mistakes, one by one: where each is said to be, and in which words.
 
+use std::io::Write;
+use std::os::fd::AsRawFd;
+use std::thread;
+
 use super::*;
 
 /// What a configuration is refused for: line, column, key and kind of each problem.
@@ -230,6 +234,32 @@ fn there_is_an_end_to_everything() {
     assert!(Config::load(&path).unwrap_err().to_string().contains("16 MiB"));
     std::fs::write(&path, b"# \xff").unwrap();
     assert!(Config::load(&path).unwrap_err().to_string().contains("offset 2"));
+}
+
+#[test]
+fn a_file_that_is_being_written_is_read_when_that_is_done() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("heddle.toml");
+    let mut file = std::fs::File::create(&path).unwrap();
+    assert!(Config::load(&path).unwrap_err().to_string().contains("an empty file"));
+    let text = thread::scope(|scope| {
+        let read = scope.spawn(|| read_text(&path, Duration::from_millis(500)));
+        for line in 1..=7 {
+            thread::sleep(Duration::from_millis(3));
+            writeln!(file, "# {line}").unwrap();
+        }
+        read.join().unwrap().unwrap()
+    });
+    assert_eq!(text.lines().count(), 7);
+}
+
+#[test]
+fn what_another_program_says_is_read_once() {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    writer.write_all(b"[[network]]\nname = \"web\"\ndriver = \"bridge\"\n").unwrap();
+    drop(writer);
+    let path = format!("/proc/self/fd/{}", reader.as_raw_fd());
+    assert_eq!(Config::load(path.as_ref()).unwrap().networks.len(), 1);
 }
 
 #[test]

@@ -56,6 +56,12 @@ impl Daemon {
             .filter(|definition| own.is_none_or(|own| is_same(&own.spec, definition)))
     }
 
+    /// Whether a network was made for all hosts of the cluster, and not by this one's file alone.
+    pub(in crate::daemon) fn is_everywhere(&self, name: &str) -> bool {
+        let own = self.switch.inventory.model().networks.get(name);
+        self.shared(name).is_some() && own.is_none_or(|own| own.origin != Origin::File)
+    }
+
     /// The numbers on the wire that the cluster has given networks, by their names and subnets.
     pub(in crate::daemon) fn numbers(&self) -> BTreeMap<&str, (Vni, &[IpNet])> {
         let networks = self.cluster.known.networks.iter();

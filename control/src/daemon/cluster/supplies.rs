@@ -41,7 +41,8 @@ impl Daemon {
             Kind::Network => return self.found(body),
             Kind::Endpoint => {
                 let port = config::Port::from_json(body.clone()).ok()?;
-                (port.network, port.addresses.iter().map(|a| a.ip).collect::<Vec<_>>(), true)
+                let chooses = port.takes_more();
+                (port.network, port.addresses.iter().map(|a| a.ip).collect::<Vec<_>>(), chooses)
             }
             Kind::Service => {
                 let service = config::Service::from_json(body.clone()).ok()?;
@@ -232,21 +233,26 @@ impl Daemon {
                 idle.extend(own);
             }
         }
+        let is_awaited = self.cluster.supplies.returned.is_awaited();
         let held = self.cluster.thread.held().ports;
-        let mut ports = held.clone();
+        let (mut ports, mut unpublished) = (held.clone(), Vec::new());
         for service in model.services.values().filter_map(|service| settled(service)) {
-            asks.extend(self.unpublished(&service, &held));
+            unpublished.extend(self.unpublished(&service, &held));
             let own = published(&service).filter_map(|(protocol, port)| Some((protocol, port?)));
             let own: Vec<_> = own.collect();
             ports.retain(|one| {
                 one.service != service.name || !own.contains(&(one.protocol, one.port))
             });
         }
+        // One that was granted for a service which is still to be made has no service yet.
+        ports.retain(|_| !is_awaited);
+        // Another service may have what one gives back.
         asks.extend(ports.into_iter().map(|Port { protocol, port, service, .. }| Ask::Unpublish {
             protocol,
             port,
             service,
         }));
+        asks.extend(unpublished);
         idle.extend(slices.into_values().flatten());
         for name in others {
             self.warn_once(format!("the cluster has another network `{name}`, with other subnets: this one is this host's alone"));
@@ -255,7 +261,6 @@ impl Daemon {
         refused.retain(|(_, when)| when.elapsed() < AGAIN);
         let is_new = |ask: &Ask| !refused.iter().any(|(refused, _)| refused == ask);
         asks.retain(is_new);
-        let is_awaited = self.cluster.supplies.returned.is_awaited();
         idle.retain(|slice| !is_awaited && is_new(&returning(slice)));
         asks.extend(idle.into_iter().map(|slice| self.give_back(slice)));
         asks

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use dataplane::time::Nanos;
 use ipnet::IpNet;
+use pipelines::connections::outside::PORTS;
 use pipelines::drops::PUNT_LIMIT;
 use smoltcp::iface::{Interface, SocketHandle, SocketSet};
 use smoltcp::socket::{icmp, tcp, udp};
@@ -23,8 +24,9 @@ use crate::health::{Ailment, Finding, Findings, Pulse, Target};
 const MOST: usize = 128;
 /// How long a backend may take to end a connection after its answer.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// Where ports begin that nobody else listens to (RFC 6335, 6).
-const FIRST_PORT: u16 = 49_152;
+/// How many ports questions come from, the first of [`PORTS`]. They are a prime number, so that a backend hears from each
+/// before one comes again, however many are asked in turn: it may still know of the connection before.
+const QUESTIONERS: u16 = 4_093;
 /// Bytes of an answer that are of interest: `HTTP/1.1 200`.
 const STATUS_LINE: usize = 12;
 
@@ -51,7 +53,7 @@ pub(super) struct Probes {
     findings: Findings,
     /// The number of the last one that came.
     last: u32,
-    /// The port that the last question came from.
+    /// Which port the last question came from.
     port: u16,
 }
 
@@ -219,8 +221,8 @@ impl Probes {
 
     /// The next port: the others are not in use any more when it comes round again.
     fn next_port(&mut self) -> u16 {
-        self.port = self.port.checked_add(1).unwrap_or(0).max(FIRST_PORT);
-        self.port
+        self.port = (self.port + 1) % QUESTIONERS;
+        PORTS.start() + self.port
     }
 
     /// Takes up what has come of open questions.

@@ -1,6 +1,7 @@
 //! Questions to backends, answered by hand.
 
 use etherparse::{NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
+use pipelines::connections::outside::Outside;
 
 use super::frames::{CLIENT, CLIENT_MAC, GATEWAY_MAC};
 use super::*;
@@ -74,6 +75,7 @@ fn examine(
                 (&packet.net, &packet.transport)
                 && tcp.syn()
             {
+                assert!(!Outside::Own.has(tcp.source_port()), "backends may see clients there");
                 asked.push((now, ip.header().destination()[3]));
             }
             if let Some(answer) = answer(&frame, backend) {

@@ -202,6 +202,12 @@ fn the_mtu_follows_the_underlay() {
     assert!(next.model().underlay.as_ref().unwrap().udp_checksum);
     // IPv6 inside needs 1280.
     let inside = BASE.replace("10.0.9.0/28\"", "10.0.9.0/28\", \"fd00:9::/64\"");
+    // Encryption takes more, also of a network that is there already.
+    let (alone, _) = BASE.split_once("[[remote]]").unwrap();
+    let clear = first(alone);
+    let secret = alone.replace("subnets", "encrypted = true\nsubnets");
+    let secret = try_plan(&clear, &secret).unwrap().next;
+    assert!(secret.model().networks["web"].spec.mtu < clear.model().networks["web"].spec.mtu);
     let least = |mtu| {
         let link = Link { mtu: Mtu::new(mtu), ..link() };
         Inventory::default().plan_over(&desired(&inside), &link, Duration::ZERO)

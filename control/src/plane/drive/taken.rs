@@ -4,7 +4,6 @@
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 
-use dataplane::device::netlink::netdev;
 use dataplane::engine::Place;
 use dataplane::port::Port;
 use dataplane::port::af_packet;
@@ -15,7 +14,7 @@ use dataplane::port::udp::{self, Both};
 use dataplane::wire::esp::UDP_PORT;
 
 use super::rings::{known, load, places, set_rules, settings};
-use super::{By, Drive, DriveError, Opened, Task, Why, choose, esp, tags};
+use super::{By, Drive, DriveError, Opened, Task, Why, choice, esp, tags};
 use crate::plane::backstage::BackstageError;
 use crate::plane::claim::Claim;
 use crate::plane::legacy::{Inherited, Queue};
@@ -29,9 +28,7 @@ pub(in crate::plane) fn take_over(
     task: &Task<'_>,
     inherited: Inherited,
 ) -> Result<Option<Opened>, DriveError> {
-    let has_zero_copy = || task.netns.run(|| netdev::has_zero_copy(task.link.index));
-    let chosen = choose(&task.claim, task.link.kind.as_deref(), || Ok(has_zero_copy()??))?;
-    let (by, why) = match chosen {
+    let (by, why) = match choice(task)? {
         (By::Sockets, _) if inherited.is_by_xdp() && task.claim.publishes() => {
             (By::Xdp, Why::Published)
         }

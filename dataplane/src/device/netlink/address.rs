@@ -60,8 +60,22 @@ impl Netlink {
         self.add_route((EVERYTHING[usize::from(gateway.is_ipv6())], 0), Some(gateway), index)
     }
 
-    /// Takes a family's default route through the device away that [`Netlink::add_default_route`]
-    /// made; if there is none, nothing changes.
+    /// The same for a container that may have other devices: each has a route of its own, and the kernel goes by that of the
+    /// one that came first, unless somebody else has made one that he wants more.
+    ///
+    /// # Errors
+    /// As [`Netlink::add_route`].
+    pub fn offer_default_route(&mut self, gateway: IpAddr, index: u32) -> Result<(), Error> {
+        let mut route =
+            route((EVERYTHING[usize::from(gateway.is_ipv6())], 0), Some(gateway), index);
+        // That of IPv6 routes of which nothing is said is 1,024 (`IP6_RT_PRIO_USER`, `include/net/ip6_fib.h`).
+        route.attributes.push(RouteAttribute::Priority(OFFERED.saturating_add(index)));
+        let request = RouteNetlinkMessage::NewRoute(route);
+        self.change_at("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
+    }
+
+    /// Takes a family's default route through the device away that [`Netlink::add_default_route`] or
+    /// [`Netlink::offer_default_route`] made; if there is none, nothing changes.
     ///
     /// # Errors
     /// As [`Netlink::links`].
@@ -103,6 +117,9 @@ impl Netlink {
         changed.map_err(|error| self.with_name(index, error))
     }
 }
+
+/// The metric of the first offered default route.
+const OFFERED: u32 = 1024;
 
 /// The prefix of length zero, v4 and v6.
 pub(super) const EVERYTHING: [IpAddr; 2] =

@@ -49,6 +49,15 @@ impl Netlink {
         Ok(())
     }
 
+    /// Removes the rules that [`Netlink::set_source_routes`] made for a device: they would stay without it.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn remove_source_routes(&mut self, index: u32) -> Result<(), Error> {
+        // A kernel without rules has none to remove.
+        unless(Errno::OPNOTSUPP, self.forget_sources(index, |_| true))
+    }
+
     /// Removes the rules of a device for these sources.
     fn forget_sources(&mut self, index: u32, is_old: impl Fn(IpAddr) -> bool) -> Result<(), Error> {
         let table = TABLES + index;
@@ -127,5 +136,8 @@ mod tests {
         set(&routes[1..]);
         assert_eq!(hop("203.0.113.1", Some(both[0].0)), Some(parse("198.51.100.2")));
         assert_eq!(hop("2001:db8:9::1", Some(both[1].0)), Some(routes[1].1));
+        let remove = || Netlink::open().unwrap().remove_source_routes(index).unwrap();
+        guard.netns.run(remove).unwrap();
+        assert_eq!(hop("2001:db8:9::1", Some(both[1].0)), None);
     }
 }

@@ -92,10 +92,11 @@ impl Transfer {
 /// [`Error::Stalled`], [`Error::Damaged`], [`Error::Short`], [`Error::Socket`],
 /// [`Error::Cancelled`].
 pub fn bulk(pair: &Pair<'_>, plan: &Bulk, cancel: &Cancel) -> Result<Transfer, Error> {
-    watched_bulk(pair, plan, cancel, &|_, _| {})
+    watched_bulk(pair, plan, cancel, &AtomicBool::new(false), &|_, _| {})
 }
 
-/// As [`bulk`], and tells of each stream how many bytes it has received, after every read.
+/// As [`bulk`], and tells of each stream how many bytes it has received, after every read. Nothing more is sent
+/// once `is_enough` is set.
 ///
 /// # Errors
 /// As [`bulk`].
@@ -103,6 +104,7 @@ pub fn watched_bulk(
     pair: &Pair<'_>,
     plan: &Bulk,
     cancel: &Cancel,
+    is_enough: &AtomicBool,
     received: &(dyn Fn(usize, u64) + Sync),
 ) -> Result<Transfer, Error> {
     let (address, connections) = connect_all(pair, plan.streams)?;
@@ -119,7 +121,8 @@ pub fn watched_bulk(
                     Direction::ServerSends => (server, client),
                 };
                 let pattern = plan.verify.map(|seed| Pattern::new(seed ^ number as u64));
-                let stream = Stream { number, address, pattern, amount: plan.amount, cancel };
+                let stream =
+                    Stream { number, address, pattern, amount: plan.amount, is_enough, cancel };
                 (
                     number,
                     scope.spawn(move || stream.send(from)),
@@ -189,6 +192,7 @@ struct Stream<'a> {
     address: SocketAddr,
     pattern: Option<Pattern>,
     amount: Amount,
+    is_enough: &'a AtomicBool,
     cancel: &'a Cancel,
 }
 
@@ -238,6 +242,7 @@ impl Stream<'_> {
     /// How many bytes to send next; zero at the end.
     fn length_at(&self, sent: u64, started: Instant) -> usize {
         match self.amount {
+            _ if self.is_enough.load(Ordering::Relaxed) => 0,
             Amount::Time(time) if started.elapsed() >= time => 0,
             Amount::Time(_) => CHUNK,
             Amount::BytesPerStream(bytes) => {

@@ -1,0 +1,84 @@
+//! What becomes of a member's certificate, and what one can't be used for.
+
+use std::cell::OnceCell;
+use std::sync::Arc;
+
+use super::*;
+use crate::cluster::card::Card;
+use crate::cluster::certificate::{Authority, LIFETIME, Pass, der};
+use crate::cluster::desk::ASK;
+use crate::cluster::journal::Journal;
+use crate::cluster::line::{Failure, Line, PROTOCOL};
+use crate::cluster::machine::Machine;
+use crate::cluster::member::certified;
+use crate::cluster::state::{Reply, Request, Session};
+use crate::cluster::trust::Anybody;
+use crate::switch::since_epoch;
+use crate::tls::Side;
+
+/// A manager, and what a worker has left that does not run.
+fn manager_and_worker(cluster: u8) -> (Host, TempDir) {
+    let [manager, worker] = [1, 2].map(Host::start);
+    manager.found(cluster);
+    worker.join(cluster, manager.token(Role::Worker), &manager).unwrap();
+    (manager, worker.directory)
+}
+
+fn card(directory: &TempDir) -> Card {
+    Card::load(directory.path()).unwrap().unwrap()
+}
+
+/// As a copy of a manager's journal has it, once that has a snapshot.
+fn authority(manager: &Host) -> Option<Authority> {
+    let [own, copy] = ["managers.redb", "copy"].map(|name| manager.directory.path().join(name));
+    std::fs::copy(own, &copy).unwrap();
+    Machine::new(Journal::open(&copy).ok()?).ok()?.state().roster.authority().cloned()
+}
+
+/// Whatever the worker's own clock said when it joined.
+#[test]
+fn a_certificate_is_renewed_when_half_of_its_time_is_over() {
+    let (mut manager, directory) = manager_and_worker(21);
+    let issuer = OnceCell::new();
+    manager.waits("a snapshot", |host| authority(host).is_some_and(|one| issuer.set(one).is_ok()));
+    let mut old = card(&directory);
+    let pass = Pass { host: old.admission.host, role: Role::Worker };
+    let (shown, then) =
+        (der(&old.admission.certificate).unwrap(), since_epoch() - LIFETIME * 2 / 3);
+    old.admission.certificate = issuer.get().unwrap().issue(&shown, pass, then).unwrap();
+    Card::new(old.admission, old.listen, old.sponsor).store(directory.path()).unwrap();
+    let lasts = |host: &Host| {
+        let own = card(&host.directory).admission;
+        let [shown, authority] = [own.certificate, own.authority].map(|pem| der(&pem).unwrap());
+        Pass::of(&shown, &authority, since_epoch() + LIFETIME / 2).is_ok()
+    };
+    Host::on(2, directory).waits("another certificate", lasts);
+}
+
+#[test]
+fn managers_keep_nothing_of_a_member_who_asks_for_too_much() {
+    let (mut manager, directory) = manager_and_worker(22);
+    let (own, identity) = (card(&directory).admission, Identity::open(directory.path()).unwrap());
+    let side = Side::new(certified(&own, &identity).unwrap(), PROTOCOL);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let ask = |asks| {
+        let mut line = Line::new(manager.own(22).address, side.client(Arc::new(Anybody)).unwrap());
+        let session = Session { generation: 67, start: 0 };
+        let request = Request { host: own.host, session, serial: 1, asks };
+        tokio::task::LocalSet::new().block_on(&runtime, line.ask::<Reply>(ASK, &request))
+    };
+    let publish =
+        |network| Ask::Publish { protocol: 6, port: None, service: "web".to_owned(), network };
+    for asks in [
+        vec![publish("x".repeat(1 << 20))],
+        vec![Ask::Attend { networks: (0..100_000).collect() }],
+        vec![Ask::Review; 2],
+        vec![lease(); 67],
+    ] {
+        assert!(matches!(ask(asks), Err(Failure::Refused(why)) if why.contains("managers keep")));
+    }
+    ask(vec![publish("web".to_owned())]).unwrap();
+    manager.sees("that alone", |view| view.publishing.iter().eq(["web"]));
+    let own = manager.ask(publish("x".repeat(67)));
+    assert!(matches!(own, Err(Denied::Refused(Refusal::TooMuch))), "{own:?}");
+}
