@@ -141,13 +141,33 @@ fn judge<T: Trace>(
         Talk::OfTheLink | Talk::Rest => true,
         Talk::Hidden => false,
         Talk::Foreign => lists.allow::<T>(state, &Flow::foreign(direction)),
-        Talk::About(protocol, quoted) => find(state, port, protocol, &quoted).is_some(),
+        Talk::About(protocol, quoted) => {
+            is_allowed::<T>(state, lists, (port, direction.opposite()), (protocol, quoted))
+        }
         Talk::Flow { protocol, ends, flags } => {
             let flow = Flow::new(direction, protocol, &ends);
             follow::<T>(state, lists, (port, &flow), (protocol, ends, flags))
         }
     };
     if passes { Continue(()) } else { Break(Verdict::Drop(drops::DENIED)) }
+}
+
+/// Whether a packet that went in this direction is of a flow that is known, and that the rules allow by now.
+fn is_allowed<T: Trace>(
+    state: &mut WorkerState,
+    lists: Lists<'_>,
+    (port, direction): (PortId, Direction),
+    (protocol, ends): (u8, Ends),
+) -> bool {
+    let Some((found, is_asked)) = find(state, port, protocol, &ends) else { return false };
+    let (begun, first) = beginning(direction, ends, is_asked);
+    found.connection.station == lists.edition()
+        || lists.allow::<T>(state, &Flow::new(begun, protocol, &first))
+}
+
+/// Direction and ends of a flow's first packet, by those of one that goes its way, or the other.
+fn beginning(direction: Direction, ends: Ends, is_asked: bool) -> (Direction, Ends) {
+    if is_asked { (direction, ends) } else { (direction.opposite(), ends.reversed()) }
 }
 
 /// Whether a packet is of a flow that is allowed, or would begin such a one as `flow`.
@@ -161,7 +181,8 @@ fn follow<T: Trace>(
     let edition = lists.edition();
     let begins = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_asked = match find(state, port, protocol, &ends) {
-        Some((found, is_asked)) if found.connection.station == edition => {
+        // A SYN is nobody's answer: else a stranger opens his way by a segment that looks like one.
+        Some((found, is_asked)) if found.connection.station == edition && (is_asked || !begins) => {
             found.note(Turn::of(flags, is_asked), state.tick);
             state.tell::<T>(|| Told::Followed);
             return true;
@@ -173,13 +194,15 @@ fn follow<T: Trace>(
         None if protocol == protocol::TCP && !begins => ends.source.port >= ends.destination.port,
         _ => true,
     };
-    let first = if is_asked { ends } else { ends.reversed() };
-    let begun = if is_asked { flow.direction } else { flow.direction.opposite() };
+    let (begun, first) = beginning(flow.direction, ends, is_asked);
     if !lists.allow::<T>(state, &Flow::new(begun, protocol, &first)) {
         return false;
     }
     match find(state, port, protocol, &ends) {
-        Some((found, known)) if known == is_asked => found.move_to(edition),
+        Some((found, known)) if known == is_asked => {
+            found.move_to(edition);
+            found.note(Turn::of(flags, is_asked), state.tick);
+        }
         other => {
             if let Some((found, _)) = other {
                 found.end();

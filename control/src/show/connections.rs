@@ -143,7 +143,7 @@ pub(crate) fn name(protocol: u8) -> &'static str {
 pub(crate) const fn state(phase: Phase) -> &'static str {
     match phase {
         Phase::Vacant | Phase::Filling => "-",
-        Phase::Opening | Phase::Answered | Phase::Doubted => "opening",
+        Phase::Opening | Phase::Answered | Phase::Doubted | Phase::DoneDoubted => "opening",
         Phase::Open => "open",
         Phase::ClientDone | Phase::BackendDone => "half closed",
         Phase::Closing | Phase::ClientGone | Phase::BackendGone => "closing",

@@ -32,6 +32,8 @@ pub enum Phase {
     BackendGone = 9,
     /// It seemed open, but the backend has accepted once more, as somebody says: it is open if the client speaks on.
     Doubted = 10,
+    /// The same after the client had finished.
+    DoneDoubted = 11,
 }
 
 impl Phase {
@@ -101,6 +103,7 @@ impl State {
             7 => Phase::Closing,
             8 => Phase::ClientGone,
             9 => Phase::BackendGone,
+            11 => Phase::DoneDoubted,
             _ => Phase::Doubted,
         }
     }
@@ -134,7 +137,7 @@ impl State {
     pub(super) const fn gives_way(self) -> Option<u8> {
         match self.phase() {
             phase if phase.is_over() => Some(0),
-            Phase::Opening | Phase::Answered | Phase::Doubted => Some(1),
+            Phase::Opening | Phase::Answered | Phase::Doubted | Phase::DoneDoubted => Some(1),
             _ => None,
         }
     }
@@ -183,10 +186,11 @@ impl State {
             (over, Turn::Asked) if over.is_over() => Phase::Opening,
             (over, _) if over.is_over() => over,
             (Phase::Opening | Phase::Answered, Turn::Accepted) => Phase::Answered,
+            (Phase::ClientDone | Phase::DoneDoubted, Turn::Accepted) => Phase::DoneDoubted,
             (_, Turn::Accepted) => Phase::Doubted,
-            (Phase::BackendDone, Turn::ClientDone) | (Phase::ClientDone, Turn::BackendDone) => {
-                Phase::Closing
-            }
+            (Phase::DoneDoubted, Turn::Spoken) => Phase::ClientDone,
+            (Phase::BackendDone, Turn::ClientDone)
+            | (Phase::ClientDone | Phase::DoneDoubted, Turn::BackendDone) => Phase::Closing,
             // What nobody has answered is not to last.
             (Phase::Opening, Turn::ClientDone) => Phase::Closing,
             (_, Turn::ClientDone) => Phase::ClientDone,

@@ -246,6 +246,9 @@ fn a_handshake_that_the_backend_does_not_believe_holds_no_place() {
     assert!(!lasts(&[accepts, asks(ACK), Turn::of(RST, false), accepts]));
     assert!(lasts(&[accepts, asks(ACK)]));
     assert!(lasts(&[accepts, asks(ACK), accepts, asks(ACK)]), "the first one was lost");
+    let crossed = [accepts, asks(ACK), asks(FIN | ACK), accepts, asks(ACK)];
+    assert!(lasts(&crossed), "the backend may still answer");
+    assert!(!lasts(&[&crossed[..], &[Turn::of(FIN | ACK, false), asks(ACK)]].concat()));
     let forged = [accepts, asks(ACK), accepts, Turn::of(RST, false), Turn::of(ACK, false)];
     assert!(lasts(&forged), "somebody has said both in the name of a backend that speaks on");
 }

@@ -1,9 +1,10 @@
 //! What a packet is, as far as rules are concerned.
 
 use dataplane::memory::{Kind, Packet};
-use dataplane::wire::{icmpv6, ipv6, mld, protocol, tcp};
+use dataplane::wire::{icmpv6, ipv4, ipv6, mld, protocol, tcp};
+use zerocopy::FromBytes;
 
-use crate::guard::layer4;
+use crate::guard::{layer3, layer4};
 use crate::readdress::{Ends, Headers, has_ports};
 use crate::service::{Error, Piece};
 
@@ -15,7 +16,7 @@ pub(super) enum Talk {
     Rest,
     /// An error about a packet of this protocol with these ends.
     About(u8, Ends),
-    /// A piece of a packet whose ports are behind more than is looked through: no honest one is such.
+    /// A piece of a packet whose ports are behind more than is looked through, or whose TCP header is not whole (RFC 1858, 3): no honest one is such.
     Hidden,
     /// Neither IP nor ARP.
     Foreign,
@@ -59,8 +60,10 @@ impl Talk {
         };
         match is_echo.then(echo).flatten().or_else(plain) {
             Some(ends) => {
-                let flags = if headers.protocol == protocol::TCP { flags(packet) } else { 0 };
-                Self::Flow { protocol: headers.protocol, ends, flags }
+                let protocol = headers.protocol;
+                let flags =
+                    if protocol == protocol::TCP { flags(packet, &headers) } else { Some(0) };
+                flags.map_or(Self::Hidden, |flags| Self::Flow { protocol, ends, flags })
             }
             // Too short for its ports.
             None => Self::Foreign,
@@ -106,6 +109,12 @@ fn is_of_link(packet: &Packet) -> bool {
     }
 }
 
-fn flags(packet: &Packet) -> u8 {
-    layer4::<tcp::Header>(packet).map_or(0, |(header, _)| header.flags)
+/// Those of a TCP header that is whole in this packet or fragment. What lies behind its end is nobody's.
+fn flags(packet: &Packet, headers: &Headers) -> Option<u8> {
+    let length = match headers.kind {
+        Kind::Ipv4 => layer3::<ipv4::Header>(packet)?.0.total_length.get().into(),
+        _ => ipv6::HEADER_LEN + usize::from(layer3::<ipv6::Header>(packet)?.0.payload_length.get()),
+    };
+    let segment = packet.data().get(headers.l4?..headers.l3 + length)?;
+    tcp::Header::ref_from_prefix(segment).ok().map(|(header, _)| header.flags)
 }

@@ -139,6 +139,11 @@ fn errors_about_allowed_flows_come_back() {
     assert_eq!(bench.send(1, &error(&tunnelled)).dropped, ["denied"]);
     assert_eq!(bench.send(0, &tunnelled).ports(), [1]);
     assert_eq!(bench.send(1, &error(&tunnelled)).ports(), [0]);
+    // As long as the flow is allowed, by whichever rules.
+    let datagrams = Rule { protocol: Some(protocol::UDP), ..sends.clone() };
+    bench.change(|tables| rule(tables, 0, std::slice::from_ref(&datagrams)));
+    assert_eq!(bench.send(1, &error(&question)).ports(), [0]);
+    assert_eq!(bench.send(1, &error(&tunnelled)).dropped, ["denied"]);
 }
 
 #[test]
@@ -191,6 +196,37 @@ fn a_connection_that_others_have_begun_is_none_of_the_answering_side() {
     // But nobody begins as if he answered.
     let mut bench = Bench::with(|tables| rule(tables, 0, std::slice::from_ref(&asks)));
     assert_eq!(bench.send(1, &segment(false, b"")).dropped, ["denied"]);
+}
+
+/// A segment from a port that is lower than the other one is taken for an answer, in a connection from before the rules.
+#[test]
+fn who_seems_to_answer_has_not_opened_a_way() {
+    let sends = Rule { direction: Some(Direction::Sent), ..ANY };
+    for is_v6 in [false, true] {
+        let mut bench = Bench::with(|tables| rule(tables, 0, std::slice::from_ref(&sends)));
+        let ends = [(own(1, is_v6), 1), (own(0, is_v6), 22)];
+        let [syn, ack] =
+            [&b""[..], b"odd"].map(|data| packet([mac(1), mac(0)], ends, protocol::TCP, data));
+        assert_eq!(bench.send(1, &ack).ports(), [0]);
+        // The first fragment has the flags, or ends before them and is padded with those of an answer.
+        let hidden = [first_fragment(&syn, 20), first_fragment(&ack, 8)];
+        for frame in [&syn].into_iter().chain(&hidden) {
+            assert_eq!(bench.send(1, frame).dropped, ["denied"], "{frame:02x?}");
+        }
+        assert_eq!(bench.send(1, &first_fragment(&ack, 20)).ports(), [0]);
+    }
+}
+
+/// A packet as a first fragment with so many bytes of layer 4. The others are still behind it in the frame.
+fn first_fragment(whole: &[u8], bytes: u8) -> Vec<u8> {
+    let mut frame = whole.to_vec();
+    if whole[12] == 8 {
+        (frame[17], frame[20]) = (20 + bytes, 0x20);
+    } else {
+        frame.splice(54..54, [whole[20], 0, 0, 1, 0, 0, 0, 67]);
+        (frame[19], frame[20]) = (8 + bytes, protocol::FRAGMENT);
+    }
+    frame
 }
 
 #[test]
@@ -267,7 +303,20 @@ fn packets_are_marked_as_their_endpoint_is() {
 #[derive(Debug, Clone)]
 enum Event {
     Rules(u8, Vec<Rule>),
-    Packet((u8, u16), (u8, u16)),
+    Packet((u8, u16), (u8, u16), Sort),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Sort {
+    Datagram,
+    Syn,
+    Ack,
+}
+
+impl Sort {
+    fn protocol(self) -> u8 {
+        if self == Self::Datagram { protocol::UDP } else { protocol::TCP }
+    }
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -275,16 +324,17 @@ fn event() -> impl Strategy<Value = Event> {
     let peer = || prop::option::of(port().prop_map(|port| host(v4(port)).unwrap()));
     let direction = prop_oneof![Just(Direction::Sent), Just(Direction::Received)];
     let ports = prop::option::of((1u16..3).prop_map(|port| port..=port));
-    let one = (any::<bool>(), prop::option::of(direction), peer(), peer(), ports);
-    let one = one.prop_map(|(allows, direction, from, to, ports)| {
-        let protocol = ports.is_some().then_some(protocol::UDP);
+    let sort = || prop::sample::select(&[Sort::Datagram, Sort::Syn, Sort::Ack][..]);
+    let one = (any::<bool>(), prop::option::of(direction), peer(), peer(), ports, sort());
+    let one = one.prop_map(|(allows, direction, from, to, ports, sort)| {
+        let protocol = ports.is_some().then_some(sort.protocol());
         Rule { allows, direction, protocol, from, to, ports }
     });
     let rules = (port(), prop::collection::vec(one, 0..4));
     let end = || (port(), 1u16..3);
     prop_oneof![
         1 => rules.prop_map(|(port, rules)| Event::Rules(port, rules)),
-        8 => (end(), end()).prop_map(|(from, to)| Event::Packet(from, to)),
+        8 => (end(), end(), sort()).prop_map(|(from, to, sort)| Event::Packet(from, to, sort)),
     ]
 }
 
@@ -292,16 +342,20 @@ fn event() -> impl Strategy<Value = Event> {
 #[derive(Default)]
 struct Naive {
     rules: Vec<Rule>,
-    flows: HashSet<(Direction, [Socket; 2])>,
+    flows: HashSet<(Direction, u8, [Socket; 2])>,
 }
 
 impl Naive {
-    fn allows(&self, direction: Direction, [source, destination]: [Socket; 2]) -> bool {
+    fn allows(
+        &self,
+        (direction, protocol, [source, destination]): (Direction, u8, [Socket; 2]),
+    ) -> bool {
         let meets = |rule: &&Rule| {
             let within = |ranges: &Option<Ranges>, end: Socket| {
                 ranges.as_ref().is_none_or(|ranges| ranges.contains(end.address))
             };
             rule.direction.is_none_or(|own| own == direction)
+                && rule.protocol.is_none_or(|own| own == protocol)
                 && within(&rule.from, source)
                 && within(&rule.to, destination)
                 && rule.ports.as_ref().is_none_or(|ports| ports.contains(&destination.port))
@@ -309,14 +363,25 @@ impl Naive {
         self.rules.iter().find(meets).is_some_and(|rule| rule.allows)
     }
 
-    fn passes(&mut self, direction: Direction, [source, destination]: [Socket; 2]) -> bool {
-        let own = (direction, [source, destination]);
-        let first = (direction.opposite(), [destination, source]);
-        let begun = [own, first].into_iter().find(|flow| self.flows.contains(flow));
-        let (direction, ends) = begun.unwrap_or(own);
-        let passes = self.allows(direction, ends);
+    fn passes(
+        &mut self,
+        direction: Direction,
+        sort: Sort,
+        [source, destination]: [Socket; 2],
+    ) -> bool {
+        let own = (direction, sort.protocol(), [source, destination]);
+        let other = (direction.opposite(), sort.protocol(), [destination, source]);
+        let is_answer = match sort {
+            Sort::Syn => false,
+            _ if self.flows.contains(&other) => true,
+            Sort::Ack => !self.flows.contains(&own) && source.port < destination.port,
+            Sort::Datagram => false,
+        };
+        let (flow, reverse) = if is_answer { (other, own) } else { (own, other) };
+        let passes = self.allows(flow);
         if passes {
-            self.flows.insert((direction, ends));
+            self.flows.remove(&reverse);
+            self.flows.insert(flow);
         }
         passes
     }
@@ -334,15 +399,18 @@ proptest! {
                     bench.change(|tables| rule(tables, port, &rules));
                     endpoints[usize::from(port)].rules = rules;
                 }
-                Event::Packet(from, to) if from.0 == to.0 => {}
-                Event::Packet(from, to) => {
+                Event::Packet(from, to, _) if from.0 == to.0 => {}
+                Event::Packet(from, to, sort) => {
                     let ends = [from, to].map(|(port, number)| Socket {
                         address: IpAddr::from(v4(port)).into(),
                         port: number,
                     });
-                    let passes = endpoints[usize::from(from.0)].passes(Direction::Sent, ends)
-                        && endpoints[usize::from(to.0)].passes(Direction::Received, ends);
-                    let fate = bench.send(from.0.into(), &datagram(from, to, false));
+                    let passes = endpoints[usize::from(from.0)].passes(Direction::Sent, sort, ends)
+                        && endpoints[usize::from(to.0)].passes(Direction::Received, sort, ends);
+                    let sockets = [from, to].map(|(port, number)| (own(port, false), number));
+                    let data = if sort == Sort::Syn { &b""[..] } else { b"odd" };
+                    let frame = packet([mac(from.0), mac(to.0)], sockets, sort.protocol(), data);
+                    let fate = bench.send(from.0.into(), &frame);
                     prop_assert_eq!(fate.ports(), if passes { vec![u16::from(to.0)] } else { vec![] });
                 }
             }

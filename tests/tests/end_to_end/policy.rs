@@ -3,9 +3,9 @@
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-use tests::greeter::{connect, greeted, serve};
+use tests::greeter::{connect, greeted, serve, speak};
 use tests::raw::{Frame, Raw};
-use tests::{DEVICE, Family, PATIENCE, Plan, World, eventually};
+use tests::{DEVICE, Family, PATIENCE, Paced, Plan, World, eventually};
 
 /// How long nobody answers who may not.
 const SILENCE: Duration = Duration::from_millis(500);
@@ -49,7 +49,7 @@ fn connections_are_allowed_by_rules_and_go_on_while_these_change() {
         assert!(is_denied(&world, "b", (a, 81)), "none allows it");
         let mut back = connect(world.netns("b"), (&own_a, 80)).unwrap();
         assert_eq!(greeted(&mut back), (80, b));
-        assert!(!is_denied(&world, "probe", (b, 81)), "nobody else is concerned");
+        connect(world.netns("probe"), (&own_b, 81)).expect("nobody else is concerned");
     }
     assert!(hits(&world, "deny tcp to b port 81") >= 2);
     assert_eq!(hits(&world, "allow tcp from b port 80"), 2);
@@ -64,7 +64,7 @@ fn connections_are_allowed_by_rules_and_go_on_while_these_change() {
         stream.set_read_timeout(Some(SILENCE)).unwrap();
         stream.write_all(b"67").and_then(|()| stream.read_exact(&mut [0; 2])).is_ok()
     };
-    assert!(echo(&mut open));
+    speak(&mut open);
     world.reload(plan("acl = []"));
     eventually("the rules are in force", PATIENCE, || (!echo(&mut open)).then_some(()));
     assert!(!world.answers("b", "a", Family::V4));
@@ -72,6 +72,30 @@ fn connections_are_allowed_by_rules_and_go_on_while_these_change() {
     world.reload(plan(""));
     // The kernel sends again what was lost.
     eventually("the connection goes on", PATIENCE, || echo(&mut open).then_some(()));
+}
+
+/// All packets before a change pass, and none behind it: one gap for each time that a flow is denied.
+#[test]
+fn a_change_under_load_is_exact() {
+    const TIMES: usize = 7;
+    let [allows, denies] = ["acl = \"allow any\"", "acl = [\"deny udp\", \"allow any\"]"];
+    let mut world = World::start(plan(allows));
+    assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
+    let flow = Paced::start(&world.pair("a", "b", Family::V4), Duration::from_micros(100));
+    let grows = |count: &dyn Fn() -> u64| {
+        let before = count();
+        eventually("packets come", PATIENCE, || (count() > before + 67).then_some(()));
+    };
+    for _ in 0..TIMES {
+        grows(&|| world.device_counters("b").rx_packets);
+        world.reload(plan(denies));
+        grows(&|| world.drops("denied"));
+        world.reload(plan(allows));
+    }
+    grows(&|| world.device_counters("b").rx_packets);
+    let lost = flow.stop().lost();
+    assert_eq!(lost.chunk_by(|one, next| one + 1 == *next).count(), TIMES);
+    assert_eq!(lost.len() as u64, world.drops("denied"));
 }
 
 #[test]
