@@ -50,8 +50,8 @@ pub struct Limited {
     /// Whether the port is asked only when something is readable, else in every turn.
     is_watched: bool,
     timer: Timer,
-    /// When the timer goes off; in the past if it does not.
-    wakes: Nanos,
+    /// When the timer goes off, or went off without the port having been asked since.
+    wakes: Option<Nanos>,
     received: Held,
     transmitted: Held,
     /// What the device has just given; empty between calls.
@@ -117,7 +117,7 @@ impl Limited {
     /// `port` with these limits, on a worker whose time begins at `origin`.
     pub fn new(port: Box<dyn Port>, limits: Arc<Limits>, timer: Timer, origin: Instant) -> Self {
         let is_watched = !port.readiness().is_empty();
-        let (wakes, fresh) = (Nanos(0), Vec::with_capacity(HELD));
+        let (wakes, fresh) = (None, Vec::with_capacity(HELD));
         let (received, transmitted) = (Held::new(), Held::new());
         Self { port, limits, origin, is_watched, timer, wakes, received, transmitted, fresh }
     }
@@ -142,11 +142,12 @@ impl Limited {
         [self.received.next(), self.transmitted.next()].into_iter().flatten().min()
     }
 
-    /// Has the timer go off when the next packet is due.
+    /// Has the timer go off when the next packet is due. One that has gone off is left alone: setting it takes back that
+    /// the port is readable, and a busy worker would never hear of it.
     fn wake(&mut self, now: Nanos) {
         let Some(next) = self.next().map(|next| next.max(Nanos(now.0 + PAUSE.0))) else { return };
-        if self.wakes <= now || next < self.wakes {
-            self.wakes = next;
+        if self.wakes.is_none_or(|wakes| next < wakes) {
+            self.wakes = Some(next);
             self.timer.set(next.since(now).into());
         }
     }
@@ -161,6 +162,7 @@ impl Port for Limited {
         now: Nanos,
         counters: &PortCounters,
     ) -> Intake {
+        self.wakes.take_if(|wakes| *wakes <= now);
         self.received.follow(&self.limits.received);
         self.transmitted.follow(&self.limits.transmitted);
         self.transmit_due(pool, now, counters);
@@ -193,15 +195,19 @@ impl Port for Limited {
         let (meter, held) = (&self.limits.transmitted, &mut self.transmitted);
         held.follow(meter);
         let mut due = std::mem::take(&mut self.fresh);
-        drain_each(packets, |packet| match meter.reserve(size(&packet), now) {
-            Some(at) if at <= now && held.0.is_empty() => due.push(packet),
-            Some(at) if held.room() > 0 => {
-                refused.held(&packet);
-                held.0.push_back((at, packet));
-            }
-            _ => {
-                refused.limited(&packet);
-                pool.give(packet.into_frame());
+        drain_each(packets, |packet| {
+            // What has no room takes nothing of the rate, or a flood would leave none of it.
+            let at = (held.room() > 0).then(|| meter.reserve(size(&packet), now));
+            match at.flatten() {
+                Some(at) if at <= now && held.0.is_empty() => due.push(packet),
+                Some(at) => {
+                    refused.held(&packet);
+                    held.0.push_back((at, packet));
+                }
+                None => {
+                    refused.limited(&packet);
+                    pool.give(packet.into_frame());
+                }
             }
         });
         if !due.is_empty() {

@@ -1,8 +1,11 @@
 //! Limits of endpoints: what real TCP makes of them.
 
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
-use perf::lab::traffic::tcp::{Amount, Bulk, Direction, bulk};
+use perf::lab::Cancel;
+use perf::lab::traffic::Pair;
+use perf::lab::traffic::tcp::{Amount, Bulk, Direction, watched_bulk};
 use tests::{Family, Kind, Plan, World};
 
 /// Two ports that may send and get so much, in Mbit/s.
@@ -13,16 +16,28 @@ fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
     Plan::new().network("web", "").port("a", &limits).of(kind).port("b", "")
 }
 
-/// What TCP moves from the limited port, or to it, in Mbit/s: for so long that what waits in a queue at the end hardly counts.
+/// What TCP moves from the limited port, or to it.
 fn rate(world: &World, direction: Direction) -> f64 {
-    let amount = Amount::Time(Duration::from_secs(3));
-    let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
-    let moved = bulk(&world.pair("a", "b", Family::V4), &plan, world.cancel()).unwrap();
-    moved.bits_per_second() / 1e6
+    steady_rate(&world.pair("a", "b", Family::V4), direction)
+}
+
+/// What two streams move while both send, in Mbit/s. After that, the one that has more left in its socket keeps to the
+/// pace that it had, and leaves the rest of a limit unused.
+pub(super) fn steady_rate(pair: &Pair<'_>, direction: Direction) -> f64 {
+    let time = Duration::from_secs(3);
+    let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
+    let (begun, moved) = (Instant::now(), [0, 0].map(AtomicU64::new));
+    let note = |stream: usize, bytes| {
+        if begun.elapsed() < time {
+            moved[stream].store(bytes, Ordering::Relaxed);
+        }
+    };
+    watched_bulk(pair, &plan, &Cancel::new(), &AtomicBool::new(false), &note).unwrap();
+    moved.map(AtomicU64::into_inner).iter().sum::<u64>() as f64 * 8e-6 / time.as_secs_f64()
 }
 
 /// Headers are a twentieth, and a burst comes on top once.
-fn keeps_to(limit: u32, rate: f64) {
+pub(super) fn keeps_to(limit: u32, rate: f64) {
     let limit = f64::from(limit);
     assert!((limit * 0.75..limit * 1.05).contains(&rate), "{rate:.1} Mbit/s of {limit}");
 }

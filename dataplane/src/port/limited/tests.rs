@@ -127,3 +127,31 @@ fn a_super_packet_counts_as_its_segments() {
     assert_eq!(size(&packet), ((3 * headers + payload) as u64, 3));
     bench.pool.give(packet.into_frame());
 }
+
+/// A busy worker has more for the port before it has heard of the timer, time and again.
+#[test]
+fn more_to_send_does_not_put_off_what_is_due() {
+    let mut bench = Bench::new(|limits| limits.transmitted.set(RATES));
+    let mut packets: Vec<_> = (0..67).map(|number| bench.packet(number)).collect();
+    bench.port.transmit(&mut bench.pool, &mut packets);
+    while rustix::io::read(&bench.port.timer.0, &mut [0; 8]).is_err() {
+        assert!(bench.port.origin.elapsed() < Duration::from_secs(15), "the timer is not set");
+    }
+    let wakes = bench.port.wakes;
+    packets.push(bench.packet(67));
+    bench.port.transmit(&mut bench.pool, &mut packets);
+    assert_eq!(bench.port.wakes, wakes);
+}
+
+#[test]
+fn what_has_no_room_to_wait_takes_nothing_of_the_rate() {
+    // All of them would take 19 ms, those that have room 5.12.
+    let bytes = Rate { per_second: 100_000_000, burst: 0 };
+    let mut bench = Bench::new(|limits| limits.transmitted.set(Rates { bytes, ..RATES }));
+    let mut packets: Vec<_> = (0..1_900).map(|number| bench.packet(number)).collect();
+    let refused = bench.port.transmit(&mut bench.pool, &mut packets);
+    assert_eq!((refused.held, refused.limited), (512, 1_900 - 513));
+    let now = Nanos::from(bench.port.origin.elapsed());
+    let next = bench.port.limits.transmitted.reserve((1_000, 1), now).unwrap();
+    assert!(next.since(now) <= Nanos(5_130_000), "{:?}", next.since(now));
+}
