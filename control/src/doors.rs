@@ -30,6 +30,29 @@ pub(crate) fn hops(network: &Value) -> Vec<IpAddr> {
     routers.chain(gateways(network)).collect()
 }
 
+/// Gives a network that is to be made what an engine takes for the gateways of its subnets, unless it has such keys already.
+/// Beside a parent, they are somebody else's addresses.
+pub(crate) fn set_gateways(network: &mut Map<String, Value>, gateways: &[IpAddr]) {
+    for (key, router, is_v4) in [("gateway", "router", true), ("gateway6", "router6", false)] {
+        let own: Vec<_> = gateways.iter().filter(|gateway| gateway.is_ipv4() == is_v4).collect();
+        let Some(first) = own.first().filter(|_| !network.contains_key(key)) else { continue };
+        if !network.contains_key("parent") {
+            network.insert(key.to_owned(), json!(own));
+        } else if let Value::Object(reserved) = network.entry("reserved").or_insert(json!({})) {
+            reserved.entry(router).or_insert(json!(first));
+        }
+    }
+}
+
+/// Of what people have said of a network, that which containers rely on. In all else one that is there may differ, as it
+/// does after `heddle network update`.
+pub(crate) fn protections(mut said: Map<String, Value>) -> Map<String, Value> {
+    said.retain(|key, value| {
+        ["encrypted", "internal", "isolated"].contains(&key.as_str()) && *value != false
+    });
+    said
+}
+
 /// Holds a network that heddle has, as the API shows it, to what people have said of it by keys of `[[network]]`.
 ///
 /// # Errors
@@ -48,7 +71,8 @@ pub(crate) fn hold_to(shown: &Value, said: &Map<String, Value>) -> Result<(), St
     ))
 }
 
-/// Whether a network has this value at a key, in whichever way that is written. It may have more subnets than are named.
+/// Whether a network has this value at a key, in whichever way that is written. It may have more subnets, and more
+/// reserved addresses, than are named.
 fn is_so(network: &Map<String, Value>, key: &str, value: &Value) -> bool {
     let has = network.get(key).unwrap_or(&Value::Bool(false));
     if has == value || *value == "auto" || *value == json!([]) {
@@ -59,7 +83,12 @@ fn is_so(network: &Map<String, Value>, key: &str, value: &Value) -> bool {
         return read.len() == named.len() && read.iter().all(|subnet| own.contains(subnet));
     }
     let mut wished = network.clone();
-    wished.insert(key.to_owned(), value.clone());
+    match (wished.get_mut(key), value) {
+        (Some(Value::Object(all)), Value::Object(named)) if key == "reserved" => {
+            all.extend(named.clone());
+        }
+        _ => _ = wished.insert(key.to_owned(), value.clone()),
+    }
     let [wished, there] =
         [wished, network.clone()].map(|body| Network::from_json(body.into()).ok());
     wished.is_some() && wished == there
@@ -112,18 +141,22 @@ mod tests {
 
     #[test]
     fn a_network_that_is_there_has_to_be_what_was_said() {
-        let web = json!({ "name": "web", "driver": "overlay", "subnets": ["10.67.0.0/24", "fd00:66::/64"] });
+        let web = json!({
+            "name": "web", "driver": "overlay", "subnets": ["10.67.0.0/24", "fd00:66::/64"],
+            "reserved": { "router": "10.67.0.9", "printer": "10.67.0.8" },
+        });
         let mut shown = Network::from_json(web).unwrap().to_json();
         (shown["origin"], shown["mtu"]) = ("api".into(), 1450.into());
         let hold = |said: Value| hold_to(&shown, said.as_object().unwrap());
         let same = json!({
             "subnets": ["FD00:66:0::/64"], "gateway6": [], "mtu": "auto", "encrypted": false,
-            "gateway": "10.67.0.1",
+            "gateway": "10.67.0.1", "reserved": { "router": "10.67.0.9" },
         });
         assert_eq!(hold(same), Ok(()));
         for (said, why) in [
             (json!({ "encrypted": true }), "`encrypted` is false, not true"),
             (json!({ "subnets": ["10.66.0.0/24"] }), "`subnets` is [\"10.67.0.0/24\","),
+            (json!({ "reserved": { "router": "10.67.0.7" } }), "`reserved` is {"),
             (json!({ "colour": "red" }), "`colour` is not set"),
         ] {
             let refusal = hold(said).unwrap_err();

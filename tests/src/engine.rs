@@ -7,9 +7,11 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use dataplane::device::netns::Netns;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
+use crate::greeter::connect;
 use crate::{Calls, Moment, Sites, eventually, heddle};
 
 /// An engine with its data in a directory of its own, and the plugin that it finds heddle by. Dropping it ends both, and
@@ -219,6 +221,27 @@ impl Engine {
     pub fn container(&self, name: &str, network: &str, more: &[&str], work: &[&str]) {
         let words = ["run", "--detach", "--name", name, "--network", network];
         self.run(&[&words[..], more, &[IMAGE], work].concat());
+    }
+
+    /// Starts one that serves its own programs by HTTP, and waits until it listens.
+    pub fn server(&self, name: &str, network: &str, more: &[&str]) {
+        self.container(name, network, more, &["httpd", "-f", "-p", "80", "-h", "/bin"]);
+        self.wait_until_served(name);
+    }
+
+    /// Waits until a container listens at port 80: it runs before it does.
+    pub fn wait_until_served(&self, name: &str) {
+        let netns = self.netns(name);
+        eventually("it listens", PATIENCE, || connect(&netns, ("127.0.0.1", 80)).ok());
+    }
+
+    /// A container's namespace.
+    ///
+    /// # Panics
+    /// If it has none.
+    pub fn netns(&self, name: &str) -> Netns {
+        let format = "{{.NetworkSettings.SandboxKey}}";
+        Netns::open(self.run(&["inspect", "--format", format, name])).unwrap()
     }
 
     /// An image with a few tools, made of what the machine has.

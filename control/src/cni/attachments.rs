@@ -59,8 +59,12 @@ impl Attachments {
         Ok(Self { heddle: Client::new(api)? })
     }
 
-    /// The network that `body` describes: as it is, or else as it says.
-    pub(super) fn network(&self, body: &Value) -> Result<Value, Refusal> {
+    /// The network that `body` describes: as it is, unless that is not what is `demanded`, or else as it says.
+    pub(super) fn network(
+        &self,
+        body: &Value,
+        demanded: &Map<String, Value>,
+    ) -> Result<Value, Refusal> {
         let name = body["name"].as_str().unwrap_or_default();
         let find = || self.heddle.fetch(&format!("/v1/networks/{name}"));
         let found = match find() {
@@ -71,7 +75,9 @@ impl Attachments {
             }
             found => found,
         };
-        found.map_err(|failure| Refusal::from(failure).with(Refusal::CONFIG))
+        let found = found.map_err(|failure| Refusal::from(failure).with(Refusal::CONFIG))?;
+        doors::hold_to(&found, demanded).map_err(|why| Refusal::new(Refusal::CONFIG, why))?;
+        Ok(found)
     }
 
     /// The names of the endpoints in a network.
@@ -145,18 +151,15 @@ impl Attachments {
     }
 }
 
-/// Gives a network the subnets that these addresses are in, with their gateways. Without any, a cluster's managers choose.
+/// Gives a network the subnets that these addresses are in, with their gateways, unless it says which. Without any, a
+/// cluster's managers choose.
 pub(super) fn set_subnets(network: &mut Map<String, Value>, ips: &[Ip]) {
     if ips.is_empty() {
         return;
     }
     let subnets = ips.iter().map(|ip| json!(ip.address.trunc())).collect();
-    network.insert("subnets".to_owned(), subnets);
-    for (key, is_v4) in [("gateway", true), ("gateway6", false)] {
-        let gateways = ips.iter().filter_map(|ip| ip.gateway);
-        let own = gateways.filter(|gateway| gateway.is_ipv4() == is_v4);
-        network.insert(key.to_owned(), own.map(|gateway| json!(gateway)).collect());
-    }
+    network.entry("subnets").or_insert(subnets);
+    doors::set_gateways(network, &ips.iter().filter_map(|ip| ip.gateway).collect::<Vec<_>>());
 }
 
 /// A port of a service that leads from one of the host's to one of the container's.
@@ -188,7 +191,13 @@ mod tests {
         let expected = json!({
             "subnets": ["10.66.0.0/24", "fd00:66::/64"],
             "gateway": ["10.66.0.254"],
-            "gateway6": [],
+        });
+        assert_eq!(json!(network), expected);
+        // Beside a parent, the gateway is the LAN's router.
+        let mut network = Map::from_iter([("parent".to_owned(), json!("eth1"))]);
+        set_subnets(&mut network, &[ip("10.66.0.7/24", "10.66.0.254")]);
+        let expected = json!({
+            "parent": "eth1", "subnets": ["10.66.0.0/24"], "reserved": { "router": "10.66.0.254" },
         });
         assert_eq!(json!(network), expected);
     }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::env;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -55,7 +56,8 @@ struct Ipam {
     plugin: String,
 }
 
-/// What is wanted for one container.
+/// What is wanted for one container. containerd begins the keys inside of each with a capital, which is all the same to
+/// plug-ins in Go (`go-cni`, `types.go`).
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Wishes {
@@ -72,11 +74,13 @@ pub(super) struct Wishes {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct PortMapping {
+    #[serde(alias = "HostPort")]
     pub(super) host_port: u16,
+    #[serde(alias = "ContainerPort")]
     pub(super) container_port: u16,
-    #[serde(default)]
+    #[serde(alias = "Protocol", default)]
     pub(super) protocol: String,
-    #[serde(rename = "hostIP", default)]
+    #[serde(rename = "hostIP", alias = "HostIP", default)]
     pub(super) host_ip: String,
 }
 
@@ -84,11 +88,19 @@ pub(super) struct PortMapping {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub(super) struct Bandwidth {
+    #[serde(alias = "IngressRate")]
     ingress_rate: u64,
+    #[serde(alias = "IngressBurst")]
     ingress_burst: u64,
+    #[serde(alias = "EgressRate")]
     egress_rate: u64,
+    #[serde(alias = "EgressBurst")]
     egress_burst: u64,
 }
+
+/// Bursts that somebody has wanted. Kubernetes knows rates alone, and containerd and CRI-O put half a gigabyte or more
+/// beside them.
+const BURSTS: Range<u64> = 1..u32::MAX as u64;
 
 impl Bandwidth {
     /// As the API takes it; `None` without a limit.
@@ -100,7 +112,7 @@ impl Bandwidth {
         let limited = ways.into_iter().filter(|(_, rate, _)| *rate > 0);
         let limits = limited.map(|(way, rate, burst)| {
             let mut limit = json!({ "rate": BitRate(rate).to_string() });
-            if burst > 0 {
+            if BURSTS.contains(&burst) {
                 limit["burst"] = Size(burst.div_ceil(8)).to_string().into();
             }
             (way.to_owned(), limit)
@@ -112,8 +124,12 @@ impl Bandwidth {
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Resolver {
+    #[serde(alias = "Servers")]
     pub(super) servers: Option<Vec<IpAddr>>,
+    #[serde(alias = "Searches")]
     pub(super) searches: Option<Vec<String>>,
+    #[serde(alias = "Options")]
+    pub(super) options: Option<Vec<String>>,
 }
 
 /// A container's device.
@@ -283,6 +299,23 @@ mod tests {
         assert_eq!(refusal, Err(Refusal::new(Refusal::FIELD, why)));
         let refusal = read(json!({ "name": "../pods" })).unwrap_err();
         assert!(refusal.message().contains("`../pods`"), "{refusal:?}");
+    }
+
+    #[test]
+    fn containerd_is_understood() {
+        let wishes = json!({
+            "portMappings": [{ "HostPort": 8080, "ContainerPort": 80, "Protocol": "udp", "HostIP": "::" }],
+            "bandwidth": { "IngressRate": 1_000_000, "IngressBurst": u32::MAX, "EgressRate": 0, "EgressBurst": 0 },
+            "dns": { "Servers": ["10.96.0.10"], "Searches": null, "Options": ["ndots:5"] },
+        });
+        let wishes = read(json!({ "runtimeConfig": wishes })).unwrap().config.runtime_config;
+        let port = &wishes.port_mappings.unwrap()[0];
+        let port = (port.host_port, port.container_port, &*port.protocol, &*port.host_ip);
+        assert_eq!(port, (8080, 80, "udp", "::"));
+        let limits = wishes.bandwidth.unwrap().limits();
+        assert_eq!(limits, Some(json!({ "ingress": { "rate": "1Mbps" } })));
+        let Resolver { servers, options, .. } = wishes.dns.unwrap();
+        assert_eq!(json!([servers, options]), json!([["10.96.0.10"], ["ndots:5"]]));
     }
 
     #[test]

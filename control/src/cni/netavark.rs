@@ -17,7 +17,7 @@ use super::refusal::Refusal;
 use super::result::{self, Made};
 use crate::cli::{Failure, print};
 use crate::config::is_name;
-use crate::doors::hold_to;
+use crate::doors::protections;
 
 /// What netavark has done.
 #[derive(Debug, Subcommand)]
@@ -135,8 +135,7 @@ fn create(api: &Path, mut network: Value) -> Result<Value, Refusal> {
     let decode = |error: serde_json::Error| Refusal::new(Refusal::DECODE, error.to_string());
     let wanted: Network = serde_json::from_value(network.clone()).map_err(decode)?;
     let (api, said) = wanted.said(api)?;
-    let made = Attachments::at(&api)?.network(&body(said.clone()))?;
-    hold_to(&made, &said).map_err(|why| Refusal::new(Refusal::CONFIG, why))?;
+    let made = Attachments::at(&api)?.network(&body(said.clone()), &said)?;
     let subnets = result::ips(&made["subnets"], &made).into_iter();
     let subnets = subnets.map(|ip| json!({ "subnet": ip.address, "gateway": ip.gateway }));
     network["subnets"] = subnets.collect();
@@ -149,7 +148,7 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, Refusa
     let wishes = &container.network_options;
     let (api, said) = container.network.said(api)?;
     let heddle = Attachments::at(&api)?;
-    let network = heddle.network(&body(said))?;
+    let network = heddle.network(&body(said.clone()), &protections(said))?;
     heddle.sweep(&format!("{OWN}-"))?;
     let own = Some(&container.container_name).filter(|name| is_name(name));
     let aliases = wishes.aliases.iter().flatten().chain(own);
@@ -221,12 +220,12 @@ impl Network {
         if self.internal {
             body.insert("internal".to_owned(), true.into());
         }
-        let ip = |subnet: &Subnet| Ip { address: subnet.subnet, gateway: subnet.gateway };
-        attachments::set_subnets(&mut body, &subnets().map(ip).collect::<Vec<_>>());
         // Numbers and truths are texts there.
         let value = |text: &String| serde_json::from_str(text).unwrap_or_else(|_| json!(text));
         let options = self.options.iter().flatten();
         body.extend(options.map(|(key, text)| (key.clone(), value(text))));
+        let ip = |subnet: &Subnet| Ip { address: subnet.subnet, gateway: subnet.gateway };
+        attachments::set_subnets(&mut body, &subnets().map(ip).collect::<Vec<_>>());
         let own = body.remove("api");
         let api =
             own.as_ref().and_then(Value::as_str).map_or_else(|| api.to_owned(), PathBuf::from);

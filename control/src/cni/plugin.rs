@@ -10,6 +10,7 @@ use super::call::{Bandwidth, Call, OWN, VALID, endpoint, variable};
 use super::ipam::{self, Given};
 use super::refusal::Refusal;
 use super::result::Made;
+use crate::doors::protections;
 
 /// Puts a container on a network.
 pub(super) fn add(call: &Call) -> Result<Value, Refusal> {
@@ -137,7 +138,7 @@ fn attach(
     place: &Place,
     given: &Given,
 ) -> Result<Value, Refusal> {
-    let network = heddle.network(&network(call, given))?;
+    let network = heddle.network(&network(call, given), &protections(call.network()))?;
     let wishes = &call.config.runtime_config;
     let mappings = wishes.port_mappings.iter().flatten();
     let ports = mappings.map(|port| {
@@ -179,11 +180,9 @@ fn destinations(result: &Value) -> impl Iterator<Item = IpNet> + '_ {
     routes.filter_map(|route| route["dst"].as_str()?.parse().ok())
 }
 
-/// What a network is to be if it is not there: with the subnets of the addresses that were given, unless it says which.
+/// What a network is to be if it is not there: with the subnets and gateways of the addresses that were given, unless it says which.
 pub(super) fn network(call: &Call, given: &Given) -> Value {
     let mut network = call.network();
-    if !network.contains_key("subnets") {
-        attachments::set_subnets(&mut network, &given.ips);
-    }
+    attachments::set_subnets(&mut network, &given.ips);
     network.into()
 }

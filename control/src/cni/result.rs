@@ -70,9 +70,10 @@ impl Made {
     fn dns(&self, call: &Call) -> Map<String, Value> {
         let mut dns = self.dns.clone();
         dns.extend(call.config.dns.clone());
-        if let Some(Resolver { servers, searches }) = &call.config.runtime_config.dns {
+        if let Some(Resolver { servers, searches, options }) = &call.config.runtime_config.dns {
             dns.extend(servers.as_ref().map(|all| ("nameservers".to_owned(), json!(all))));
             dns.extend(searches.as_ref().map(|all| ("search".to_owned(), json!(all))));
+            dns.extend(options.as_ref().map(|all| ("options".to_owned(), json!(all))));
         }
         dns.entry("nameservers").or_insert_with(|| json!(self.gateways));
         dns

@@ -6,9 +6,11 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::str::FromStr;
 
 use hyper::Method;
 use ipnet::IpNet;
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::book::{Entry, made};
@@ -17,7 +19,7 @@ use super::forgotten::is_own;
 use super::message::{CreateNetwork, OfAddress, RequestPool};
 use super::options::{self, PORT};
 use crate::cluster::private::Private;
-use crate::doors::{gateways, hold_to, list};
+use crate::doors::{hold_to, hops, list};
 
 /// The engine's networks whose addresses are heddle's have this in their `AddressSpace`.
 pub(super) const SPACE: &str = "heddle";
@@ -68,7 +70,7 @@ impl Driver {
             body.entry("subnets").or_insert_with(|| json!([request.pool]));
         }
         if !request.sub_pool.is_empty() {
-            body.insert("ip_range".to_owned(), request.sub_pool.as_str().into());
+            body.entry("ip_range").or_insert_with(|| json!([request.sub_pool]));
         }
         let entry = Entry { name: name.to_owned(), is_made: true, ..Entry::default() };
         self.book.write(&made(name), Some(entry))?;
@@ -83,13 +85,16 @@ impl Driver {
 
     fn offer(&self, name: &str, network: &Value, request: &RequestPool) -> Result<Value, String> {
         let version = if request.v6 { "IPv6" } else { "IPv4" };
-        let mut own = list::<IpNet>(&network["subnets"]).into_iter();
-        let pool = own.find(|subnet| subnet.addr().is_ipv6() == request.v6);
-        let pool = pool.ok_or_else(|| {
-            format!("the network `{name}` has no {version} subnet: --ipam-opt subnets=… gives a new one its own")
-        })?;
-        if !request.pool.is_empty() && request.pool.parse() != Ok(pool) {
-            return Err(format!("the network `{name}` has {pool}, not {}", request.pool));
+        let pool = if request.pool.is_empty() {
+            let mut own = list::<IpNet>(&network["subnets"]).into_iter();
+            own.find(|subnet| subnet.addr().is_ipv6() == request.v6).ok_or_else(|| {
+                format!("the network `{name}` has no {version} subnet: --ipam-opt subnets=… gives a new one its own")
+            })?
+        } else {
+            among(network, ("subnets", list(&network["subnets"])), &request.pool)?
+        };
+        if !request.sub_pool.is_empty() {
+            among::<IpNet>(network, ("ip_range", list(&network["ip_range"])), &request.sub_pool)?;
         }
         let id = format!("{name}{IN}{pool}");
         // The engine asks again and again for a subnet that does not overlap with any route of the host.
@@ -162,19 +167,15 @@ impl Driver {
         let kind = request.options.as_ref().and_then(|options| options.get(ADDRESS_TYPE));
         if kind.is_some_and(|kind| kind == GATEWAY) {
             let found = self.find("networks", network).await?.unwrap_or_default();
-            let gateway = gateways(&found).into_iter().find(|own| pool.contains(own));
-            let gateway = gateway.ok_or_else(|| format!("{pool} of `{network}` has no gateway"))?;
-            if !request.address.is_empty() && request.address.parse() != Ok(gateway) {
-                let wanted = &request.address;
-                return Err(format!("the gateway of `{network}` is {gateway}, not {wanted}"));
-            }
-            return whole(gateway);
+            return whole(gateway(&found, pool, &request.address)?);
         }
         let is_new = self.book.sharers(network).is_empty();
         if is_new && self.pools.offered.borrow().contains(&request.pool) {
-            return Err(
-                "heddle reserves no --aux-address: `reserved` of its network does".to_owned()
-            );
+            // Before the engine has made its network, it asks for `--aux-address` alone.
+            let found = self.find("networks", network).await?.unwrap_or_default();
+            let reserved = found["reserved"].as_object().into_iter().flat_map(Map::values);
+            let reserved = list(&reserved.cloned().collect());
+            return whole(among(&found, ("reserved", reserved), &request.address)?);
         }
         let holder = format!("{HOLDER}{}", Private::random::<8>().0);
         let mut body = json!({
@@ -184,13 +185,14 @@ impl Driver {
             body["address"] = json!([request.address]);
         }
         let held = self.ask(Method::POST, "/v1/endpoints", Some(&body)).await?;
-        let mut given = list::<IpNet>(&held["address"]).into_iter().map(|given| given.addr());
-        let Some(given) = given.find(|address| pool.contains(address)) else {
+        // The engine asks for its first subnet, also when only another one has room.
+        let is_wanted = |given: &IpNet| given.addr().is_ipv4() == pool.addr().is_ipv4();
+        let Some(given) = list(&held["address"]).into_iter().find(is_wanted) else {
             self.remove("endpoints", &holder).await?;
             return Err(format!("`{network}` gives no address of {pool}"));
         };
-        self.pools.holders.borrow_mut().insert((network.to_owned(), given), holder);
-        whole(given)
+        self.pools.holders.borrow_mut().insert((network.to_owned(), given.addr()), holder);
+        Ok(json!({ "Address": given, "Data": {} }))
     }
 
     pub(super) async fn release_address(&self, request: &OfAddress) -> Result<Value, String> {
@@ -240,6 +242,32 @@ impl Driver {
             )),
         }
     }
+}
+
+/// Where default routes of a subnet go: the one that people want, if they have said one.
+fn gateway(network: &Value, pool: IpNet, wanted: &str) -> Result<IpAddr, String> {
+    let mut hops = hops(network);
+    hops.retain(|hop| pool.contains(hop));
+    let Some(&first) = hops.first() else {
+        let name = network["name"].as_str().unwrap_or_default();
+        return Err(format!(
+            "{pool} of `{name}` has no gateway: --ipam-opt reserved=router=… gives a new network its LAN's"
+        ));
+    };
+    let key = if first.is_ipv4() { "gateway" } else { "gateway6" };
+    if wanted.is_empty() { Ok(first) } else { among(network, (key, hops), wanted) }
+}
+
+/// What people have said to the engine, if it is one of those that the network has at a key.
+fn among<T: FromStr + PartialEq + Serialize>(
+    network: &Value,
+    (key, own): (&str, Vec<T>),
+    said: &str,
+) -> Result<T, String> {
+    said.parse().ok().filter(|said| own.contains(said)).ok_or_else(|| {
+        let (name, own) = (network["name"].as_str().unwrap_or_default(), json!(own));
+        format!("the network `{name}` has {own} for `{key}`, not {said}: --ipam-opt {key}=… gives a new one its own")
+    })
 }
 
 fn parts(pool: &str) -> Result<(&str, IpNet), String> {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 
 use super::message::{CreateNetwork, Subnet};
+use crate::doors::set_gateways;
 
 /// Where the engine puts what people have said with `--opt`.
 pub(super) const GENERIC: &str = "com.docker.network.generic";
@@ -12,7 +13,14 @@ const INTERNAL: &str = "com.docker.network.internal";
 /// By which engines know the MTU of any driver's network.
 const MTU: &str = "com.docker.network.driver.mtu";
 
-const SUBNETS: &str = "subnets";
+/// Options for heddle's own IPAM driver, and what people say instead where the engine gives the addresses.
+const OF_ADDRESSES: [(&str, &str); 5] = [
+    ("subnets", "--subnet"),
+    ("gateway", "--gateway"),
+    ("gateway6", "--gateway"),
+    ("ip_range", "--ip-range"),
+    ("reserved", "--aux-address"),
+];
 /// What containers have on the network. heddle's own networks know nothing of it.
 pub(super) const PORT: &str = "port";
 /// The one option of a container.
@@ -28,10 +36,12 @@ enum Kind {
     Flag,
     /// With commas between.
     List,
+    /// A list of `NAME=VALUE`.
+    Table,
 }
 
 /// The options that people give, which are called as in `[[network]]`.
-const OPTIONS: [(&str, Kind); 14] = [
+const OPTIONS: [(&str, Kind); 18] = [
     ("name", Kind::Text),
     ("driver", Kind::Text),
     ("parent", Kind::Text),
@@ -44,7 +54,11 @@ const OPTIONS: [(&str, Kind); 14] = [
     ("anti_spoof", Kind::Flag),
     ("multicast_snooping", Kind::Flag),
     ("io", Kind::Text),
-    (SUBNETS, Kind::List),
+    ("subnets", Kind::List),
+    ("gateway", Kind::List),
+    ("gateway6", Kind::List),
+    ("ip_range", Kind::List),
+    ("reserved", Kind::Table),
     (PORT, Kind::Text),
 ];
 
@@ -55,10 +69,8 @@ pub(super) fn network(request: &CreateNetwork) -> Result<Value, String> {
     body.insert("driver".to_owned(), "bridge".into());
     body.extend(read_all(given(request))?);
     body.remove(PORT);
-    if body.contains_key(SUBNETS) {
-        return Err(format!(
-            "the engine gives the addresses: say --subnet, and no option `{SUBNETS}`"
-        ));
+    if let Some((key, flag)) = OF_ADDRESSES.iter().find(|(key, _)| body.contains_key(*key)) {
+        return Err(format!("the engine gives the addresses: say {flag}, and no option `{key}`"));
     }
     if is_internal(request) {
         body.insert("internal".to_owned(), true.into());
@@ -66,21 +78,12 @@ pub(super) fn network(request: &CreateNetwork) -> Result<Value, String> {
     let subnets = || [&request.v4, &request.v6].into_iter().flatten().flatten().filter(is_real);
     body.insert("subnets".to_owned(), subnets().map(|subnet| json!(subnet.pool)).collect());
     let reserved = subnets().flat_map(|subnet| &subnet.reserved);
-    let mut reserved: BTreeMap<_, _> =
-        reserved.map(|(name, net)| (name.as_str(), net.addr())).collect();
-    for (key, router, is_v4) in [("gateway", "router", true), ("gateway6", "router6", false)] {
-        let own = subnets().filter(|subnet| subnet.pool.addr().is_ipv4() == is_v4);
-        let gateways: Vec<_> = own.filter_map(|s| Some(s.gateway?.addr())).collect();
-        if !body.contains_key("parent") {
-            body.insert(key.to_owned(), json!(gateways));
-        } else if let Some(gateway) = gateways.first() {
-            // There it is somebody else's address.
-            reserved.entry(router).or_insert(*gateway);
-        }
-    }
+    let reserved: BTreeMap<_, _> = reserved.map(|(name, net)| (name, net.addr())).collect();
     if !reserved.is_empty() {
         body.insert("reserved".to_owned(), json!(reserved));
     }
+    let gateways: Vec<_> = subnets().filter_map(|subnet| Some(subnet.gateway?.addr())).collect();
+    set_gateways(&mut body, &gateways);
     Ok(Value::Object(body))
 }
 
@@ -144,6 +147,10 @@ fn read(key: &str, text: &str) -> Result<Value, String> {
         Kind::Flag if text.is_empty() => Ok(true.into()),
         Kind::Flag => text.parse::<bool>().map(Value::from).map_err(|_| wrong("true or false")),
         Kind::List => Ok(text.split(',').map(str::trim).collect()),
+        Kind::Table => {
+            let pairs = text.split(',').map(|pair| pair.trim().split_once('='));
+            pairs.collect::<Option<_>>().ok_or_else(|| wrong("a list of NAME=ADDRESS"))
+        }
     }
 }
 

@@ -2,19 +2,19 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 use std::{fs, thread};
 
 use dataplane::device::netns::Netns;
-use perf::lab::Cancel;
 use perf::lab::host::Container;
 use perf::lab::overlay::{By, Plan};
 use perf::lab::traffic::Pair;
-use perf::lab::traffic::tcp::{Amount, Bulk, Direction, bulk};
+use perf::lab::traffic::tcp::Direction;
 use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
 use tests::greeter::{carry, connect, greeted, serve};
 use tests::{Cnitool, Containerd, DEVICE, End, Runtime, Sites};
+
+use super::limits::{keeps_to, steady_rate};
 
 /// A host of heddle's with nothing on it, and one beside it.
 fn hosts() -> Sites {
@@ -124,7 +124,7 @@ fn a_container_has_what_is_wanted_for_it() {
     let wishes = json!({
         "portMappings": [
             { "hostPort": 8080, "containerPort": 80, "protocol": "tcp", "hostIP": "" },
-            { "hostPort": 8081, "containerPort": 80 },
+            { "HostPort": 8081, "ContainerPort": 80 },
         ],
         "ips": ["10.66.0.77/24"],
         "mac": "02:00:00:00:00:67",
@@ -227,6 +227,11 @@ fn what_is_wrong_is_said() {
     refused(done, 4, "CNI_NETNS is `/run/netns/nowhere`");
     let old = add(json!({ "cniVersion": "0.4.0" })).unwrap();
     assert_eq!((&old["ips"][0]["version"], &old["ips"][1]["version"]), (&json!("4"), &json!("6")));
+    // The network is there now, and is no other one for a configuration that says so.
+    let other = sites.lone_container("other");
+    let isolated = config(&sites, json!({ "isolated": true }));
+    refused(runtime.run("ADD", &other, &isolated), 7, "`isolated` is false, not true");
+    runtime.run("ADD", &other, &config(&sites, json!({ "mtu": 1400 }))).unwrap();
 }
 
 /// What netavark says of a network called `pods`.
@@ -325,6 +330,8 @@ fn podman_has_networks_of_heddle() {
     let mut internal = network.clone();
     internal["internal"] = true.into();
     refused(&["create"], &internal, "`internal` is false, not true");
+    let late = container("late", json!({ "network": internal }));
+    refused(&["setup", "/run/netns/nowhere"], &late, "`internal` is false, not true");
     refused(&["create"], &podmans_network(&sites, json!({ "mtu": "1300" })), "1400, not 1300");
 }
 
@@ -365,11 +372,9 @@ fn a_container_has_the_bandwidth_that_is_wanted_for_it() {
         server: other.netns(),
         address: address(&result, 0).parse().unwrap(),
     };
-    for (direction, limit) in [(Direction::ClientSends, 40.0), (Direction::ServerSends, 80.0)] {
-        let amount = Amount::Time(Duration::from_secs(1));
-        let plan = Bulk { streams: 2, amount, direction, verify: None };
-        let rate = bulk(&pair, &plan, &Cancel::new()).unwrap().bits_per_second() / 1e6;
+    for (direction, limit) in [(Direction::ClientSends, 40), (Direction::ServerSends, 80)] {
+        let rate = steady_rate(&pair, direction);
         println!("{rate:.1} of {limit} Mbit/s");
-        assert!((limit * 0.75..limit * 1.05).contains(&rate), "{rate} of {limit} Mbit/s");
+        keeps_to(limit, rate);
     }
 }

@@ -1,17 +1,16 @@
 //! Docker Engine's containers on heddle's networks, by plain `docker` commands.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use dataplane::device::netns::Netns;
 use perf::lab::overlay::{By, Plan};
 use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
 use tests::greeter::{connect, greeted, read, serve};
-use tests::{End, Engine, PATIENCE, Sites, eventually};
+use tests::{End, Engine, PATIENCE, Sites, assign, eventually};
 
 /// A host of heddle's, with nothing on it.
 fn host() -> Sites {
@@ -26,7 +25,6 @@ fn get(engine: &Engine, client: &str, server: &str) {
     assert_eq!(got.split(' ').next(), there.split(' ').next(), "{client} from {server}");
 }
 
-const SERVE: [&str; 6] = ["httpd", "-f", "-p", "80", "-h", "/bin"];
 /// Sends a file to whoever connects.
 const SEND: [&str; 7] = ["nc", "-ll", "-p", "80", "-e", "cat", "/bin/busybox"];
 const SLEEP: [&str; 2] = ["sleep", "3600"];
@@ -53,7 +51,7 @@ fn live(port: &str) {
     let unknown = engine.refusal(&[&create[..], &["--opt", "colour=red", "bad"]].concat());
     assert!(unknown.contains("heddle has no option `colour`"), "{unknown}");
     engine.container("client", "web", &[], &SLEEP);
-    engine.container("server", "web", &["--ip", "10.66.0.77"], &SERVE);
+    engine.server("server", "web", &["--ip", "10.66.0.77"]);
     get(&engine, "client", "server");
     let ports = sites.show(0, "ports");
     let of_engine = |shown: &&Value| shown["name"].as_str().unwrap().starts_with("docker-");
@@ -67,6 +65,7 @@ fn live(port: &str) {
 
     // An address that was given back can be had again at once.
     engine.run(&["restart", "--time", "0", "server"]);
+    engine.wait_until_served("server");
     get(&engine, "client", "server");
     engine.run(&["network", "disconnect", "web", "server"]);
     engine.run(&["network", "connect", "--ip", "10.66.0.77", "web", "server"]);
@@ -95,6 +94,19 @@ fn live(port: &str) {
     engine.launch_plugin(&sites);
     engine.launch(&sites);
     get(&engine, "client", "server");
+    // All of them, in either order.
+    engine.stop();
+    engine.kill_plugin();
+    sites.end(0, End::Killed);
+    sites.launch(0);
+    engine.launch_plugin(&sites);
+    engine.launch(&sites);
+    get(&engine, "client", "server");
+    sites.end(0, End::Stopped);
+    engine.stop();
+    engine.launch(&sites);
+    sites.launch(0);
+    get(&engine, "client", "server");
     engine.container("late", "web", &[], &SLEEP);
     get(&engine, "late", "server");
 
@@ -118,6 +130,7 @@ services:
   client:
     image: busybox
     command: ["sleep", "3600"]
+    mac_address: "02:00:00:00:00:67"
     networks:
       web:
         ipv4_address: 10.66.0.50
@@ -145,9 +158,12 @@ fn compose_files_work_as_they_are() {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };
     compose(&["up", "--detach"]);
+    engine.wait_until_served("demo_server_1");
     get(&engine, "demo_client_1", "demo_server_1");
     let address = engine.run(&["exec", "demo_client_1", "ip", "addr", "show", "eth0"]);
-    assert!(address.contains("10.66.0.50/24") && address.contains("mtu 1400"), "{address}");
+    for said in ["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"] {
+        assert!(address.contains(said), "{address}");
+    }
     compose(&["down", "--timeout", "0"]);
     let left = sites.show(0, "networks")["networks"].to_string();
     assert!(!left.contains("docker-"), "{left}");
@@ -161,9 +177,13 @@ fn a_published_port_leads_to_a_container() {
     let sites = Sites::start(plan.clone());
     let mut engine = Engine::start(&sites, 0);
     engine.run(&["network", "create", "--driver", &engine.driver(), "web"]);
-    let ports = ["--publish", "8080:80", "--publish", "8081-8089:80"];
-    engine.container("server", "web", &ports, &SERVE);
+    let ports = ["--publish", "8080:80", "--publish", "8081-8089:80", "--publish", "8053:53/udp"];
+    engine.server("server", "web", &ports);
     let outside = sites.topology().host(1).netns();
+    serve(&engine.netns("server"), 53, 67);
+    let socket = outside.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+    socket.set_read_timeout(Some(PATIENCE)).unwrap();
+    socket.connect((plan.host_address(0), 8053)).unwrap();
     let get = |port: u16| {
         let url = format!("http://{}:{port}/busybox", plan.host_address(0));
         let mut get = Command::new("curl");
@@ -173,6 +193,10 @@ fn a_published_port_leads_to_a_container() {
         assert_eq!(got.stdout, std::fs::read("/bin/busybox").unwrap());
     };
     [8080, 8081].into_iter().for_each(get);
+    socket.send(b"who?").unwrap();
+    let mut greeting = [0; 67];
+    let length = socket.recv(&mut greeting).unwrap();
+    assert_eq!(read(&greeting[..length]), (67, plan.host_address(1)));
     let other = ["run", "--detach", "--network", "web", "--publish", "8080:80", "busybox"];
     let taken = engine.refusal(&[&other[..], &SLEEP].concat());
     assert!(taken.contains("8080"), "{taken}");
@@ -180,7 +204,7 @@ fn a_published_port_leads_to_a_container() {
     engine.launch(&sites);
     get(8080);
     engine.run(&["rm", "--force", "server"]);
-    engine.container("next", "web", &ports, &SERVE);
+    engine.server("next", "web", &ports);
     [8080, 8081].into_iter().for_each(get);
 }
 
@@ -289,15 +313,91 @@ fn a_network_that_heddle_has_is_taken_for_what_it_is() {
     engine.container("server", "name=web,driver-opt=aliases=db", &["--ip", "10.66.0.67"], &SLEEP);
     let found = ["A", "AAAA"].map(|kind| {
         let dig = || Command::new("dig").args(["+short", "@10.66.0.1", "db", kind]).output();
-        String::from_utf8(netns_of(&engine, "server").run(dig).unwrap().unwrap().stdout).unwrap()
+        String::from_utf8(engine.netns("server").run(dig).unwrap().unwrap().stdout).unwrap()
     });
     assert_eq!(found, ["10.66.0.67\n", ""]);
 }
 
-/// A container's namespace.
-fn netns_of(engine: &Engine, name: &str) -> Netns {
-    let format = "{{.NetworkSettings.SandboxKey}}";
-    Netns::open(engine.run(&["inspect", "--format", format, name])).unwrap()
+/// Flags about addresses mean the same, whoever gives them out.
+#[test]
+fn containers_have_the_addresses_that_people_have_said() {
+    let sites = host();
+    let engine = Engine::start(&sites, 0);
+    let driver = engine.driver();
+    let flags = "--ipv6 --subnet 10.66.0.0/24 --subnet 10.67.0.0/24 --subnet fd00:66::/64 \
+                 --ip-range 10.66.0.64/26 --gateway 10.66.0.65 --aux-address printer=10.66.0.66";
+    let by_heddle = format!("--ipam-driver {driver} --ipam-opt name=own --ipam-opt driver=bridge");
+    let keys = "--ipam-opt subnets=10.66.0.0/24,10.67.0.0/24,fd00:66::/64 --ipam-opt ip_range=10.66.0.64/26 \
+                --ipam-opt gateway=10.66.0.65 --ipam-opt reserved=printer=10.66.0.66";
+    let create = |more: &str| format!("network create --driver {driver} {flags} {more} web");
+    for (key, own, other) in
+        [("ip_range", ".64/26", ".0/25"), ("gateway", ".65", ".1"), ("reserved", ".0.66", ".0.9")]
+    {
+        let keys = keys.replace(own, other);
+        let why = engine.refusal(&words(&create(&format!("{by_heddle} {keys}"))));
+        assert!(why.contains(&format!("--ipam-opt {key}=")), "{why}");
+    }
+    for ipam in [String::new(), format!("{by_heddle} {keys}")] {
+        engine.run(&words(&create(&ipam)));
+        let fixed = "--ip 10.67.0.77 --ip6 fd00:66::77";
+        engine.server("server", "web", &words(fixed));
+        let device = engine.run(&["exec", "server", "ip", "addr", "show", "eth0"]);
+        for own in ["10.67.0.77/24", "fd00:66::77/64"] {
+            assert!(device.contains(own), "{device}");
+        }
+        engine.container("client", "web", &["--ip", "10.66.0.67"], &SLEEP);
+        let route = engine.run(&["exec", "client", "ip", "route"]);
+        assert!(route.contains("default via 10.66.0.65"), "{route}");
+        serve(&engine.netns("server"), 81, 67);
+        for address in ["10.67.0.77", "fd00:66::77"] {
+            assert_eq!(
+                greeted(&mut connect(&engine.netns("client"), (address, 81)).unwrap()).0,
+                67
+            );
+        }
+        engine.container("any", "web", &[], &SLEEP);
+        let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
+        let given = engine.run(&["inspect", "--format", format, "any"]);
+        // Either subnet may be the engine's first one.
+        let is_free = matches!(
+            given.parse::<Ipv4Addr>().unwrap().octets(),
+            [10, 66, 0, 64 | 68..128] | [10, 67, 0, _]
+        );
+        assert!(is_free, "{given}");
+        engine.run(&["rm", "--force", "server", "client", "any"]);
+        engine.run(&["network", "rm", "web"]);
+    }
+}
+
+#[test]
+fn containers_on_a_parent_have_the_router_of_its_lan() {
+    let sites = host();
+    let lan = sites.lone_container("lan");
+    sites.run(0, &format!("ip link add lan0 up type veth peer wire netns {}", lan.netns_name()));
+    sites.change(&lan, "wire", |netlink, index| netlink.set_up(index));
+    let router = "10.66.0.254";
+    assign(&lan, "wire", &[router.parse().unwrap()]);
+    serve(lan.netns(), 80, 67);
+    let engine = Engine::start(&sites, 0);
+    let driver = engine.driver();
+    let by_heddle = format!(
+        "--ipam-driver {driver} --ipam-opt name=lan --ipam-opt driver=bridge --ipam-opt parent=lan0 \
+         --ipam-opt reserved=router={router}"
+    );
+    for options in ["--opt parent=lan0", &by_heddle] {
+        let addresses = format!("--subnet 10.66.0.0/24 --gateway {router}");
+        engine.run(&words(&format!("network create --driver {driver} {addresses} {options} lan")));
+        engine.container("client", "lan", &[], &SLEEP);
+        let route = engine.run(&["exec", "client", "ip", "route"]);
+        assert!(route.contains(&format!("default via {router}")), "{route}");
+        assert_eq!(greeted(&mut connect(&engine.netns("client"), (router, 80)).unwrap()).0, 67);
+        engine.run(&["rm", "--force", "client"]);
+        engine.run(&["network", "rm", "lan"]);
+    }
+}
+
+fn words(text: &str) -> Vec<&str> {
+    text.split_whitespace().collect()
 }
 
 #[test]
@@ -310,7 +410,7 @@ fn names_services_and_published_ports_are_the_same_on_all_hosts() {
         let name = format!("server-{host}");
         let network = format!("name=web,driver-opt=aliases={name}");
         engines[host].container(&name, &network, &["--dns", &gateway], &SLEEP);
-        serve(&netns_of(&engines[host], &name), 80, host);
+        serve(&engines[host].netns(&name), 80, host);
         let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
         engines[host].run(&["inspect", "--format", format, &name]).parse::<IpAddr>().unwrap()
     });
@@ -360,20 +460,16 @@ fn fifty_containers_start_at_once_and_go_again() {
     let create = ["network", "create", "--driver", &engine.driver(), "web"];
     engine.run(&[&create[..], &subnets].concat());
     let names: Vec<String> = (0..MANY).map(|number| format!("app-{number}")).collect();
-    let all_at_once = |words: &(dyn Fn(&str) -> Vec<String> + Sync)| {
+    let all_at_once = |command: &(dyn Fn(&str) -> String + Sync)| {
         thread::scope(|scope| {
             for name in &names {
-                scope.spawn(|| {
-                    let words = words(name);
-                    engine.run(&words.iter().map(String::as_str).collect::<Vec<_>>());
-                });
+                scope.spawn(|| engine.run(&words(&command(name))));
             }
         });
     };
     let run = "run --detach --network web --name";
-    let words = |text: &str| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
     engine.calls().answered();
-    all_at_once(&|name| words(&format!("{run} {name} busybox sleep 3600")));
+    all_at_once(&|name| format!("{run} {name} busybox sleep 3600"));
     let mut calls = engine.calls().answered();
     calls.sort();
     let [median, p99] = [50, 99].map(|percent| calls[calls.len() * percent / 100].took);
@@ -397,7 +493,7 @@ fn fifty_containers_start_at_once_and_go_again() {
     for version in ["-4", "-6"] {
         engine.run(&["exec", "app-0", "ping", version, "-c", "1", "-w", "10", "app-49"]);
     }
-    all_at_once(&|name| words(&format!("rm --force {name}")));
+    all_at_once(&|name| format!("rm --force {name}"));
     assert_eq!(endpoints().count(), 0);
 }
 

@@ -118,7 +118,12 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
     assert_eq!(engines[0].run(&options), before);
 
     engines[0].run(&["service", "rm", "app"]);
-    engines[0].run(&["network", "rm", "web"]);
+    eventually("the swarm has noticed that no task needs it", SETTLED, || {
+        let removed = engines[0].command(&["network", "rm", "web"]).output().unwrap();
+        let why = String::from_utf8_lossy(&removed.stderr);
+        assert!(removed.status.success() || why.contains("is in use by task"), "{why}");
+        removed.status.success().then_some(())
+    });
     eventually("nothing of it is left", SETTLED, || {
         (0..2)
             .all(|host| !heddle(&sites, host, &["network", "ls"]).contains("docker-"))
