@@ -1,7 +1,8 @@
 //! Many hosts on many networks, who say what they have in virtual time, while endpoints come, move and go, connections
-//! break, and hosts change their networks, and begin anew.
+//! break, the wire parts, and hosts change their networks, and begin anew.
 //!
-//! In the end, and when nothing has happened for long, everybody knows what there is in his networks, and nothing else. It is measured how long it takes until
+//! What a host has seen go never comes back to it. In the end, and when nothing has happened for long, everybody knows what there is in his networks, and nothing
+//! else. It is measured how long it takes until
 //! all know of a change who are to know, and what a host sends for it.
 
 use std::cell::{Cell, RefCell};
@@ -28,6 +29,7 @@ use super::member::Heard;
 use super::presence::Presence;
 use super::records::{Board, Own, Record, Said};
 use super::relays::{MANY, sources};
+use super::simulation::{Named, seeds};
 
 /// How many there are.
 #[derive(Debug, Clone, Copy)]
@@ -74,6 +76,9 @@ const SILENCE: Duration = Duration::from_secs(70);
 /// What there is of a host, and since when. An endpoint's number counts its changes.
 type Endpoints = BTreeMap<(u32, String), (u32, Instant)>;
 
+/// An endpoint as it was: whose, its name, and its MAC address.
+type Grave = (HostId, String, String);
+
 struct World {
     authority: Authority,
     programs: RefCell<BTreeMap<HostId, Program>>,
@@ -82,6 +87,10 @@ struct World {
     presence: RefCell<Presence>,
     /// What hosts know of others.
     known: RefCell<BTreeMap<(HostId, HostId), Vec<Record>>>,
+    /// What each has seen go since it last came to other networks.
+    buried: RefCell<BTreeMap<HostId, BTreeSet<Grave>>>,
+    /// Those beyond a cut in the wire.
+    far: RefCell<BTreeSet<HostId>>,
     /// When hosts last came to other networks, where they find what there has been for long.
     renewed: RefCell<BTreeMap<HostId, Instant>>,
     /// How long it took until somebody knew of a change.
@@ -116,6 +125,7 @@ impl Way for Wire {
     async fn question(&mut self, question: &Question) -> Option<Option<Answer>> {
         let passage = || sleep(Duration::from_micros(Random.gen_range(100..20_000)));
         passage().await;
+        self.is_whole().then_some(())?;
         let (library, end) = {
             let programs = self.world.programs.borrow();
             let program = programs.get(&self.to)?;
@@ -128,7 +138,14 @@ impl Way for Wire {
         };
         self.world.sent.set(self.world.sent.get() + octets(question) + octets(&answer));
         passage().await;
-        (Random.gen_range(0..1_000) >= self.world.breaks.get()).then_some(answer)
+        (self.is_whole() && Random.gen_range(0..1_000) >= self.world.breaks.get()).then_some(answer)
+    }
+}
+
+impl Wire {
+    fn is_whole(&self) -> bool {
+        let far = self.world.far.borrow();
+        far.contains(&self.own) == far.contains(&self.to)
     }
 }
 
@@ -151,7 +168,7 @@ fn record((vni, name): &(u32, String), number: u32) -> Record {
 impl World {
     fn new(size: Size) -> Self {
         let hosts = || (1..=size.hosts).map(HostId);
-        let (programs, presence, known, renewed, delays, sent) = Default::default();
+        let (programs, presence, known, buried, far, renewed, delays, sent) = Default::default();
         Self {
             authority: Authority::new().unwrap(),
             programs,
@@ -159,6 +176,8 @@ impl World {
             networks: RefCell::new(hosts().map(|host| (host, some_networks(size))).collect()),
             presence,
             known,
+            buried,
+            far,
             renewed,
             delays,
             sent,
@@ -236,24 +255,39 @@ impl World {
         said.into_iter().for_each(|(other, said)| self.hear((host, other), said));
     }
 
-    fn hear(&self, (own, to): (HostId, HostId), Said { records, .. }: Said) {
+    fn hear(&self, (own, to): (HostId, HostId), Said { mut records, .. }: Said) {
         let mut known = self.known.borrow_mut();
         let before = known.entry((own, to)).or_default();
         let there = &self.endpoints.borrow()[&to];
         let renewed = self.renewed.borrow();
         let is_new = |since| ![own, to].iter().any(|host| renewed.get(host) > Some(since));
-        for record in
-            records.iter().filter(|record| before.binary_search_by(|b| order(b, record)).is_err())
-        {
-            if let Some((number, since)) = there.get(&(record.vni, record.name.clone()))
-                && self::record(&(record.vni, record.name.clone()), *number) == *record
-                && is_new(since)
-            {
-                self.delays.borrow_mut().push(since.elapsed());
-            }
+        let since = |record: &Record| {
+            let key = (record.vni, record.name.clone());
+            let (number, since) = there.get(&key)?;
+            (self::record(&key, *number) == *record).then_some(since)
+        };
+        let mut buried = self.buried.borrow_mut();
+        let buried = buried.entry(own).or_default();
+        let grave = |record: &Record| (to, record.name.clone(), record.mac.clone());
+        records.sort_by(order);
+        for record in beyond(&records, before) {
+            assert!(!buried.contains(&grave(record)), "{own} hears again of {record:?}");
+            let delay = since(record).filter(|since| is_new(*since)).map(Instant::elapsed);
+            self.delays.borrow_mut().extend(delay);
         }
+        let networks = &self.networks.borrow()[&own];
+        let is_gone = |record: &&Record| since(record).is_none() && networks.contains(&record.vni);
+        buried.extend(beyond(before, &records).filter(is_gone).map(grave));
         *before = records;
-        before.sort_by(order);
+    }
+
+    /// Has things happen for a while.
+    async fn go_on(self: &Rc<Self>, time: Duration) {
+        let (begun, size) = (Instant::now(), self.size);
+        while begun.elapsed() < time {
+            sleep(Duration::from_secs(1) / u32::try_from(size.pace).unwrap()).await;
+            if Random.gen_range(0..100) == 0 { self.renew(size) } else { self.change(size) }
+        }
     }
 
     /// Something happens on a host.
@@ -290,6 +324,7 @@ impl World {
             .retain(|(vni, _), _| networks.contains(vni));
         self.networks.borrow_mut().insert(host, networks);
         self.renewed.borrow_mut().insert(host, Instant::now());
+        self.buried.borrow_mut().remove(&host);
         if Random.r#gen() {
             self.start(host);
         } else {
@@ -316,6 +351,11 @@ impl World {
     }
 }
 
+/// Those that are not among `others`, which are in order.
+fn beyond<'r>(records: &'r [Record], others: &[Record]) -> impl Iterator<Item = &'r Record> {
+    records.iter().filter(|record| others.binary_search_by(|other| order(other, record)).is_err())
+}
+
 fn order(one: &Record, other: &Record) -> std::cmp::Ordering {
     (one.vni, &one.name, &one.mac).cmp(&(other.vni, &other.name, &other.mac))
 }
@@ -330,6 +370,7 @@ fn some_networks(size: Size) -> BTreeSet<u32> {
 
 /// What it came to: how long 99 of 100 took to know of a change, and octets that each host sent in a second.
 fn live(seed: u64, size: Size) -> (Duration, usize) {
+    let _named = Named(seed);
     consensus::seed(seed);
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     let runtime = runtime.enable_time().start_paused(true).build().unwrap();
@@ -348,10 +389,7 @@ fn live(seed: u64, size: Size) -> (Duration, usize) {
         world.delays.take();
         world.sent.set(0);
         let begun = Instant::now();
-        while begun.elapsed() < size.time {
-            sleep(Duration::from_secs(1) / u32::try_from(size.pace).unwrap()).await;
-            if Random.gen_range(0..100) == 0 { world.renew(size) } else { world.change(size) }
-        }
+        world.go_on(size.time).await;
         world.breaks.set(0);
         sleep(CALM).await;
         let sent =
@@ -359,6 +397,11 @@ fn live(seed: u64, size: Size) -> (Duration, usize) {
         world.check();
         let mut delays = world.delays.take();
         delays.sort_unstable();
+        world.far.replace(hosts.iter().copied().filter(|_| Random.gen_range(0..3) == 0).collect());
+        world.go_on(size.time / 3).await;
+        world.far.take();
+        sleep(CALM).await;
+        world.check();
         sleep(SILENCE).await;
         (0..10).for_each(|_| world.change(size));
         world.renew(size);
@@ -370,8 +413,8 @@ fn live(seed: u64, size: Size) -> (Duration, usize) {
 
 #[test]
 fn everybody_knows_what_is_in_his_networks() {
-    for (size, seeds) in [(SMALL, 6), (RELAYED, 2)] {
-        let all: Vec<_> = (0..seeds).map(|seed| live(seed, size)).collect();
+    for (size, seeds) in [(SMALL, seeds(6)), (RELAYED, seeds(2))] {
+        let all: Vec<_> = seeds.clone().map(|seed| live(seed, size)).collect();
         let (slowest, sent) = all.iter().copied().max().unwrap();
         println!(
             "figure: {} hosts: 99 of 100 know of a change within {slowest:.0?}; a host sends {sent} B/s",
@@ -380,9 +423,20 @@ fn everybody_knows_what_is_in_his_networks() {
         assert!(slowest < Duration::from_secs(1), "{slowest:?}");
         if size.hosts == SMALL.hosts {
             // Seals are random, and so are their lengths.
-            assert_eq!(all[0].0, live(0, size).0, "a seed repeats itself");
+            assert_eq!(all[0].0, live(seeds.start, size).0, "a seed repeats itself");
         }
     }
+}
+
+#[test]
+fn what_a_host_sends_grows_with_its_networks_and_not_with_the_cluster() {
+    let Size { hosts, networks, endpoints, pace, .. } = SMALL;
+    let (hosts, networks, endpoints, pace) = (4 * hosts, 4 * networks, 4 * endpoints, 4 * pace);
+    // Each network has as many hosts and changes, and each host as many networks.
+    let larger = Size { hosts, networks, endpoints, pace, time: SMALL.time / 2, ..SMALL };
+    let [small, large] = [Size { time: larger.time, ..SMALL }, larger].map(|size| live(67, size).1);
+    println!("figure: a host sends {small} B/s, and {large} in four times the cluster");
+    assert!(large < small * 2, "{large} of {small}");
 }
 
 #[test]
@@ -392,5 +446,5 @@ fn a_thousand_hosts_know_what_is_in_their_networks() {
     println!(
         "figure: {FULL:?}: 99 of 100 know of a change within {delay:.0?}; a host sends {sent} B/s"
     );
-    assert!(delay < Duration::from_secs(1), "{delay:?}");
+    assert!(delay < Duration::from_secs(1) && sent < 12_000, "{delay:?}, {sent} B/s");
 }

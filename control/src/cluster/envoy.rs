@@ -1,5 +1,6 @@
 //! What a member has managers do: it asks one after the other, while its membership goes on.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,9 +120,15 @@ pub(super) async fn try_each<T>(
         managers.get(turns.next()? % managers.len().max(1)).copied()
     };
     let work = async {
-        let mut to = next()?;
+        let (mut to, mut workers) = (next()?, BTreeSet::new());
         loop {
-            match ask(to).await {
+            let answer = ask(to).await;
+            if let Err(Failure::Worker(_)) = answer {
+                workers.insert(to);
+            }
+            let is_vain = || managers.borrow().iter().all(|at| workers.contains(at));
+            match answer {
+                Err(worker @ Failure::Worker(_)) if is_vain() => return Some(Err(worker)),
                 Err(Failure::Elsewhere(Some(leader))) if leader != to => to = leader,
                 Err(failure) if failure.is_passing() => {
                     last = failure;

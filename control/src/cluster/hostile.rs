@@ -4,16 +4,23 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 use super::HostId;
 use super::allocations::Ask;
 use super::certificate::{Authority, Error, Pass, der};
+use super::consensus::Managers;
+use super::desk::{Admission, Introduction};
 use super::detector::{Detector, LONGEST};
 use super::library::{Answer, Library};
+use super::machine::Update;
+use super::manager::Sent;
 use super::private::Private;
 use super::records::Own;
 use super::ring::{Ring, Seals};
@@ -62,7 +69,7 @@ pub fn hear(mut script: &[u8]) {
     }
 }
 
-/// Takes what members ask managers for, and what hosts say of themselves, a line of JSON each. Makes sure that managers
+/// Takes what members ask managers for, what hosts say of themselves, and all else that is said by TLS, a line of JSON each. Makes sure that managers
 /// go on with what they can write down and read again.
 ///
 /// # Panics
@@ -89,10 +96,23 @@ pub fn serve(script: &str) {
             let answer = library.find(HostId(2), &question);
             assert!(answer.is_none_or(|answer| !answer.sheets.is_empty()));
         }
+        read(line).map(|who: Introduction| state.roster.role_for(&who.secret));
+        read::<Admission>(line).as_ref().map(Admission::issued);
+        read::<Update>(line);
+        read::<AppendEntriesRequest<Managers>>(line);
+        read::<VoteRequest<HostId>>(line);
+        read::<Sent>(line);
     }
     let text = serde_json::to_string(&state).expect("it is written to the disk");
-    let read: State = serde_json::from_str(&text).expect("it is read from there");
-    assert_eq!(read, state);
+    let again: State = serde_json::from_str(&text).expect("it is read from there");
+    assert_eq!(again, state);
+}
+
+/// A message, if the line is one. What is taken can be written down, and is taken again then.
+fn read<T: Serialize + DeserializeOwned>(line: &str) -> Option<T> {
+    let message: T = serde_json::from_str(line).ok()?;
+    let text = serde_json::to_string(&message).expect("it can be written");
+    Some(serde_json::from_str(&text).expect("it is read again"))
 }
 
 /// Of a host that is in some networks, with nothing on them.

@@ -37,6 +37,7 @@ use super::HostId;
 use super::certificate::Pass;
 use super::library::MOST_ANSWERED;
 use super::roster::Role;
+use super::trust::has_met_worker;
 
 /// The protocol in a connection (RFC 7301).
 pub(super) const PROTOCOL: &[u8] = b"heddle-cluster/1";
@@ -49,7 +50,7 @@ const KEEPALIVE: Duration = Duration::from_secs(3);
 /// How long a request may take to come, and how long a stranger may stay.
 const PATIENCE: Duration = Duration::from_secs(30);
 /// Connections at a time of strangers, and of those who have not shown yet who they are.
-const STRANGERS: usize = 128;
+pub(super) const STRANGERS: usize = 128;
 /// Connections at a time of each member.
 const OF_MEMBER: usize = 32;
 /// Bytes of a request: of a stranger, of a worker, who may name all sheets that it has, and of a manager, who may send all that
@@ -64,6 +65,9 @@ pub enum Failure {
     /// No connection could be made.
     #[error("no connection to {0}: {1}")]
     Unreachable(SocketAddr, io::Error),
+    /// It can't let anybody join.
+    #[error("{0} is a worker of its cluster: name a manager")]
+    Worker(SocketAddr),
     /// It said nothing in time.
     #[error("{0} does not answer")]
     Silent(SocketAddr),
@@ -89,7 +93,11 @@ impl Failure {
     pub(super) fn is_passing(&self) -> bool {
         matches!(
             self,
-            Self::Unreachable(..) | Self::Silent(_) | Self::Broken(..) | Self::Elsewhere(_)
+            Self::Unreachable(..)
+                | Self::Worker(_)
+                | Self::Silent(_)
+                | Self::Broken(..)
+                | Self::Elsewhere(_)
         )
     }
 }
@@ -176,7 +184,10 @@ impl Line {
         }
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         let stream = connector.connect(ServerName::from(self.to.ip()), stream).await;
-        let stream = TokioIo::new(stream.map_err(unreachable)?);
+        let stream = match stream {
+            Err(error) if has_met_worker(&error) => return Err(Failure::Worker(self.to)),
+            stream => TokioIo::new(stream.map_err(unreachable)?),
+        };
         let broken = |error| Failure::Broken(self.to, error);
         let (open, connection) = handshake(stream).await.map_err(broken)?;
         // It ends with what sends by it.

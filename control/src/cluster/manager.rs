@@ -86,7 +86,7 @@ pub(super) struct Manager {
 
 /// A snapshot as it is sent.
 #[derive(Serialize, Deserialize)]
-struct Sent {
+pub(super) struct Sent {
     vote: Vote,
     meta: SnapshotMeta<HostId, BasicNode>,
     state: Box<RawValue>,
@@ -237,6 +237,10 @@ impl Manager {
         let wanted: BTreeMap<_, _> =
             wanted.map(|(host, member)| (*host, BasicNode::new(member.address))).collect();
         let membership = metrics.membership_config.membership();
+        if membership.get_node(&self.own).is_none() {
+            // It has taken itself out, and only seems to lead until Raft's next tick.
+            return;
+        }
         let deciding: BTreeSet<_> = membership.voter_ids().collect();
         let unheard = wanted.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
         if let Some((host, node)) = unheard {

@@ -1,5 +1,6 @@
 //! Whose certificates a host of a cluster takes.
 
+use std::io;
 use std::sync::Arc;
 
 use rustls::pki_types::CertificateDer;
@@ -49,10 +50,16 @@ impl Trust for ByToken {
     }
 }
 
-/// Said to who wants to join.
+/// Why [`ByToken`] does not trust a host of the right cluster.
 #[derive(Debug, thiserror::Error)]
-#[error("that host is a worker of its cluster: name a manager")]
+#[error("it is a worker")]
 struct Worker;
+
+/// Whether a handshake has failed for that.
+pub(super) fn has_met_worker(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(Error::Other(OtherError(why))) if why.is::<Worker>())
+}
 
 fn admits(
     own: &CertificateDer<'_>,

@@ -23,6 +23,10 @@ const PEER: &str = "nobody";
 
 const HOSTS: usize = 5;
 const MANAGERS: usize = 3;
+/// Hosts that are never killed: their clients ask from when there is a service to the end.
+const STEADY: [usize; 3] = [1, 2, 3];
+/// A manager and a worker, who are cut off from the others.
+const MINORITY: [usize; 2] = [2, 3];
 const NETWORK: &str = "app";
 const SERVICE: &str = "web";
 const PORT: u16 = 80;
@@ -50,6 +54,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
     cluster.lose_manager()?;
     cluster.lose_worker()?;
     cluster.part()?;
+    cluster.crowd.clear();
     let (seconds, rows) = (started.elapsed().as_secs_f64(), cluster.checks.rows);
     let report =
         Report { scenario: "cluster", peer: PEER, machine, rows, seconds, kept: Vec::new() };
@@ -63,6 +68,8 @@ struct Cluster<'l> {
     lab: &'l Lab,
     heddle: PathBuf,
     checks: Checks,
+    /// The clients of [`STEADY`] hosts.
+    crowd: Vec<Clients>,
     wire: Wire,
     hosts: Vec<Container>,
     /// By host.
@@ -82,10 +89,20 @@ impl<'l> Cluster<'l> {
         let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
         let wire = Wire::join(lab, "", underlay, &hosts.iter().collect::<Vec<_>>())?;
         let switches = (0..HOSTS).map(|_| None).collect();
-        let (containers, addresses, servers) = Default::default();
+        let (crowd, containers, addresses, servers) = Default::default();
         let heddle = options.heddle.clone();
-        let mut cluster =
-            Self { lab, heddle, checks, wire, hosts, switches, containers, addresses, servers };
+        let mut cluster = Self {
+            lab,
+            heddle,
+            checks,
+            crowd,
+            wire,
+            hosts,
+            switches,
+            containers,
+            addresses,
+            servers,
+        };
         (0..HOSTS).try_for_each(|host| cluster.launch(host))?;
         Ok(cluster)
     }
@@ -202,11 +219,11 @@ impl<'l> Cluster<'l> {
         self.check("a network made on one host is used on all", |this| {
             let keys = ["network", "create", NETWORK, "--driver", "overlay", "--encrypted"];
             this.run(0, &keys)?;
-            let is_known =
-                |this: &Self| Ok(this.run(HOSTS - 1, &["network", "ls"])?.contains(NETWORK));
-            this.wait("the last host knows it", is_known)?;
             let mut times = Vec::new();
             for host in 0..HOSTS {
+                let is_known =
+                    |this: &Self| Ok(this.run(host, &["network", "ls"])?.contains(NETWORK));
+                this.wait("the host knows it", is_known)?;
                 let new = this.plug(host)?;
                 if new > 0 {
                     times.push(this.reach(0, new)?);
@@ -223,7 +240,7 @@ impl<'l> Cluster<'l> {
     }
 
     /// A client on every host that is `there`, who asks the service.
-    fn crowd(&self, there: &[usize]) -> Result<Vec<Clients>, Error> {
+    fn clients(&self, there: &[usize]) -> Result<Vec<Clients>, Error> {
         let shown = self.run(there[0], &["service", "inspect", SERVICE])?;
         let shown: Value = serde_json::from_str(&shown).unwrap_or_default();
         let vip = shown["vip"][0].as_str().and_then(|text| text.parse().ok());
@@ -248,10 +265,11 @@ impl<'l> Cluster<'l> {
             this.run(1, &words)?;
             let has_it = |this: &Self| Ok(this.run(0, &["service", "inspect", SERVICE]).is_ok());
             this.wait("the first host has it", has_it)?;
-            let crowd = this.crowd(&[0, 1, 2, 3, 4])?;
+            let crowd = this.clients(&[0, 1, 2, 3, 4])?;
             let took = this.wait("every client is served by all backends", |_| {
                 Ok(crowd.iter().all(|client| client.outcome().served.len() == HOSTS))
             })?;
+            this.crowd = this.clients(&STEADY)?;
             Ok((
                 true,
                 format!("every client is served by all backends after {} ms", took.as_millis()),
@@ -259,30 +277,35 @@ impl<'l> Cluster<'l> {
         })
     }
 
-    /// What it costs clients of these hosts that something happens, and how long it takes until nothing fails any more.
+    /// What it costs clients that something happens, and how long it takes until nothing fails any more.
     fn cost(
         &mut self,
-        there: &[usize],
         work: impl FnOnce(&mut Self) -> Result<(), Error>,
     ) -> Result<(bool, String), Error> {
-        let crowd = self.crowd(there)?;
+        let [sent_before, before] = self.requests();
         thread::sleep(CALM);
-        let before = failed(&crowd);
         let begun = Instant::now();
         work(self)?;
         let (mut calm_since, mut last) = (begun, before);
         while calm_since.elapsed() < CALM && begun.elapsed() < PATIENCE {
             self.checks.cancel.check()?;
             thread::sleep(LOOK);
-            let now = failed(&crowd);
+            let [_, now] = self.requests();
             if now > last {
                 (calm_since, last) = (Instant::now(), now);
             }
         }
-        let sent: u64 = crowd.iter().map(|client| client.outcome().sent()).sum();
+        let sent = self.requests()[0] - sent_before;
         let (lost, took) = (last - before, (calm_since - begun).as_millis());
         let note = format!("{lost} of {sent} requests failed, the last after {took} ms");
         Ok((calm_since - begun < SETTLING, note))
+    }
+
+    /// All requests so far, and those without an answer. Whoever reaches himself by the service sees its address, which
+    /// is no failure.
+    fn requests(&self) -> [u64; 2] {
+        let outcomes = self.crowd.iter().map(Clients::outcome);
+        outcomes.fold([0, 0], |[sent, failed], one| [sent + one.sent(), failed + one.failed])
     }
 
     fn kill(&mut self, host: usize) -> Result<(), Error> {
@@ -290,51 +313,53 @@ impl<'l> Cluster<'l> {
     }
 
     fn lose_manager(&mut self) -> Result<(), Error> {
-        self.check("the first manager is killed", |this| {
-            this.cost(&[1, 2, 3, 4], |this| this.kill(0))
-        })?;
+        self.check("the first manager is killed", |this| this.cost(|this| this.kill(0)))?;
         self.check("another network is made without it", |this| {
             let begun = Instant::now();
             this.run(4, &["network", "create", "other", "--driver", "overlay"])?;
             Ok((true, format!("after {} ms", begun.elapsed().as_millis())))
         })?;
+        self.revive(0)
+    }
+
+    fn revive(&mut self, host: usize) -> Result<(), Error> {
         self.check("it starts again, and its containers are reached", |this| {
-            this.launch(0)?;
-            let took = this.reach(4, 0)?;
+            this.launch(host)?;
+            let took = this.reach(STEADY[0], host)?;
             Ok((true, format!("after {} ms", took.as_millis())))
         })
     }
 
     fn lose_worker(&mut self) -> Result<(), Error> {
-        self.check("a worker is killed", |this| this.cost(&[0, 1, 2, 3], |this| this.kill(4)))?;
-        self.kill(4)?;
-        self.launch(4)
+        self.check("a worker is killed", |this| this.cost(|this| this.kill(4)))?;
+        self.revive(4)
     }
 
     fn part(&mut self) -> Result<(), Error> {
-        self.check("the wire parts: two hosts on one side, three on the other", |this| {
-            this.wire.part(&[3, 4])?;
-            let within = [this.reach(3, 4)?, this.reach(0, 1)?];
-            let slowest = within.iter().max().map_or(0, Duration::as_millis);
-            Ok((true, format!("within both, containers reach each other after {slowest} ms")))
+        let [manager, worker] = MINORITY;
+        self.check("the wire parts: a manager and a worker on one side", |this| {
+            let cost = this.cost(|this| this.wire.part(&MINORITY))?;
+            this.reach(manager, worker)?;
+            this.reach(0, 1)?;
+            Ok(cost)
         })?;
-        self.check("the smaller part decides nothing, and says so", |this| {
-            match this.run(3, &["network", "create", "third", "--driver", "overlay"]) {
+        self.check("that manager decides nothing, and says so", |this| {
+            match this.run(manager, &["network", "create", "third", "--driver", "overlay"]) {
                 Err(Error::Command { said, .. }) => Ok((true, said)),
                 made => Ok((false, made?)),
             }
         })?;
         self.check("the wire is whole again", |this| {
             this.wire.part(&[])?;
-            let both = [this.reach(0, 4)?, this.reach(3, 1)?];
+            let both = [this.reach(0, manager)?, this.reach(worker, 1)?];
             let slowest = both.iter().max().map_or(0, Duration::as_millis);
-            this.run(3, &["network", "create", "fourth", "--driver", "overlay"])?;
+            this.run(worker, &["network", "create", "fourth", "--driver", "overlay"])?;
             Ok((true, format!("containers reach each other after {slowest} ms")))
+        })?;
+        self.check("clients have asked all the time", |this| {
+            let (is_calm, _) = this.cost(|_| Ok(()))?;
+            let [sent, failed] = this.requests();
+            Ok((is_calm && failed < sent / 10, format!("{failed} of {sent} requests failed")))
         })
     }
-}
-
-/// Requests without an answer. Whoever reaches himself by the service sees its address, which is no failure.
-fn failed(crowd: &[Clients]) -> u64 {
-    crowd.iter().map(|client| client.outcome().failed).sum()
 }

@@ -42,17 +42,17 @@ fn run(sites: &Sites, host: usize, words: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
+fn status(sites: &Sites, host: usize) -> Value {
+    serde_json::from_str(&run(sites, host, &["cluster", "status", "--json"])).unwrap()
+}
+
 fn members(sites: &Sites, host: usize) -> usize {
-    let status: Value =
-        serde_json::from_str(&run(sites, host, &["cluster", "status", "--json"])).unwrap();
-    status["members"].as_array().map_or(0, Vec::len)
+    status(sites, host)["members"].as_array().map_or(0, Vec::len)
 }
 
 /// What one host takes another one for.
 fn state(sites: &Sites, host: usize, of: usize) -> String {
-    let status = run(sites, host, &["cluster", "status", "--json"]);
-    let status: Value = serde_json::from_str(&status).unwrap();
-    status["members"][of]["state"].as_str().unwrap().to_owned()
+    status(sites, host)["members"][of]["state"].as_str().unwrap().to_owned()
 }
 
 /// Has every host join the first one's cluster, and waits until all know each other.
@@ -121,7 +121,9 @@ fn a_host_starts_anew_while_no_manager_answers() {
         sites.launch(host);
         sites.reconfigure(host, |text| alone(&text));
         get_through(&sites, [1, host]);
-        assert_eq!(state(&sites, 1, host), "alive");
+        // Packets get through to one that is only suspect, too.
+        let is_alive = || (state(&sites, 1, host) == "alive").then_some(());
+        eventually("it is known to answer", Duration::from_secs(1), is_alive);
     }
     run(&sites, 0, &["cluster", "rm", "host-3"]);
     eventually("it knows that it is out", PATIENCE, || (members(&sites, 2) == 0).then_some(()));
@@ -177,6 +179,11 @@ fn plug(sites: &Sites, (host, member): (usize, usize), network: &str) -> IpAddr 
     address.parse().unwrap()
 }
 
+fn wait_for_network(sites: &Sites, host: usize, name: &str) {
+    let is_known = || run(sites, host, &["network", "ls"]).contains(name).then_some(());
+    eventually("the network is known", PATIENCE, is_known);
+}
+
 /// How many of three echoes get lost.
 fn echoes_lost(sites: &Sites, from: usize, to: IpAddr) -> u64 {
     ping(sites.container(from).netns(), to, 3, 56, sites.cancel()).unwrap().lost()
@@ -190,8 +197,7 @@ fn a_network_is_made_on_one_host_and_used_on_all() {
     gather(&sites, 3, plan.host_address(0));
     let made = run(&sites, 1, &["network", "create", "app", "--driver", "overlay"]);
     assert!(made.contains("\"10.0.0.0/24\""), "{made}");
-    let is_known = || run(&sites, 2, &["network", "ls"]).contains("app").then_some(());
-    eventually("the network is known", PATIENCE, is_known);
+    (0..3).for_each(|host| wait_for_network(&sites, host, "app"));
     let addresses: Vec<_> = (0..3).map(|host| plug(&sites, (host, 2 * host), "app")).collect();
     for (from, to) in [(0, 1), (1, 2), (2, 0)] {
         let gets_through = || (echoes_lost(&sites, 2 * from, addresses[to]) == 0).then_some(());
@@ -354,9 +360,8 @@ fn every_host_leads_to_a_service_that_is_published() {
     (0..3).for_each(|host| sites.reconfigure(host, |text| bare(&text)));
     gather(&sites, 3, plan.host_address(0));
     run(&sites, 0, &["network", "create", "app", "--driver", "overlay"]);
-    let is_known = || run(&sites, 1, &["network", "ls"]).contains("app").then_some(());
-    eventually("the network is known", PATIENCE, is_known);
     for host in [0, 1] {
+        wait_for_network(&sites, host, "app");
         plug(&sites, (host, host), "app");
         serve(sites.container(host).netns(), 80, host);
     }
@@ -369,7 +374,10 @@ fn every_host_leads_to_a_service_that_is_published() {
     let outside = Netns::open(sites.topology().host(3).netns().path()).unwrap();
     let entry = plan.host_address(2).to_string();
     let next = || connect(&outside, (&entry, port)).ok().map(|mut stream| greeted(&mut stream).0);
-    eventually("it leads there", PATIENCE, next);
+    // It hears of each backend from that one's own host.
+    for backend in [0, 1] {
+        eventually("it leads there", PATIENCE, || next().filter(|served| *served == backend));
+    }
     let served: BTreeSet<_> = (0..20).filter_map(|_| next()).collect();
     assert_eq!(served, BTreeSet::from([0, 1]));
     // Its next heddle leads there by the same sockets, though it has heard of the service from others alone.
@@ -388,9 +396,7 @@ fn every_host_leads_to_a_service_that_is_published() {
 
 /// Where one host takes another one to be.
 fn place(sites: &Sites, host: usize, of: usize) -> String {
-    let status = run(sites, host, &["cluster", "status", "--json"]);
-    let status: Value = serde_json::from_str(&status).unwrap();
-    status["members"][of]["address"].as_str().unwrap().to_owned()
+    status(sites, host)["members"][of]["address"].as_str().unwrap().to_owned()
 }
 
 #[test]
@@ -430,8 +436,7 @@ fn hosts_that_get_other_addresses_stay_in_their_cluster() {
 
 /// The versions that hosts speak, as one of them knows.
 fn versions(sites: &Sites, host: usize) -> Vec<u64> {
-    let status = run(sites, host, &["cluster", "status", "--json"]);
-    let status: Value = serde_json::from_str(&status).unwrap();
+    let status = status(sites, host);
     let members = status["members"].as_array().unwrap();
     members.iter().map(|member| member["version"].as_u64().unwrap()).collect()
 }
@@ -445,6 +450,10 @@ fn hosts_are_upgraded_one_by_one() {
     for name in ["host-2", "host-3"] {
         run(&sites, 0, &["cluster", "promote", name]);
     }
+    eventually("all three decide", ELECTION, || {
+        let members = status(&sites, 0)["members"].take();
+        members.as_array()?.iter().all(|member| member["decides"] == true).then_some(())
+    });
     for (host, wanted) in [[2, 1, 1], [2, 2, 1], [2, 2, 2]].into_iter().enumerate() {
         sites.end(host, End::Stopped);
         if host == 2 {
@@ -471,9 +480,7 @@ fn hosts_are_upgraded_one_by_one() {
         run(&sites, host, &["network", "create", &network, "--driver", "overlay"]);
         for (from, to) in [(0, 1), (1, 2), (2, 0)] {
             get_through(&sites, [from, to]);
-            eventually("all have the network", PATIENCE, || {
-                run(&sites, from, &["network", "ls"]).contains(&network).then_some(())
-            });
+            wait_for_network(&sites, from, &network);
         }
     }
     run(&sites, 1, &["cluster", "rotate-keys"]);

@@ -59,7 +59,7 @@ fn hosts_of_a_cluster_may_say_anything() {
 
 #[test]
 fn members_of_a_cluster_may_ask_for_anything() {
-    for (file, bytes) in corpus("request", 3) {
+    for (file, bytes) in corpus("request", 4) {
         println!("{}", file.display());
         hostile::serve(std::str::from_utf8(&bytes).unwrap());
     }

@@ -1,4 +1,4 @@
-//! Managers and hosts in virtual time, with everything that goes wrong between them: messages are lost or late, links
+//! Managers and hosts in virtual time, with everything that goes wrong between them: messages are lost, late or repeated, links
 //! are cut, programs are killed, power goes in the middle of a write, disks are full, hosts become managers and no longer
 //! are, and clocks are set.
 //!
@@ -75,7 +75,10 @@ async fn trouble(world: &Rc<World>) {
                 let whole = Random.r#gen::<bool>();
                 world.cut(links.filter(is_cut).filter(|(from, _)| whole || far.contains(from)));
             }
-            6 => world.loss.set(Random.gen_range(0..300)),
+            6 => {
+                world.loss.set(Random.gen_range(0..300));
+                world.repeats.set(Random.gen_range(0..300));
+            }
             7 => {
                 let time = Duration::from_secs(Random.gen_range(0..1_000));
                 world.clocks.borrow_mut().insert(any(), time);
@@ -90,6 +93,7 @@ async fn trouble(world: &Rc<World>) {
     }
     world.cut([]);
     world.loss.set(0);
+    world.repeats.set(0);
     world.restore();
 }
 
@@ -164,15 +168,15 @@ fn history(seed: u64) -> History {
     }))
 }
 
-/// The seeds from the first up to, but without, the last one that `HEDDLE_SEEDS` names, as in `67..68`.
-fn seeds() -> Range<u64> {
-    let Ok(text) = std::env::var("HEDDLE_SEEDS") else { return 0..100 };
+/// The seeds from the first up to, but without, the last one that `HEDDLE_SEEDS` names, as in `67..68`; or else so many.
+pub(super) fn seeds(count: u64) -> Range<u64> {
+    let Ok(text) = std::env::var("HEDDLE_SEEDS") else { return 0..count };
     let (first, end) = text.split_once("..").expect("HEDDLE_SEEDS is FIRST..END");
     first.parse().unwrap()..end.parse().unwrap()
 }
 
 /// Says by which seed a failure is seen again.
-struct Named(u64);
+pub(super) struct Named(pub(super) u64);
 
 impl Drop for Named {
     fn drop(&mut self) {
@@ -185,7 +189,7 @@ impl Drop for Named {
 
 #[test]
 fn nothing_is_given_twice_whatever_goes_wrong() {
-    let (seeds, next) = (seeds(), AtomicU64::new(0));
+    let (seeds, next) = (seeds(100), AtomicU64::new(0));
     let (heard, containers) = (AtomicUsize::new(0), AtomicUsize::new(0));
     let live = || {
         loop {

@@ -1,4 +1,4 @@
-//! Managers on one thread, whose network loses and delays what they say, and whose machines fail.
+//! Managers on one thread, whose network loses, delays and repeats what they say, and whose machines fail.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,6 +45,8 @@ pub(super) struct World {
     cuts: RefCell<BTreeSet<(HostId, HostId)>>,
     /// Of a thousand messages, how many are lost.
     pub(super) loss: Cell<u32>,
+    /// Of a thousand messages between managers, how many come once more, up to seconds later.
+    pub(super) repeats: Cell<u32>,
     /// What managers take for the time.
     pub(super) clocks: RefCell<BTreeMap<HostId, Duration>>,
 }
@@ -65,8 +67,8 @@ type Submitted = Result<(u64, Reply), Option<HostId>>;
 impl World {
     /// Nobody runs yet.
     pub(super) fn new() -> Self {
-        let (disks, running, down, known, cuts, loss, clocks) = Default::default();
-        Self { begun: Instant::now(), disks, running, down, known, cuts, loss, clocks }
+        let (disks, running, down, known, cuts, loss, repeats, clocks) = Default::default();
+        Self { begun: Instant::now(), disks, running, down, known, cuts, loss, repeats, clocks }
     }
 
     /// How long it has been going on.
@@ -151,7 +153,8 @@ impl World {
         let is_manager = known.members.get(&id).is_some_and(|own| own.role == Role::Manager);
         let is_wanted = is_manager || known.keeping.contains(&id);
         // One that could not write does nothing any more, and begins again with what it has written.
-        if self.manager(id).is_some_and(|manager| manager.failure().is_some()) {
+        if let Some(failure) = self.manager(id).and_then(|manager| manager.failure()) {
+            assert!(matches!(failure, Fatal::StorageError(_)), "{id}: {failure}");
             let failed = self.running.borrow_mut().remove(&id);
             failed.inspect(|running| running.task.abort());
         }
@@ -263,6 +266,23 @@ impl RaftNetworkFactory<Managers> for Wires {
     }
 }
 
+impl Wire {
+    /// Has the other manager do something, perhaps once more later on. Nobody hears what comes of that.
+    async fn send<T>(
+        &self,
+        work: impl AsyncFnOnce(Manager) -> T + Clone + 'static,
+    ) -> Result<T, Lost> {
+        if Random.gen_range(0..1_000) < self.world.repeats.get() {
+            let (world, link, work) = (Rc::clone(&self.world), self.link, work.clone());
+            spawn_local(async move {
+                sleep(Duration::from_millis(Random.gen_range(0..3_000))).await;
+                let _ = world.call(link, work).await;
+            });
+        }
+        self.world.call(self.link, work).await
+    }
+}
+
 type Failed = RPCError<HostId, BasicNode, RaftError<HostId>>;
 
 impl RaftNetwork<Managers> for Wire {
@@ -271,7 +291,7 @@ impl RaftNetwork<Managers> for Wire {
         entries: AppendEntriesRequest<Managers>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<HostId>, Failed> {
-        let answer = self.world.call(self.link, async |one| one.raft.append_entries(entries).await);
+        let answer = self.send(async move |one| one.raft.append_entries(entries).await);
         received(answer.await).map_err(failed)
     }
 
@@ -280,7 +300,7 @@ impl RaftNetwork<Managers> for Wire {
         wish: VoteRequest<HostId>,
         _: RPCOption,
     ) -> Result<VoteResponse<HostId>, Failed> {
-        let answer = self.world.call(self.link, async |one| one.raft.vote(wish).await);
+        let answer = self.send(async move |one| one.raft.vote(wish).await);
         received(answer.await).map_err(failed)
     }
 

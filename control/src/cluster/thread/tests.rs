@@ -1,6 +1,7 @@
 //! Several hosts on loopback, each with a thread and a directory of its own.
 
 mod certified;
+mod flooded;
 mod moved;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -162,6 +163,9 @@ fn nobody_joins_without_the_token_of_this_cluster() {
     assert!(refused(guest.order(Order::Found(guest.own(2)))).contains("already"));
     let secret = refused(guest.order(Order::Token(Role::Manager, false)));
     assert!(secret.contains("only managers"), "{secret}");
+    let (late, begun) = (Host::start(4), Instant::now());
+    let worker = refused(late.join(2, first.token(Role::Worker), &guest));
+    assert!(worker.contains("is a worker") && begun.elapsed() < PATIENCE / 6, "{worker}");
 }
 
 #[test]
@@ -174,8 +178,8 @@ fn a_host_that_is_taken_out_knows_it() {
     first.order(Order::Dismiss("host-2".to_owned())).unwrap();
     second.sees("nothing", |view| view.members.is_empty());
     assert!(matches!(second.order(Order::Leave(false)), Err(Error::Alone)));
-    assert!(matches!(first.order(Order::Dismiss("host-2".to_owned())), Err(Error::NoHost(_))));
     first.sees("nobody else", |view| view.members.len() == 1);
+    assert!(matches!(first.order(Order::Dismiss("host-2".to_owned())), Err(Error::NoHost(_))));
     first.order(Order::Leave(false)).unwrap();
     first.found(4);
 }

@@ -16,9 +16,10 @@ use crate::cluster::trust::Trusted;
 use crate::cluster::version::VERSION;
 use crate::tls::Side;
 
-/// A port where `localhost` leads, which nobody has.
-fn port() -> u16 {
-    TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap().local_addr().unwrap().port()
+/// Different ports where `localhost` leads, which nobody has.
+fn ports<const N: usize>() -> [u16; N] {
+    let all = [(); N].map(|()| TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap());
+    all.map(|listener| listener.local_addr().unwrap().port())
 }
 
 fn by_name(port: u16) -> Seed {
@@ -38,7 +39,7 @@ fn at(host: u64, address: SocketAddr) -> impl Fn(&View) -> bool {
 #[test]
 fn a_host_joins_by_a_managers_name() {
     let [first, mut second] = [1, 2].map(Host::start);
-    let port = port();
+    let [port] = ports();
     first.order(Order::Found(there(&first, port))).unwrap();
     let token = first.token(Role::Worker);
     let join = |seeds| second.order(Order::Join(second.own(9), token.clone(), seeds));
@@ -88,7 +89,7 @@ fn managers_that_have_all_moved_are_found_by_name() {
         host.join(14, token.clone(), first).unwrap();
     }
     all.iter_mut().for_each(|host| host.sees("three managers", decide(&[1, 2, 3])));
-    let ports = [port(), port(), port()];
+    let ports = ports::<3>();
     let seeds: Vec<_> = ports.into_iter().map(by_name).collect();
     let [first, second, third, away] = all;
     // One host knows nothing of it.
