@@ -122,10 +122,14 @@ impl Sites {
 
     /// Changes a host's configuration under its running heddle.
     pub fn reconfigure(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
+        self.configure(host, edit);
+        self.topology.switch(host).expect("heddle runs").reload().unwrap();
+    }
+
+    /// The same, without telling it.
+    pub fn configure(&mut self, host: usize, edit: impl FnOnce(String) -> String) {
         let text = edit(self.topology.configuration(host));
-        let switch = self.topology.switch(host).expect("heddle runs");
-        switch.configure(&text).unwrap();
-        switch.reload().unwrap();
+        self.topology.switch(host).expect("heddle runs").configure(&text).unwrap();
     }
 
     /// Waits until the first two hosts have agreed on keys.

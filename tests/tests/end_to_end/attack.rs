@@ -5,7 +5,6 @@
 
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -30,6 +29,7 @@ const LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }";
 type Frames = Vec<Vec<u8>>;
 
 #[test]
+#[ignore = "it judges speed, so tests/run has it try the release build"]
 fn who_floods_takes_no_more_than_a_share() {
     for (limits, times) in ["", LIMITS].into_iter().zip(TIMES) {
         let plan = Plan::new().network("web", "").port("a", "").port("b", "").port("x", limits);
@@ -50,29 +50,32 @@ fn who_floods_takes_no_more_than_a_share() {
     }
 }
 
-/// Whoever only holds connections to the API, or talks nonsense, keeps nobody else from it, and no packet from its way.
+/// Whoever holds a hundred connections to the API, and talks nonsense, keeps nobody else from it, and no packet from its way.
 #[test]
 fn who_abuses_the_api_stops_nobody() {
     let world = World::start(Plan::pair(""));
     let api = world.api();
-    let held: Vec<_> = (0..500).map(|_| UnixStream::connect(&api.0)).collect();
+    let _held: Vec<_> = (0..100).map(|_| UnixStream::connect(&api.0).unwrap()).collect();
     let before = throughput(&world);
-    let stop = AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            while !stop.load(Ordering::Relaxed) {
-                // What it answers, if anything, is of no interest here.
-                let _ = api
-                    .create("endpoints", &serde_json::json!({ "network": [67], "name": "\u{0}" }));
-            }
-        });
+    let nonsense = serde_json::json!({ "network": [67], "name": "\u{0}" });
+    let talk = || _ = api.create("endpoints", &nonsense).unwrap_err();
+    beside(talk, || {
         let beside = throughput(&world);
         println!("figure: TCP beside nonsense for the API: {:.2} of what it was", beside / before);
         assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-        drop(held);
         assert!(world.call(&["show", "ports"]).unwrap().contains('b'));
-        stop.store(true, Ordering::Relaxed);
     });
+}
+
+/// What comes of `work` while something else is done over and over.
+fn beside<T: Send>(again: impl Fn(), work: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|scope| {
+        let work = scope.spawn(work);
+        while !work.is_finished() {
+            again();
+        }
+        work.join().unwrap()
+    })
 }
 
 /// What container `x` sends, by what it is after.
@@ -113,22 +116,10 @@ fn udp(from: (MacAddr, IpAddr), to: (MacAddr, IpAddr), port: u16, payload: &[u8]
 /// The part of their throughput that `a` and `b` lose when these frames come to heddle rather than to nobody.
 fn share(world: &World, frames: &Frames) -> f64 {
     let [nowhere, there] = ["lo", DEVICE].map(|device| {
-        let stop = AtomicBool::new(false);
-        thread::scope(|scope| {
-            scope.spawn(|| flood(world, device, frames, &stop));
-            let rate = throughput(world);
-            stop.store(true, Ordering::Relaxed);
-            rate
-        })
+        let injector = Injector::open(world.netns("x"), device).unwrap();
+        beside(|| frames.iter().for_each(|frame| injector.send(frame)), || throughput(world))
     });
     1.0 - there / nowhere
-}
-
-fn flood(world: &World, device: &str, frames: &Frames, stop: &AtomicBool) {
-    let injector = Injector::open(world.netns("x"), device).unwrap();
-    while !stop.load(Ordering::Relaxed) {
-        frames.iter().for_each(|frame| injector.send(frame));
-    }
 }
 
 /// By one stream, in bits per second.

@@ -1,12 +1,15 @@
 //! What a running heddle may ask the kernel for, and what others may ask heddle for.
 
 use std::fs;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Command, Output};
+use std::time::Instant;
 
 use perf::lab::Error;
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
+use rustix::thread::{Uid, set_thread_uid};
 use tests::{Family, PATIENCE, Plan, World, eventually, heddle};
 
 /// CAP_NET_BIND_SERVICE, CAP_IPC_LOCK and CAP_SYS_NICE (`linux/capability.h`).
@@ -114,5 +117,14 @@ fn users_may_look_if_they_are_named() {
     }
     let said = call(STRANGER, "show ports").unwrap_err();
     assert!(said.contains("Permission denied") && said.contains("heddle-view"), "{said}");
+    // However many connections they hold, root gets his.
+    let api = world.api();
+    let hold = move || {
+        set_thread_uid(Uid::from_raw(NOBODY)).unwrap();
+        (0..257).map(|_| UnixStream::connect(&api.0).unwrap()).collect::<Vec<_>>()
+    };
+    let (_held, begun) = (std::thread::spawn(hold).join().unwrap(), Instant::now());
+    world.call(&["show", "ports"]).unwrap();
+    assert!(begun.elapsed() < PATIENCE);
     assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
 }

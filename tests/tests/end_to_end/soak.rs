@@ -6,18 +6,21 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use dataplane::device::netns::Netns;
+use dataplane::ids::MacAddr;
 use perf::lab::host::Container;
 use perf::lab::overlay::{By, Encryption, Family, Plan};
 use perf::lab::traffic::ping::ping;
 use perf::lab::underlay::Underlay;
 use serde_json::json;
 use tests::greeter::{connect, greeted, serve};
+use tests::raw::Raw;
 use tests::{Api, DEVICE, DeviceCounters, Memory, PATIENCE, Paced, Sites, eventually};
 
 /// Seconds, unless the environment says otherwise.
@@ -35,6 +38,7 @@ const RELOAD: usize = 8;
 const VIP: &str = "10.200.1.200";
 const PORT: u16 = 80;
 const GUEST: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 101));
+const GUEST_MAC: MacAddr = MacAddr([0x02, 0x42, 10, 200, 1, 101]);
 
 #[test]
 fn everything_at_once_for_long() {
@@ -64,12 +68,14 @@ fn everything_at_once_for_long() {
     let (started, mut rounds) = (Instant::now(), 0);
     let mut memory: Vec<[u64; 2]> = Vec::new();
     let mut keys = BTreeMap::new();
+    let mut probes = Probes::watch(&sites);
     while started.elapsed() < long {
         round(&mut sites, &guest, rounds);
         rounds += 1;
         memory.push([0, 1].map(|host| anonymous(&mut sites, host)));
         let spi = sites.show(0, "sas")["sas"][0]["spi"].to_string();
         keys.entry(spi).or_insert(rounds);
+        probes.count();
     }
 
     let visits = visitor.stop();
@@ -94,8 +100,14 @@ fn everything_at_once_for_long() {
             Counted::of(&sites, member).agrees_since(before).then_some(())
         });
     }
-    for (host, early) in early.iter().enumerate() {
-        are_expected(early, &dropped(&sites, host));
+    println!("figure: {} probes for the guest while it was away", probes.count());
+    Probes::provoke(&sites);
+    eventually("the other host has dropped the probes, and no more", PATIENCE, || {
+        let count = probes.count();
+        (count > 0 && count == sites.drops(1, "hairpin")).then_some(())
+    });
+    for (host, (early, more)) in early.iter().zip([None, Some("hairpin")]).enumerate() {
+        are_expected(early, &dropped(&sites, host), more);
     }
 }
 
@@ -191,11 +203,16 @@ struct Counted {
 impl Counted {
     fn of(sites: &Sites, member: usize) -> Self {
         let container = sites.container(member);
-        let ports = sites.show(sites.topology().plan().places[member], "ports");
-        let mut rows = ports["ports"].as_array().unwrap().iter();
-        let row = rows.find(|row| row["name"] == container.name()).unwrap();
-        let [received, sent] = ["rx_packets", "tx_packets"].map(|key| row[key].as_u64().unwrap());
-        Self { kernel: DeviceCounters::of(container.netns()), received, sent }
+        eventually("the container is silent for a moment", PATIENCE, || {
+            let kernel = DeviceCounters::of(container.netns());
+            let ports = sites.show(sites.topology().plan().places[member], "ports");
+            let mut rows = ports["ports"].as_array().unwrap().iter();
+            let row = rows.find(|row| row["name"] == container.name()).unwrap();
+            let [received, sent] =
+                ["rx_packets", "tx_packets"].map(|key| row[key].as_u64().unwrap());
+            let since = DeviceCounters::of(container.netns()) - kernel;
+            (since.tx_packets + since.rx_packets == 0).then_some(Self { kernel, received, sent })
+        })
     }
 
     /// Whether heddle has had all that the container has sent since then, and the container all that heddle has: what is
@@ -236,6 +253,38 @@ impl Visitor {
     }
 }
 
+/// A kernel asks its neighbours now and then whether they are still there, by ARP to their own MAC addresses (RFC 1122,
+/// 2.3.2.1). While the guest is away that is flooded: to the client's neighbour, where it is counted, and to the other
+/// host, whose remote says that the guest is where the frame comes from.
+struct Probes {
+    neighbor: Raw,
+    count: u64,
+}
+
+impl Probes {
+    fn watch(sites: &Sites) -> Self {
+        Self { neighbor: Raw::open(sites.container(1).netns(), DEVICE), count: 0 }
+    }
+
+    /// Has the client's kernel ask now: in a short run it does not by itself.
+    fn provoke(sites: &Sites) {
+        let words = format!("neighbour replace {GUEST} lladdr {GUEST_MAC} dev {DEVICE} nud probe");
+        let ip = || Command::new("ip").args(words.split(' ')).status();
+        assert!(sites.container(0).netns().run(ip).unwrap().unwrap().success());
+    }
+
+    /// How many there were so far.
+    fn count(&mut self) -> u64 {
+        for (frame, _) in self.neighbor.take(&[]) {
+            if frame.starts_with(&GUEST_MAC.0) {
+                assert_eq!(frame[12..14], [0x08, 0x06], "not ARP: {frame:02x?}");
+                self.count += 1;
+            }
+        }
+        self.count
+    }
+}
+
 /// How many packets a host has dropped, by reason.
 fn dropped(sites: &Sites, host: usize) -> BTreeMap<String, u64> {
     let shown = sites.show(host, "drops");
@@ -245,13 +294,18 @@ fn dropped(sites: &Sites, host: usize) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// Every drop since then has a reason that this test gives.
-fn are_expected(before: &BTreeMap<String, u64>, dropped: &BTreeMap<String, u64>) {
+/// Every drop since then has a reason that this test gives, or the one whose drops are `counted` one by one.
+fn are_expected(
+    before: &BTreeMap<String, u64>,
+    dropped: &BTreeMap<String, u64>,
+    counted: Option<&str>,
+) {
     let earlier = |reason| before.get(reason).copied().unwrap_or_default();
     let met = dropped.iter().map(|(reason, count)| (reason.as_str(), count - earlier(reason)));
     let met: BTreeMap<_, _> = met.filter(|(_, count)| *count > 0).collect();
     println!("figure: dropped: {met:?}");
-    let unexpected = met.keys().find(|reason| !EXPECTED.contains(reason));
+    let unexpected =
+        met.keys().find(|&&reason| !EXPECTED.contains(&reason) && Some(reason) != counted);
     assert_eq!(unexpected, None, "{met:?}");
 }
 

@@ -5,6 +5,7 @@ use std::fs;
 use std::iter::successors;
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -26,6 +27,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// A service's addresses.
 const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 const MANY: u64 = 100_000;
+/// What a new heddle refuses only when it has been given everything.
+const KEYLESS: &str = "\n[[peer]]\nname = \"x\"\naddress = \"192.0.2.67\"\n\
+                       [[sa]]\npeer = \"x\"\ndirection = \"out\"\nspi = 257\nkey_file = \"/nowhere\"\n";
 
 #[test]
 fn no_packet_between_containers_is_lost() {
@@ -62,12 +66,7 @@ fn who_refuses_has_changed_nothing() {
     let mut world = World::start(Plan::pair(""));
     let flow = flow(&world, ["a", "b"], Family::V4);
     let directory = world.lab().directory().to_owned();
-    let program = |name: &str, text: &str| {
-        let path = directory.join(name);
-        fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
-        fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
-        path.display().to_string()
-    };
+    let program = |name: &str, text: &str| program(&directory.join(name), text);
     let refusals = [
         ("/nonexistent".to_owned(), "can't be started"),
         (program("ends", "exit 3"), "exit status: 3"),
@@ -81,12 +80,8 @@ fn who_refuses_has_changed_nothing() {
     // The same program, by configurations that it can't have: one shows at once, the other when it has taken things over.
     let path = directory.join("host.toml");
     let good = fs::read_to_string(&path).unwrap();
-    let keyless = "\n[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.1\"\n\
-                   [[peer]]\nname = \"x\"\naddress = \"192.0.2.67\"\n\
-                   [[sa]]\npeer = \"x\"\ndirection = \"out\"\nspi = 257\nkey_file = \"/nowhere\"\n";
-    for (bad, why) in
-        [(good.replace("driver", "drivre"), "drivre"), (good.clone() + keyless, "/nowhere")]
-    {
+    let keyless = format!("{good}\n[underlay]\ndevice = \"lo\"\naddress = \"127.0.0.1\"{KEYLESS}");
+    for (bad, why) in [(good.replace("driver", "drivre"), "drivre"), (keyless, "/nowhere")] {
         fs::write(&path, bad).unwrap();
         let refused = world.upgrade(&[]).unwrap_err();
         assert!(refused.contains(why), "{refused}");
@@ -102,17 +97,8 @@ fn who_refuses_has_changed_nothing() {
 #[test]
 fn who_ends_right_after_it_has_taken_over_is_replaced() {
     let mut world = World::start(Plan::pair(""));
-    let directory = world.lab().directory().to_owned();
-    let (path, fifo) = (directory.join("ends"), directory.join("log"));
-    let (fifo, heddle) = (fifo.display(), heddle());
-    let text = format!(
-        "#!/bin/sh\nmkfifo '{fifo}'\n(grep -q 'taken over' '{fifo}'; kill -9 $$) &\n\
-         exec '{}' \"$@\" >'{fifo}' 2>&1\n",
-        heddle.display()
-    );
-    fs::write(&path, text).unwrap();
-    fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
-    let refused = world.upgrade(&["--binary", &path.display().to_string()]).unwrap_err();
+    let doomed = doomed(world.lab().directory());
+    let refused = world.upgrade(&["--binary", &doomed]).unwrap_err();
     assert!(refused.contains("signal: 9"), "{refused}");
     for family in Family::BOTH {
         assert_eq!(world.ping("a", "b", family).lost(), 0);
@@ -120,6 +106,52 @@ fn who_ends_right_after_it_has_taken_over_is_replaced() {
     let flow = flow(&world, ["a", "b"], Family::V4);
     world.upgrade(&[]).unwrap();
     check(&flow.stop());
+}
+
+/// Writes a script, and answers its path.
+fn program(path: &Path, text: &str) -> String {
+    fs::write(path, format!("#!/bin/sh\n{text}\n")).unwrap();
+    fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap();
+    path.display().to_string()
+}
+
+/// A heddle that is killed as soon as it has taken over.
+fn doomed(directory: &Path) -> String {
+    let (fifo, heddle) = (directory.join("log"), heddle());
+    let (fifo, heddle) = (fifo.display(), heddle.display());
+    let text = format!(
+        "mkfifo '{fifo}'\n(grep -q 'taken over' '{fifo}'; kill -9 $$) &\n\
+         exec '{heddle}' \"$@\" >'{fifo}' 2>&1"
+    );
+    program(&directory.join("doomed"), &text)
+}
+
+/// Keys go to the new heddle before it refuses, and it seals packets by them before it is killed.
+#[test]
+fn no_nonce_comes_again_when_the_new_one_fails() {
+    let mut sites = encrypted("udp", "");
+    let nonces = Nonces::watch(&sites);
+    let refusal = |sites: &Sites, more: &[&str]| {
+        let output = sites.command(0, &[&["upgrade"], more].concat()).output().unwrap();
+        assert!(!output.status.success());
+        String::from_utf8(output.stderr).unwrap()
+    };
+    let flows = both_ways(&sites, PACE * 5);
+    sites.configure(0, |text| text + KEYLESS);
+    let why = refusal(&sites, &[]);
+    assert!(why.contains("/nowhere"), "{why}");
+    sites.configure(0, |text| text);
+    (0..3).for_each(|_| hand_over(&mut sites, 0));
+    flows.map(Paced::stop).iter().for_each(check);
+
+    // What it has in its hands is lost with it.
+    let flows = both_ways(&sites, PACE * 5);
+    let directory = tempfile::tempdir().unwrap();
+    let why = refusal(&sites, &["--binary", &doomed(directory.path())]);
+    assert!(why.contains("signal: 9"), "{why}");
+    sites.transfer(overlay::Family::V4);
+    flows.into_iter().for_each(|flow| _ = flow.stop());
+    nonces.check();
 }
 
 /// Between two hosts, each of which is upgraded, on the wire between them everything that was sealed is looked at.
@@ -268,15 +300,18 @@ fn connections_to_a_service_go_on() {
     world.api().create("services", &service).unwrap();
     serve(world.netns("server"), 80, 1);
     let mut streams = streams(world.netns("x"));
-    let before = eventually("there are many", PATIENCE * 2, || {
+    eventually("there are many", PATIENCE * 2, || {
         for client in ["x", "y"] {
             for (service, family) in services(81).zip(Family::BOTH) {
                 let own = world.plan().address(client, family);
                 world.netns(client).run(|| begin_many(own, service)).unwrap();
             }
         }
-        Some(count(&world.show("connections"))).filter(|count| *count >= MANY)
+        (count(&world.show("connections")) >= MANY).then_some(())
     });
+    // Behind those that are still on their way.
+    assert_eq!(["x", "y"].map(|client| world.ping(client, "server", Family::V4).lost()), [0, 0]);
+    let before = count(&world.show("connections"));
 
     let flow = flow(&world, ["x", "server"], Family::V4);
     let report = world.upgrade(&[]).unwrap();
