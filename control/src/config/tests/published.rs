@@ -268,8 +268,10 @@ fn defaults_are_what_is_said() {
 fn configurations_of_the_repository_are_valid() {
     let validator = validator();
     let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let readme = fs::read_to_string(format!("{root}/README.md")).unwrap();
-    let blocks = readme.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
+    let pages = fs::read_dir(format!("{root}/docs")).unwrap().map(|page| page.unwrap().path());
+    let pages = pages.chain([format!("{root}/README.md").into()]);
+    let texts: String = pages.map(|page| fs::read_to_string(page).unwrap()).collect();
+    let blocks = texts.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next());
     let corpus = fs::read_dir(format!("{root}/fuzz/corpus/config")).unwrap();
     let corpus = corpus.filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
     let mut valid = 0;
