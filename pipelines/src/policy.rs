@@ -110,10 +110,12 @@ impl<'t> Lists<'t> {
         (own.is_some() || networks.is_some()).then_some(Self { own, networks, tables })
     }
 
-    /// What stands for all of them, in the place of a station.
-    fn edition(self) -> MacAddr {
+    /// What stands for all of them, in the place of a station, for flows that have begun in a direction: addresses do not
+    /// say which end is the endpoint's, where others can forge them.
+    fn edition(self, begun: Direction) -> MacAddr {
         let of = |rules: Option<&Rules>| rules.map_or(0, Rules::edition);
-        MacAddr::from_u64((of(self.own) ^ of(self.networks).rotate_left(24)) & 0xffff_ffff_ffff)
+        let both = of(self.own) ^ of(self.networks).rotate_left(24);
+        MacAddr::from_u64((both << 1 | u64::from(begun == Direction::Sent)) & 0xffff_ffff_ffff)
     }
 
     /// Whether the first rule that a flow meets allows it. Without one it is not allowed.
@@ -161,7 +163,7 @@ fn is_allowed<T: Trace>(
 ) -> bool {
     let Some((found, is_asked)) = find(state, port, protocol, &ends) else { return false };
     let (begun, first) = beginning(direction, ends, is_asked);
-    found.connection.station == lists.edition()
+    found.connection.station == lists.edition(begun)
         || lists.allow::<T>(state, &Flow::new(begun, protocol, &first))
 }
 
@@ -178,11 +180,13 @@ fn follow<T: Trace>(
     (port, flow): (PortId, &Flow),
     (protocol, ends, flags): (u8, Ends, u8),
 ) -> bool {
-    let edition = lists.edition();
+    let edition = |is_asked| lists.edition(beginning(flow.direction, ends, is_asked).0);
     let begins = flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
     let is_asked = match find(state, port, protocol, &ends) {
         // A SYN is nobody's answer: else a stranger opens his way by a segment that looks like one.
-        Some((found, is_asked)) if found.connection.station == edition && (is_asked || !begins) => {
+        Some((found, is_asked))
+            if found.connection.station == edition(is_asked) && (is_asked || !begins) =>
+        {
             found.note(Turn::of(flags, is_asked), state.tick);
             state.tell::<T>(|| Told::Followed);
             return true;
@@ -200,7 +204,7 @@ fn follow<T: Trace>(
     }
     match find(state, port, protocol, &ends) {
         Some((found, known)) if known == is_asked => {
-            found.move_to(edition);
+            found.move_to(edition(is_asked));
             found.note(Turn::of(flags, is_asked), state.tick);
         }
         other => {
@@ -209,7 +213,7 @@ fn follow<T: Trace>(
             }
             if lists.tables.remembers_more_of(port) {
                 // What there is no room for, or no time, is judged again with the next packet.
-                let new = remembered(port, protocol, &first, edition);
+                let new = remembered(port, protocol, &first, edition(is_asked));
                 let inserted = state.flows.insert(&new, state.tick);
                 state.balancing.allowed.add(u64::from(matches!(inserted, Inserted::New(_))));
             }

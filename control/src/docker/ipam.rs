@@ -254,7 +254,11 @@ fn gateway(network: &Value, pool: IpNet, wanted: &str) -> Result<IpAddr, String>
             "{pool} of `{name}` has no gateway: --ipam-opt reserved=router=… gives a new network its LAN's"
         ));
     };
-    let key = if first.is_ipv4() { "gateway" } else { "gateway6" };
+    let key = match (network["parent"].is_string(), first) {
+        (true, _) => "reserved",
+        (false, IpAddr::V4(_)) => "gateway",
+        (false, IpAddr::V6(_)) => "gateway6",
+    };
     if wanted.is_empty() { Ok(first) } else { among(network, (key, hops), wanted) }
 }
 

@@ -8,6 +8,7 @@ use zerocopy::FromBytes;
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
 use crate::memory::{Packet, Pool, Size, TAILROOM};
+use crate::wire::partial;
 use crate::wire::vnet::{HEADER_LEN, Header};
 
 /// Bytes after which a batch is handed on: what was read is then still in the second-level cache
@@ -61,13 +62,18 @@ impl Landing {
     /// Why the frame is lost; both slots are home.
     #[inline]
     pub(super) fn settle(mut self, read: usize, pool: &mut Pool) -> Result<Packet, Reason> {
-        match self.describe(read) {
-            Ok(len) => Ok(self.choose(len, pool)),
+        let packet = match self.describe(read) {
+            Ok(len) => self.choose(len, pool),
             Err(reason) => {
                 self.abandon(pool);
-                Err(reason)
+                return Err(reason);
             }
+        };
+        if partial::is_in_place(packet.data(), packet.offload) {
+            return Ok(packet);
         }
+        pool.give(packet.into_frame());
+        Err(drops::BAD_OFFLOAD)
     }
 
     /// Bytes of a frame that land in the small slot.

@@ -1,13 +1,18 @@
-//! Partial checksums that nobody has told us of.
+//! Partial checksums that nobody has told us of, and those that a stranger has.
 //!
 //! A kernel that sends into a veth leaves the layer 4 checksum to the device, and the veth leaves it
 //! undone: the field holds the sum of the pseudo-header only. A virtio-net header would say so;
 //! AF_XDP says nothing. So the field is compared with that sum.
 
+use zerocopy::FromBytes;
+
 use super::checksum::{pseudo, verify};
 use super::layers::Layers;
-use super::{protocol, tcp, udp};
+use super::{ethernet, protocol, tcp, udp};
 use crate::offload::{Checksum, Offload};
+
+/// VLAN tags in front of a packet at most: a trunk's, a service tag and a customer tag.
+const MOST_TAGS: usize = 3;
 
 /// The state of a frame whose sender may have left the checksum of TCP or UDP to the device.
 ///
@@ -31,6 +36,40 @@ pub fn recognise(frame: &[u8]) -> Offload {
     }
     let Ok(csum_start) = u16::try_from(layers.l4) else { return Offload::PLAIN };
     Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
+}
+
+/// Whether the checksum that a frame's sender has left open, if any, is where one belongs.
+///
+/// It is filled in after the frame was judged, by us or by a card, and its sender can have it come to any number: in another
+/// place it would change addresses, ports or flags. Tunnels leave those open that are inside of them.
+#[inline]
+pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
+    if offload.checksum != Checksum::Partial {
+        return true;
+    }
+    let ethertype = |skipped: usize| {
+        let (header, _) = ethernet::Header::ref_from_prefix(frame.get(skipped..)?).ok()?;
+        Some((skipped, header.ethertype.get())).filter(|(_, own)| !ethernet::is_tag(*own))
+    };
+    let mut behind_tags = (0..=MOST_TAGS).filter_map(|tags| ethertype(tags * ethernet::TAG_LEN));
+    let Some((skipped, ethertype)) = behind_tags.next() else { return false };
+    let (l4, protocol) = match (ethertype, Layers::of(&frame[skipped..])) {
+        (_, Some(Layers { l4, protocol, fragment: false, .. })) => (l4, protocol),
+        (ethernet::IPV4 | ethernet::IPV6 | ethernet::ARP, _) => return false,
+        _ => (ethernet::HEADER_LEN, protocol::NO_NEXT_HEADER),
+    };
+    let Some(start) = usize::from(offload.csum_start).checked_sub(skipped + l4) else {
+        return false;
+    };
+    let place = (start, offload.csum_offset);
+    match protocol {
+        protocol::TCP => place == (0, tcp::CHECKSUM_OFFSET),
+        protocol::UDP => place == (0, udp::CHECKSUM_OFFSET) || start >= udp::HEADER_LEN,
+        // RFC 9260, 3.1.
+        protocol::SCTP => place == (0, 8),
+        protocol::ICMP | protocol::ICMPV6 | protocol::IGMP => place == (0, 2),
+        _ => true,
+    }
 }
 
 /// Where the checksum of layer 4 is in it, and the length that its pseudo-header has.
@@ -167,5 +206,29 @@ mod tests {
             let end = usize::from(offload.csum_start) + usize::from(offload.csum_offset) + 2;
             prop_assert!(offload.checksum != Checksum::Partial || end <= frame.len());
         }
+    }
+
+    #[test]
+    fn no_checksum_is_left_open_in_what_is_judged() {
+        let left = |frame: &[u8], start: usize, csum_offset| {
+            let (checksum, csum_start) = (Checksum::Partial, u16::try_from(start).unwrap());
+            is_in_place(frame, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN })
+        };
+        for bits in 0..8 {
+            let [v6, tcp, tagged] = [1, 2, 4].map(|bit| bits & bit != 0);
+            let mut frame = Shape { v6, tcp, tagged, payload: vec![7; 67] }.complete();
+            let (l4, own) = (Layers::of(&frame).unwrap().l4, if tcp { 16 } else { 6 });
+            let places = (0..l4 + 8).flat_map(|start| (0..20).map(move |offset| (start, offset)));
+            let taken = places.filter(|&(start, offset)| left(&frame, start, offset));
+            assert_eq!(taken.collect::<Vec<_>>(), [(l4, own)]);
+            assert_eq!(left(&frame, l4 + 50, 16), !tcp, "inside of a tunnel");
+            frame.splice(12..12, [0x88, 0xa8, 0, 7, 0x81, 0, 0, 9]);
+            assert!(left(&frame, l4 + 8, own) && !left(&frame, l4, own));
+            assert!(!left(&frame[..frame.len() - 1], l4 + 8, own), "it is not whole");
+        }
+        // MPLS is not looked into, ARP is.
+        let other = |ethertype: [u8; 2]| [&[2; 12][..], &ethertype, &[0; 67]].concat();
+        assert!(left(&other([0x88, 0x47]), 38, 16) && !left(&other([0x88, 0x47]), 6, 0));
+        assert!(!left(&other([8, 6]), 28, 0));
     }
 }

@@ -217,6 +217,20 @@ fn who_seems_to_answer_has_not_opened_a_way() {
     }
 }
 
+/// Behind a parent there may be anybody, who sends the endpoint an answer in its own name.
+#[test]
+fn a_forged_answer_has_not_opened_a_way_either() {
+    let sends = Rule { direction: Some(Direction::Sent), ..ANY };
+    let mut bench = vlan::bench_with(|tables| rule(tables, 4, std::slice::from_ref(&sends)));
+    let [stranger, victim] = [(own(88, false), 40_000), (own(4, false), 22)];
+    let mut reaches = |ends, data: &[u8]| {
+        let frame = packet([mac(88), mac(67)], ends, protocol::TCP, data);
+        bench.send(vlan::UPLINK, &vlan::tagged(&frame, 257)).ports().contains(&vlan::MACHINE)
+    };
+    assert!(reaches([victim, stranger], b"odd"));
+    assert!(!reaches([stranger, victim], b""));
+}
+
 /// A packet as a first fragment with so many bytes of layer 4. The others are still behind it in the frame.
 fn first_fragment(whole: &[u8], bytes: u8) -> Vec<u8> {
     let mut frame = whole.to_vec();

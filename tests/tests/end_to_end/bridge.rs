@@ -9,7 +9,10 @@ use std::time::{Duration, Instant};
 
 use dataplane::device::netlink::Netlink;
 use dataplane::ids::MacAddr;
+use dataplane::offload::{Checksum, Offload};
+use etherparse::PacketBuilder;
 use perf::lab::traffic::{Pair, ping::ping, tcp};
+use tests::raw::Raw;
 use tests::{DEVICE, Family, PATIENCE, Plan, World, eventually};
 
 /// How long what must not arrive is waited for.
@@ -167,6 +170,32 @@ fn another_mac_gets_nowhere() {
             world.answers("b", "a", family).then_some(())
         });
     }
+}
+
+/// Whoever fills a checksum in does so after the frame was admitted.
+#[test]
+fn no_checksum_is_left_open_in_the_place_of_a_port() {
+    let world = World::start(Plan::pair(""));
+    let [a, b] = ["a", "b"].map(|port| world.link(port).unwrap().mac.0);
+    let [IpAddr::V4(from), IpAddr::V4(to)] =
+        ["a", "b"].map(|port| world.plan().address(port, Family::V4))
+    else {
+        unreachable!()
+    };
+    let mut frame = Vec::new();
+    let ip = PacketBuilder::ethernet2(a, b).ipv4(from.octets(), to.octets(), 64);
+    ip.tcp(67, 80, 1, 2).syn().write(&mut frame, &[]).unwrap();
+    let [sender, mut receiver] = ["a", "b"].map(|port| Raw::open(world.netns(port), DEVICE));
+    let [forged, honest] = [2, 16].map(|csum_offset| Offload {
+        checksum: Checksum::Partial,
+        csum_start: 34,
+        csum_offset,
+        ..Offload::PLAIN
+    });
+    [forged, honest].into_iter().for_each(|offload| sender.send(&frame, offload));
+    let came = receiver.gather(&a, |came| came.iter().any(|(bytes, _)| *bytes == frame));
+    let came: Vec<_> = came.into_iter().filter(|(bytes, _)| *bytes == frame).collect();
+    assert_eq!((came, world.drops("bad_offload")), (vec![(frame, honest)], 1));
 }
 
 #[test]
