@@ -89,6 +89,8 @@ struct World {
     known: RefCell<BTreeMap<(HostId, HostId), Vec<Record>>>,
     /// What each has seen go since it last came to other networks.
     buried: RefCell<BTreeMap<HostId, BTreeSet<Grave>>>,
+    /// Who has heard of such a one again. It is found in tasks, whose panics nobody would see.
+    risen: RefCell<Vec<(HostId, Record)>>,
     /// Those beyond a cut in the wire.
     far: RefCell<BTreeSet<HostId>>,
     /// When hosts last came to other networks, where they find what there has been for long.
@@ -168,7 +170,8 @@ fn record((vni, name): &(u32, String), number: u32) -> Record {
 impl World {
     fn new(size: Size) -> Self {
         let hosts = || (1..=size.hosts).map(HostId);
-        let (programs, presence, known, buried, far, renewed, delays, sent) = Default::default();
+        let (programs, presence, known, buried, risen, far, renewed, delays, sent) =
+            Default::default();
         Self {
             authority: Authority::new().unwrap(),
             programs,
@@ -177,6 +180,7 @@ impl World {
             presence,
             known,
             buried,
+            risen,
             far,
             renewed,
             delays,
@@ -271,7 +275,9 @@ impl World {
         let grave = |record: &Record| (to, record.name.clone(), record.mac.clone());
         records.sort_by(order);
         for record in beyond(&records, before) {
-            assert!(!buried.contains(&grave(record)), "{own} hears again of {record:?}");
+            if buried.contains(&grave(record)) {
+                self.risen.borrow_mut().push((own, record.clone()));
+            }
             let delay = since(record).filter(|since| is_new(*since)).map(Instant::elapsed);
             self.delays.borrow_mut().extend(delay);
         }
@@ -335,6 +341,7 @@ impl World {
 
     /// Fails unless everybody knows all that is in his networks, and nothing else.
     fn check(&self) {
+        assert_eq!(*self.risen.borrow(), []);
         let (known, endpoints, networks) =
             (self.known.borrow(), self.endpoints.borrow(), self.networks.borrow());
         for &own in networks.keys() {

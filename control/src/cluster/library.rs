@@ -152,9 +152,19 @@ impl Library {
         if shelves.around.present == present {
             return BTreeSet::new();
         }
-        shelves.around.present = present;
+        let before = std::mem::replace(&mut shelves.around.present, present);
         self.wake();
-        shelves.arrange()
+        let others = shelves.arrange();
+        // What a host had when it left a network is not what it has if it comes back.
+        let Shelves { sheets, around, .. } = &mut *shelves;
+        let is_listed = |present: &Option<Present>, Source { host, vni }| {
+            Some(present.as_ref()?.get(&vni)?.contains(&host))
+        };
+        sheets.retain(|&source, _| {
+            [&before, &around.present].map(|present| is_listed(present, source))
+                != [Some(true), Some(false)]
+        });
+        others
     }
 
     /// All that a host says, as far as it counts.

@@ -196,6 +196,12 @@ fn only_those_count_who_are_in_a_network() {
         assert_eq!(other.said(FIRST).records.len(), 1);
         assert_eq!(other.follow(present(&[RELAY])), [FIRST].into());
         assert_eq!(other.said(FIRST).records, []);
+        // It is back, without what it had, and has not said so yet.
+        first.publish(own([record(VNI, "b", 2)]));
+        other.follow(present(&[FIRST]));
+        assert_eq!(other.said(FIRST).records, []);
+        ask(&other, &first, Whose::Own, &mut Talk::default()).await;
+        assert_eq!(other.said(FIRST).records, [record(VNI, "b", 2)]);
     });
 }
 
