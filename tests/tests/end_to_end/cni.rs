@@ -373,8 +373,6 @@ fn a_container_has_the_bandwidth_that_is_wanted_for_it() {
         address: address(&result, 0).parse().unwrap(),
     };
     for (direction, limit) in [(Direction::ClientSends, 40), (Direction::ServerSends, 80)] {
-        let rate = steady_rate(&pair, direction);
-        println!("{rate:.1} of {limit} Mbit/s");
-        keeps_to(limit, rate);
+        keeps_to(limit, steady_rate(&pair, direction));
     }
 }

@@ -38,8 +38,15 @@ pub(super) fn steady_rate(pair: &Pair<'_>, direction: Direction) -> f64 {
 
 /// Headers are a twentieth, and a burst comes on top once.
 pub(super) fn keeps_to(limit: u32, rate: f64) {
+    println!("{rate:.1} of {limit} Mbit/s");
     let limit = f64::from(limit);
     assert!((limit * 0.75..limit * 1.05).contains(&rate), "{rate:.1} Mbit/s of {limit}");
+}
+
+/// Has another plan be in force: the command waits for that, which a signal does not.
+fn change(world: &mut World, plan: Plan) {
+    world.reload(plan);
+    world.call(&["reload"]).unwrap();
 }
 
 #[test]
@@ -47,15 +54,15 @@ fn tcp_has_what_it_may_have_and_follows_a_change() {
     for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
         let mut world = World::start(plan(kind, [100, 50]));
         let rates = [Direction::ClientSends, Direction::ServerSends].map(|way| rate(&world, way));
-        println!("{kind:?}: sends {:.1} and gets {:.1} Mbit/s, of 100 and 50", rates[0], rates[1]);
+        println!("{kind:?}");
         keeps_to(100, rates[0]);
         keeps_to(50, rates[1]);
         if kind == Kind::Tap {
-            world.reload(plan(kind, [20, 200]));
+            change(&mut world, plan(kind, [20, 200]));
             keeps_to(20, rate(&world, Direction::ClientSends));
             keeps_to(200, rate(&world, Direction::ServerSends));
             // Without a limit again, by the same queues.
-            world.reload(Plan::pair(""));
+            change(&mut world, Plan::pair(""));
             let free = rate(&world, Direction::ClientSends);
             assert!(free > 400.0, "{free:.1} Mbit/s without a limit");
         }
