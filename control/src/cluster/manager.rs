@@ -253,7 +253,11 @@ impl Manager {
         let known = |host: &HostId| Some((*metrics.replication.as_ref()?.get(host)?)?.index);
         let is_ready = |host: &HostId| known(host).is_some_and(|known| known + BEHIND >= last);
         let hosts = wanted.keys().filter(|&host| deciding.contains(host) || is_ready(host));
-        let hosts: BTreeSet<_> = hosts.copied().collect();
+        let hosts = match &membership.get_joint_config()[..] {
+            // A change that was begun is ended first: on the way to another one, this host might be out halfway.
+            [_, next] => next.clone(),
+            _ => hosts.copied().collect(),
+        };
         if !hosts.is_empty() && *membership.get_joint_config() != [hosts.clone()] {
             self.regroup(ChangeMembers::ReplaceAllVoters(hosts)).await;
             return;

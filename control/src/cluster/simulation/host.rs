@@ -25,6 +25,7 @@ use crate::cluster::consensus::Random;
 use crate::cluster::envoy::try_each;
 use crate::cluster::line::Failure;
 use crate::cluster::machine::View;
+use crate::cluster::manager::Manager;
 use crate::cluster::state::{Reply, Request, Wish};
 use crate::cluster::stock::{self, Returned, Waiting};
 use crate::cluster::supply::{Answered, Book, Denied, Held, Slice, Supply, Way};
@@ -221,16 +222,29 @@ impl Daemon {
         }
         let networks = view.networks.into_iter().map(|network| (network.name.clone(), network));
         let new = Known { revision: view.revision, networks: networks.collect() };
-        let before = std::mem::replace(&mut *known, new);
-        let (mut ipam, mut records) = (self.ipam.borrow_mut(), Vec::new());
-        for (name, old) in &before.networks {
-            // One of the same name may have come in its place, with another number alone.
-            if known.networks.get(name).is_none_or(|new| new.subnets != old.subnets) {
-                let is_used = ipam.leases_of(name).any(|(_, lease)| lease.rests_until.is_none());
-                assert!(!is_used, "{} has containers in {name}, which is gone", self.host.id);
-                records.extend(ipam.remove_network(name));
-            }
+        // One of the same name may have come in its place, with another number alone.
+        let is_gone = |old: &&Definition| {
+            new.networks.get(&old.name).is_none_or(|new| new.subnets != old.subnets)
+        };
+        let gone: Vec<_> =
+            known.networks.values().filter(is_gone).map(|old| old.name.clone()).collect();
+        let mut ipam = self.ipam.borrow_mut();
+        let is_used =
+            |name: &&String| ipam.leases_of(name).any(|(_, lease)| lease.rests_until.is_none());
+        if let Some(name) = gone.iter().find(is_used) {
+            // A manager who is behind may be between the two, and the daemon keeps a network that is in use.
+            let is_there = |manager: Manager| {
+                manager.machine().view().networks.iter().any(|one| one.name == *name)
+            };
+            assert!(
+                self.host.world.agreed().is_none_or(is_there),
+                "{} has containers in {name}, which is gone",
+                self.host.id
+            );
+            return;
         }
+        *known = new;
+        let mut records: Vec<_> = gone.iter().flat_map(|name| ipam.remove_network(name)).collect();
         for network in known.networks.values() {
             records.extend(ipam.set_network(&settings(network)));
         }

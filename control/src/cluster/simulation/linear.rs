@@ -21,7 +21,7 @@ pub(super) struct Call {
     pub(super) host: HostId,
     /// A random number of the host's start, and one that counts its requests since then.
     key: (u64, u64),
-    asks: Vec<Ask>,
+    pub(super) asks: Vec<Ask>,
     pub(super) begin: Duration,
     /// When the host heard the answer; or when it heard what it had, after another start.
     pub(super) end: Duration,

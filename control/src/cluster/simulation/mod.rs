@@ -21,7 +21,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rand::Rng;
-use tokio::task::{LocalSet, spawn_local};
+use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
 
 use super::allocations::Grant;
@@ -135,15 +135,16 @@ fn history(seed: u64) -> History {
         let referee = Rc::new(Referee::new(Rc::clone(&world)));
         let calls = Rc::new(Calls::new(Rc::clone(&world)));
         found(&world).await;
-        for id in (1..=MANAGERS).map(HostId) {
+        let attend = |id| {
             let world = Rc::clone(&world);
             spawn_local(async move {
                 loop {
                     world.attend(id).await;
                     sleep(Duration::from_secs(1)).await;
                 }
-            });
-        }
+            })
+        };
+        let managers: Vec<JoinHandle<()>> = (1..=MANAGERS).map(HostId).map(attend).collect();
         let ids = || (MANAGERS + 1..=MANAGERS + HOSTS).map(HostId);
         let host = |id| {
             let (world, referee, calls) =
@@ -163,6 +164,7 @@ fn history(seed: u64) -> History {
         };
         let end = timeout(Duration::from_secs(300), end).await;
         end.expect("all are answered, and managers and hosts know the same in the end");
+        assert!(!managers.iter().any(JoinHandle::is_finished), "a manager has failed");
         calls.check();
         referee.history.take()
     }))

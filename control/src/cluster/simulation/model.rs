@@ -138,9 +138,15 @@ impl Model {
                 self.networks.entry(name.clone()).or_default();
                 return;
             }
-            Ask::Lease { network, .. } => new.find(
-                |grant| matches!(grant, Grant::Addresses { network: of, .. } if of == network),
-            ),
+            Ask::Lease { network, .. } => {
+                let leased = new.filter_map(|grant| match grant {
+                    Grant::Addresses { network: of, first, .. } if of == network => Some((grant, *first)),
+                    _ => None,
+                });
+                // What the same request has claimed has rather come of that.
+                let claim = |address| Ask::Claim { network: network.clone(), address };
+                leased.min_by_key(|(_, first)| call.asks.contains(&claim(*first))).map(|(grant, _)| grant)
+            }
             Ask::Claim { network, address } => new.find(|grant| match grant {
                 Grant::Addresses { network: of, first, last } => {
                     of == network && (first..=last).contains(&address)
