@@ -22,6 +22,8 @@ use super::bridge::neighbour_of;
 const SHARE: f64 = 0.25;
 /// Comparisons with each attack: more where the share is judged, since on few cores one differs from the next by half.
 const TIMES: [usize; 2] = [5, 49];
+/// By how much the median of so many may be off: one that is nearer to the share is judged by five times as many.
+const DOUBT: f64 = 0.08;
 const TIME: Duration = Duration::from_millis(300);
 const LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }";
 
@@ -35,9 +37,17 @@ fn who_floods_takes_no_more_than_a_share() {
         let plan = Plan::new().network("web", "").port("a", "").port("b", "").port("x", limits);
         let world = World::start(plan);
         for (name, frames) in attacks(&world) {
-            let mut shares: Vec<f64> = (0..times).map(|_| share(&world, &frames)).collect();
-            shares.sort_by(f64::total_cmp);
-            let (median, most) = (shares[times / 2], shares[times - 1]);
+            let mut shares = Vec::new();
+            let mut compare = |times| {
+                shares.extend((0..times).map(|_| share(&world, &frames)));
+                shares.sort_by(f64::total_cmp);
+                shares[shares.len() / 2]
+            };
+            let mut median = compare(times);
+            if !limits.is_empty() && median > SHARE - DOUBT {
+                median = compare(4 * times);
+            }
+            let most = shares[shares.len() - 1];
             let limited = if limits.is_empty() { "without limits" } else { "at 20 kpps" };
             println!(
                 "figure: {name}, {limited}: others lose {:.0} % ({:.0} to {:.0} %)",
