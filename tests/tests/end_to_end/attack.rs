@@ -22,8 +22,9 @@ use super::bridge::neighbour_of;
 const SHARE: f64 = 0.25;
 /// Comparisons with each attack: more where the share is judged, since on few cores one differs from the next by half.
 const TIMES: [usize; 2] = [5, 49];
-/// By how much the median of so many may be off: one that is nearer to the share is judged by five times as many.
+/// By how much the median of so many may be off: while it is nearer to the share than that, more rounds of them are made.
 const DOUBT: f64 = 0.08;
+const ROUNDS: u8 = 10;
 const TIME: Duration = Duration::from_millis(300);
 const LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }";
 
@@ -38,16 +39,15 @@ fn who_floods_takes_no_more_than_a_share() {
         let world = World::start(plan);
         for (name, frames) in attacks(&world) {
             let mut shares = Vec::new();
-            let mut compare = |times| {
+            for round in 1..=ROUNDS {
                 shares.extend((0..times).map(|_| share(&world, &frames)));
                 shares.sort_by(f64::total_cmp);
-                shares[shares.len() / 2]
-            };
-            let mut median = compare(times);
-            if !limits.is_empty() && median > SHARE - DOUBT {
-                median = compare(4 * times);
+                let doubt = DOUBT / f64::from(round).sqrt();
+                if limits.is_empty() || shares[shares.len() / 2] + doubt < SHARE {
+                    break;
+                }
             }
-            let most = shares[shares.len() - 1];
+            let (median, most) = (shares[shares.len() / 2], shares[shares.len() - 1]);
             let limited = if limits.is_empty() { "without limits" } else { "at 20 kpps" };
             println!(
                 "figure: {name}, {limited}: others lose {:.0} % ({:.0} to {:.0} %)",
