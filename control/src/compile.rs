@@ -52,7 +52,7 @@ pub fn compile_all(model: &Model, ways: &Ways, seed: u64) -> Tables {
         overlay::add_remote(&mut tables, remote);
     }
     for network in model.networks.values() {
-        services::put(&mut tables, model, network);
+        services::put(&mut tables, model, network, |_| true);
     }
     services::publish(&mut tables, model);
     outside::put(&mut tables, model, ways);

@@ -20,6 +20,7 @@ pub(crate) mod tests;
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::time::Instant;
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -407,7 +408,7 @@ impl Daemon {
     /// Stores what a plan comes to, and then does it. A device is known to the store before it is
     /// made, and until it is gone.
     fn carry_out(&mut self, plan: Plan, edits: &[Edit]) -> Result<(), Error> {
-        let (mut coming, mut going) = (Vec::new(), Vec::new());
+        let (begun, mut coming, mut going) = (Instant::now(), Vec::new(), Vec::new());
         for change in &plan.changes {
             match change {
                 Change::EndpointAdded(e) => coming.extend(site(self.switch.instance(), e)),
@@ -426,16 +427,23 @@ impl Daemon {
         self.write(&plan.records, edits)?;
         self.leaving.extend(going.into_iter().filter(|site| !coming.contains(site)));
         self.sites.extend(coming);
+        self.enact(plan, begun)
+    }
+
+    /// Does what a plan says, with which it has begun then, and of which all is stored that has to be.
+    fn enact(&mut self, plan: Plan, begun: Instant) -> Result<(), Error> {
         let concerns_keys = plan.changes.iter().any(Change::is_of_sharing);
         let concerns_others = !plan.changes.iter().all(cluster::is_of_others);
-        self.cluster.is_stale |= !plan.changes.is_empty();
+        // Backends that fail here may be those of another host's service.
+        let concerns_records = concerns_others || plan.changes.iter().any(Change::is_of_service);
+        self.cluster.note(&plan.changes, begun);
         self.cluster.are_own_others |= concerns_others;
         let done = self.switch.carry_out(plan);
         self.followed(done)?;
         if concerns_keys {
             self.follow_sharing();
         }
-        if concerns_others {
+        if concerns_records {
             self.tell_cluster();
         }
         Ok(())

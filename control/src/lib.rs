@@ -42,3 +42,8 @@ mod tls;
 pub mod trace;
 pub mod upgrade;
 pub mod ways;
+
+/// Tests count what a change costs.
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: dataplane::alloc::Counting = dataplane::alloc::Counting;

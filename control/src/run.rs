@@ -13,7 +13,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::{JoinHandle, JoinSet, LocalSet, spawn_local};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 
 use crate::api::{Api, Guests, Socket, SocketError};
 use crate::cli::Failure;
@@ -117,9 +117,11 @@ async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), 
     let mut news = daemon.borrow_mut().news_of_cluster().ok_or(RunError::Failed)?;
     let (said, mut heard) = (daemon.borrow().switch().plane.news(), Instant::now());
     let examined = daemon.borrow().switch().findings();
+    let greetings = daemon.borrow().switch().plane.greetings();
     let end = loop {
         // Another one after a change of the underlay, which the next tick takes up.
         let prober = daemon.borrow().switch().prober().cloned();
+        let due = daemon.borrow().next_greeting();
         tokio::select! {
             end = ending.wished() => break end,
             _ = signals.terminate.recv() => break End::Leave,
@@ -159,6 +161,7 @@ async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), 
                 agreements = daemon.agreements().unwrap_or(agreements);
                 news = daemon.news_of_cluster().unwrap_or(news);
             }
+            () = greeted(&greetings, due) => daemon.borrow_mut().greet(Instant::now().into_std()),
             () = examined.notified() => daemon.borrow_mut().examine()?,
             () = overheard(&said, heard + LISTENERS) => {
                 heard = Instant::now();
@@ -183,6 +186,14 @@ async fn sounded(prober: Option<Rc<Prober>>) -> Changed {
     match prober {
         Some(prober) => prober.next().await,
         None => std::future::pending().await,
+    }
+}
+
+/// The next greeting that comes, or the time to send one.
+async fn greeted(greetings: &Notify, due: Option<std::time::Instant>) {
+    match due {
+        Some(due) => _ = timeout_at(due.into(), greetings.notified()).await,
+        None => greetings.notified().await,
     }
 }
 

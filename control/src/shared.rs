@@ -5,6 +5,7 @@
 //! is of both.
 
 use std::borrow::Borrow;
+use std::cmp::Ordering;
 use std::ops::Index;
 use std::sync::Arc;
 
@@ -37,11 +38,6 @@ impl<K, V> Map<K, V> {
     /// Whether there are none.
     pub fn is_empty(&self) -> bool {
         self.len == 0
-    }
-
-    /// Whether another map is a copy in which nothing has changed since. One that was made by itself is none.
-    pub fn is_copy(&self, other: &Self) -> bool {
-        Arc::ptr_eq(&self.chunks, &other.chunks)
     }
 
     /// All entries, by key.
@@ -111,6 +107,64 @@ impl<K, V> Map<K, V> {
         K: Borrow<Q>,
     {
         self.chunks.partition_point(|chunk| first(chunk).borrow() <= key).saturating_sub(1)
+    }
+}
+
+impl<K: Ord, V: PartialEq> Map<K, V> {
+    /// The keys that lead to something else than in another map, in their order, with what it was and is. What both
+    /// share is not looked at.
+    pub fn changes<'a>(
+        &'a self,
+        before: &'a Self,
+    ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
+        let (mut old, mut new) = (Cursor::new(before), Cursor::new(self));
+        let pairs = std::iter::from_fn(move || {
+            old.pass_shared(&mut new);
+            let order = match (old.peek(), new.peek()) {
+                (Some((old, _)), Some((new, _))) => old.cmp(new),
+                (Some(_), None) => Ordering::Less,
+                (None, _) => Ordering::Greater,
+            };
+            let old = order.is_le().then(|| old.take()).flatten();
+            let new = order.is_ge().then(|| new.take()).flatten();
+            let (key, _) = old.or(new)?;
+            Some((key, old.map(|(_, value)| value), new.map(|(_, value)| value)))
+        });
+        pairs.filter(|(_, old, new)| old != new)
+    }
+}
+
+/// What is left of a map: these chunks, but for so many entries of the first.
+struct Cursor<'a, K, V> {
+    chunks: &'a [Chunk<K, V>],
+    passed: usize,
+}
+
+impl<'a, K, V> Cursor<'a, K, V> {
+    fn new(map: &'a Map<K, V>) -> Self {
+        Self { chunks: &map.chunks, passed: 0 }
+    }
+
+    fn peek(&self) -> Option<&'a (K, V)> {
+        self.chunks.first()?.get(self.passed)
+    }
+
+    fn take(&mut self) -> Option<&'a (K, V)> {
+        let entry = self.peek()?;
+        self.passed += 1;
+        if self.peek().is_none() {
+            *self = Self { chunks: &self.chunks[1..], passed: 0 };
+        }
+        Some(entry)
+    }
+
+    /// Has both pass the chunks that they have in common from here on.
+    fn pass_shared(&mut self, other: &mut Self) {
+        if self.passed == 0 && other.passed == 0 {
+            let pairs = self.chunks.iter().zip(other.chunks);
+            let shared = pairs.take_while(|(own, other)| Arc::ptr_eq(own, other)).count();
+            (self.chunks, other.chunks) = (&self.chunks[shared..], &other.chunks[shared..]);
+        }
     }
 }
 
@@ -218,7 +272,7 @@ fn search<K: Borrow<Q>, V, Q: Ord + ?Sized>(chunk: &[(K, V)], key: &Q) -> Result
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use std::collections::{BTreeMap, BTreeSet};
 
     use proptest::prelude::*;
 
@@ -256,7 +310,21 @@ mod tests {
             }
             agree(&map, &model)?;
             agree(&before.0, &before.1)?;
+            let keys: BTreeSet<_> = model.keys().chain(before.1.keys()).collect();
+            let changes = keys.into_iter().map(|key| (key, before.1.get(key), model.get(key)));
+            prop_assert!(map.changes(&before.0).eq(changes.filter(|(_, old, new)| old != new)));
         }
+    }
+
+    #[test]
+    fn changes_are_found_without_a_look_at_the_rest() {
+        // Whichever of these is looked at seems to have changed.
+        let old: Map<u32, f32> = (0..100_003).map(|key| (2 * key, f32::NAN)).collect();
+        let mut new = old.clone();
+        (0..67).for_each(|key| _ = new.insert(2 * key + 1, 0.0));
+        new.remove(&150_000);
+        let seen = new.changes(&old).count();
+        assert!((68..3 * MOST).contains(&seen), "{seen}");
     }
 
     #[test]

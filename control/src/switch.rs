@@ -284,6 +284,10 @@ impl Switch {
         let rerouted = rerouted.and(self.ways.secure(model, &self.manual, since_epoch()));
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.ways);
         self.plane.publish(compile::reroute(&tables, &rerouted, model, &self.ways))?;
+        // Where remotes are makes no difference to ports: a peer with its first or last one changes too.
+        if changes.iter().all(|change| change.is_of_remote() || change.is_of_service()) {
+            return Ok(());
+        }
         let added: Vec<_> = changes
             .iter()
             .filter_map(|change| match change {
@@ -293,10 +297,6 @@ impl Switch {
             .collect();
         self.ports.aim(&self.plane, model)?;
         self.ports.raise(&self.plane, &added);
-        // Where remotes are makes no difference: a peer with its first or last one changes too.
-        if changes.iter().all(|change| change.is_of_remote() || change.is_of_service()) {
-            return Ok(());
-        }
         self.attend_listeners(model)
     }
 

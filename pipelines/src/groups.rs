@@ -34,8 +34,8 @@ pub struct Snooping {
     pub open: Vec<PortId>,
 }
 
-/// The station that heddle is where it asks for listeners and speaks for its own: on every host the
-/// same, since it says which frames come from another heddle.
+/// The station that heddle is where it asks for listeners, speaks for its own, and greets: on every
+/// host the same, since it says which frames come from another heddle.
 pub const STATION: MacAddr = MacAddr([0x02, 0x68, 0x65, 0x64, 0x64, 0x6c]);
 
 /// The groups that somebody listens to.
@@ -197,7 +197,7 @@ pub fn spread<R, T: Trace>(
     let Some(row) = tables.segment(from.segment) else { return all };
     let Some(snooping) = &row.snooping else { return all };
     if is_message(packet) && !matches!(from.port.role, Role::Host(_)) {
-        return Break(overhear(state, from, snooping));
+        return Break(overhear(state, from, snooping.host));
     }
     let Some(group) = group(packet) else { return all };
     let list = tables.groups.find(Neighbor { segment: from.segment, address: group.into() });
@@ -205,10 +205,10 @@ pub fn spread<R, T: Trace>(
     Break(Verdict::Flood(from.segment, list))
 }
 
-/// Gives what a listener says to heddle, within its port's limit.
-fn overhear(state: &WorkerState, from: &Origin<'_>, snooping: &Snooping) -> Verdict {
+/// Gives what a listener or another heddle says to this one, by its port in the network, within the limit of the sender's.
+pub(crate) fn overhear(state: &WorkerState, from: &Origin<'_>, host: PortId) -> Verdict {
     match &from.port.messages {
-        Some(limit) if limit.admits(state.now) => Verdict::Punt(snooping.host),
+        Some(limit) if limit.admits(state.now) => Verdict::Punt(host),
         Some(_) => Verdict::Drop(drops::PUNT_LIMIT),
         None => Verdict::Drop(NO_HOST_STACK),
     }

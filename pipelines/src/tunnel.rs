@@ -8,11 +8,12 @@ use std::net::IpAddr;
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
-use dataplane::drops::{BAD_OFFLOAD, Reason};
+use dataplane::drops::{BAD_OFFLOAD, NO_HOST_STACK, Reason};
 use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId, Vni, WorkerId};
 use dataplane::memory::{Kind, Packet};
 use dataplane::offload::Offload;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::wire::greeting::Greeting;
 use dataplane::wire::{arp, ipv4, ipv6};
 
 use crate::address::{self, Address, Neighbor};
@@ -199,8 +200,8 @@ fn is_of_peer(tables: &Tables, from: &Origin<'_>, addresses: Addresses, packet: 
     claimed.is_some_and(|address| owns(tables, from.segment, address, addresses.source))
 }
 
-/// What is not of the peer's stations may be of another heddle or a bridge, or say something of listeners,
-/// which goes no further than to heddle.
+/// What is not of the peer's stations may be of another heddle or a bridge, or say something of listeners.
+/// That goes no further than to heddle, and neither do greetings.
 #[cold]
 #[inline(never)]
 fn excuse(
@@ -213,6 +214,10 @@ fn excuse(
     let Some(station) = Key::of_word(from.segment, addresses.source) else {
         return drop(drops::GROUP_SOURCE);
     };
+    if addresses.source == groups::STATION.to_u64() && Greeting::of(packet.data()).is_some() {
+        let Some(host) = from.host else { return drop(NO_HOST_STACK) };
+        return Break(groups::overhear(state, from, host.port));
+    }
     let owner = tables.stations.find(station);
     let is_station = owner == Some(from.id);
     let excused = if is_station { groups::is_heard } else { groups::is_of_switch };

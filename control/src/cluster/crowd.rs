@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rand::Rng;
@@ -27,9 +27,9 @@ use super::library::{Answer, Library, Question, Way};
 use super::listeners::Listeners;
 use super::member::Heard;
 use super::presence::Presence;
-use super::records::{Board, Own, Record, Said};
+use super::records::{Board, Item, Own, Record, Records, Said};
 use super::relays::{MANY, sources};
-use super::simulation::{Named, seeds};
+use super::simulation::{Named, each, seeds};
 
 /// How many there are.
 #[derive(Debug, Clone, Copy)]
@@ -44,6 +44,10 @@ struct Size {
     /// Changes per second, and for how long there are any.
     pace: u64,
     time: Duration,
+    /// Of a hundred of them, so many have a host change its networks.
+    renewals: u32,
+    /// How long nothing happens afterwards.
+    silence: Duration,
 }
 
 const SMALL: Size = Size {
@@ -53,25 +57,31 @@ const SMALL: Size = Size {
     many: MANY,
     endpoints: 120,
     pace: 50,
+    renewals: 1,
+    // Longer than anybody remembers what does not count.
+    silence: Duration::from_secs(70),
     time: Duration::from_secs(10),
+};
+/// Little of everything, so that there can be thousands of histories.
+const BRIEF: Size = Size {
+    networks: 4,
+    each: 1,
+    many: 2,
+    endpoints: 12,
+    pace: 8,
+    renewals: 20,
+    time: Duration::from_secs(1),
+    silence: Duration::ZERO,
+    ..SMALL
 };
 const RELAYED: Size = Size { hosts: 40, many: 8, networks: 3, each: 2, ..SMALL };
-const FULL: Size = Size {
-    hosts: 1_000,
-    networks: 200,
-    each: 5,
-    many: MANY,
-    endpoints: 100_000,
-    pace: 500,
-    time: Duration::from_secs(10),
-};
+const FULL: Size =
+    Size { hosts: 1_000, networks: 200, each: 5, endpoints: 100_000, pace: 500, ..SMALL };
 
 /// Of a thousand questions, so many break off.
 const BROKEN: u32 = 5;
 /// How long everything goes well in the end: longer than a question may take, and the next one begin.
 const CALM: Duration = Duration::from_secs(5);
-/// How long nothing happens then: longer than anybody remembers what does not count.
-const SILENCE: Duration = Duration::from_secs(70);
 
 /// What there is of a host, and since when. An endpoint's number counts its changes.
 type Endpoints = BTreeMap<(u32, String), (u32, Instant)>;
@@ -86,7 +96,7 @@ struct World {
     networks: RefCell<BTreeMap<HostId, BTreeSet<u32>>>,
     presence: RefCell<Presence>,
     /// What hosts know of others.
-    known: RefCell<BTreeMap<(HostId, HostId), Vec<Record>>>,
+    known: RefCell<BTreeMap<(HostId, HostId), Records>>,
     /// What each has seen go since it last came to other networks.
     buried: RefCell<BTreeMap<HostId, BTreeSet<Grave>>>,
     /// Who has heard of such a one again. It is found in tasks, whose panics nobody would see.
@@ -200,6 +210,8 @@ impl World {
         let (authority, pen) = sealed(&self.authority, host).unwrap();
         self.starts.set(self.starts.get() + 1);
         let library = Rc::new(Library::new(host, authority, pen, self.starts.get()));
+        // That much is on its disk.
+        library.follow(None, self.presence.borrow().stays(host));
         let board = Rc::default();
         let (told, mut heard) = unbounded_channel();
         let listeners = Listeners::new(Rc::clone(&board), Rc::clone(&library), told);
@@ -223,7 +235,7 @@ impl World {
         let endpoints = self.endpoints.borrow();
         let records = endpoints[&host].iter().map(|(key, (number, _))| record(key, *number));
         let networks = self.networks.borrow()[&host].clone();
-        let own = Own { records: records.collect(), services: Arc::default(), networks };
+        let own = Own { records: records.collect(), networks };
         self.programs.borrow()[&host].board.put(own);
     }
 
@@ -249,7 +261,7 @@ impl World {
         let present = self.presence.borrow().around(host);
         let mut programs = self.programs.borrow_mut();
         let Some(Program { library, listeners, .. }) = programs.get_mut(&host) else { return };
-        let others = library.follow(Some(present.clone()));
+        let others = library.follow(Some(present.clone()), self.presence.borrow().stays(host));
         let sources = sources(host, &present, &BTreeSet::new(), self.size.many).into_iter();
         let sources = sources.map(|(host, wanted)| (host, (SocketAddr::from(([0; 4], 0)), wanted)));
         let wire = |to, _| Ok::<_, ()>(Wire { own: host, to, world: Rc::clone(self) });
@@ -259,7 +271,7 @@ impl World {
         said.into_iter().for_each(|(other, said)| self.hear((host, other), said));
     }
 
-    fn hear(&self, (own, to): (HostId, HostId), Said { mut records, .. }: Said) {
+    fn hear(&self, (own, to): (HostId, HostId), Said { records, .. }: Said) {
         let mut known = self.known.borrow_mut();
         let before = known.entry((own, to)).or_default();
         let there = &self.endpoints.borrow()[&to];
@@ -273,7 +285,6 @@ impl World {
         let mut buried = self.buried.borrow_mut();
         let buried = buried.entry(own).or_default();
         let grave = |record: &Record| (to, record.name.clone(), record.mac.clone());
-        records.sort_by(order);
         for record in beyond(&records, before) {
             if buried.contains(&grave(record)) {
                 self.risen.borrow_mut().push((own, record.clone()));
@@ -292,7 +303,11 @@ impl World {
         let (begun, size) = (Instant::now(), self.size);
         while begun.elapsed() < time {
             sleep(Duration::from_secs(1) / u32::try_from(size.pace).unwrap()).await;
-            if Random.gen_range(0..100) == 0 { self.renew(size) } else { self.change(size) }
+            if Random.gen_range(0..100) < size.renewals {
+                self.renew(size)
+            } else {
+                self.change(size)
+            }
         }
     }
 
@@ -348,23 +363,20 @@ impl World {
             for &to in networks.keys().filter(|to| **to != own) {
                 let there =
                     endpoints[&to].iter().filter(|((vni, _), _)| networks[&own].contains(vni));
-                let mut there: Vec<_> =
-                    there.map(|(key, (number, _))| record(key, *number)).collect();
-                there.sort_by(order);
-                let known = known.get(&(own, to)).map_or(&[][..], Vec::as_slice);
+                let there: Records = there.map(|(key, (number, _))| record(key, *number)).collect();
+                let known = known.get(&(own, to)).cloned().unwrap_or_default();
                 assert_eq!(known, there, "{own} of {to}");
             }
         }
     }
 }
 
-/// Those that are not among `others`, which are in order.
-fn beyond<'r>(records: &'r [Record], others: &[Record]) -> impl Iterator<Item = &'r Record> {
-    records.iter().filter(|record| others.binary_search_by(|other| order(other, record)).is_err())
-}
-
-fn order(one: &Record, other: &Record) -> std::cmp::Ordering {
-    (one.vni, &one.name, &one.mac).cmp(&(other.vni, &other.name, &other.mac))
+/// The endpoints that are not among `others`.
+fn beyond<'r>(records: &'r Records, others: &'r Records) -> impl Iterator<Item = &'r Record> {
+    records.changes(others).filter_map(|change| match change {
+        (Item::Endpoint(record), true) => Some(record),
+        _ => None,
+    })
 }
 
 fn some_networks(size: Size) -> BTreeSet<u32> {
@@ -409,12 +421,12 @@ fn live(seed: u64, size: Size) -> (Duration, usize) {
         world.far.take();
         sleep(CALM).await;
         world.check();
-        sleep(SILENCE).await;
+        sleep(size.silence).await;
         (0..10).for_each(|_| world.change(size));
         world.renew(size);
         sleep(CALM).await;
         world.check();
-        (delays[delays.len() * 99 / 100], sent)
+        (delays.get(delays.len() * 99 / 100).copied().unwrap_or_default(), sent)
     }))
 }
 
@@ -433,6 +445,16 @@ fn everybody_knows_what_is_in_his_networks() {
             assert_eq!(all[0].0, live(seeds.start, size).0, "a seed repeats itself");
         }
     }
+}
+
+#[test]
+fn no_endpoint_comes_back_whatever_goes_wrong() {
+    let (seeds, heard) = (seeds(50), AtomicUsize::new(0));
+    each(&seeds, |seed| {
+        _ = heard.fetch_add(usize::from(live(seed, BRIEF).0 > Duration::ZERO), Ordering::Relaxed)
+    });
+    println!("figure: {} histories of records", seeds.clone().count());
+    assert!(2 * heard.into_inner() >= seeds.count(), "hardly anything happens");
 }
 
 #[test]

@@ -335,7 +335,7 @@ mod tests {
             mac: format!("02:42:0a:00:00:{number:02x}"),
         };
         let records = (0..endpoints).map(record).collect();
-        Own { records, networks: [5000].into(), ..Own::default() }
+        Own { records, networks: [5000].into() }
     }
 
     /// Octets in memory.

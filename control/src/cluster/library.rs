@@ -15,14 +15,15 @@ use std::time::Duration;
 
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
+use serde_json::value::to_raw_value;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::HostId;
-use super::presence::Present;
-use super::records::{Own, Said};
+use super::presence::{Present, Stays};
+use super::records::{Own, Records, Said};
 use super::relays::Whose;
-use super::sheet::{Edition, Part, Pen, Sheet, Source, Unsound};
+use super::sheet::{Edition, Items, Part, Pen, Sheet, Source, Unsound};
 use crate::switch::since_epoch;
 
 pub(super) use talk::{Way, listen};
@@ -70,6 +71,8 @@ pub(super) struct Answer {
 pub(super) struct Library {
     authority: CertificateDer<'static>,
     shelves: RefCell<Shelves>,
+    /// What was last read of each host.
+    read: RefCell<BTreeMap<HostId, Read>>,
     /// Wakes those who wait for what this host says.
     own_news: Notify,
     /// Wakes those who wait for what any host says.
@@ -82,9 +85,20 @@ struct Shelves {
     /// The last one of anything here.
     edition: Edition,
     sheets: BTreeMap<Source, Filed>,
+    /// What is on this host's own.
+    written: Records,
     around: Around,
     /// Those that were too much to take up.
     cut: BTreeSet<Source>,
+}
+
+/// A host's sheets by their networks, and what is on them.
+#[derive(Debug, Default)]
+struct Read {
+    sheets: BTreeMap<u32, Sheet>,
+    records: Records,
+    /// Whether others are missing.
+    is_partial: bool,
 }
 
 /// In which networks this host is, and who else.
@@ -95,18 +109,21 @@ struct Around {
     said: Rc<Own>,
     /// Who is in its networks, as far as managers have said it.
     present: Option<Present>,
+    stays: Stays,
 }
 
 /// A sheet that is here.
 #[derive(Debug)]
 struct Filed {
     sheet: Sheet,
+    /// At most so many octets of memory are taken by it.
+    size: usize,
+    /// The number of its host's stay.
+    stay: u64,
     /// Which editions were the last ones, each since an edition of the library.
     editions: VecDeque<(u64, Edition)>,
-    /// Whether its host is in that network.
+    /// Whether its host is in that network, and has been since it wrote this.
     counts: bool,
-    /// When its host has changed it last, but for the time on the wire.
-    changed: Instant,
     /// When it came here, or began or ceased to count.
     heard: Instant,
 }
@@ -119,11 +136,13 @@ impl Library {
         pen: Pen,
         start: u64,
     ) -> Self {
-        let (edition, around) =
-            (Edition { start, number: 0 }, Around { own, said: Rc::default(), present: None });
-        let (sheets, cut, own_news, all_news) = Default::default();
-        let shelves = RefCell::new(Shelves { pen, edition, sheets, around, cut });
-        Self { authority, shelves, own_news, all_news }
+        let (edition, around) = (
+            Edition { start, number: 0 },
+            Around { own, said: Rc::default(), present: None, stays: Stays::default() },
+        );
+        let (sheets, written, cut, read, own_news, all_news) = Default::default();
+        let shelves = RefCell::new(Shelves { pen, edition, sheets, written, around, cut });
+        Self { authority, shelves, read, own_news, all_news }
     }
 
     /// Says this of this host from now on. Answers whose records count otherwise now, since its networks are others.
@@ -147,35 +166,46 @@ impl Library {
     }
 
     /// Takes up who is in this host's networks. Answers whose records count otherwise now.
-    pub(super) fn follow(&self, present: Option<Present>) -> BTreeSet<HostId> {
+    pub(super) fn follow(&self, present: Option<Present>, stays: Stays) -> BTreeSet<HostId> {
         let mut shelves = self.shelves.borrow_mut();
-        if shelves.around.present == present {
+        if (&shelves.around.present, &shelves.around.stays) == (&present, &stays) {
             return BTreeSet::new();
         }
-        let before = std::mem::replace(&mut shelves.around.present, present);
+        (shelves.around.present, shelves.around.stays) = (present, stays);
+        let mut others = shelves.arrange();
+        drop(shelves);
+        // They may have left where they are awaited.
+        others.extend(
+            self.read.borrow().iter().filter(|(_, read)| read.is_partial).map(|(host, _)| host),
+        );
         self.wake();
-        let others = shelves.arrange();
-        // What a host had when it left a network is not what it has if it comes back.
-        let Shelves { sheets, around, .. } = &mut *shelves;
-        let is_listed = |present: &Option<Present>, Source { host, vni }| {
-            Some(present.as_ref()?.get(&vni)?.contains(&host))
-        };
-        sheets.retain(|&source, _| {
-            [&before, &around.present].map(|present| is_listed(present, source))
-                != [Some(true), Some(false)]
-        });
+        self.write();
         others
     }
 
-    /// All that a host says, as far as it counts.
+    /// All that a host says, as far as it counts. Only what has changed since the last time is read.
     pub(super) fn said(&self, host: HostId) -> Said {
-        let shelves = self.shelves.borrow();
-        let is_cut = shelves.cut.range(all_of(host)).next().is_some();
-        let mut said = Said { is_cut, ..Said::default() };
-        for (source, filed) in shelves.of(host).filter(|(_, filed)| filed.counts) {
-            filed.sheet.items().for_each(|item| said.put(source.vni, item));
+        let (shelves, mut read) = (self.shelves.borrow(), self.read.borrow_mut());
+        let Read { sheets: before, mut records, .. } = read.remove(&host).unwrap_or_default();
+        let sheets = shelves.of(host).filter(|(_, filed)| filed.counts);
+        let sheets: BTreeMap<_, _> =
+            sheets.map(|(source, filed)| (source.vni, filed.sheet.clone())).collect();
+        let none = Sheet::default();
+        for &vni in before.keys().chain(sheets.keys()).collect::<BTreeSet<_>>() {
+            let [old, new] = [&before, &sheets].map(|sheets| sheets.get(&vni).unwrap_or(&none));
+            new.changes(old, |key, text| records.read((key, vni), text));
         }
-        said
+        let is_awaited =
+            |source| shelves.around.is_near(source) && !shelves.sheets.contains_key(&source);
+        let networks = shelves.around.said.networks.iter().copied();
+        let awaited: BTreeSet<_> =
+            networks.filter(|&vni| is_awaited(Source { host, vni })).collect();
+        let is_partial = !awaited.is_empty();
+        if is_partial || !sheets.is_empty() {
+            read.insert(host, Read { sheets, records: records.clone(), is_partial });
+        }
+        let is_cut = shelves.cut.range(all_of(host)).next().is_some();
+        Said { records, awaited, is_cut, hold: None }
     }
 
     /// Answers a question as soon as there is something to say; `None` if there is nothing for a while.
@@ -229,8 +259,13 @@ impl Question {
 }
 
 impl Around {
+    /// Whether a sheet is of a host in a network with this one, and of its present stay there.
+    fn counts(&self, source: Source, stay: u64) -> bool {
+        self.is_near(source) && stay >= self.stays.of(source.host, source.vni)
+    }
+
     /// Whether a host is in a network with this one, or may be.
-    fn counts(&self, Source { host, vni }: Source) -> bool {
+    fn is_near(&self, Source { host, vni }: Source) -> bool {
         let is_there = |present: &Present| match present.get(&vni) {
             Some(others) => others.contains(&host),
             // Managers have yet to say who is there: somebody who is near.
@@ -263,7 +298,7 @@ impl Shelves {
         let next = self.edition.number + 1;
         let mut hosts = BTreeSet::new();
         self.sheets.retain(|source, filed| {
-            let counts = self.around.counts(*source);
+            let counts = self.around.counts(*source, filed.stay);
             if counts != std::mem::replace(&mut filed.counts, counts) {
                 hosts.insert(source.host);
                 filed.heard = Instant::now();
@@ -272,7 +307,7 @@ impl Shelves {
             }
             counts || filed.heard.elapsed() < GRACE
         });
-        self.cut.retain(|source| self.around.counts(*source));
+        self.cut.retain(|source| self.around.is_near(*source));
         if !hosts.is_empty() {
             self.edition.number = next;
         }
@@ -283,33 +318,56 @@ impl Shelves {
     /// Has a sheet of this host for each of its networks, and for those that it has just left. Answers whether something
     /// in them is new.
     fn write(&mut self) -> Result<bool, Unsound> {
-        let host = self.around.own;
-        let mut all = self.around.said.by_network();
-        let left: Vec<_> = self.of(host).map(|(source, _)| source.vni).collect();
-        left.into_iter().for_each(|vni| _ = all.entry(vni).or_default());
+        let (host, none) = (self.around.own, Sheet::default());
         let next = Edition { number: self.edition.number + 1, ..self.edition };
-        let none = Sheet::default();
-        for (vni, items) in all {
+        let mut sheets = Vec::new();
+        for (vni, items) in self.unwritten()? {
             let source = Source { host, vni };
             let sheet = self.sheets.get(&source).map_or(&none, |filed| &filed.sheet);
-            if let Some(sheet) = sheet.next(source, next, items, &self.pen)? {
-                self.edition = next;
-                self.file(source, sheet);
-            }
+            sheets.extend(
+                sheet
+                    .next(source, next, items, (&self.pen, self.around.stays.own))?
+                    .map(|sheet| (source, sheet)),
+            );
+        }
+        self.written = self.around.said.records.clone();
+        for (source, sheet) in sheets {
+            self.edition = next;
+            self.file(source, sheet);
         }
         Ok(self.edition == next)
     }
 
+    /// What is not on each of these sheets yet, if only that it is nothing.
+    fn unwritten(&self) -> Result<BTreeMap<u32, Items>, Unsound> {
+        let Own { records, networks } = &*self.around.said;
+        let there: BTreeSet<_> = self.of(self.around.own).map(|(source, _)| source.vni).collect();
+        let mut all: BTreeMap<_, _> =
+            networks.union(&there).map(|vni| (*vni, Items::new())).collect();
+        let changes = records.changes(&self.written);
+        // On a new sheet there is nothing yet of what was said before.
+        let is_new = !networks.is_subset(&there);
+        let first =
+            records.iter().take_while(|_| is_new).filter(|item| !there.contains(&item.vni()));
+        for (item, is_there) in changes.chain(first.map(|item| (item, true))) {
+            if let Some(items) = all.get_mut(&item.vni()) {
+                items.insert(item.key(), is_there.then(|| to_raw_value(item)).transpose()?);
+            }
+        }
+        Ok(all)
+    }
+
     /// Has another edition of a sheet, which is new in this one of the library.
-    fn file(&mut self, source: Source, sheet: Sheet) -> &mut Filed {
-        let now = Instant::now();
-        let counts = self.around.counts(source);
-        let editions = self.sheets.remove(&source).map(|filed| filed.editions);
+    fn file(&mut self, source: Source, sheet: Sheet) {
+        let (size, stay, heard) = (sheet.size(), sheet.stay(), Instant::now());
+        let counts = self.around.counts(source, stay);
+        // Nobody has been told of it while it did not count.
+        let editions =
+            self.sheets.remove(&source).filter(|filed| filed.counts).map(|filed| filed.editions);
         let mut editions = editions.unwrap_or_default();
         editions.truncate(EDITIONS - 1);
         editions.push_front((self.edition.number, sheet.edition));
-        let filed = Filed { sheet, editions, counts, changed: now, heard: now };
-        self.sheets.entry(source).or_insert(filed)
+        self.sheets.insert(source, Filed { sheet, size, stay, editions, counts, heard });
     }
 
     /// What somebody does not know.
@@ -343,8 +401,7 @@ impl Shelves {
                 answer.edition = None;
                 break;
             }
-            let mut part = filed.sheet.part(*source, has);
-            part.age = has.map(|_| filed.changed.elapsed());
+            let part = filed.sheet.part(*source, has);
             octets += part.size();
             answer.sheets.push(part);
         }
@@ -359,14 +416,13 @@ impl Shelves {
         if source.host == self.around.own || !is_here || known.edition >= part.edition {
             return Ok(false);
         }
-        let changed = part.age.and_then(|age| Instant::now().checked_sub(age));
         let sheet = known.with(part, authority, since_epoch())?;
-        let counts = self.around.counts(source);
+        let counts = self.around.counts(source, sheet.stay());
         if !counts {
             self.sheets.retain(|_, filed| filed.counts || filed.heard.elapsed() < GRACE);
         }
         let size = |(other, filed): (&Source, &Filed)| {
-            if *other == source { 0 } else { filed.sheet.size }
+            if *other == source { 0 } else { filed.size }
         };
         let others: usize = if counts {
             self.of(source.host).map(size).sum()
@@ -374,14 +430,13 @@ impl Shelves {
             // All that does not count has as much room as one host.
             self.sheets.iter().filter(|(_, filed)| !filed.counts).map(size).sum()
         };
-        if others + sheet.size > MOST {
+        if others + sheet.size() > MOST {
             self.cut.extend(counts.then_some(source));
             return Err(Unsound::Long);
         }
         self.cut.remove(&source);
         self.edition.number += 1;
-        let filed = self.file(source, sheet);
-        filed.changed = changed.unwrap_or(filed.heard);
+        self.file(source, sheet);
         Ok(true)
     }
 }

@@ -17,7 +17,7 @@ use super::HostId;
 use super::allocations::Definition;
 use super::consensus::{Entry, LogId, Managers, StorageError};
 use super::journal::{Error, Journal, Snapshot};
-use super::presence::Present;
+use super::presence::{Present, Stays};
 use super::ring::Ring;
 use super::roster::Member;
 use super::state::{Reply, State};
@@ -88,6 +88,9 @@ pub struct View {
     /// Counts changes of them.
     #[serde(default)]
     pub presence: u64,
+    /// Which stays there it is for them.
+    #[serde(default)]
+    pub stays: Stays,
     /// Something that an older version does not know.
     #[cfg(feature = "next")]
     #[serde(default)]
@@ -108,9 +111,9 @@ impl View {
                 *self = *view;
                 Duration::ZERO
             }
-            Update::Neighbours { present, presence } => {
+            Update::Neighbours { present, presence, stays } => {
                 let hosts = present.values().map(BTreeSet::len).max().unwrap_or_default();
-                (self.present, self.presence) = (Some(present), presence);
+                (self.present, self.presence, self.stays) = (Some(present), presence, stays);
                 EACH * u32::try_from(hosts).unwrap_or(u32::MAX)
             }
         }
@@ -134,6 +137,9 @@ pub enum Update {
         present: Present,
         /// Counts changes of them.
         presence: u64,
+        /// Which stays there it is for them.
+        #[serde(default)]
+        stays: Stays,
     },
 }
 
@@ -178,6 +184,7 @@ impl Machine {
             ring: state.ring().clone(),
             present: None,
             presence: 0,
+            stays: Stays::default(),
             #[cfg(feature = "next")]
             more: vec![67],
         }
@@ -193,11 +200,12 @@ impl Machine {
             let is_gone = self.state().roster.was_dismissed(host);
             if is_gone || (Revision { general, neighbours }).is_after(known) {
                 let (present, presence) = (self.state().presence.around(host), neighbours);
+                let stays = self.state().presence.stays(host);
                 if !is_gone && general == known.general {
-                    return Update::Neighbours { present, presence };
+                    return Update::Neighbours { present, presence, stays };
                 }
                 let present = Some(present);
-                return Update::View(Box::new(View { present, presence, ..self.view() }));
+                return Update::View(Box::new(View { present, presence, stays, ..self.view() }));
             }
             // The machine is there for as long as somebody asks it.
             let _ = news.changed().await;

@@ -225,7 +225,8 @@ impl Membership {
     /// Takes up what managers say.
     pub(super) fn learn(&mut self, view: View) -> Result<(), Error> {
         self.office.know(view.members.iter().map(|(host, m)| (*host, m.address)).collect());
-        tell(&self.library, self.library.follow(view.present.clone()), &self.heard.0);
+        let others = self.library.follow(view.present.clone(), view.stays.clone());
+        tell(&self.library, others, &self.heard.0);
         self.card.view = view;
         self.is_news = true;
         let hosts = self.others();

@@ -9,6 +9,18 @@ use super::HostId;
 /// Who is in which network, but for the host that knows it. Networks are known by their numbers on the wire.
 pub type Present = BTreeMap<u32, BTreeSet<HostId>>;
 
+/// What tells a host's stay in a network from those before, so that what it had there then does not come back with it.
+///
+/// Managers number the times that hosts leave networks. A host writes its last such number on its sheets, and a sheet
+/// counts only if that is no lower than it was when the host came to the network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stays {
+    /// The last number of the host that knows this; zero if it has never left a network.
+    pub own: u64,
+    /// With which numbers others came to its networks, unless that is zero.
+    pub others: BTreeMap<u32, BTreeMap<HostId, u64>>,
+}
+
 /// Who is where.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Presence {
@@ -24,19 +36,35 @@ pub struct Presence {
 struct Place {
     networks: BTreeSet<u32>,
     since: u64,
+    /// When it last left one.
+    #[serde(default)]
+    left: u64,
+    /// What that was when it came to each of them, unless it was zero.
+    #[serde(default)]
+    stays: BTreeMap<u32, u64>,
+}
+
+impl Stays {
+    /// The lowest number with which a host's sheet counts in a network.
+    pub fn of(&self, host: HostId, vni: u32) -> u64 {
+        self.others.get(&vni).and_then(|hosts| hosts.get(&host)).copied().unwrap_or_default()
+    }
 }
 
 impl Presence {
     /// A host is in these networks from now on, and in no others.
     pub fn attend(&mut self, host: HostId, networks: BTreeSet<u32>) {
-        let before = self.hosts.get(&host).map(|place| place.networks.clone());
-        if before.as_ref() == Some(&networks) {
+        if self.hosts.get(&host).is_some_and(|place| place.networks == networks) {
             return;
         }
         self.count += 1;
-        let others = before.unwrap_or_default();
-        let others: Vec<_> = others.symmetric_difference(&networks).copied().collect();
-        self.hosts.insert(host, Place { networks, since: self.count });
+        let Place { networks: before, left, mut stays, .. } =
+            self.hosts.remove(&host).unwrap_or_default();
+        stays.retain(|vni, _| networks.contains(vni));
+        stays.extend(networks.difference(&before).filter(|_| left > 0).map(|vni| (*vni, left)));
+        let left = if before.is_subset(&networks) { left } else { self.count };
+        let others: Vec<_> = before.symmetric_difference(&networks).copied().collect();
+        self.hosts.insert(host, Place { networks, since: self.count, left, stays });
         for network in others {
             if self.hosts.values().any(|place| place.networks.contains(&network)) {
                 self.changed.insert(network, self.count);
@@ -59,7 +87,7 @@ impl Presence {
 
     /// The last change that makes a difference to a host.
     pub fn revision(&self, host: HostId) -> u64 {
-        let Some(Place { networks, since }) = self.hosts.get(&host) else { return 0 };
+        let Some(Place { networks, since, .. }) = self.hosts.get(&host) else { return 0 };
         let changed = networks.iter().filter_map(|network| self.changed.get(network));
         changed.copied().max().unwrap_or_default().max(*since)
     }
@@ -74,6 +102,18 @@ impl Presence {
             }
         }
         present
+    }
+
+    /// Which stays there it is for all of them.
+    pub fn stays(&self, host: HostId) -> Stays {
+        let Some(own) = self.hosts.get(&host) else { return Stays::default() };
+        let mut stays = Stays { own: own.left, ..Stays::default() };
+        for (other, place) in self.hosts.iter().filter(|(other, _)| **other != host) {
+            for (vni, stay) in place.stays.iter().filter(|(vni, _)| own.networks.contains(vni)) {
+                stays.others.entry(*vni).or_default().insert(*other, *stay);
+            }
+        }
+        stays
     }
 }
 

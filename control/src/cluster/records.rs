@@ -1,15 +1,21 @@
 //! What hosts say of themselves to those who share a network with them: their endpoints, their services, and which
 //! backends of services don't work there.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use serde_json::value::{RawValue, to_raw_value};
+use serde_json::value::RawValue;
 use tokio::sync::{oneshot, watch};
+
+use crate::shared::Map;
+
+/// How the keys of two kinds of records begin.
+const ENDPOINT: &str = "endpoint/";
+const FAILING: &str = "failing/";
 
 /// An endpoint in an overlay network, as its host has it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,15 +31,6 @@ pub struct Record {
     pub addresses: Vec<IpNet>,
     /// Its station's address.
     pub mac: String,
-}
-
-/// What a host says of services.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Services {
-    /// Those that belong to it.
-    pub own: Vec<Service>,
-    /// Backends that it has found not to work, whomever their services belong to.
-    pub failing: Vec<Failing>,
 }
 
 /// A service in an overlay network, as its host has it.
@@ -56,17 +53,31 @@ pub struct Failing {
     pub backend: String,
 }
 
+/// One of a host's records, as it is sent. One of a kind that a version does not know is left out there.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Item {
+    /// One of its endpoints.
+    Endpoint(Record),
+    /// A service that belongs to it.
+    Service(Service),
+    /// A backend that it has found not to work, whomever the service belongs to.
+    Failing(Failing),
+}
+
+/// All records of a host, by their keys and networks. A copy is cheap, and so is finding out how it has changed since.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Records(Map<(String, u32), Arc<Item>>);
+
 /// All that another host says in the networks that this one has.
 #[derive(Debug, Default)]
 pub struct Said {
-    /// Its endpoints.
-    pub records: Vec<Record>,
-    /// What it says of services.
-    pub services: Services,
+    /// Its records.
+    pub records: Records,
+    /// Networks that it is in, and of which nothing is heard yet. What was known there before this start still counts.
+    pub awaited: BTreeSet<u32>,
     /// Whether it has said more than anybody listens to.
     pub is_cut: bool,
-    /// Since when that is so, if it has just changed, but for the time on the wire.
-    pub since: Option<std::time::Instant>,
     /// The host is asked for more when this is dropped: as soon as all of that counts here.
     pub hold: Option<oneshot::Sender<()>>,
 }
@@ -74,36 +85,33 @@ pub struct Said {
 /// What a host has to say, and which networks it wants to hear of.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Own {
-    /// Its endpoints.
-    pub records: Vec<Record>,
-    /// What it says of services.
-    pub services: Arc<Services>,
+    /// Its records.
+    pub records: Records,
     /// The numbers of its overlay networks on the wire.
     pub networks: BTreeSet<u32>,
 }
 
-/// One of a host's records, as it is sent. One of a kind that a version does not know is left out there.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Item {
-    Endpoint(Record),
-    Service(Service),
-    Failing(Failing),
+impl Service {
+    /// What it is called; nothing, if it says no name.
+    pub fn name(&self) -> &str {
+        self.body["name"].as_str().unwrap_or_default()
+    }
 }
 
 impl Item {
     /// What the next record in its network takes the place of.
-    fn key(&self) -> String {
+    pub(super) fn key(&self) -> String {
         match self {
-            Self::Endpoint(Record { name, .. }) => format!("endpoint/{name}"),
-            Self::Service(Service { body, .. }) => format!("service/{}", body["name"]),
+            Self::Endpoint(Record { name, .. }) => format!("{ENDPOINT}{name}"),
+            Self::Service(service) => format!("service/{}", service.name()),
             Self::Failing(Failing { service, backend, .. }) => {
-                format!("failing/{service}/{backend}")
+                format!("{FAILING}{service}/{backend}")
             }
         }
     }
 
-    fn vni(&self) -> u32 {
+    /// Its network's number on the wire.
+    pub(super) fn vni(&self) -> u32 {
         match self {
             Self::Endpoint(Record { vni, .. })
             | Self::Service(Service { vni, .. })
@@ -112,37 +120,94 @@ impl Item {
     }
 }
 
-/// Records by their keys, as they are sent.
-pub(super) type Items = BTreeMap<String, Box<RawValue>>;
+impl Records {
+    /// Has a record, in the place of the one that says the same thing otherwise.
+    pub fn put(&mut self, item: Item) {
+        self.0.insert((item.key(), item.vni()), Arc::new(item));
+    }
 
-impl Own {
-    /// What there is to say in each network, if only that it is nothing.
-    pub(super) fn by_network(&self) -> BTreeMap<u32, Items> {
-        let Self { records, services, networks } = self;
-        let mut all: BTreeMap<_, Items> = networks.iter().map(|vni| (*vni, Items::new())).collect();
-        let items = records.iter().cloned().map(Item::Endpoint);
-        let items = items.chain(services.own.iter().cloned().map(Item::Service));
-        for item in items.chain(services.failing.iter().cloned().map(Item::Failing)) {
-            // Whatever can be read can be written.
-            if let Ok(text) = to_raw_value(&item) {
-                all.entry(item.vni()).or_default().insert(item.key(), text);
-            }
+    /// Does without that one.
+    pub fn remove(&mut self, item: &Item) {
+        self.0.remove(&(item.key(), item.vni()));
+    }
+
+    /// Has those of some networks that others have, too.
+    pub fn keep(&mut self, others: &Self, networks: &BTreeSet<u32>) {
+        let within = others.0.iter().take_while(|_| !networks.is_empty());
+        for (key, item) in within.filter(|((_, vni), _)| networks.contains(vni)) {
+            self.0.insert(key.clone(), Arc::clone(item));
         }
-        all
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// All of them, by key.
+    pub fn iter(&self) -> impl Iterator<Item = &Item> {
+        self.0.values().map(Arc::as_ref)
+    }
+
+    /// The endpoints, by name.
+    pub fn endpoints(&self) -> impl Iterator<Item = &Record> {
+        self.endpoints_from("")
+    }
+
+    /// Those of one name: one that moves may be heard of in two networks for a moment.
+    pub fn endpoints_called(&self, name: &str) -> impl Iterator<Item = &Record> {
+        self.endpoints_from(name).take_while(move |record| record.name == name)
+    }
+
+    /// The backends that don't work, by service.
+    pub fn failing(&self) -> impl Iterator<Item = &Failing> {
+        self.failing_from("")
+    }
+
+    /// Those of one service.
+    pub fn failing_of(&self, service: &str) -> impl Iterator<Item = &Failing> {
+        self.failing_from(&format!("{service}/")).take_while(move |one| one.service == service)
+    }
+
+    /// The records that have come, changed or gone, as they are or were last, and whether they are still there.
+    pub fn changes<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = (&'a Item, bool)> {
+        self.0.changes(&before.0).filter_map(|(_, old, new)| Some((&**new.or(old)?, new.is_some())))
+    }
+
+    /// Takes up what is said under a key in a network, or that it is gone. A record that belongs elsewhere is left out, and
+    /// one of a kind that this version does not know.
+    pub(super) fn read(&mut self, (key, vni): (&str, u32), text: Option<&RawValue>) {
+        let item = text.and_then(|text| serde_json::from_str::<Item>(text.get()).ok());
+        match item.filter(|item| item.vni() == vni && item.key() == key) {
+            Some(item) => self.put(item),
+            None => _ = self.0.remove(&(key.to_owned(), vni)),
+        }
+    }
+
+    fn endpoints_from<'a>(&'a self, name: &str) -> impl Iterator<Item = &'a Record> + use<'a> {
+        self.0.from(&(format!("{ENDPOINT}{name}"), 0)).map_while(|(_, item)| match &**item {
+            Item::Endpoint(record) => Some(record),
+            _ => None,
+        })
+    }
+
+    fn failing_from<'a>(&'a self, rest: &str) -> impl Iterator<Item = &'a Failing> + use<'a> {
+        self.0.from(&(format!("{FAILING}{rest}"), 0)).map_while(|(_, item)| match &**item {
+            Item::Failing(failing) => Some(failing),
+            _ => None,
+        })
     }
 }
 
-impl Said {
-    /// Takes up a record that was said in a network. One of another network is left out, and one of a kind that this version
-    /// does not know.
-    pub(super) fn put(&mut self, vni: u32, item: &RawValue) {
-        match serde_json::from_str::<Item>(item.get()) {
-            Ok(item) if item.vni() != vni => {}
-            Ok(Item::Endpoint(record)) => self.records.push(record),
-            Ok(Item::Service(service)) => self.services.own.push(service),
-            Ok(Item::Failing(failing)) => self.services.failing.push(failing),
-            Err(_) => {}
-        }
+impl FromIterator<Item> for Records {
+    fn from_iter<I: IntoIterator<Item = Item>>(items: I) -> Self {
+        Self(items.into_iter().map(|item| ((item.key(), item.vni()), Arc::new(item))).collect())
+    }
+}
+
+impl FromIterator<Record> for Records {
+    fn from_iter<I: IntoIterator<Item = Record>>(endpoints: I) -> Self {
+        endpoints.into_iter().map(Item::Endpoint).collect()
     }
 }
 
@@ -181,16 +246,21 @@ mod tests {
 
     #[test]
     fn what_another_version_says_besides_is_left_out() {
-        let mut said = Said::default();
-        for item in [
-            r#"{"endpoint":{"vni":5000,"name":"a","addresses":[],"mac":"02:00:00:00:00:01","zone":"x"}}"#,
-            r#"{"zone":{"vni":5000}}"#,
-            r#"{"endpoint":{"vni":5001,"name":"b","addresses":[],"mac":"02:00:00:00:00:02"}}"#,
-            "7",
+        let mut records = Records::default();
+        let endpoint = |vni: u32, name: &str| {
+            format!(
+                r#"{{"endpoint":{{"vni":{vni},"name":"{name}","addresses":[],"mac":"","zone":"x"}}}}"#
+            )
+        };
+        for (key, text) in [
+            ("endpoint/a", endpoint(5000, "a")),
+            ("endpoint/b", endpoint(5001, "b")),
+            ("endpoint/c", endpoint(5000, "d")),
+            ("zone/x", r#"{"zone":{"vni":5000}}"#.to_owned()),
+            ("endpoint/e", "7".to_owned()),
         ] {
-            said.put(5000, &serde_json::from_str::<Box<RawValue>>(item).unwrap());
+            records.read((key, 5000), Some(&RawValue::from_string(text).unwrap()));
         }
-        assert_eq!(said.records.len(), 1);
-        assert_eq!(said.services, Services::default());
+        assert!(records.iter().map(Item::key).eq(["endpoint/a"]));
     }
 }

@@ -2,11 +2,17 @@
 //!
 //! Whoever has an older edition takes up what has changed since, and finds by the seal that he has all of it then, and
 //! nothing else. Nobody can change what another host says, leave something out, or say it again after it has changed.
+//!
+//! Records lie on leaves, by the hash of their keys, and what is sealed is the leaves' digests (R. Merkle: A Digital
+//! Signature Based on a Conventional Encryption Function, 1987): so a change is written, sent and checked without a look at
+//! other leaves.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::digest::{SHA256, digest};
 use rustls::SignatureScheme;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::{CertifiedKey, Signer};
@@ -17,16 +23,21 @@ use webpki::EndEntityCert;
 
 use super::HostId;
 use super::certificate::{self, Pass, der};
+use crate::shared::Map;
 
 /// Records that are remembered as gone, if there are not more that are there. Half of them are forgotten then; whoever has
 /// not heard of one of those by then hears everything anew.
 const MOST_GONE: usize = 64;
 /// What each part of a record takes in memory at least, however short it is written.
 const PART: usize = 32;
+/// What a leaf takes besides.
+const LEAF: usize = 256;
 /// What is sealed begins with this, and so is nothing that TLS has hosts sign (RFC 8446, 4.4.3).
 const TITLE: &str = "heddle sheet";
 /// Under this key is the certificate by which a sheet is sealed, in PEM.
 const CERTIFICATE: &str = "certificate";
+/// Under this one is the number of its host's [stay](super::presence::Stays), unless that is zero.
+const STAY: &str = "stay";
 
 /// Which state of something it is. Starts follow each other, and each one counts from zero.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -49,10 +60,23 @@ pub(super) struct Sheet {
     pub(super) edition: Edition,
     /// Records that went up to this edition are forgotten.
     oldest: u64,
-    entries: BTreeMap<String, Entry>,
+    /// By the first octet of the SHA-256 of their keys. None is empty.
+    leaves: Map<u8, Arc<Leaf>>,
     seal: Vec<u8>,
-    /// At most so many octets of memory are taken by what it says.
-    pub(super) size: usize,
+}
+
+/// Some entries of a sheet.
+#[derive(Debug)]
+struct Leaf {
+    entries: Map<String, Entry>,
+    /// The SHA-256 of their JSON.
+    digest: Vec<u8>,
+    /// The edition in which the last of them has changed.
+    changed_in: u64,
+    /// How many of them are gone.
+    gone: usize,
+    /// At most so many octets of memory are taken by it.
+    size: usize,
 }
 
 /// A record, or that it is gone.
@@ -62,6 +86,9 @@ struct Entry {
     changed_in: u64,
     item: Option<Box<RawValue>>,
 }
+
+/// Records as they are sent, or that they are gone, by their keys.
+pub(super) type Items = BTreeMap<String, Option<Box<RawValue>>>;
 
 /// What somebody does not know of a sheet.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -73,9 +100,6 @@ pub(super) struct Part {
     pub(super) is_whole: bool,
     entries: BTreeMap<String, Entry>,
     seal: Vec<u8>,
-    /// How long ago the last change was, for somebody who has known the sheet before.
-    #[serde(default)]
-    pub(super) age: Option<Duration>,
 }
 
 /// Why a part of a sheet is not taken up.
@@ -123,40 +147,35 @@ impl fmt::Debug for Pen {
 }
 
 impl Sheet {
-    /// The sheet that says this instead, in an edition that is newer than all before; `None` if this one does.
+    /// The sheet that says these things otherwise, in an edition that is newer than all before; `None` if this one says so.
     pub(super) fn next(
         &self,
         source: Source,
         edition: Edition,
-        mut items: BTreeMap<String, Box<RawValue>>,
-        pen: &Pen,
+        mut items: Items,
+        (pen, stay): (&Pen, u64),
     ) -> Result<Option<Self>, Unsound> {
-        items.insert(CERTIFICATE.to_owned(), to_raw_value(&pen.certificate)?);
-        let there = self.entries.iter().filter_map(|(key, entry)| Some((key, entry.text()?)));
-        if there.eq(items.iter().map(|(key, item)| (key, item.get()))) {
+        items.insert(STAY.to_owned(), (stay > 0).then(|| to_raw_value(&stay)).transpose()?);
+        items.insert(CERTIFICATE.to_owned(), Some(to_raw_value(&pen.certificate)?));
+        items.retain(|key, item| item.as_deref().map(RawValue::get) != self.text_of(key));
+        if items.is_empty() {
             return Ok(None);
         }
-        let mut next = Self { edition, ..self.clone() };
-        if next.entries.is_empty() {
-            // Somebody may know one that this host has had before.
-            next.oldest = edition.number;
-        }
-        for (key, entry) in &mut next.entries {
-            let item = items.remove(key);
-            if item.as_ref().map(|item| item.get()) != entry.text() {
-                *entry = Entry { changed_in: edition.number, item };
-            }
-        }
-        let entry = |item| Entry { changed_in: edition.number, item: Some(item) };
-        next.entries.extend(items.into_iter().map(|(key, item)| (key, entry(item))));
-        let gone = next.entries.values().filter(|entry| entry.item.is_none());
-        let mut gone: Vec<_> = gone.map(|entry| entry.changed_in).collect();
-        if gone.len() > MOST_GONE.max(next.entries.len() / 2) {
+        // Somebody may know one that this host has had before.
+        let oldest = if self.leaves.is_empty() { edition.number } else { self.oldest };
+        let mut next = Self { edition, oldest, ..self.clone() };
+        let changed_in = edition.number;
+        next.put(items.into_iter().map(|(key, item)| (key, Entry { changed_in, item })))?;
+        let count =
+            |of: fn(&Leaf) -> usize| next.leaves.values().map(|leaf| of(leaf)).sum::<usize>();
+        if count(|leaf| leaf.gone) > MOST_GONE.max(count(|leaf| leaf.entries.len()) / 2) {
+            let all = next.leaves.values().flat_map(|leaf| leaf.entries.values());
+            let gone = all.filter(|entry| entry.item.is_none());
+            let mut gone: Vec<_> = gone.map(|entry| entry.changed_in).collect();
             gone.sort_unstable();
-            next.forget(gone[gone.len() / 2]);
+            next.forget(gone[gone.len() / 2])?;
         }
-        let text = next.text(source)?;
-        (next.size, next.seal) = (size(&text), pen.signer.sign(&text)?);
+        next.seal = pen.signer.sign(&next.text(source)?)?;
         Ok(Some(next))
     }
 
@@ -165,11 +184,13 @@ impl Sheet {
         let Self { edition, oldest, ref seal, .. } = *self;
         let is_ours = |known: &Edition| known.start == edition.start && known.number >= self.oldest;
         let known = known.filter(is_ours);
-        let is_news = |entry: &Entry| known.is_none_or(|known| entry.changed_in > known.number);
-        let entries = self.entries.iter().filter(|(_, entry)| is_news(entry));
+        let is_news = |changed_in| known.is_none_or(|known| changed_in > known.number);
+        let leaves = self.leaves.values().filter(|leaf| is_news(leaf.changed_in));
+        let entries = leaves.flat_map(|leaf| leaf.entries.iter());
+        let entries = entries.filter(|(_, entry)| is_news(entry.changed_in));
         let entries = entries.map(|(key, entry)| (key.clone(), entry.clone())).collect();
         let (is_whole, seal) = (known.is_none(), seal.clone());
-        Part { source, edition, oldest, is_whole, entries, seal, age: None }
+        Part { source, edition, oldest, is_whole, entries, seal }
     }
 
     /// What it is with a part that is newer, if its host says so.
@@ -179,46 +200,105 @@ impl Sheet {
         authority: &CertificateDer<'_>,
         now: Duration,
     ) -> Result<Self, Unsound> {
-        let Part { source, edition, oldest, is_whole, entries, seal, .. } = part;
-        let mut all = if is_whole { BTreeMap::new() } else { self.entries.clone() };
-        all.extend(entries);
-        let mut next = Self { edition, oldest, entries: all, seal, size: 0 };
-        next.forget(oldest);
-        let shown = next.certificate().ok_or(Unsound::Unsigned)?;
+        let Part { source, edition, oldest, is_whole, entries, seal } = part;
+        let leaves = if is_whole { Map::default() } else { self.leaves.clone() };
+        let mut next = Self { edition, oldest, leaves, seal };
+        next.put(entries)?;
+        if !is_whole && oldest != self.oldest {
+            next.forget(oldest)?;
+        }
+        let shown = next.text_of(CERTIFICATE).ok_or(Unsound::Unsigned)?;
         let certificate = der(&serde_json::from_str::<String>(shown)?)?;
-        let is_known = self.certificate() == Some(shown);
+        let is_known = self.text_of(CERTIFICATE) == Some(shown);
         if !is_known && Pass::of(&certificate, authority, now)?.host != source.host {
             return Err(Unsound::Foreign);
         }
-        let text = next.text(source)?;
         EndEntityCert::try_from(&certificate)?.verify_signature(
             webpki::aws_lc_rs::ECDSA_P256_SHA256,
-            &text,
+            &next.text(source)?,
             &next.seal,
         )?;
-        next.size = size(&text);
         Ok(next)
     }
 
-    /// Its records.
-    pub(super) fn items(&self) -> impl Iterator<Item = &RawValue> {
-        let records = self.entries.iter().filter(|(key, _)| *key != CERTIFICATE);
-        records.filter_map(|(_, entry)| entry.item.as_deref())
+    /// Tells under which keys it says something else than another edition did, and what.
+    pub(super) fn changes(&self, before: &Self, mut tell: impl FnMut(&str, Option<&RawValue>)) {
+        for (_, old, new) in self.leaves.changes(&before.leaves) {
+            let [old, new] = [old, new].map(|leaf| leaf.map(|leaf| leaf.entries.clone()));
+            for (key, _, entry) in new.unwrap_or_default().changes(&old.unwrap_or_default()) {
+                tell(key, entry.and_then(|entry| entry.item.as_deref()));
+            }
+        }
     }
 
-    /// By which it is sealed, as JSON.
-    fn certificate(&self) -> Option<&str> {
-        self.entries.get(CERTIFICATE)?.text()
+    /// The number of its host's stay.
+    pub(super) fn stay(&self) -> u64 {
+        self.text_of(STAY).and_then(|text| text.parse().ok()).unwrap_or_default()
     }
 
-    fn forget(&mut self, oldest: u64) {
-        self.entries.retain(|_, entry| entry.item.is_some() || entry.changed_in > oldest);
+    /// At most so many octets of memory are taken by what it says.
+    pub(super) fn size(&self) -> usize {
+        self.leaves.values().map(|leaf| leaf.size).sum()
+    }
+
+    /// What it says under a key, as JSON.
+    fn text_of(&self, key: &str) -> Option<&str> {
+        self.leaves.get(&place(key))?.entries.get(key)?.text()
+    }
+
+    fn put(&mut self, entries: impl IntoIterator<Item = (String, Entry)>) -> Result<(), Unsound> {
+        let mut touched = BTreeMap::new();
+        for (key, entry) in entries {
+            let before = |at: &u8| self.leaves.get(at).map(|leaf| leaf.entries.clone());
+            let all =
+                touched.entry(place(&key)).or_insert_with_key(|at| before(at).unwrap_or_default());
+            all.insert(key, entry);
+        }
+        touched.into_iter().try_for_each(|(place, entries)| self.bind(place, entries))
+    }
+
+    /// Does without what was gone in this edition.
+    fn forget(&mut self, oldest: u64) -> Result<(), Unsound> {
         self.oldest = oldest;
+        for (place, leaf) in self.leaves.clone().iter().filter(|(_, leaf)| leaf.gone > 0) {
+            let stays = |entry: &Entry| entry.item.is_some() || entry.changed_in > oldest;
+            let left = leaf.entries.iter().filter(|(_, entry)| stays(entry));
+            self.bind(*place, left.map(|(key, entry)| (key.clone(), entry.clone())).collect())?;
+        }
+        Ok(())
+    }
+
+    /// Has these entries, and no others, on a leaf.
+    fn bind(&mut self, place: u8, entries: Map<String, Entry>) -> Result<(), Unsound> {
+        let Some(changed_in) = entries.values().map(|entry| entry.changed_in).max() else {
+            self.leaves.remove(&place);
+            return Ok(());
+        };
+        let text = serde_json::to_vec(&entries.iter().collect::<Vec<_>>())?;
+        let (digest, size) = (digest(&SHA256, &text).as_ref().to_vec(), LEAF + size(&text));
+        let gone = entries.values().filter(|entry| entry.item.is_none()).count();
+        self.leaves.insert(place, Arc::new(Leaf { entries, digest, changed_in, gone, size }));
+        Ok(())
     }
 
     /// What is sealed.
     fn text(&self, source: Source) -> Result<Vec<u8>, Unsound> {
-        Ok(serde_json::to_vec(&(TITLE, source, self.edition, self.oldest, &self.entries))?)
+        let mut text = serde_json::to_vec(&(TITLE, source, self.edition, self.oldest))?;
+        self.leaves.values().for_each(|leaf| text.extend_from_slice(&leaf.digest));
+        Ok(text)
+    }
+}
+
+impl PartialEq for Leaf {
+    fn eq(&self, other: &Self) -> bool {
+        self.digest == other.digest
+    }
+}
+
+/// Two that say the same, since whenever.
+impl PartialEq for Entry {
+    fn eq(&self, other: &Self) -> bool {
+        self.text() == other.text()
     }
 }
 
@@ -237,6 +317,11 @@ impl Part {
         };
         self.entries.iter().map(size).sum()
     }
+}
+
+/// On which leaf a key belongs.
+fn place(key: &str) -> u8 {
+    digest(&SHA256, key.as_bytes()).as_ref()[0]
 }
 
 /// At most so many octets of memory are taken by what a text says.

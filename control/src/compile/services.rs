@@ -18,7 +18,7 @@ use crate::config::{self, Sharing};
 use crate::model::{self, Change, Model, Network};
 use crate::ways::Ways;
 
-/// Puts the services of networks in force that are changed, or whose endpoints are.
+/// Puts the services in force that are changed, or whose backends or networks are.
 pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, ways: &Ways) {
     let is_of_underlay = |change: &Change| {
         matches!(
@@ -26,11 +26,20 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, ways
             Change::UnderlayAdded(_) | Change::UnderlayRemoved(_) | Change::UnderlayChanged { .. }
         )
     };
-    let touched: BTreeSet<&str> = changes.iter().flat_map(networks).collect();
-    let is_touched = !touched.is_empty() || changes.iter().any(is_of_underlay);
-    for network in touched.into_iter().filter_map(|name| model.networks.get(name)) {
-        put(tables, model, network);
+    let own = || changes.iter().flat_map(services);
+    let backed = changes.iter().flat_map(|change| model.backed_by(change));
+    let (mut touched, mut changed) = (BTreeSet::new(), BTreeSet::new());
+    for service in own().chain(backed) {
+        touched.insert(&*service.spec.network);
+        changed.insert(&service.spec.name);
     }
+    let whole: BTreeSet<&str> = changes.iter().filter_map(network).collect();
+    for network in touched.union(&whole).filter_map(|&name| model.networks.get(name)) {
+        let is_whole = whole.contains(&*network.spec.name);
+        put(tables, model, network, |service| is_whole || changed.contains(&service.spec.name));
+    }
+    let is_touched =
+        !whole.is_empty() || own().next().is_some() || changes.iter().any(is_of_underlay);
     if is_touched && publish(tables, model) {
         // Peers are in the networks of what is published.
         overlay::put_underlay(tables, model, ways);
@@ -65,36 +74,33 @@ fn entrances(listener: &config::service::Listener) -> impl Iterator<Item = Entra
     both.map(move |(is_v4, port)| Entrance { protocol, is_v4, port })
 }
 
-/// The networks that a change is in.
-fn networks(change: &Change) -> impl Iterator<Item = &str> {
-    let names: [Option<&str>; 2] = match change {
-        Change::NetworkAdded(new) | Change::NetworkChanged { new, .. } => {
-            [Some(&new.spec.name), None]
-        }
-        Change::EndpointAdded(endpoint) | Change::EndpointRemoved(endpoint) => {
-            [Some(&endpoint.spec.network), None]
-        }
-        Change::EndpointChanged { old, new } => {
-            [old, new].map(|endpoint| Some(&*endpoint.spec.network))
-        }
-        Change::RemoteAdded(remote) | Change::RemoteRemoved(remote) => {
-            [Some(&remote.spec.network), None]
-        }
-        Change::RemoteChanged { old, new } => [old, new].map(|remote| Some(&*remote.spec.network)),
-        Change::ServiceAdded(service) | Change::ServiceRemoved(service) => {
-            [Some(&service.spec.network), None]
-        }
-        Change::ServiceChanged { old, new } => {
-            [old, new].map(|service| Some(&*service.spec.network))
-        }
-        _ => [None, None],
-    };
-    names.into_iter().flatten()
+/// The services that a change is of, as they were and are.
+fn services(change: &Change) -> Vec<&Arc<model::Service>> {
+    match change {
+        Change::ServiceAdded(service) | Change::ServiceRemoved(service) => vec![service],
+        Change::ServiceChanged { old, new } => vec![old, new],
+        _ => Vec::new(),
+    }
 }
 
-/// Puts a network's services in force. One with the same backends keeps its ring, and if all do, nothing
-/// changes.
-pub(super) fn put(tables: &mut Tables, model: &Model, network: &Network) {
+/// The network in which a change concerns all services. An endpoint goes ahead of all other changes, also of those of
+/// services that no longer name it.
+fn network(change: &Change) -> Option<&str> {
+    match change {
+        Change::NetworkAdded(new) | Change::NetworkChanged { new, .. } => Some(&new.spec.name),
+        Change::EndpointRemoved(endpoint) => Some(&endpoint.spec.network),
+        _ => None,
+    }
+}
+
+/// Puts a network's services in force, of which only some may be others than before. One with the same backends keeps its
+/// ring, and if all do, nothing changes.
+pub(super) fn put(
+    tables: &mut Tables,
+    model: &Model,
+    network: &Network,
+    may_differ: impl Fn(&model::Service) -> bool,
+) {
     let all = || model.services_of(network.id);
     let before = tables.segment(network.id).and_then(|row| row.services.clone());
     if all().next().is_none() && before.is_none() {
@@ -103,6 +109,9 @@ pub(super) fn put(tables: &mut Tables, model: &Model, network: &Network) {
     answer(tables, network, all().flat_map(|service| service.vips.iter().copied()));
     let (had, before) = (before.is_some(), before.unwrap_or_default());
     let make = |service: &model::Service, port: &Listening, v4: bool, is_local, same: Same| {
+        if let Some(same) = same.filter(|_| !may_differ(service)) {
+            return Arc::clone(same);
+        }
         let backends = backends(model, service, (v4, port.port), is_local);
         let settings = settings(&service.spec.sharing, port.protocol);
         let same = same.filter(|same| same.backends() == backends && same.settings() == settings);

@@ -17,7 +17,7 @@ use crate::model::{Desired, Inventory, Plan};
 pub(crate) const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The tables as text, one line per row that is in use.
-pub(super) fn print(tables: &Tables) -> String {
+pub(crate) fn print(tables: &Tables) -> String {
     let mut text = String::new();
     for (number, row) in tables.segments.iter().enumerate().filter(|(_, row)| row.ageing > 0) {
         let gateway = row.gateway.as_deref();

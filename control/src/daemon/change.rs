@@ -1,6 +1,7 @@
 //! Networks, endpoints, peers, remotes and services at run time.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use serde_json::{Value, json};
 
@@ -13,6 +14,7 @@ use crate::model::{Origin, Plan, Remote, Skipped, Step, Stored};
 use crate::plane::Port;
 use crate::programs;
 use crate::store::Edit;
+use crate::switch::since_epoch;
 
 /// Objects that are named when what they are on can't be removed.
 const MOST_NAMED: usize = 5;
@@ -202,13 +204,42 @@ impl Daemon {
             Ok(true)
         });
         if !matches!(taken, Ok(true)) {
-            let restored = self.census.step(&step.inverse());
-            debug_assert!(restored.is_ok(), "what was there fits");
+            self.take_back(step);
         }
         taken
     }
 
-    /// The same by a plan of the whole, if all that is in force stays so.
+    /// Takes steps of other hosts' endpoints, by where they are stored, for one change of the tables. Those that can't be
+    /// taken are left out: [`go_on`](Self::go_on) has them by a plan of the whole, or says why not.
+    pub(super) fn step_together(&mut self, remotes: Vec<(String, Option<Stored>)>) {
+        if remotes.is_empty() || !self.skipped.iter().all(Skipped::is_for_good) {
+            return;
+        }
+        let begun = Instant::now();
+        let mut plan = Plan { next: self.switch.inventory.clone(), ..Plan::default() };
+        for (key, new) in remotes {
+            let old = self.stored.get(&(Kind::Remote, key.clone()));
+            let step = Kind::Remote.step(old, new.as_ref());
+            let Some(step) = step.filter(|step| self.census.step(step).is_ok()) else { continue };
+            if let Ok(Some(later)) = plan.next.step(&step, since_epoch()) {
+                plan.join(later);
+                self.remember(Kind::Remote, &key, new);
+            } else {
+                self.take_back(step);
+            }
+        }
+        if let Err(error) = self.enact(plan, begun) {
+            tracing::error!(%error, "endpoints of other hosts are not followed");
+        }
+    }
+
+    /// Has the census be what it was before a step.
+    fn take_back(&mut self, step: Step) {
+        let restored = self.census.step(&step.inverse());
+        debug_assert!(restored.is_ok(), "what was there fits");
+    }
+
+    /// What a step does, by a plan of the whole, if all that is in force stays so.
     fn plan_anew(&mut self, kind: Kind, name: &str, new: Option<Stored>) -> Result<(), Error> {
         let key = (kind, name.to_owned());
         let mut stored = self.stored.clone();

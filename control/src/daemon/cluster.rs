@@ -3,39 +3,46 @@
 //!
 //! Both go the way of what is made at run time. Peers are stored as such, so that a new start knows them before anybody
 //! answers; remotes are not, since their hosts say at once what they have.
+//!
+//! Only records that have changed are looked at. All of a host's are when it dies or comes back, and all that there are
+//! when this host has other networks.
 
 mod endpoints;
+mod greetings;
 pub(super) mod networks;
+mod own;
 mod services;
 pub(super) mod supplies;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::SocketAddr;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use dataplane::ids::Vni;
 use serde_json::Value;
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::{Daemon, Error, Kind, kind};
 use crate::cluster::machine::View;
-use crate::cluster::records::{self, Record};
+use crate::cluster::records::{self, Item, Records};
 use crate::cluster::roster::Member;
 use crate::cluster::{HostId, Liveness, News, Own, PORT, Seed, Thread};
 use crate::config::{Config, Fingerprint};
-use crate::model::{Model, Origin, Stored};
+use crate::model::{Change, Model, Network, Origin, Stored};
 use crate::shared::Map;
 use crate::upgrade::Said;
 
 pub(super) use services::is_of_others;
 
+use endpoints::Named;
+use greetings::Greetings;
+use own::Told;
 use services::Services;
 use supplies::Supplies;
 
 /// Between a host's number and its endpoint's name, where the cluster's remotes are stored: in no name that people give.
 const OF: char = '/';
-/// Of so many changes, it is known how long they took.
-const DELAYS: usize = 256;
+
 /// This host's part in a cluster.
 pub(super) struct Cluster {
     thread: Thread,
@@ -50,24 +57,23 @@ pub(super) struct Cluster {
     liveness: BTreeMap<HostId, (Liveness, Instant)>,
     /// Datagrams that said nothing.
     pub(super) refused: u64,
-    /// What other hosts say of their endpoints.
-    said: BTreeMap<HostId, Vec<Record>>,
-    /// Those of whom that is to be taken up yet.
-    unheeded: BTreeSet<HostId>,
-    /// What that has come to, by where it is stored.
-    remotes: BTreeMap<HostId, BTreeMap<String, Value>>,
-    /// What of it did not fit, as an endpoint that has moved does not as long as its old host has it.
-    unfit: BTreeMap<String, (HostId, Value)>,
+    /// What other hosts say.
+    said: BTreeMap<HostId, Records>,
+    /// Endpoints of theirs that are to be taken up yet.
+    unheeded: BTreeSet<Named>,
+    /// Those that did not fit, as an endpoint that has moved does not as long as its old host has it.
+    unfit: BTreeMap<Named, Option<Stored>>,
     /// The services of other hosts.
     services: Services,
-    /// What others may know of this host, as they were last told.
-    told: Option<records::Own>,
+    /// What others may know of this host, since it has been a member.
+    told: Option<Told>,
     supplies: Supplies,
-    /// How long it took until other hosts' last changes counted here, the latest first.
-    delays: VecDeque<Duration>,
-    /// Whether anything has changed since it was tried to have all that the cluster says.
-    pub(super) is_stale: bool,
-    /// Whether anything of this host has, since managers were last asked for what it uses.
+    greetings: Greetings,
+    /// Whether something may have made room, since it was tried to have all that the cluster says.
+    is_stale: bool,
+    /// Whether this host's networks have changed since then.
+    are_networks_others: bool,
+    /// Whether anything of this host has changed since managers were last asked for what it uses.
     pub(super) are_own_others: bool,
 }
 
@@ -78,7 +84,7 @@ impl Cluster {
         own: Fingerprint,
     ) -> Self {
         let peers = peers(&known, own);
-        let (missing, said, remotes, unfit, services, told, supplies, delays) = Default::default();
+        let (missing, said, unfit, services, told, supplies, greetings) = Default::default();
         let (liveness, refused, unheeded) = Default::default();
         Self {
             thread,
@@ -90,19 +96,17 @@ impl Cluster {
             refused,
             said,
             unheeded,
-            remotes,
             unfit,
             services,
             told,
             supplies,
-            delays,
+            greetings,
             is_stale: true,
+            are_networks_others: false,
             are_own_others: true,
         }
     }
-}
 
-impl Cluster {
     /// Takes no part until [`resume`](Self::resume): another process does.
     pub(super) fn pause(&mut self) {
         self.thread.end();
@@ -111,38 +115,59 @@ impl Cluster {
     /// Takes part again, by another thread.
     pub(super) fn resume(&mut self, thread: Thread, news: UnboundedReceiver<News>) {
         (self.thread, self.news, self.told) = (thread, Some(news), None);
-        self.are_own_others = true;
+        (self.are_own_others, self.greetings) = (true, Greetings::default());
     }
 
-    /// What other hosts have said, for another process.
-    pub(super) fn heard(&self) -> Vec<Said> {
-        let hosts = self.said.iter().map(|(&host, records)| Said {
-            host,
-            records: records.clone(),
-            services: self.services.heard(host),
-            remotes: self.remotes.get(&host).cloned().unwrap_or_default(),
-        });
-        hosts.collect()
-    }
-
-    /// The services of other hosts that are in force, for it, too.
+    /// The services of other hosts that are in force, for another process.
     pub(super) fn services_of_others(&self) -> Vec<Value> {
         self.services.bodies().collect()
+    }
+
+    /// Notes what changes, which have begun then, mean for what the cluster says.
+    pub(super) fn note(&mut self, changes: &[Change], begun: Instant) {
+        for change in changes {
+            match change {
+                // They make no room.
+                Change::EndpointAdded(_) | Change::RemoteAdded(_) | Change::ServiceAdded(_) => {
+                    continue;
+                }
+                Change::NetworkAdded(_)
+                | Change::NetworkChanged { .. }
+                | Change::NetworkRemoved(_) => {
+                    self.are_networks_others = true;
+                }
+                Change::ServiceRemoved(old) | Change::ServiceChanged { old, .. }
+                    if !is_of_others(change) =>
+                {
+                    self.services.note_own(&old.spec.name);
+                }
+                _ => {}
+            }
+            self.is_stale = true;
+        }
+        if self.told.is_some() {
+            self.greetings.note(changes, begun);
+        }
     }
 }
 
 impl Daemon {
+    /// What other hosts have said, for another process.
+    pub(super) fn heard(&self) -> Vec<Said> {
+        let hosts = self.cluster.said.iter();
+        hosts.map(|(&host, records)| Said::new(host, records, self.remotes_of(host))).collect()
+    }
+
     /// Notes what other hosts have said to the heddle before, and what it has made of that, to be planned with all else.
     pub(super) fn hear_again(&mut self, said: Vec<Said>, services: Vec<Value>) {
-        for Said { host, records, services, remotes } in said {
-            for (key, body) in &remotes {
-                let place = (Kind::Remote, key.clone());
-                self.stored.insert(place, Stored::Remote(body.clone()));
+        for said in said {
+            self.hear(said.host, said.records(), &BTreeSet::new());
+            for (key, body) in said.remotes {
+                self.stored.insert((Kind::Remote, key), Stored::Remote(body));
             }
-            self.cluster.remotes.insert(host, remotes);
-            self.cluster.said.insert(host, records);
-            self.hear_of_services(host, services);
         }
+        // None of them is new.
+        self.cluster.greetings = Greetings::default();
         self.have_services(services);
     }
 
@@ -164,11 +189,6 @@ impl Daemon {
     /// How many datagrams came to this host as a member which no host of the cluster had sealed, or which said nothing.
     pub fn refused_by_cluster(&self) -> u64 {
         self.cluster.refused
-    }
-
-    /// How long it took until each of other hosts' last changes counted here, but for the time on the wire: the latest first.
-    pub fn delays_of_cluster(&self) -> impl Iterator<Item = Duration> {
-        self.cluster.delays.iter().copied()
     }
 
     /// What becomes known of the cluster, to be given to [`follow_cluster`](Self::follow_cluster). It is there once.
@@ -210,78 +230,116 @@ impl Daemon {
 
     /// Takes up what becomes known: the more at once, the less of it is done one by one.
     pub fn follow_cluster(&mut self, news: impl IntoIterator<Item = News>) {
-        let mut heard = Vec::new();
+        let (mut holds, mut is_of_managers) = (Vec::new(), false);
         for news in news {
             match news {
                 News::Cluster(view) => {
                     self.follow_members(view);
-                    self.cluster.is_stale = true;
+                    (self.cluster.is_stale, is_of_managers) = (true, true);
                 }
-                News::Said(host, said) => {
-                    let records::Said { records, services, is_cut, since, hold } = said;
+                News::Said(host, records::Said { records, awaited, is_cut, hold }) => {
                     if is_cut {
                         self.warn_once(format!(
                             "host {host} of the cluster says too much: not all is taken up"
                         ));
                     }
-                    self.cluster.said.insert(host, records);
-                    self.cluster.unheeded.insert(host);
-                    self.hear_of_services(host, services);
-                    heard.push((since, hold));
+                    self.hear(host, records, &awaited);
+                    holds.push(hold);
                 }
                 News::Liveness(host, liveness) => self.follow_liveness(host, liveness),
                 News::Refused(count) => self.cluster.refused = count,
             }
         }
-        self.fit_in();
+        if is_of_managers {
+            self.attend_networks();
+        }
+        self.follow_said();
+        self.greet(Instant::now());
         // From here on, these hosts are asked for more.
-        for since in heard.into_iter().filter_map(|(since, _)| since) {
-            self.cluster.delays.truncate(DELAYS - 1);
-            self.cluster.delays.push_front(since.elapsed());
+        drop(holds);
+    }
+
+    /// Notes what a host says otherwise than before, but in networks where it is not heard yet.
+    fn hear(&mut self, host: HostId, mut records: Records, awaited: &BTreeSet<u32>) {
+        let Cluster { said, unheeded, services, greetings, .. } = &mut self.cluster;
+        let before = said.remove(&host).unwrap_or_default();
+        records.keep(&before, awaited);
+        said.extend((!records.is_empty()).then(|| (host, records.clone())));
+        let mut do_others_fail = false;
+        for (item, is_there) in records.changes(&before) {
+            match item {
+                Item::Endpoint(record) => {
+                    unheeded.insert((host, record.name.clone()));
+                    if before.endpoints_called(&record.name).next().is_none() {
+                        greetings.expect(host, record);
+                    }
+                }
+                Item::Service(service) => services.hear(host, service, is_there),
+                Item::Failing(_) => do_others_fail = true,
+            }
+        }
+        if do_others_fail {
+            services.hear_of_failing(host, records.failing());
         }
     }
 
-    /// Tries again what other hosts have said and did not fit, if anything has changed since. Every second is often
-    /// enough, since news do it too.
+    /// Sees to what this host has of the cluster, and tries again what other hosts have said and did not fit, if there may
+    /// be room by now. Every second is often enough, since news do it too.
     pub fn fit_in(&mut self) {
-        let is_stale = std::mem::take(&mut self.cluster.is_stale);
-        let are_own_others = std::mem::take(&mut self.cluster.are_own_others);
-        self.attend_networks(are_own_others);
-        if !is_stale {
-            return;
-        }
-        if !self.cluster.missing.is_empty() {
-            self.follow_members(self.cluster.known.clone());
-        }
+        self.attend_networks();
         self.follow_said();
     }
 
     /// Takes up again what is known, after other things have changed.
     pub(super) fn follow_again(&mut self) {
         self.follow_members(self.cluster.known.clone());
-        self.cluster.unheeded.extend(self.cluster.said.keys());
+        self.cluster.are_networks_others = true;
         self.follow_said();
     }
 
-    /// Has the endpoints and services of other hosts that have said something else, or of which not all did fit.
+    /// Has the endpoints and services of other hosts that these have said otherwise, and those for which that makes room.
     fn follow_said(&mut self) {
-        let mut hosts = std::mem::take(&mut self.cluster.unheeded);
-        hosts.extend(self.cluster.unfit.values().map(|(host, _)| *host));
-        self.follow_endpoints(hosts);
+        if std::mem::take(&mut self.cluster.are_networks_others) {
+            self.heed_anew(self.cluster.said.keys().copied().collect());
+            self.cluster.services.unsettle();
+        }
+        self.follow_unheeded();
+        if std::mem::take(&mut self.cluster.is_stale) {
+            if !self.cluster.missing.is_empty() {
+                self.follow_members(self.cluster.known.clone());
+            }
+            self.cluster.unheeded.extend(self.cluster.unfit.keys().cloned());
+            self.cluster.services.try_again();
+            self.follow_unheeded();
+        }
+    }
+
+    fn follow_unheeded(&mut self) {
+        let named = std::mem::take(&mut self.cluster.unheeded);
+        self.follow_endpoints(named);
         self.follow_services();
     }
 
-    /// Tells others of this host's endpoints, if they are others than before. Without others, a change costs nothing here.
+    /// Tells others of this host's records, if they are others than before. Without others, a change costs nothing here.
     pub(super) fn tell_cluster(&mut self) {
-        if self.cluster.known.members.is_empty() {
+        let Cluster { thread, known, told, greetings, .. } = &mut self.cluster;
+        if known.members.is_empty() {
+            (*told, *greetings) = Default::default();
             return;
         }
-        let services = self.cluster.services.own(self.switch.inventory.model());
-        let own = own(self.switch.inventory.model(), services);
-        if self.cluster.told.as_ref() != Some(&own) {
-            self.cluster.thread.tell(own.clone());
-            self.cluster.told = Some(own);
+        let is_first = told.is_none();
+        let told = told.get_or_insert_default();
+        if told.follow(self.switch.inventory.model()) || is_first {
+            thread.tell(told.own.clone());
+            greetings.attend(&told.own.networks);
         }
+    }
+
+    /// The network that has a number on the wire.
+    fn numbered(&self, vni: u32) -> Option<&Network> {
+        let vni = Vni::new(vni)?;
+        let mut networks = self.switch.inventory.model().networks.values();
+        networks.find(|network| network.vni == Some(vni)).map(|network| &**network)
     }
 
     /// Has the hosts of the cluster for peers. What was there by the same name, and not by the configuration file,
@@ -289,7 +347,7 @@ impl Daemon {
     fn follow_members(&mut self, view: View) {
         let wanted = peers(&view, self.fingerprint());
         let is_near = |host: &HostId| view.members.contains_key(host) && view.is_near(*host);
-        self.cluster.said.retain(|host, _| is_near(host));
+        let far: Vec<_> = self.cluster.said.extract_if(.., |host, _| !is_near(host)).collect();
         self.cluster.services.retain(is_near);
         self.cluster.liveness.retain(|host, _| view.members.contains_key(host));
         // What is on a peer that is called otherwise now goes with it, and comes again.
@@ -303,13 +361,12 @@ impl Daemon {
         let moved: Vec<_> =
             renamed.iter().filter_map(|host| self.cluster.said.remove_entry(host)).collect();
         // What is on a peer goes before it.
-        let gone =
-            self.cluster.remotes.keys().filter(|&host| !self.cluster.said.contains_key(host));
-        let gone = gone.copied().collect();
-        self.follow_endpoints(gone);
+        let gone = far.iter().chain(&moved).flat_map(|(host, _)| self.endpoints_of(*host));
+        self.follow_endpoints(gone.collect());
         self.lose_peers(&wanted);
-        self.gain_peers(wanted);
         self.cluster.said.extend(moved);
+        self.heed_anew(renamed);
+        self.gain_peers(wanted);
         self.tell_cluster();
     }
 
@@ -332,6 +389,7 @@ impl Daemon {
     /// Has hosts for peers, but for those that the configuration file names.
     fn gain_peers(&mut self, wanted: BTreeMap<String, Value>) {
         let missing = std::mem::take(&mut self.cluster.missing);
+        let mut gained: BTreeSet<_> = missing.keys().cloned().collect();
         for (name, body) in wanted {
             let is_there = self.stored.contains_key(&(Kind::Peer, name.clone()));
             if is_there && self.cluster.peers.get(&name) == Some(&body) {
@@ -344,19 +402,21 @@ impl Daemon {
             match self.go_on(Kind::Peer, &name, Some(Stored::Peer(body.clone()))) {
                 Ok(()) => {
                     tracing::info!(name, "a host of the cluster is a peer");
-                    let members = &self.cluster.known.members;
-                    let hosts = members.iter().filter(|(_, member)| member.name == name);
-                    self.cluster.unheeded.extend(hosts.map(|(host, _)| host));
+                    gained.insert(name.clone());
                     self.cluster.peers.insert(name, body);
                 }
                 Err(error) => {
                     if missing.get(&name) != Some(&body) {
                         tracing::error!(name, %error, "a host of the cluster is no peer yet");
                     }
+                    gained.remove(&name);
                     self.cluster.missing.insert(name, body);
                 }
             }
         }
+        let members = self.cluster.known.members.iter();
+        let gained = members.filter(|(_, member)| gained.contains(&member.name));
+        self.heed_anew(gained.map(|(host, _)| *host).collect());
     }
 
     /// Takes up whether a host answers. What a dead one has said is kept until it is back, and nothing is sent to it.
@@ -373,9 +433,9 @@ impl Daemon {
             _ if was_dead => tracing::info!(name, "a host of the cluster is back"),
             _ => return,
         }
-        self.cluster.unheeded.insert(host);
+        self.heed_anew(vec![host]);
         // Which backends it does not reach counts no more, or again.
-        self.cluster.is_stale = true;
+        self.cluster.services.do_others_fail = true;
     }
 
     /// Whether another host is dead, as far as this one knows.
@@ -399,7 +459,7 @@ impl Daemon {
 
     /// The endpoints and services of other hosts that the cluster says there are, as they are shown.
     pub(super) fn said(&self) -> HashSet<String> {
-        let all = self.cluster.remotes.values().flat_map(BTreeMap::values);
+        let all = self.remotes().map(|(_, body)| body);
         let shown = |body: &Value| {
             Some(format!("`{}` on `{}`", body["name"].as_str()?, body["peer"].as_str()?))
         };
@@ -451,8 +511,6 @@ impl Daemon {
 
     /// Takes up that only these objects are left.
     pub(super) fn keep_stored(&mut self, stored: Map<(Kind, String), Stored>) {
-        let is_left = |key: &String| stored.contains_key(&(Kind::Remote, key.clone()));
-        self.cluster.remotes.values_mut().for_each(|remotes| remotes.retain(|key, _| is_left(key)));
         self.cluster.services.keep(&stored);
         self.stored = stored;
     }
@@ -461,23 +519,6 @@ impl Daemon {
 /// Whether something is stored here that the cluster says, which is not written to the disk.
 pub(super) fn is_of_cluster(key: &str) -> bool {
     key.contains(OF)
-}
-
-/// What others may know of this host.
-fn own(model: &Model, services: Arc<records::Services>) -> records::Own {
-    let number = |network: &String| model.networks.get(network).and_then(|network| network.vni);
-    let records = model.endpoints.values().filter_map(|endpoint| {
-        Some(Record {
-            vni: number(&endpoint.spec.network)?.to_u32(),
-            name: endpoint.spec.name.clone(),
-            aliases: endpoint.spec.aliases.clone(),
-            addresses: endpoint.addresses.clone(),
-            mac: endpoint.mac.to_string(),
-        })
-    });
-    let networks = model.networks.values().filter_map(|network| Some(network.vni?.to_u32()));
-    let (records, networks) = (records.collect(), networks.collect());
-    records::Own { records, networks, services }
 }
 
 /// Those who share a network with this host, as the API takes peers.

@@ -50,7 +50,7 @@ impl Daemon {
             mtus: switch.ways().mtus().iter().map(|(peer, mtu)| (peer.0, *mtu)).collect(),
             failing: switch.failing(),
             known: Some(View { ring: Ring::default(), ..self.known_of_cluster().clone() }),
-            said: self.cluster.heard(),
+            said: self.heard(),
             services: self.cluster.services_of_others(),
             ..Estate::default()
         };

@@ -44,7 +44,7 @@ impl World {
         configure(&directory, objects);
         let cluster = &self.daemon.cluster;
         let estate = Estate {
-            said: cluster.heard(),
+            said: self.daemon.heard(),
             services: cluster.services_of_others(),
             ..Estate::default()
         };

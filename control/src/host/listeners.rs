@@ -1,14 +1,16 @@
-//! What listeners to multicast say, on its way to control; and what control says to them, on its way
-//! out.
+//! What listeners to multicast say, and other heddles, on its way to control; and what control says to them,
+//! on its way out.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Instant;
 
 use dataplane::drops::{BAD_OFFLOAD, HANDOFF_FULL, NO_HOST_STACK, Reason};
 use dataplane::engine::{Errand, Punted};
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
 use dataplane::wire::checksum;
+use dataplane::wire::greeting::Greeting;
 use dataplane::wire::membership::{self, Heard};
 use pipelines::drops;
 use rtrb::{Consumer, Producer, RingBuffer};
@@ -33,31 +35,69 @@ pub struct Said {
     pub heard: Heard,
 }
 
+/// A greeting of another heddle.
+#[derive(Debug)]
+pub struct Greeted {
+    /// The host stack's port in the network.
+    pub host: PortId,
+    /// The peer's port.
+    pub from: PortId,
+    /// What it says.
+    pub greeting: Greeting,
+    /// When it came.
+    pub came: Instant,
+}
+
 /// What hears messages for control.
 #[derive(Debug)]
 pub(super) struct Ear {
-    ring: Producer<Said>,
+    said: Telling<Said>,
+    greeted: Telling<Greeted>,
+}
+
+/// The way of one kind of them.
+#[derive(Debug)]
+struct Telling<T> {
+    ring: Producer<T>,
     news: Arc<Notify>,
 }
 
 /// Control's end of it.
 #[derive(Debug)]
-pub(super) struct Hearing {
-    ring: Consumer<Said>,
+pub(super) struct Hearing<T> {
+    ring: Consumer<T>,
     news: Arc<Notify>,
 }
 
 /// An ear and what it is heard by.
-pub(super) fn ear() -> (Ear, Hearing) {
-    let (producer, consumer) = RingBuffer::new(HEARD);
-    let news = Arc::new(Notify::new());
-    (Ear { ring: producer, news: Arc::clone(&news) }, Hearing { ring: consumer, news })
+pub(super) fn ear() -> (Ear, Hearing<Said>, Hearing<Greeted>) {
+    let ((said, listeners), (greeted, greetings)) = (way(), way());
+    (Ear { said, greeted }, listeners, greetings)
 }
 
-impl Hearing {
+fn way<T>() -> (Telling<T>, Hearing<T>) {
+    let (producer, consumer) = RingBuffer::new(HEARD);
+    let news = Arc::new(Notify::new());
+    (Telling { ring: producer, news: Arc::clone(&news) }, Hearing { ring: consumer, news })
+}
+
+impl<T> Telling<T> {
+    fn tell(&mut self, message: T) -> Result<(), Reason> {
+        self.ring.push(message).map_err(|_| NO_HOST_STACK)?;
+        self.news.notify_one();
+        Ok(())
+    }
+}
+
+impl<T> Hearing<T> {
     /// The next message, if there is one.
-    pub(super) fn next(&mut self) -> Option<Said> {
+    pub(super) fn next(&mut self) -> Option<T> {
         self.ring.pop().ok()
+    }
+
+    /// Those that are there at this moment.
+    pub(super) fn all(&mut self) -> Vec<T> {
+        (0..self.ring.slots()).filter_map(|_| self.next()).collect()
     }
 
     /// What is notified when there are some.
@@ -66,10 +106,11 @@ impl Hearing {
     }
 }
 
-/// Whether a packet was given for what it says of listeners: all else is for heddle's own station.
+/// Whether a packet was given for what it says to control: all else is for heddle's own station.
 pub(super) fn is_message(packet: &Packet) -> bool {
     // The group bit of the destination (IEEE 802.3, 3.2.3).
     packet.data().first().is_some_and(|first| first & 1 != 0)
+        || Greeting::of(packet.data()).is_some()
 }
 
 impl Ear {
@@ -79,13 +120,14 @@ impl Ear {
     ///
     /// Why it was not: it is none, or nobody takes it.
     pub(super) fn hear(&mut self, Punted { from, packet }: &mut Punted) -> Result<(), Reason> {
+        let (host, from) = (packet.in_port, *from);
+        if let Some(greeting) = Greeting::of(packet.data()) {
+            return self.greeted.tell(Greeted { host, from, greeting, came: Instant::now() });
+        }
         let mut offload = packet.offload;
         checksum::complete(packet.data_mut(), &mut offload).map_err(|_| BAD_OFFLOAD)?;
         let heard = membership::parse(packet.data()).ok_or(drops::BAD_MEMBERSHIP)?;
-        let said = Said { host: packet.in_port, from: *from, heard };
-        self.ring.push(said).map_err(|_| NO_HOST_STACK)?;
-        self.news.notify_one();
-        Ok(())
+        self.said.tell(Said { host, from, heard })
     }
 }
 

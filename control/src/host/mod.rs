@@ -12,7 +12,7 @@
 //! |---|---|---|
 //! | punt rings, one per worker | that worker | the host thread |
 //! | the ring back, to worker 0 | the host thread | worker 0 |
-//! | what listeners to multicast say ([`crate::snoop`]) | the host thread | control |
+//! | what listeners to multicast say ([`crate::snoop`]), and greetings of other heddles | the host thread | control |
 //! | [`Counters`] of a network | the host thread | control |
 //!
 //! Nothing waits for this thread: a full punt ring is a counted drop, and while it is slow or
@@ -48,7 +48,7 @@ use mio::{Poll, Token, Waker};
 use rtrb::{Consumer, Producer, RingBuffer};
 use tokio::sync::Notify;
 
-pub use listeners::Said;
+pub use listeners::{Greeted, Said};
 pub use network::Watch;
 
 use crate::model::Network;
@@ -163,7 +163,8 @@ pub struct Host {
     bell: Arc<Bell>,
     thread: Option<JoinHandle<()>>,
     counters: BTreeMap<PortId, Arc<Counters>>,
-    hearing: Hearing,
+    hearing: Hearing<Said>,
+    greetings: Hearing<Greeted>,
     /// Has it go on, while it rests.
     resting: RefCell<Option<Sender<Left>>>,
 }
@@ -185,7 +186,7 @@ impl Host {
     ) -> io::Result<Self> {
         let Wiring { poll, bell: own, punted } = wiring;
         let (commands, receiver) = channel();
-        let (ear, hearing) = listeners::ear();
+        let (ear, hearing, greetings) = listeners::ear();
         let mut stack = Stack::new(pool, punted, ring, receiver, Some(ear));
         desk.into_iter().for_each(|desk| stack.set_desk(desk));
         let doorbell = Arc::clone(&own);
@@ -194,7 +195,15 @@ impl Host {
             stack.run(poll, &doorbell, &bell, origin);
         })?;
         let (counters, resting) = Default::default();
-        Ok(Self { commands, bell: own, thread: Some(thread), counters, hearing, resting })
+        Ok(Self {
+            commands,
+            bell: own,
+            thread: Some(thread),
+            counters,
+            hearing,
+            greetings,
+            resting,
+        })
     }
 
     /// Makes heddle a host on a network, by its own port there; or changes what it is.
@@ -227,6 +236,16 @@ impl Host {
     /// What is notified when there is something to hear.
     pub fn news(&self) -> Arc<Notify> {
         self.hearing.news()
+    }
+
+    /// The greetings of other heddles that have come since the last time.
+    pub fn greeted(&mut self) -> Vec<Greeted> {
+        self.greetings.all()
+    }
+
+    /// What is notified when there are some.
+    pub fn greetings(&self) -> Arc<Notify> {
+        self.greetings.news()
     }
 
     /// Sends frames in networks, as far as they can wait.

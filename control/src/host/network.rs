@@ -89,7 +89,7 @@ impl Network {
         }
     }
 
-    /// Takes in what a listener to multicast says.
+    /// Takes in what a listener to multicast says, or another heddle.
     pub(super) fn overhear(&self, punted: &mut Punted, ear: &mut Ear) {
         self.counters.received.add(1);
         if let Err(reason) = ear.hear(punted) {

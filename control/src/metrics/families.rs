@@ -256,10 +256,12 @@ fn cluster(page: &mut Page, reading: &Reading) {
     let help = "Datagrams that no host of the cluster had sealed, or that said nothing.";
     page.counters("cluster_refused_datagrams_total", help, [(NONE, refused)]);
     let seconds = |us: u64| [(NONE, Duration::from_micros(us).as_secs_f64())];
-    let help = "Until another host's change counted here: half of the last ones took no longer.";
+    let help = "From an endpoint's creation on another host to a first packet through from here: half of the last ones took no longer.";
     page.gauges("cluster_convergence_median_seconds", help, seconds(convergence.median_us));
     let help = "The same of the slowest one.";
     page.gauges("cluster_convergence_slowest_seconds", help, seconds(convergence.slowest_us));
+    let help = "New endpoints of living hosts to which no packet has got through in ten seconds.";
+    page.counters("cluster_unreached_endpoints_total", help, [(NONE, convergence.unreached)]);
     let pools = || reading.pools.iter().map(|pool| ([("pool", &*pool.of)], pool));
     let help = "What managers have handed out of a pool. Only managers say it.";
     page.gauges("cluster_pool_taken", help, pools().map(|(labels, pool)| (labels, pool.taken)));

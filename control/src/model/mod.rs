@@ -46,6 +46,7 @@ pub use step::Step;
 pub use uplink::Uplink;
 pub use whereabouts::{Resident, Whereabouts};
 
+use crate::config::service::Place;
 use crate::config::{self, OUTSIDE, Outside};
 use crate::shared::Map;
 
@@ -132,6 +133,8 @@ pub struct Model {
     pub whereabouts: Whereabouts,
     /// Names, each with an endpoint whose access rules have it.
     namings: Map<(String, String), ()>,
+    /// Places in segments, without ports, each with a service that has a backend there.
+    backings: Map<(SegmentId, Place, String), ()>,
 }
 
 impl Endpoint {

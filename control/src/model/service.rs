@@ -13,7 +13,9 @@ use dataplane::ids::SegmentId;
 use ipnet::IpNet;
 
 use super::inventory::Planner;
-use super::{Change, Desired, Inventory, Model, Origin, Plan, PlanError, published};
+use super::{
+    Change, Desired, Endpoint, Inventory, Model, Origin, Plan, PlanError, Remote, published,
+};
 use crate::config;
 use crate::config::service::{Listener, Place, State};
 use crate::ipam::{self, Ipam};
@@ -248,11 +250,38 @@ impl Model {
         from.take_while(move |((other, _), _)| *other == segment).map(|(_, service)| service)
     }
 
+    /// The services of which an endpoint or remote that changes is a backend, or was one. Some may come twice.
+    pub fn backed_by(&self, change: &Change) -> Vec<&Arc<Service>> {
+        let here = |one: &Endpoint| places(one.segment, Some(&one.spec.name), &one.addresses);
+        let there = |one: &Remote| places(one.segment, one.spec.name.as_ref(), &one.addresses);
+        let places = match change {
+            Change::EndpointAdded(one) | Change::EndpointRemoved(one) => here(one),
+            Change::EndpointChanged { old, new } => [here(old), here(new)].concat(),
+            Change::RemoteAdded(one) | Change::RemoteRemoved(one) => there(one),
+            Change::RemoteChanged { old, new } => [there(old), there(new)].concat(),
+            _ => Vec::new(),
+        };
+        places.into_iter().flat_map(|(segment, place)| self.backed_at(segment, place)).collect()
+    }
+
+    /// The services that have an endpoint for a backend.
+    pub fn backed_here(&self, endpoint: &Endpoint) -> impl Iterator<Item = &Arc<Service>> {
+        let places = places(endpoint.segment, Some(&endpoint.spec.name), &endpoint.addresses);
+        places.into_iter().flat_map(|(segment, place)| self.backed_at(segment, place))
+    }
+
+    fn backed_at(&self, segment: SegmentId, place: Place) -> impl Iterator<Item = &Arc<Service>> {
+        let from = self.backings.from(&(segment, place.clone(), String::new()));
+        let those = from.take_while(move |((own, at, _), ())| (*own, at) == (segment, &place));
+        those.filter_map(|((.., service), ())| self.services.get(service))
+    }
+
     /// Adds a service, or puts it in the place of the one of its name.
     pub(super) fn put_service(&mut self, service: Arc<Service>) {
         let name = &service.spec.name;
         self.take_service(name);
         self.listening.insert((service.segment, name.clone()), Arc::clone(&service));
+        backings(&service).for_each(|backing| _ = self.backings.insert(backing, ()));
         self.services.insert(name.clone(), service);
     }
 
@@ -260,8 +289,25 @@ impl Model {
     pub(super) fn take_service(&mut self, name: &str) -> Option<Arc<Service>> {
         let service = self.services.remove(name)?;
         self.listening.remove(&(service.segment, name.to_owned()));
+        backings(&service).for_each(|backing| _ = self.backings.remove(&backing));
         Some(service)
     }
+}
+
+/// Where services find somebody.
+fn places(segment: SegmentId, name: Option<&String>, nets: &[IpNet]) -> Vec<(SegmentId, Place)> {
+    let addresses = nets.iter().map(|net| Place::Address(net.addr(), None));
+    addresses.chain(name.cloned().map(Place::Endpoint)).map(|place| (segment, place)).collect()
+}
+
+fn backings(service: &Service) -> impl Iterator<Item = (SegmentId, Place, String)> {
+    service.spec.backends.iter().map(|backend| {
+        let place = match &backend.place {
+            Place::Address(address, _) => Place::Address(*address, None),
+            named => named.clone(),
+        };
+        (service.segment, place, service.spec.name.clone())
+    })
 }
 
 impl Planner<'_> {

@@ -96,6 +96,28 @@ impl Inventory {
     }
 }
 
+impl Plan {
+    /// Makes one plan of steps of remotes, which have nothing to store, and another one that begins where they end. A peer
+    /// changes once, or not at all.
+    pub fn join(&mut self, later: Self) {
+        self.next = later.next;
+        for mut change in later.changes {
+            if let Change::PeerChanged { old, new } = &mut change {
+                let is_its = |earlier: &mut Change| matches!(earlier, Change::PeerChanged { old, .. } if old.id == new.id);
+                if let Some(Change::PeerChanged { old: first, .. }) =
+                    self.changes.extract_if(.., is_its).next()
+                {
+                    *old = first;
+                }
+                if old == new {
+                    continue;
+                }
+            }
+            self.changes.push(change);
+        }
+    }
+}
+
 /// A plan in the making.
 struct Stepper<'a> {
     old: &'a Inventory,

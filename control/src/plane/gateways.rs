@@ -9,7 +9,7 @@ use dataplane::worker::WorkerError;
 use tokio::sync::Notify;
 
 use super::{CountersByWorker, Plane, sum};
-use crate::host::{Counters, Said, Site, Watch};
+use crate::host::{Counters, Greeted, Said, Site, Watch};
 use crate::model::Network;
 use crate::snoop::Outgoing;
 
@@ -55,6 +55,16 @@ impl Plane {
     /// What is notified when there is something to hear.
     pub fn news(&self) -> Arc<Notify> {
         self.host.news()
+    }
+
+    /// The greetings of other heddles that have come since the last time.
+    pub fn greeted(&mut self) -> Vec<Greeted> {
+        self.host.greeted()
+    }
+
+    /// What is notified when there are some.
+    pub fn greetings(&self) -> Arc<Notify> {
+        self.host.greetings()
     }
 
     /// Sends frames in networks.

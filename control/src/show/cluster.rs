@@ -20,7 +20,7 @@ pub struct View {
     pub members: Vec<Member>,
     /// Datagrams that came to this host as a member which no host of the cluster had sealed, or which said nothing.
     pub refused: u64,
-    /// How fast changes of others are taken up.
+    /// How fast new endpoints of others are reached.
     #[serde(default)]
     pub convergence: Convergence,
 }
@@ -52,28 +52,35 @@ pub struct Member {
     pub version: u32,
 }
 
-/// How fast other hosts' changes count here: from when they say them until they are in the tables, but for the time on the
-/// wire.
+/// How long it takes from an endpoint's creation on another host until a first packet gets through from this one.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct Convergence {
-    /// Of how many changes this is: the last ones, but no more than 256.
+    /// Of how many new endpoints this is: the last ones, but no more than 256.
     pub changes: usize,
     /// Half of them took no longer, in microseconds.
     pub median_us: u64,
     /// The slowest one.
     pub slowest_us: u64,
+    /// To how many none has got through in ten seconds, although their hosts were alive.
+    #[serde(default)]
+    pub unreached: u64,
 }
 
 impl Convergence {
-    fn of(delays: impl Iterator<Item = Duration>) -> Self {
+    fn of(delays: impl Iterator<Item = Duration>, unreached: u64) -> Self {
         let mut all: Vec<_> =
             delays.map(|delay| u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)).collect();
         all.sort_unstable();
         let at = |index: usize| all.get(index).copied().unwrap_or_default();
         let changes = all.len();
-        Self { changes, median_us: at(changes / 2), slowest_us: at(changes.saturating_sub(1)) }
+        Self {
+            changes,
+            median_us: at(changes / 2),
+            slowest_us: at(changes.saturating_sub(1)),
+            unreached,
+        }
     }
 }
 
@@ -103,7 +110,8 @@ impl View {
         });
         let members: Vec<_> = members.collect();
         let host = members.iter().find(|member| member.fingerprint == own).map(|own| own.host);
-        let convergence = Convergence::of(daemon.delays_of_cluster());
+        let convergence =
+            Convergence::of(daemon.delays_of_cluster(), daemon.unreached_in_cluster());
         Self { host, members, refused: daemon.refused_by_cluster(), convergence }
     }
 
@@ -166,7 +174,7 @@ mod tests {
             member(2, Role::Manager, false),
             member(3, Role::Worker, false),
         ];
-        let convergence = Convergence::of([3, 1, 2].map(Duration::from_millis).into_iter());
+        let convergence = Convergence::of([3, 1, 2].map(Duration::from_millis).into_iter(), 0);
         assert_eq!((convergence.median_us, convergence.slowest_us), (2_000, 3_000));
         let view = View { host: Some(HostId(2)), members, refused: 0, convergence };
         let text = view.table().to_string();

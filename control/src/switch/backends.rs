@@ -183,7 +183,7 @@ impl Examined {
 /// The services whose backends may be others after a change, or elsewhere.
 pub(super) fn concerned(changes: &[Change], model: &Model) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
-    let mut networks = BTreeSet::new();
+    let (mut networks, mut backed) = (BTreeSet::new(), Vec::new());
     for change in changes {
         match change {
             Change::ServiceAdded(service)
@@ -191,10 +191,10 @@ pub(super) fn concerned(changes: &[Change], model: &Model) -> BTreeSet<String> {
             | Change::ServiceChanged { new: service, .. } => {
                 names.insert(service.spec.name.clone());
             }
-            Change::EndpointAdded(endpoint)
-            | Change::EndpointRemoved(endpoint)
-            | Change::EndpointChanged { new: endpoint, .. } => {
-                networks.insert(&endpoint.spec.network);
+            Change::EndpointAdded(_)
+            | Change::EndpointRemoved(_)
+            | Change::EndpointChanged { .. } => {
+                backed.extend(model.backed_by(change));
             }
             Change::NetworkAdded(network) | Change::NetworkChanged { new: network, .. } => {
                 networks.insert(&network.spec.name);
@@ -204,7 +204,7 @@ pub(super) fn concerned(changes: &[Change], model: &Model) -> BTreeSet<String> {
     }
     let networks = networks.into_iter().filter_map(|name| model.networks.get(name));
     let on_them = networks.flat_map(|network| model.services_of(network.id));
-    let asking = on_them.filter(|service| service.spec.health.is_some());
+    let asking = on_them.chain(backed).filter(|service| service.spec.health.is_some());
     names.extend(asking.map(|service| service.spec.name.clone()));
     names
 }

@@ -12,7 +12,7 @@ use zeroize::Zeroizing;
 use super::File;
 use crate::cluster::HostId;
 use crate::cluster::machine::View;
-use crate::cluster::records::{Record, Services};
+use crate::cluster::records::{Failing, Item, Record, Records, Service};
 use crate::config::Host;
 use crate::config::units::Size;
 use crate::keys::{self, Direction, Material, Sa};
@@ -80,11 +80,43 @@ pub struct Association {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Said {
     pub(crate) host: HostId,
-    pub(crate) records: Vec<Record>,
-    pub(crate) services: Services,
+    records: Vec<Record>,
+    services: Services,
     /// What the records have come to: bodies with the keys of `[[remote]]`, by where they are stored.
     #[serde(default)]
     pub(crate) remotes: BTreeMap<String, Value>,
+}
+
+/// What it has said of services.
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Services {
+    own: Vec<Service>,
+    failing: Vec<Failing>,
+}
+
+impl Said {
+    /// That a host has said this, and what it has come to.
+    pub(crate) fn new(host: HostId, all: &Records, remotes: BTreeMap<String, Value>) -> Self {
+        let mut said = Self { host, records: Vec::new(), services: Services::default(), remotes };
+        for item in all.iter().cloned() {
+            match item {
+                Item::Endpoint(record) => said.records.push(record),
+                Item::Service(service) => said.services.own.push(service),
+                Item::Failing(failing) => said.services.failing.push(failing),
+            }
+        }
+        said
+    }
+
+    /// All that it has said.
+    pub(crate) fn records(&self) -> Records {
+        let endpoints = self.records.iter().cloned().map(Item::Endpoint);
+        let own = self.services.own.iter().cloned().map(Item::Service);
+        endpoints
+            .chain(own)
+            .chain(self.services.failing.iter().cloned().map(Item::Failing))
+            .collect()
+    }
 }
 
 impl Settings {

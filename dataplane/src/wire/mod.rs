@@ -9,6 +9,7 @@ pub mod arp;
 pub mod checksum;
 pub mod esp;
 pub mod ethernet;
+pub mod greeting;
 pub mod gro;
 pub mod gso;
 pub mod icmp;

@@ -236,6 +236,21 @@ impl<'l> Cluster<'l> {
             let new = this.plug(3)?;
             let took = this.reach(4, new)?;
             Ok((true, format!("first packet after {} ms", took.as_millis())))
+        })?;
+        self.check("hosts measure that themselves", |this| {
+            let shown = |this: &Self, key: &str| -> Result<u64, Error> {
+                let shown =
+                    shown::topic(&this.heddle, &network::api(this.lab, &this.hosts[0]), "cluster")?;
+                shown["convergence"][key].as_u64().ok_or_else(|| Error::Shown(shown.to_string()))
+            };
+            // The first host has been there for all but its own.
+            let others = this.containers.len() as u64 - 1;
+            this.wait("every container is greeted", |this| Ok(shown(this, "changes")? == others))?;
+            let [median, slowest] =
+                [shown(this, "median_us")?, shown(this, "slowest_us")?].map(Duration::from_micros);
+            let note =
+                format!("from creation to a first packet {median:.1?}, at most {slowest:.1?}");
+            Ok((shown(this, "unreached")? == 0, note))
         })
     }
 

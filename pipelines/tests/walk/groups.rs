@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use dataplane::ids::{MacAddr, PortId};
+use dataplane::wire::greeting::Greeting;
 use dataplane::wire::{igmp, mld};
 use etherparse::{IpNumber, PacketBuilder};
 use pipelines::address::Neighbor;
@@ -127,4 +128,17 @@ fn peers_speak_for_their_listeners() {
     bench.change(|tables| tables.segments.row_mut(GUARDED.index()).snooping = None);
     let unheard = bench.send(UNDERLAY.0, &vxlan_from(THERE[0], &query));
     assert_eq!(unheard.dropped, ["spoofed_remote"], "where nobody hears it");
+}
+
+#[test]
+fn greetings_of_peers_reach_heddle_alone_within_their_limit() {
+    let mut bench = Bench::with(snooped);
+    let hello = Greeting::Hello { to: mac(0) };
+    let mut from_peer = |inner: &[u8]| bench.send(UNDERLAY.0, &vxlan_from(THERE[0], inner));
+    assert_eq!(from_peer(&hello.frame(mac(99))).dropped, ["spoofed_remote"]);
+    assert_eq!(from_peer(&hello.frame(STATION)[..20]).dropped, ["spoofed_remote"]);
+    let many: Vec<_> = (0..9).map(|_| from_peer(&hello.frame(STATION))).collect();
+    assert_eq!(many[0].punted, 1);
+    assert!(many.iter().all(|one| one.punted + one.dropped.len() == 1));
+    assert_eq!(many[8].dropped, ["punt_limit"]);
 }

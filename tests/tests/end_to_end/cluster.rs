@@ -9,12 +9,12 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use dataplane::device::netns::Netns;
-use perf::lab::overlay::{By, Family, Plan};
+use perf::lab::overlay::{By, Family, Plan, Topology};
 use perf::lab::traffic::ping::ping;
 use perf::lab::underlay::{DEVICE, Underlay};
 use serde_json::{Value, json};
 use tests::greeter::{carry, connect, greeted, serve, speak};
-use tests::{End, PATIENCE, Sites, eventually};
+use tests::{End, PATIENCE, Paced, Sites, eventually};
 
 /// How long managers may take to agree on who leads them, and to do what was asked for.
 const ELECTION: Duration = Duration::from_secs(60);
@@ -233,6 +233,63 @@ fn a_network_is_made_on_one_host_and_used_on_all() {
     eventually("it is gone", PATIENCE, || {
         (!run(&sites, 0, &["network", "ls"]).contains("app")).then_some(())
     });
+}
+
+/// Has a router drop what hosts send each other for their containers, or no longer. They go on talking.
+fn filter(router: &Netns, drops: bool) {
+    let rules = "add table inet filter; add chain inet filter f { type filter hook forward priority 0; }; \
+                 add rule inet filter f udp dport { 4789, 4500 } drop; add rule inet filter f meta l4proto esp drop";
+    let rules = if drops { rules } else { "delete table inet filter" };
+    let output = router.run(|| Command::new("nft").arg(rules).output()).unwrap().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[test]
+fn the_time_until_a_first_packet_gets_through_is_measured() {
+    const BLOCKED: Duration = Duration::from_millis(700);
+    for kind in [&[][..], &["--encrypted"]] {
+        let plan = Plan::new("", Underlay { routed: true, ..Underlay::default() });
+        let plan = plan.host(By::Heddle, 1).host(By::Heddle, 4);
+        let mut sites = Sites::start(plan.clone());
+        (0..2).for_each(|host| sites.reconfigure(host, |text| bare(&text)));
+        gather(&sites, 2, plan.host_address(0));
+        run(&sites, 0, &[&["network", "create", "app", "--driver", "overlay"], kind].concat());
+        plug(&sites, (0, 0), "app");
+        wait_for_network(&sites, 1, "app");
+        let shown = |host, key: &str| status(&sites, host)["convergence"][key].as_u64().unwrap();
+        let router = sites.topology().wire().router(0).unwrap().netns();
+        // The first one on its host waits for peers and keys; the last one for the router.
+        for member in 1..=3 {
+            let (begun, is_blocked) = (Instant::now(), member == 3);
+            is_blocked.then(|| filter(router, true));
+            let address = plug(&sites, (1, member), "app");
+            if is_blocked {
+                std::thread::sleep(BLOCKED);
+                assert_eq!(shown(0, "changes"), 2, "it is in the tables, and no packet gets there");
+                filter(router, false);
+            }
+            let is_measured = || (shown(0, "changes") == member as u64).then_some(());
+            eventually("a first packet gets through", PATIENCE, is_measured);
+            let took = begun.elapsed();
+            assert_eq!(echoes_lost(&sites, 0, address), 0, "so do a container's from then on");
+            let [median, slowest] =
+                ["median_us", "slowest_us"].map(|key| Duration::from_micros(shown(0, key)));
+            println!(
+                "figure: {kind:?}, {member} endpoints: median {median:.1?}, slowest {slowest:.1?}"
+            );
+            assert!(median > Duration::ZERO && (!is_blocked || (BLOCKED..took).contains(&slowest)));
+        }
+        assert_eq!(shown(1, "changes"), 0, "the first container was there before this host");
+        assert_eq!(
+            [0, 1].map(|host| (shown(host, "unreached"), sites.drops(host, "spoofed_remote"))),
+            [(0, 0); 2]
+        );
+        if kind.is_empty() {
+            filter(router, true);
+            plug(&sites, (1, 4), "app");
+            eventually("none does", ELECTION, || (shown(0, "unreached") == 1).then_some(()));
+        }
+    }
 }
 
 /// What a name stands for in a container, as a server says.
@@ -485,6 +542,29 @@ fn hosts_are_upgraded_one_by_one() {
     }
     run(&sites, 1, &["cluster", "rotate-keys"]);
     sites.transfer(Family::V4);
+}
+
+/// The next heddle hears of one network after the other.
+#[test]
+fn nothing_is_lost_in_any_network_when_another_heddle_takes_over() {
+    let plan = Plan { has_open: true, ..Plan::pair("", Underlay::default(), [By::Heddle; 2]) };
+    let mut sites = Sites::start(plan.clone());
+    (0..2).for_each(|host| sites.reconfigure(host, |text| alone(&text)));
+    gather(&sites, 2, plan.host_address(0));
+    let pairs =
+        [Topology::pair, Topology::open_pair].map(|pair| pair(sites.topology(), 0, 1, Family::V4));
+    for pair in &pairs {
+        let lost = || ping(pair.client, pair.address, 3, 56, sites.cancel()).unwrap().lost();
+        eventually("packets get through", PATIENCE, || (lost() == 0).then_some(()));
+    }
+    let flows = pairs.map(|pair| Paced::start(&pair, Duration::from_millis(1)));
+    for host in [0, 1, 0] {
+        sites.hand_over(host);
+        let is_back = || (state(&sites, host, 1 - host) == "alive").then_some(());
+        eventually("it hears the other one", PATIENCE, is_back);
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    assert_eq!(flows.map(|flow| flow.stop().lost().len()), [0, 0]);
 }
 
 /// A small disk in the place of a directory, until it is dropped.

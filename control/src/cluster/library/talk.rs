@@ -13,7 +13,7 @@ use super::super::envoy::{PATIENCE, PAUSE};
 use super::super::line::Line;
 use super::super::records::Said;
 use super::super::relays::{Wanted, Whose};
-use super::super::sheet::{Edition, Part, Source};
+use super::super::sheet::{Edition, Part, Source, Unsound};
 use super::{Answer, Asked, Library, Question, REVIEW};
 
 /// About how long it takes to read an octet.
@@ -69,39 +69,40 @@ impl Talk {
         Question { known: self.known, networks }
     }
 
-    /// Takes up what the other host has answered. Answers who has said something else, and since when, if that is known.
+    /// Takes up what the other host has answered. Who says something else is told at once, since nobody may wait for the rest.
     pub(super) async fn take(
         &mut self,
         library: &Library,
         answer: Answer,
-    ) -> BTreeMap<HostId, Option<Instant>> {
-        let (mut hosts, mut last) = (BTreeMap::new(), None);
+        mut tell: impl FnMut(HostId),
+    ) {
+        let mut last = None;
         let octets: usize = answer.sheets.iter().map(Part::size).sum();
         let reading = READING * u32::try_from(octets).unwrap_or(u32::MAX);
         (self.known, self.spent) = (answer.edition, reading);
         for part in answer.sheets {
-            let Part { source, edition, is_whole, age, .. } = part;
+            let Part { source, edition, is_whole, .. } = part;
             if last.replace(source) >= Some(source) {
                 break;
             }
             let begun = Instant::now();
             self.doubts.remove(&source);
             match library.take(part) {
-                Ok(true) => {
-                    _ = hosts.insert(source.host, age.and_then(|age| begun.checked_sub(age)))
-                }
+                Ok(true) => tell(source.host),
                 Ok(false) => {}
                 Err(error) => {
                     tracing::debug!(?source, %error, "a sheet does not fit");
                     self.known = None;
                     self.doubts.insert(source, is_whole.then_some(edition));
-                    hosts.insert(source.host, None);
+                    // Of any other, nobody knows whose it is.
+                    if matches!(error, Unsound::Long) {
+                        tell(source.host);
+                    }
                 }
             }
             self.spent += begun.elapsed();
             yield_now().await;
         }
-        hosts
     }
 }
 
@@ -143,12 +144,12 @@ pub(in crate::cluster) async fn listen(
             continue;
         };
         let mut holds = Vec::new();
-        for (host, since) in talk.take(library, answer).await {
+        let tell = |host| {
             let (hold, counts) = oneshot::channel();
-            let since = since.map(Instant::into_std);
-            tell(host, Said { since, hold: Some(hold), ..library.said(host) });
+            tell(host, Said { hold: Some(hold), ..library.said(host) });
             holds.push(counts);
-        }
+        };
+        talk.take(library, answer, tell).await;
         for counts in holds {
             // It is never sent anything.
             let _ = counts.await;

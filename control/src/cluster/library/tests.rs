@@ -1,5 +1,6 @@
 use std::sync::LazyLock;
 
+use dataplane::alloc::allocations;
 use proptest::prelude::*;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::watch;
@@ -7,7 +8,8 @@ use tokio::time::advance;
 
 use super::super::certificate::Authority;
 use super::super::hostile::sealed;
-use super::super::records::Record;
+use super::super::presence::Presence;
+use super::super::records::{Item, Record};
 use super::super::relays::Wanted;
 use super::talk::Talk;
 use super::*;
@@ -35,7 +37,14 @@ fn record(vni: u32, name: impl ToString, at: u8) -> Record {
 
 fn own(records: impl IntoIterator<Item = Record>) -> Own {
     let networks = [0, 2, VNI].into();
-    Own { records: records.into_iter().collect(), networks, ..Own::default() }
+    Own { records: records.into_iter().collect(), networks }
+}
+
+/// The first host's endpoints as a library has them, by network and name.
+fn heard(library: &Library) -> Vec<Record> {
+    let mut all: Vec<_> = library.said(FIRST).records.endpoints().cloned().collect();
+    all.sort_by_key(|record| record.vni);
+    all
 }
 
 /// These hosts are in each of the networks.
@@ -75,7 +84,7 @@ async fn ask(asker: &Library, other: &Library, whose: Whose, talk: &mut Talk) {
     for times in 0.. {
         let Some(answer) = answered(asker, other, whose, talk) else { return };
         assert!(times < 5, "{answer:?} once more");
-        talk.take(asker, answer).await;
+        talk.take(asker, answer, drop).await;
     }
 }
 
@@ -112,12 +121,50 @@ proptest! {
                     }
                     ask(asker, other, whose, talk).await;
                     prop_assert!(talk.doubts.is_empty());
-                    prop_assert_eq!(&asker.said(FIRST).records, &wanted);
+                    prop_assert_eq!(&heard(asker), &wanted);
                 }
             }
             Ok(())
         })?;
     }
+}
+
+/// Also while those that are gone are forgotten.
+#[test]
+fn a_change_costs_the_same_however_much_a_host_says() {
+    let cost = |count: usize| {
+        run(async {
+            let [first, other] = [FIRST, LAST].map(library);
+            let mut own = own((0..count).map(|number| record(VNI, number, 1)));
+            let mut talk = Talk::default();
+            let mut change = async |item: Item, is_there| {
+                let before = allocations();
+                if is_there {
+                    own.records.put(item)
+                } else {
+                    own.records.remove(&item)
+                }
+                first.publish(own.clone());
+                ask(&other, &first, Whose::Own, &mut talk).await;
+                let said = other.said(FIRST);
+                let cost = allocations() - before;
+                assert!(talk.doubts.is_empty() && said.records == own.records);
+                cost
+            };
+            let mut costs = Vec::new();
+            for number in 0..=200 {
+                let item = Item::Endpoint(record(VNI, format!("{number}-new"), 2));
+                costs.extend([change(item.clone(), true).await, change(item, false).await]);
+            }
+            // The first one brings all.
+            costs.iter().skip(1).sum::<u64>() / 400
+        })
+    };
+    let [few, many] = [100, 5_000].map(cost);
+    println!(
+        "figure: one of 100 records goes to another host by {few} allocations, of 5,000 by {many}"
+    );
+    assert!(few > 0 && many < 2 * few, "{many} and {few}");
 }
 
 fn reword(part: &mut Part, before: &str, after: &str) {
@@ -146,15 +193,15 @@ fn nobody_changes_what_another_one_says() {
             let mut part = part.clone();
             change(&mut part);
             last.take(part).unwrap_err();
-            assert_eq!(last.said(FIRST).records, []);
+            assert_eq!(heard(&last), []);
         }
         assert!(last.take(part.clone()).unwrap());
-        assert_eq!(last.said(FIRST).records.len(), 2);
+        assert_eq!(heard(&last).len(), 2);
         first.publish(own([]));
         ask(&relay, &first, Whose::Own, &mut Talk::default()).await;
         ask(&last, &relay, Whose::All, &mut Talk::default()).await;
         assert!(!last.take(part.clone()).unwrap(), "what is old does not come back");
-        assert_eq!(last.said(FIRST).records, []);
+        assert_eq!(heard(&last), []);
     });
 }
 
@@ -175,11 +222,11 @@ fn what_does_not_fit_is_left_alone() {
                 .find(is_it)
                 .into_iter()
                 .for_each(|part| part.edition.number += 1);
-            talk.take(&last, answer).await;
+            talk.take(&last, answer, drop).await;
         }
-        assert_eq!(last.said(FIRST).records, [record(VNI, "b", 2)]);
+        assert_eq!(heard(&last), [record(VNI, "b", 2)]);
         ask(&last, &relay, Whose::All, &mut Talk::default()).await;
-        assert_eq!(last.said(FIRST).records.len(), 2);
+        assert_eq!(heard(&last).len(), 2);
     });
 }
 
@@ -189,19 +236,62 @@ fn only_those_count_who_are_in_a_network() {
     run(async {
         let [first, other] = [FIRST, LAST].map(library);
         first.publish(own([record(VNI, "a", 1)]));
-        other.follow(present(&[]));
+        other.follow(present(&[]), Stays::default());
         ask(&other, &first, Whose::Own, &mut Talk::default()).await;
-        assert_eq!(other.said(FIRST).records, []);
-        assert_eq!(other.follow(present(&[FIRST])), [FIRST].into());
-        assert_eq!(other.said(FIRST).records.len(), 1);
-        assert_eq!(other.follow(present(&[RELAY])), [FIRST].into());
-        assert_eq!(other.said(FIRST).records, []);
-        // It is back, without what it had, and has not said so yet.
-        first.publish(own([record(VNI, "b", 2)]));
-        other.follow(present(&[FIRST]));
-        assert_eq!(other.said(FIRST).records, []);
-        ask(&other, &first, Whose::Own, &mut Talk::default()).await;
-        assert_eq!(other.said(FIRST).records, [record(VNI, "b", 2)]);
+        assert_eq!(heard(&other), []);
+        assert_eq!(other.follow(present(&[FIRST]), Stays::default()), [FIRST].into());
+        assert_eq!(heard(&other).len(), 1);
+        assert_eq!(other.follow(present(&[RELAY]), Stays::default()), [FIRST].into());
+        assert_eq!(heard(&other), []);
+    });
+}
+
+/// Also where a relay has missed that it was away.
+#[test]
+fn what_a_host_had_before_it_left_does_not_come_back_with_it() {
+    run(async {
+        let [first, relay, last] = [FIRST, RELAY, LAST].map(library);
+        let mut presence = Presence::default();
+        let follow = |presence: &Presence, host, library: &Library| {
+            library.follow(Some(presence.around(host)), presence.stays(host));
+        };
+        let pass_on = async || {
+            ask(&relay, &first, Whose::Own, &mut Talk::default()).await;
+            ask(&last, &relay, Whose::All, &mut Talk::default()).await;
+        };
+        [FIRST, RELAY, LAST].into_iter().for_each(|host| presence.attend(host, own([]).networks));
+        first.publish(own([record(0, "stays", 1), record(VNI, "a", 2)]));
+        pass_on().await;
+        first.publish(own([record(0, "stays", 1), record(VNI, "a", 2), record(VNI, "b", 3)]));
+        ask(&relay, &first, Whose::Own, &mut Talk::default()).await;
+        for networks in [[0, 2].into(), own([]).networks] {
+            presence.attend(FIRST, networks);
+            follow(&presence, LAST, &last);
+            ask(&last, &relay, Whose::All, &mut Talk::default()).await;
+            assert_eq!(heard(&last), [record(0, "stays", 1)]);
+        }
+        let now = [record(0, "stays", 1), record(VNI, "c", 4)];
+        first.publish(own(now.clone()));
+        follow(&presence, FIRST, &first);
+        pass_on().await;
+        assert_eq!(heard(&last), now);
+    });
+}
+
+#[test]
+fn a_host_is_awaited_in_its_networks_until_it_is_heard_there_or_leaves() {
+    run(async {
+        let [first, other] = [FIRST, LAST].map(library);
+        other.follow(present(&[FIRST]), Stays::default());
+        let mut answer = answered(&other, &first, Whose::Own, &Talk::default()).unwrap();
+        answer.sheets.pop();
+        let mut awaited = Vec::new();
+        Talk::default().take(&other, answer, |host| awaited.push(other.said(host).awaited)).await;
+        assert_eq!(awaited, [[2, VNI].into(), [VNI].into()]);
+        let mut fewer = present(&[FIRST]).unwrap();
+        fewer.insert(VNI, [].into());
+        assert_eq!(other.follow(Some(fewer), Stays::default()), [FIRST].into());
+        assert_eq!(other.said(FIRST).awaited, [].into());
     });
 }
 
@@ -211,10 +301,10 @@ fn only_those_hear_who_are_in_a_network() {
         let [first, other] = [FIRST, LAST].map(library);
         first.publish(own([record(VNI, "a", 1)]));
         let mut talk = Talk::default();
-        for (hosts, heard) in [(&[RELAY][..], 0), (&[LAST, RELAY], 1)] {
-            first.follow(present(hosts));
+        for (hosts, count) in [(&[RELAY][..], 0), (&[LAST, RELAY], 1)] {
+            first.follow(present(hosts), Stays::default());
             ask(&other, &first, Whose::Own, &mut talk).await;
-            assert_eq!(other.said(FIRST).records.len(), heard);
+            assert_eq!(heard(&other).len(), count);
         }
     });
 }
@@ -226,13 +316,13 @@ fn who_has_said_nothing_else_for_long_is_heard() {
         first.publish(own([record(VNI, "a", 1), record(VNI, "b", 2)]));
         ask(&before, &first, Whose::Own, &mut Talk::default()).await;
         advance(2 * GRACE).await;
-        first.follow(present(&[RELAY, LAST]));
+        first.follow(present(&[RELAY, LAST]), Stays::default());
         ask(&after, &first, Whose::Own, &mut Talk::default()).await;
-        assert_eq!(after.said(FIRST).records.len(), 2);
+        assert_eq!(heard(&after).len(), 2);
         first.publish(own([record(VNI, "b", 2)]));
         let mut talk = Talk::default();
         ask(&before, &first, Whose::Own, &mut talk).await;
-        assert_eq!(before.said(FIRST).records, [record(VNI, "b", 2)]);
+        assert_eq!(heard(&before), [record(VNI, "b", 2)]);
         assert!(talk.doubts.is_empty());
     });
 }
@@ -253,7 +343,7 @@ fn who_comes_back_to_a_network_is_heard() {
         first.publish(own([record(VNI, "b", 2)]));
         let mut talk = Talk::default();
         ask(&other, &first, Whose::Own, &mut talk).await;
-        assert_eq!(other.said(FIRST).records, [record(VNI, "b", 2)]);
+        assert_eq!(heard(&other), [record(VNI, "b", 2)]);
         assert!(talk.doubts.is_empty());
     });
 }
@@ -274,7 +364,7 @@ fn who_wants_to_hear_of_another_network_does_at_once() {
             // While the news are taken up.
             wants.send_replace([(0, Whose::Own), (VNI, Whose::Own)].into());
             drop(first);
-            heard.recv().await.unwrap().records.len()
+            heard.recv().await.unwrap().records.iter().count()
         };
         tokio::select! {
             () = listening => unreachable!("it listens on and on"),
@@ -302,7 +392,7 @@ fn nobody_is_listened_to_without_end() {
                 ask(&other, &first, Whose::Own, &mut Talk::default()).await;
             }
             let said = other.said(FIRST);
-            assert_eq!((said.records.len(), said.is_cut), heard, "{names:?}");
+            assert_eq!((said.records.iter().count(), said.is_cut), heard, "{names:?}");
         }
     });
 }

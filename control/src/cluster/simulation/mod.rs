@@ -189,24 +189,24 @@ impl Drop for Named {
     }
 }
 
+/// Lives through a history for each seed, on all cores.
+pub(super) fn each(seeds: &Range<u64>, live: impl Fn(u64) + Sync) {
+    let next = AtomicU64::new(seeds.start);
+    let all = || std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
+    let work = || all().take_while(|seed| seeds.contains(seed)).for_each(&live);
+    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+    std::thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(work)));
+}
+
 #[test]
 fn nothing_is_given_twice_whatever_goes_wrong() {
-    let (seeds, next) = (seeds(100), AtomicU64::new(0));
-    let (heard, containers) = (AtomicUsize::new(0), AtomicUsize::new(0));
-    let live = || {
-        loop {
-            let seed = seeds.start + next.fetch_add(1, Ordering::Relaxed);
-            if !seeds.contains(&seed) {
-                return;
-            }
-            let _named = Named(seed);
-            let history = history(seed);
-            heard.fetch_add(history.heard.len(), Ordering::Relaxed);
-            containers.fetch_add(history.containers, Ordering::Relaxed);
-        }
-    };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(live)));
+    let (seeds, heard, containers) = (seeds(100), AtomicUsize::new(0), AtomicUsize::new(0));
+    each(&seeds, |seed| {
+        let _named = Named(seed);
+        let history = history(seed);
+        heard.fetch_add(history.heard.len(), Ordering::Relaxed);
+        containers.fetch_add(history.containers, Ordering::Relaxed);
+    });
     let (count, heard, containers) = (seeds.count(), heard.into_inner(), containers.into_inner());
     println!("figure: {count} histories, {heard} requests, {containers} containers");
     assert!(heard > 5 * count && containers > 5 * count, "hardly anything happens");

@@ -11,7 +11,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::cluster::allocations::Refusal;
-use crate::cluster::records::Record;
+use crate::cluster::records::{Item, Record};
 use crate::cluster::{HostId, PORT};
 
 /// How long anything may take: an election, at the most.
@@ -24,7 +24,7 @@ struct Host {
     news: UnboundedReceiver<News>,
     known: View,
     records: BTreeMap<HostId, Vec<Record>>,
-    services: BTreeMap<HostId, records::Services>,
+    services: BTreeMap<HostId, Vec<Item>>,
     liveness: BTreeMap<HostId, Liveness>,
     refused: u64,
 }
@@ -87,8 +87,10 @@ impl Host {
             match self.news.try_recv() {
                 Ok(News::Cluster(view)) => self.known = view,
                 Ok(News::Said(host, said)) => {
-                    self.records.insert(host, said.records);
-                    self.services.insert(host, said.services);
+                    self.records.insert(host, said.records.endpoints().cloned().collect());
+                    let others =
+                        said.records.iter().filter(|item| !matches!(item, Item::Endpoint(_)));
+                    self.services.insert(host, others.cloned().collect());
                 }
                 Ok(News::Liveness(host, liveness)) => _ = self.liveness.insert(host, liveness),
                 Ok(News::Refused(count)) => self.refused = count,
@@ -198,12 +200,12 @@ fn records(vni: u32, count: u8) -> Vec<Record> {
 }
 
 fn own(networks: &[u32], records: Vec<Record>) -> records::Own {
-    let services = said(networks).into();
-    records::Own { records, networks: networks.iter().copied().collect(), services }
+    let records = records.into_iter().map(Item::Endpoint).chain(said(networks)).collect();
+    records::Own { records, networks: networks.iter().copied().collect() }
 }
 
 /// A service in each network, with a backend that fails.
-fn said(networks: &[u32]) -> records::Services {
+fn said(networks: &[u32]) -> Vec<Item> {
     let own = networks.iter().map(|&vni| {
         let body = serde_json::json!({ "name": format!("in-{vni}") });
         records::Service { vni, body }
@@ -212,7 +214,7 @@ fn said(networks: &[u32]) -> records::Services {
         let (service, backend) = (format!("in-{vni}"), "web".to_owned());
         records::Failing { vni, service, backend }
     });
-    records::Services { own: own.collect(), failing: failing.collect() }
+    failing.map(Item::Failing).chain(own.map(Item::Service)).collect()
 }
 
 #[test]

@@ -5,10 +5,9 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::{Daemon, Error, Kind, OF};
+use super::{Daemon, Error, Kind, OF, is_of_cluster};
 use crate::cluster::HostId;
 use crate::cluster::records::Record;
-use crate::cluster::roster::Member;
 use crate::config;
 use crate::model::{Desired, Origin, PlanError, Stored};
 
@@ -16,52 +15,62 @@ use crate::model::{Desired, Origin, PlanError, Stored};
 const STEP: usize = 100;
 const FEWEST: usize = 16;
 
-impl Daemon {
-    /// Has the endpoints of hosts for remotes: many by one plan of the whole, and few step by step.
-    pub(super) fn follow_endpoints(&mut self, hosts: BTreeSet<HostId>) {
-        let wanted = hosts.into_iter().map(|host| (host, self.remotes_of(host)));
-        let wanted: BTreeMap<_, _> = wanted.collect();
-        let none = BTreeMap::new();
-        let steps = wanted.iter().map(|(host, wanted)| {
-            let there = self.cluster.remotes.get(host).unwrap_or(&none);
-            let same = wanted.iter().filter(|(key, body)| there.get(*key) == Some(*body)).count();
-            wanted.len().max(there.len()) - same
-        });
-        if steps.sum::<usize>() > FEWEST.max(self.stored.len() / STEP) {
-            self.take_remotes(&wanted);
-        }
-        // What moves goes before it comes.
-        wanted.iter().for_each(|(host, wanted)| self.lose_remotes(*host, wanted));
-        wanted.into_iter().for_each(|(host, wanted)| self.gain_remotes(host, wanted));
-    }
+/// An endpoint of another host, by its name there.
+pub(super) type Named = (HostId, String);
 
-    /// Has those remotes of hosts, and no others, that fit beside what there is, by one plan. What is there as it is wanted
-    /// stays: who has an address keeps it.
-    fn take_remotes(&mut self, wanted: &BTreeMap<HostId, BTreeMap<String, Value>>) {
-        let mut stored = self.stored.clone();
-        for (host, wanted) in wanted {
-            let there = self.cluster.remotes.get(host).into_iter().flatten();
-            for (key, _) in there.filter(|&(key, body)| wanted.get(key) != Some(body)) {
-                stored.remove(&(Kind::Remote, key.clone()));
+/// What is to be stored by a key instead of what is.
+type Wanted = (String, Option<Stored>);
+
+impl Daemon {
+    /// Has these endpoints for remotes, as their hosts say them by now: many by one plan of the whole, and few by steps.
+    /// Either way the tables change once, unless something does not fit.
+    pub(super) fn follow_endpoints(&mut self, named: BTreeSet<Named>) {
+        let mut wanted: Vec<_> = named.into_iter().map(|one| (self.wanted(&one), one)).collect();
+        // What moves goes before it comes.
+        wanted.sort_by_key(|((_, object), _)| object.is_some());
+        let all = wanted.iter().map(|(wanted, _)| wanted);
+        let news: Vec<_> = all.filter(|wanted| !self.has(wanted)).cloned().collect();
+        if news.len() > FEWEST.max(self.stored.len() / STEP) {
+            self.take_remotes(news);
+        } else {
+            self.step_together(news);
+        }
+        for (wanted, named) in wanted {
+            let before = self.cluster.unfit.remove(&named);
+            if self.has(&wanted) {
+                continue;
+            }
+            let (key, object) = wanted;
+            let Err(error) = self.go_on(Kind::Remote, &key, object.clone()) else { continue };
+            if before.as_ref() != Some(&object) {
+                tracing::warn!(key, %error, "what another host says of an endpoint does not fit yet");
+            }
+            self.cluster.unfit.insert(named, object);
+            // What it was before is not so any more.
+            if !self.has(&(key.clone(), None)) {
+                let _ = self.go_on(Kind::Remote, &key, None);
             }
         }
+    }
+
+    /// Has those remotes that fit beside what there is, by one plan. What is not among them stays: who has an address
+    /// keeps it.
+    fn take_remotes(&mut self, wanted: Vec<Wanted>) {
+        let mut stored = self.stored.clone();
+        wanted.iter().for_each(|(key, _)| _ = stored.remove(&(Kind::Remote, key.clone())));
         let objects: Vec<_> = stored.values().cloned().collect();
         let (mut desired, _) = Desired::new(&self.config, &objects);
         let mut new = HashMap::new();
-        for (key, body) in wanted.values().flatten() {
-            let place = (Kind::Remote, key.clone());
-            let remote = config::Remote::from_json(body.clone()).map(Arc::new);
-            let Some(remote) = remote.ok().filter(|_| !stored.contains_key(&place)) else {
-                continue;
-            };
-            if desired.add_remote(Origin::Api, Arc::clone(&remote)).is_ok() {
-                new.insert(remote.to_string(), place.clone());
-                stored.insert(place, Stored::Remote(body.clone()));
+        for (key, object) in wanted.into_iter().filter_map(|(key, object)| Some((key, object?))) {
+            let Ok(remote) = config::Remote::from_json(object.body().clone()) else { continue };
+            let shown = remote.to_string();
+            if desired.add_remote(Origin::Api, Arc::new(remote)).is_ok() {
+                new.insert(shown, (Kind::Remote, key.clone()));
+                stored.insert((Kind::Remote, key), object);
             }
         }
-        while let Err(error) = self.go_on_with(&stored) {
-            // Some have addresses that endpoints of this host were given.
-            let Error::Plan(errors) = error else { return };
+        // Some have addresses that endpoints of this host were given.
+        while let Err(Error::Plan(errors)) = self.go_on_with(&stored) {
             let refused = errors.iter().filter_map(|error| match error {
                 PlanError::RemoteAddress { remote, .. } => new.remove(remote),
                 _ => None,
@@ -70,82 +79,73 @@ impl Daemon {
                 return;
             }
         }
-        self.cluster.remotes.extend(wanted.clone());
-        self.keep_stored(stored);
     }
 
-    /// Does without those remotes of a host that are not wanted any more.
-    fn lose_remotes(&mut self, host: HostId, wanted: &BTreeMap<String, Value>) {
-        let there = self.cluster.remotes.get(&host).into_iter().flat_map(BTreeMap::keys);
-        for key in there.filter(|&key| !wanted.contains_key(key)).cloned().collect::<Vec<_>>() {
-            match self.go_on(Kind::Remote, &key, None) {
-                Ok(()) => _ = self.cluster.remotes.get_mut(&host).map(|there| there.remove(&key)),
-                Err(error) => tracing::error!(key, %error, "an endpoint that is gone stays known"),
-            }
-        }
+    fn has(&self, (key, object): &Wanted) -> bool {
+        self.stored.get(&(Kind::Remote, key.clone())) == object.as_ref()
     }
 
-    /// Has those remotes of a host that it does not have yet.
-    fn gain_remotes(&mut self, host: HostId, wanted: BTreeMap<String, Value>) {
-        let unfit = self.cluster.unfit.extract_if(.., |_, (other, _)| *other == host);
-        let unfit: BTreeMap<_, _> = unfit.collect();
-        let mut there = self.cluster.remotes.remove(&host).unwrap_or_default();
-        for (key, body) in wanted {
-            if there.get(&key) == Some(&body) {
-                continue;
-            }
-            match self.go_on(Kind::Remote, &key, Some(Stored::Remote(body.clone()))) {
-                Ok(()) => _ = there.insert(key, body),
-                Err(error) => {
-                    let now = (host, body);
-                    if unfit.get(&key) != Some(&now) {
-                        tracing::warn!(key, %error, "an endpoint of another host does not fit yet");
-                    }
-                    self.cluster.unfit.insert(key, now);
-                }
-            }
-        }
-        if !there.is_empty() {
-            self.cluster.remotes.insert(host, there);
-        }
-    }
-
-    /// What a host has said comes to, by where it is stored.
-    fn remotes_of(&self, host: HostId) -> BTreeMap<String, Value> {
-        let members = &self.cluster.known.members;
-        let is_peer = |member: &&Member| !self.cluster.missing.contains_key(&member.name);
-        let member = members.get(&host).filter(is_peer).filter(|_| !self.is_dead(host));
-        let said = member.and_then(|member| Some((member, self.cluster.said.get(&host)?)));
-        let networks = self.switch.inventory.model().networks.values();
-        let names: BTreeMap<u32, &str> = networks
-            .filter_map(|network| Some((network.vni?.to_u32(), &*network.spec.name)))
-            .collect();
-        let remotes = said.into_iter().flat_map(|(member, records)| {
-            records.iter().filter_map(|Record { vni, name, aliases, addresses, mac }| {
-                let mut body = json!({
-                    "name": name, "network": names.get(vni)?, "peer": member.name, "mac": mac,
-                });
+    /// What it comes to that a host says of an endpoint, or says nothing.
+    fn wanted(&self, (host, name): &Named) -> Wanted {
+        let body = || {
+            let member = self.cluster.known.members.get(host)?;
+            let counts = !self.cluster.missing.contains_key(&member.name) && !self.is_dead(*host);
+            let mut records =
+                self.cluster.said.get(host).filter(|_| counts)?.endpoints_called(name);
+            records.find_map(|Record { vni, name, aliases, addresses, mac }| {
+                let network = &self.numbered(*vni)?.spec.name;
+                let mut body =
+                    json!({ "name": name, "network": network, "peer": member.name, "mac": mac });
                 let lists = [("address", json!(addresses)), ("aliases", json!(aliases))];
                 for (key, list) in lists.into_iter().filter(|(_, list)| *list != json!([])) {
                     body[key] = list;
                 }
-                Some((format!("{host}{OF}{name}"), body))
+                Some(body)
             })
-        });
-        remotes.collect()
+        };
+        (format!("{host}{OF}{name}"), body().map(Stored::Remote))
+    }
+
+    /// The remotes that a host's endpoints are here, by where they are stored.
+    pub(super) fn remotes_of(&self, host: HostId) -> BTreeMap<String, Value> {
+        let first = (Kind::Remote, format!("{host}{OF}"));
+        let is_its = |(kind, key): &(Kind, String)| *kind == first.0 && key.starts_with(&first.1);
+        let its = self.stored.from(&first).take_while(|(place, _)| is_its(place));
+        its.map(|((_, key), object)| (key.clone(), object.body().clone())).collect()
+    }
+
+    /// All endpoints that a host says it has, and all that are still known here.
+    pub(super) fn endpoints_of(&self, host: HostId) -> BTreeSet<Named> {
+        let said = self.cluster.said.get(&host).into_iter().flat_map(|said| said.endpoints());
+        let there = self.remotes_of(host).into_keys();
+        let there = there.filter_map(|key| Some(key.split_once(OF)?.1.to_owned()));
+        said.map(|record| record.name.clone()).chain(there).map(|name| (host, name)).collect()
+    }
+
+    /// Has all endpoints of these hosts looked at again.
+    pub(super) fn heed_anew(&mut self, hosts: Vec<HostId>) {
+        for host in hosts {
+            self.cluster.unheeded.extend(self.endpoints_of(host));
+        }
+    }
+
+    /// The bodies of all remotes that are the cluster's, with where they are stored.
+    pub(super) fn remotes(&self) -> impl Iterator<Item = (&String, &Value)> {
+        let all = self
+            .stored
+            .iter()
+            .filter(|((kind, key), _)| *kind == Kind::Remote && is_of_cluster(key));
+        all.map(|((_, key), object)| (key, object.body()))
     }
 
     /// Forgets the cluster's remotes and services in a network that is to go. They are taken up again if it stays.
     pub(in crate::daemon) fn leave_network(&mut self, network: &str) {
         self.leave_services(network);
-        let all = self.cluster.remotes.values().flatten();
-        let own = all.filter(|(_, body)| body["network"] == network).map(|(key, _)| key.clone());
-        let own: Vec<_> = own.collect();
-        self.cluster.unheeded.extend(self.cluster.said.keys().filter(|_| !own.is_empty()));
-        for key in own {
-            if self.go_on(Kind::Remote, &key, None).is_ok() {
-                self.cluster.remotes.values_mut().for_each(|remotes| _ = remotes.remove(&key));
-            }
+        let within = self.remotes().filter(|(_, body)| body["network"] == network);
+        for key in within.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            // One that stays keeps its network here, which says so.
+            let _ = self.go_on(Kind::Remote, &key, None);
         }
+        self.cluster.are_networks_others = true;
     }
 }

@@ -1,8 +1,9 @@
-//! The cluster's services: what this host says of its own, and what it has of others'.
+//! The services of other hosts, as far as this one has them.
 //!
 //! A service belongs to the host that defines it, and hosts that have its network take it up as it is said. Where two
 //! can't be beside each other, this host's own comes first, and then that of whom has been in the cluster for longest: so
-//! hosts agree without a word, and nothing changes to and fro.
+//! hosts agree without a word, and nothing changes to and fro. As long as nothing is left out, a service that changes is
+//! taken up without a look at the others.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -13,9 +14,10 @@ use serde_json::{Value, json};
 use super::{Daemon, Error, Kind, OF, is_of_cluster};
 use crate::cluster::HostId;
 use crate::cluster::records::{self, Failing};
+use crate::cluster::roster::Member;
 use crate::config::service::{Place, protocol_name};
-use crate::config::{self, Config};
-use crate::model::{Change, Desired, DrainRecord, Model, Network, Origin, Plan, Service, Stored};
+use crate::config::{self, Config, Problem};
+use crate::model::{Change, Desired, DrainRecord, Origin, Plan, Service, Stored};
 use crate::shared::Map;
 use crate::switch::{SwitchError, since_epoch};
 
@@ -39,53 +41,72 @@ pub(super) struct Services {
     there: BTreeMap<String, config::Service>,
     /// Why the others are not, as people were told.
     left_out: BTreeMap<String, String>,
-    /// What was last said of this host's own.
-    own: Option<Own>,
+    /// Names that several hosts give to the same service.
+    twins: BTreeSet<String>,
+    /// What hosts have said otherwise since it was last followed, by name.
+    unheeded: BTreeSet<(HostId, String)>,
+    /// Whether all have to be looked at beside each other.
+    is_unsettled: bool,
+    /// Whether other backends may fail on other hosts than before.
+    pub(super) do_others_fail: bool,
 }
 
-/// What a host says of services, and the networks and services that it was made from.
-#[derive(Debug)]
-struct Own {
-    networks: Map<String, Arc<Network>>,
-    services: Map<String, Arc<Service>>,
-    said: Arc<records::Services>,
-}
+/// What a host says of its services, by their names and their networks' numbers on the wire; or what is wrong with that.
+type Said = BTreeMap<(String, u32), Result<config::Service, String>>;
 
-/// What a host says of its services.
-#[derive(Debug, Default)]
-struct Said {
-    /// In networks by their numbers on the wire.
-    services: Vec<(u32, config::Service)>,
-    /// What is wrong with the others, by name.
-    wrong: BTreeMap<String, String>,
+/// Which services of other hosts there can be.
+#[derive(Default)]
+struct Agreed {
+    /// By name.
+    wanted: BTreeMap<String, config::Service>,
+    /// Why the others can't.
+    left_out: BTreeMap<String, String>,
+    twins: BTreeSet<String>,
 }
 
 impl Services {
+    /// Notes what another host says of a service, or that this is gone.
+    pub(super) fn hear(&mut self, host: HostId, service: &records::Service, is_there: bool) {
+        let (said, name) = (self.said.entry(host).or_default(), service.name().to_owned());
+        let key = (name.clone(), service.vni);
+        if is_there {
+            let first = |all: Vec<Problem>| all.first().map_or(String::new(), ToString::to_string);
+            said.insert(key, config::Service::from_other(service.body.clone()).map_err(first));
+        } else {
+            said.remove(&key);
+        }
+        self.unheeded.insert((host, name));
+    }
+
+    /// Notes all backends that don't work on another host.
+    pub(super) fn hear_of_failing<'f>(
+        &mut self,
+        host: HostId,
+        all: impl Iterator<Item = &'f Failing>,
+    ) {
+        let failing = all.take(MOST).map(|one| (one.service.clone(), Place::named(&one.backend)));
+        self.failing.insert(host, failing.collect());
+        self.do_others_fail = true;
+    }
+
+    /// Notes that a service of this host changes or goes: another one may have said the same.
+    pub(super) fn note_own(&mut self, name: &str) {
+        self.is_unsettled |= self.twins.contains(name);
+    }
+
+    /// Has all looked at anew.
+    pub(super) fn unsettle(&mut self) {
+        (self.is_unsettled, self.do_others_fail) = (true, true);
+    }
+
+    /// The same, if any are left out.
+    pub(super) fn try_again(&mut self) {
+        self.is_unsettled |= !self.left_out.is_empty();
+    }
+
     /// Those that are here, as the users of their networks are shown.
     pub(super) fn shown(&self) -> impl Iterator<Item = String> {
         self.there.keys().map(|name| format!("service `{name}`"))
-    }
-
-    /// What others may know of services. It is made anew only if these or networks have changed: endpoints do more often.
-    pub(super) fn own(&mut self, model: &Model) -> Arc<records::Services> {
-        let Model { networks, services, .. } = model;
-        let is_same = |own: &&Own| own.networks.is_copy(networks) && own.services.is_copy(services);
-        if let Some(own) = self.own.as_ref().filter(is_same) {
-            return Arc::clone(&own.said);
-        }
-        let (said, networks, services) = (Arc::new(own(model)), networks.clone(), services.clone());
-        self.own = Some(Own { networks, services, said: Arc::clone(&said) });
-        said
-    }
-
-    /// What a host has said, once more.
-    pub(super) fn heard(&self, host: HostId) -> records::Services {
-        let own = self.said.get(&host).into_iter().flat_map(|said| &said.services);
-        let own = own.map(|(vni, one)| records::Service { vni: *vni, body: one.to_json() });
-        let failing = self.failing.get(&host).into_iter().flatten().map(|(service, place)| {
-            Failing { vni: 0, service: service.clone(), backend: place.to_string() }
-        });
-        records::Services { own: own.collect(), failing: failing.collect() }
     }
 
     /// What there is of them here, with the keys of `[[service]]`.
@@ -103,6 +124,7 @@ impl Services {
     pub(super) fn retain(&mut self, is_member: impl Fn(&HostId) -> bool) {
         self.said.retain(|host, _| is_member(host));
         self.failing.retain(|host, _| is_member(host));
+        self.unsettle();
     }
 
     /// Takes up that only these objects are left.
@@ -131,32 +153,6 @@ impl Services {
 }
 
 impl Daemon {
-    /// Notes what another host says of services, as far as it can be read.
-    pub(super) fn hear_of_services(&mut self, host: HostId, heard: records::Services) {
-        let records::Services { own, failing } = heard;
-        let mut said = Said::default();
-        if own.len() > MOST {
-            said.wrong.insert("…".to_owned(), format!("there are more than {MOST}"));
-        }
-        for records::Service { vni, body } in own.into_iter().take(MOST) {
-            let name = body["name"].as_str().unwrap_or_default();
-            let name =
-                name.chars().take(LONGEST_SHOWN).collect::<String>().escape_debug().to_string();
-            match config::Service::from_other(body) {
-                Ok(service) => said.services.push((vni, service)),
-                Err(problems) => {
-                    let why = problems.first().map_or(String::new(), ToString::to_string);
-                    said.wrong.insert(name, why);
-                }
-            }
-        }
-        let failing = failing.into_iter().take(MOST);
-        let failing = failing.map(|one| (one.service, Place::named(&one.backend))).collect();
-        self.cluster.services.said.insert(host, said);
-        self.cluster.services.failing.insert(host, failing);
-        self.cluster.is_stale = true;
-    }
-
     /// Has these services of other hosts among what is to be planned.
     pub(super) fn have_services(&mut self, bodies: Vec<Value>) {
         for object in bodies.into_iter().map(Stored::Service) {
@@ -167,9 +163,43 @@ impl Daemon {
 
     /// Has the services of other hosts that can be beside what there is, and knows which backends fail there.
     pub(super) fn follow_services(&mut self) {
+        let services = &mut self.cluster.services;
+        let unheeded = std::mem::take(&mut services.unheeded);
+        let are_few = unheeded.len() <= MOST_STEPS && !std::mem::take(&mut services.is_unsettled);
+        if !(are_few
+            && unheeded.iter().all(|(host, name)| self.follow_alone(*host, name).is_some()))
+        {
+            self.follow_all();
+        }
+        if std::mem::take(&mut self.cluster.services.do_others_fail) {
+            self.follow_failing();
+        }
+    }
+
+    /// Has a service as its host says it by now; `None` if that may be a matter of others, too.
+    fn follow_alone(&mut self, host: HostId, name: &str) -> Option<()> {
+        let Services { said, left_out, twins, .. } = &self.cluster.services;
+        let (said, member) = (said.get(&host)?, self.cluster.known.members.get(&host)?);
+        let there = self.switch.inventory.model().services.get(name);
+        let is_its = there.is_none_or(|there| there.spec.host.as_ref() == Some(&member.name));
+        if !is_its || !left_out.is_empty() || twins.contains(name) || said.len() > MOST {
+            return None;
+        }
+        let said: Vec<_> = said.range((name.to_owned(), 0)..=(name.to_owned(), u32::MAX)).collect();
+        match said[..] {
+            [] => self.forget_service(name),
+            [((_, vni), Ok(service))] => {
+                self.put_service(self.placed(service, &member.name, *vni)?).ok()?
+            }
+            _ => return None,
+        }
+        Some(())
+    }
+
+    fn follow_all(&mut self) {
         let services = self.switch.inventory.model().services.values();
         let own = services.filter_map(|service| settled(service)).collect();
-        let (wanted, mut left_out) = self.agreed(own);
+        let Agreed { wanted, mut left_out, twins } = self.agreed(own);
         if self.cluster.services.differences(&wanted) > MOST_STEPS {
             self.take_at_once();
         }
@@ -178,25 +208,36 @@ impl Daemon {
             self.forget_service(&name);
         }
         for (name, service) in wanted {
-            if self.cluster.services.there.get(&name) == Some(&service) {
-                continue;
-            }
-            let object = Stored::Service(service.to_json());
-            match self.go_on(Kind::Service, &key(&name), Some(object)) {
-                Ok(()) => _ = self.cluster.services.there.insert(name, service),
-                Err(error) => {
-                    // What it was before is not so any more.
-                    self.forget_service(&name);
-                    let why = match error {
-                        Error::Clash { problem, .. } => problem.to_string(),
-                        other => other.to_string(),
-                    };
-                    left_out.insert(service.title(), why);
-                }
-            }
+            let title = service.title();
+            let Err(error) = self.put_service(service) else { continue };
+            // What it was before is not so any more.
+            self.forget_service(&name);
+            let why = match error {
+                Error::Clash { problem, .. } => problem.to_string(),
+                other => other.to_string(),
+            };
+            left_out.insert(title, why);
         }
         self.cluster.services.leave_out(left_out);
-        self.follow_failing();
+        (self.cluster.services.twins, self.cluster.services.is_unsettled) = (twins, false);
+    }
+
+    /// A service of a host as it is to be here; `None` if its network is not.
+    fn placed(&self, service: &config::Service, host: &str, vni: u32) -> Option<config::Service> {
+        let (host, network) = (Some(host.to_owned()), self.numbered(vni)?.spec.name.clone());
+        Some(config::Service { host, network, ..service.clone() })
+    }
+
+    fn put_service(&mut self, service: config::Service) -> Result<(), Error> {
+        if self.cluster.services.there.get(&service.name) != Some(&service) {
+            self.go_on(
+                Kind::Service,
+                &key(&service.name),
+                Some(Stored::Service(service.to_json())),
+            )?;
+            self.cluster.services.there.insert(service.name.clone(), service);
+        }
+        Ok(())
     }
 
     /// Takes up all that fit by one plan of the whole, since each step takes the longer the more there are. What that can't
@@ -232,15 +273,8 @@ impl Daemon {
         }
     }
 
-    /// The services of other hosts that can be beside `own` and each other, by name, and why the rest can't.
-    fn agreed(
-        &self,
-        own: Vec<config::Service>,
-    ) -> (BTreeMap<String, config::Service>, BTreeMap<String, String>) {
-        let networks = self.switch.inventory.model().networks.values();
-        let names: HashMap<u32, &str> = networks
-            .filter_map(|network| Some((network.vni?.to_u32(), &*network.spec.name)))
-            .collect();
+    /// The services of other hosts that can be beside `own` and each other.
+    fn agreed(&self, own: Vec<config::Service>) -> Agreed {
         let members = &self.cluster.known.members;
         let this = members.values().find(|member| member.fingerprint == self.fingerprint());
         let this = this.map_or("this one", |member| &*member.name);
@@ -249,24 +283,23 @@ impl Daemon {
             // What is there already clashes with nothing.
             let _ = claims.take(config::Service { host: Some(this.to_owned()), ..service });
         }
-        let (mut agreed, mut left_out) = (BTreeMap::new(), BTreeMap::new());
+        let mut agreed = Agreed::default();
         for (host, said) in &self.cluster.services.said {
-            let Some(member) = members.get(host) else { continue };
-            for (name, why) in &said.wrong {
-                left_out.insert(format!("service `{name}` of host `{}`", member.name), why.clone());
+            let Some(Member { name: host, .. }) = members.get(host) else { continue };
+            if said.len() > MOST {
+                agreed.left_out.insert(title("…", host), format!("there are more than {MOST}"));
             }
-            for (vni, service) in &said.services {
-                let Some(&network) = names.get(vni) else { continue };
-                let (host, network) = (Some(member.name.clone()), network.to_owned());
-                let service = config::Service { host, network, ..service.clone() };
-                match claims.take(service.clone()) {
-                    Ok(true) => _ = agreed.insert(service.name.clone(), service),
-                    Ok(false) => {}
-                    Err(why) => _ = left_out.insert(service.title(), why),
+            for ((name, vni), service) in said.iter().take(MOST) {
+                let placed = service.as_ref().map(|service| self.placed(service, host, *vni));
+                let Some(placed) = placed.map_err(String::clone).transpose() else { continue };
+                match placed.and_then(|service| Ok((claims.take(service.clone())?, service))) {
+                    Ok((true, service)) => _ = agreed.wanted.insert(name.clone(), service),
+                    Ok((false, _)) => _ = agreed.twins.insert(name.clone()),
+                    Err(why) => _ = agreed.left_out.insert(title(name, host), why),
                 }
             }
         }
-        (agreed, left_out)
+        agreed
     }
 
     /// The same objects, and those services of other hosts that will fit beside them and the file's.
@@ -280,8 +313,7 @@ impl Daemon {
         }
         let objects: Vec<_> = stored.values().cloned().collect();
         let (mut desired, _) = Desired::new(config, &objects);
-        let (agreed, _) = self.agreed(desired.services().cloned().collect());
-        for (name, service) in agreed {
+        for (name, service) in self.agreed(desired.services().cloned().collect()).wanted {
             let object = Stored::Service(service.to_json());
             if desired.add_service(Origin::Cluster, Arc::new(service)).is_ok() {
                 stored.insert((Kind::Service, key(&name)), object);
@@ -395,21 +427,10 @@ fn key(name: &str) -> String {
     format!("{OF}{name}")
 }
 
-/// What others may know of services.
-fn own(model: &Model) -> records::Services {
-    let vni = |service: &Service| Some(model.networks.get(&service.spec.network)?.vni?.to_u32());
-    let own = model.services.values().filter_map(|service| {
-        Some(records::Service { vni: vni(service)?, body: settled(service)?.to_json() })
-    });
-    let failing = model.services.values().filter_map(|service| Some((vni(service)?, service)));
-    let failing = failing.flat_map(|(vni, service)| {
-        let here = service.failing_here(model);
-        here.map(move |place| {
-            let (service, backend) = (service.spec.name.clone(), place.to_string());
-            Failing { vni, service, backend }
-        })
-    });
-    records::Services { own: own.collect(), failing: failing.collect() }
+/// How people are told of a host's service, whose name may be anything.
+fn title(name: &str, host: &str) -> String {
+    let name: String = name.chars().take(LONGEST_SHOWN).collect();
+    format!("service `{}` of host `{host}`", name.escape_debug())
 }
 
 /// A service of this host with all that heddle has chosen for it.

@@ -125,9 +125,9 @@ impl Daemon {
         self.switch.inventory.choose_from(own);
     }
 
-    /// Sees to it that this host has what it uses of the cluster's networks, and not much more. `is_changed` says whether
-    /// anything is different from the last time.
-    pub(super) fn attend_networks(&mut self, is_changed: bool) {
+    /// Sees to it that this host has what it uses of the cluster's networks, and not much more.
+    pub(super) fn attend_networks(&mut self) {
+        let is_changed = std::mem::take(&mut self.cluster.are_own_others);
         self.follow_slices();
         if self.cluster.known.members.is_empty() {
             return;

@@ -1,4 +1,5 @@
 use std::net::IpAddr;
+use std::time::{Duration, Instant};
 
 use crate::cluster::allocations::{Ask, Definition};
 use crate::cluster::machine::View;
@@ -50,7 +51,7 @@ fn with_networks(view: News, networks: &[(&str, u32, &str)]) -> News {
 
 /// That a host has these endpoints, and no others.
 fn said(host: u64, records: Vec<Record>) -> News {
-    News::Said(HostId(host), Said { records, ..Said::default() })
+    News::Said(HostId(host), Said { records: records.into_iter().collect(), ..Said::default() })
 }
 
 /// An endpoint of each name, at this address.
@@ -278,6 +279,54 @@ fn nothing_is_sent_to_a_dead_host_until_it_is_back() {
 }
 
 #[test]
+fn an_endpoint_is_unreached_only_if_it_is_still_there_and_its_host_alive() {
+    let mut world = World::new(FAR);
+    let all = view(&world, &[1, 2, 3, 4]);
+    let of =
+        |host: u8| said(host.into(), records(5000, &[("web", 10 * host), ("db", 10 * host + 1)]));
+    world.daemon.follow_cluster([all, of(2), of(3), of(4)]);
+    world.daemon.follow_cluster([said(2, Vec::new()), News::Liveness(HostId(3), Liveness::Dead)]);
+    let begun = Instant::now();
+    let tries =
+        std::iter::from_fn(|| world.daemon.next_greeting().inspect(|due| world.daemon.greet(*due)));
+    let tries: Vec<_> = tries.take(100).map(|due| due.saturating_duration_since(begun)).collect();
+    assert!(tries.len() < 40 && tries[tries.len() - 1] < Duration::from_secs(13), "{tries:?}");
+    assert_eq!(
+        (world.daemon.unreached_in_cluster(), world.daemon.delays_of_cluster().count()),
+        (1, 0)
+    );
+    world.daemon.follow_cluster([News::Liveness(HostId(3), Liveness::Alive)]);
+    assert_eq!(world.daemon.next_greeting(), None, "what comes back is not new");
+}
+
+/// As after an upgrade, when a host's networks are heard of one after the other.
+#[test]
+fn what_is_known_of_a_network_counts_until_it_is_heard_again() {
+    let mut world = World::new(FAR);
+    let all = view(&world, &[1, 2]);
+    world.daemon.follow_cluster([all, said(2, records(5000, &[("web", 20)]))]);
+    for (awaited, left) in [([5000].into(), 1), ([6000].into(), 0)] {
+        world.daemon.follow_cluster([News::Said(HostId(2), Said { awaited, ..Said::default() })]);
+        assert_eq!(remotes(&world).len(), left);
+    }
+    assert!(world.daemon.cluster.said.is_empty());
+}
+
+#[test]
+fn what_a_host_says_while_it_is_no_peer_counts_when_it_is_again() {
+    let mut world = World::new(FAR);
+    let all = view(&world, &[1, 2, 3]);
+    world.daemon.follow_cluster([all]);
+    let News::Cluster(mut moved) = view(&world, &[1, 2, 3]) else { panic!("no view") };
+    moved.members.get_mut(&HostId(2)).unwrap().underlay = vec![[192, 0, 2, 3].into()];
+    world.daemon.follow_cluster([News::Cluster(moved), said(2, records(5000, &[("web", 20)]))]);
+    assert!(remotes(&world).is_empty());
+    let back = view(&world, &[1, 2, 3]);
+    world.daemon.follow_cluster([back]);
+    assert_eq!(remotes(&world), ["`web` on `host-2` 10.9.0.20/24"]);
+}
+
+#[test]
 fn an_address_that_another_host_has_is_given_up() {
     let mut world = World::new(FAR);
     let chosen = json!({ "network": "far", "name": "x", "kind": "memory" });
@@ -340,20 +389,22 @@ fn many_endpoints_come_and_go_at_once() {
     };
     // The first numbers are those of the network, the gateway, and an endpoint of this host.
     let records = |host, many: u16| said(host, (2..many).map(|n| endpoint(host, n)).collect());
-    let begun = std::time::Instant::now();
+    let begun = Instant::now();
     world.daemon.follow_cluster([all, records(2, MANY), records(3, MANY)]);
     println!("figure: {} endpoints of other hosts in {:.2?}", 2 * MANY, begun.elapsed());
     let count = |world: &World| world.daemon.switch().inventory.model().remotes.len();
     let each = usize::from(MANY) - 2;
     assert_eq!(count(&world), 2 * each - 1, "this host has the address of one");
-    let has = |world: &World, key: &str| world.daemon.cluster.unfit.contains_key(key);
-    assert!(has(&world, "2/web-9") && world.daemon.cluster.unfit.len() == 1);
+    let has = |world: &World, name: &str| {
+        world.daemon.cluster.unfit.contains_key(&(HostId(2), name.to_owned()))
+    };
+    assert!(has(&world, "web-9") && world.daemon.cluster.unfit.len() == 1);
     world.daemon.follow_cluster([News::Liveness(HostId(3), Liveness::Dead)]);
     assert_eq!(count(&world), each - 1);
     world.daemon.follow_cluster([News::Liveness(HostId(3), Liveness::Alive), records(2, 9)]);
     assert_eq!(count(&world), each + 7);
     let time = |world: &mut World, news: News| {
-        let begun = std::time::Instant::now();
+        let begun = Instant::now();
         world.daemon.follow_cluster([news]);
         begun.elapsed()
     };
@@ -364,7 +415,7 @@ fn many_endpoints_come_and_go_at_once() {
     println!("figure: many changes take {whole:.2?}, and one alone {one:.2?}");
     assert!(one < whole / 4, "one alone is no matter of the whole");
     // It does not fit beside this host's own, which only a plan finds out.
-    assert!(has(&world, "2/web-9") && world.daemon.cluster.unfit.len() == 1);
+    assert!(has(&world, "web-9") && world.daemon.cluster.unfit.len() == 1);
 }
 
 #[test]

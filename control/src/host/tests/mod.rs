@@ -43,7 +43,7 @@ struct Rig {
     counters: Arc<Counters>,
     pool: Pool,
     punt: Producer<Punted>,
-    hearing: Hearing,
+    hearing: Hearing<listeners::Said>,
     back: Consumer<Errand>,
     now: Nanos,
 }
@@ -55,7 +55,7 @@ impl Rig {
         let (punt, punted) = RingBuffer::new(1024);
         let (ring, back) = RingBuffer::new(BATCH);
         let (commands, receiver) = channel();
-        let (ear, hearing) = listeners::ear();
+        let (ear, hearing, _) = listeners::ear();
         let stack = Stack::new(host, vec![punted], ring, receiver, Some(ear));
         let (counters, now) = (Arc::default(), Nanos::SECOND);
         let mut rig = Self { stack, commands, counters, pool, punt, hearing, back, now };

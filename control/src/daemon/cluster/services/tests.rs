@@ -2,14 +2,23 @@
 
 use std::net::IpAddr;
 
+use dataplane::alloc::allocations;
+use pipelines::tables::Tables;
+use proptest::prelude::*;
+
 use crate::cluster::News;
 use crate::cluster::PORT;
 use crate::cluster::machine::View;
+use crate::cluster::records::{Item, Record, Records};
 use crate::cluster::roster::{Member, Role};
+use crate::compile::compile_all;
+use crate::compile::tests::{SEED, print};
 use crate::config::Fingerprint;
+use crate::daemon::cluster::own::Told;
 use crate::daemon::cluster::tests::FAR;
 use crate::daemon::tests::World;
 use crate::health::{Ailment, Finding};
+use crate::model::Model;
 
 use super::*;
 
@@ -20,9 +29,13 @@ fn file(number: u8) -> String {
     FAR.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &own)
 }
 
-/// One of a cluster of four.
 fn host(number: u8) -> World {
-    let mut world = World::new(&file(number));
+    member(number, &file(number))
+}
+
+/// One of a cluster of four.
+fn member(number: u8, file: &str) -> World {
+    let mut world = World::new(file);
     let member = |other: u8| {
         let address = IpAddr::from([192, 0, 2, 10 + other]);
         let own = world.daemon.fingerprint();
@@ -47,19 +60,27 @@ fn model(world: &World) -> &Model {
 
 /// Has a host hear all that another one has to say.
 fn hear(world: &mut World, (number, other): (u64, &World)) {
-    let said = super::super::own(model(other), own(model(other)).into());
-    let services = serde_json::to_vec(&*said.services).unwrap();
-    let services = serde_json::from_slice(&services).unwrap();
-    let said = records::Said { records: said.records, services, ..records::Said::default() };
+    tell(world, number, told(other).clone());
+}
+
+/// What a host says, which is what it would if it began anew.
+fn told(world: &World) -> &Records {
+    let mut anew = Told::default();
+    anew.follow(model(world));
+    let own = &world.daemon.cluster.told.as_ref().unwrap().own;
+    assert_eq!(*own, anew.own);
+    &own.records
+}
+
+fn tell(world: &mut World, number: u64, records: Records) {
+    let said = records::Said { records, ..records::Said::default() };
     world.daemon.follow_cluster([News::Said(HostId(number), said)]);
 }
 
 /// Has it hear of services alone, in a network by its number on the wire.
 fn say_in(world: &mut World, vni: u32, number: u64, bodies: &[Value]) {
     let own = bodies.iter().map(|body| records::Service { vni, body: body.clone() });
-    let services = records::Services { own: own.collect(), ..records::Services::default() };
-    let said = records::Said { services, ..records::Said::default() };
-    world.daemon.follow_cluster([News::Said(HostId(number), said)]);
+    tell(world, number, own.map(Item::Service).collect());
 }
 
 fn say(world: &mut World, number: u64, bodies: &[Value]) {
@@ -191,7 +212,7 @@ fn a_backend_that_fails_on_its_host_is_nowhere_asked() {
         let finding = Finding { is_up, ailment: (!is_up).then_some(Ailment::Refused) };
         world.daemon.switch().tell("frontend", &Place::Endpoint(backend.to_owned()), finding);
         world.daemon.examine().unwrap();
-        world.daemon.cluster.told.clone().unwrap().services.failing.len()
+        told(world).failing().count()
     };
     assert_eq!(find(&mut second, "web-2", false), 1, "others are told at once");
     hear(&mut first, (2, &second));
@@ -207,13 +228,16 @@ fn a_backend_that_fails_on_its_host_is_nowhere_asked() {
     assert_eq!(backends(&first).len(), 1);
     // Nobody is believed what he says of others' backends.
     let lie = Failing { vni: 5000, service: "frontend".to_owned(), backend: "web-1".to_owned() };
-    let services = records::Services { failing: vec![lie], ..records::Services::default() };
-    let said = records::Said { services, ..records::Said::default() };
-    first.daemon.follow_cluster([News::Said(HostId(3), said)]);
+    tell(&mut first, 3, [Item::Failing(lie)].into_iter().collect());
     assert_eq!(backends(&first), ["1 10.9.0.10"]);
     assert_eq!(find(&mut second, "web-2", true), 0);
     hear(&mut first, (2, &second));
     assert_eq!(backends(&first).len(), 2);
+    // Nor does it fail for a service that is gone.
+    assert_eq!(find(&mut second, "web-2", false), 1);
+    first.daemon.remove(Kind::Service, "frontend").unwrap();
+    hear(&mut second, (1, &first));
+    assert_eq!(told(&second).failing().count(), 0);
 }
 
 #[test]
@@ -292,8 +316,13 @@ fn what_others_say_is_checked_and_what_they_know_beyond_is_left_out() {
     }
     let many: Vec<_> = (0..=MOST).map(|number| body(&format!("s{number}"), 201, 81)).collect();
     say(&mut world, 2, &many);
-    let said = &world.daemon.cluster.services.said[&HostId(2)];
-    assert_eq!((said.services.len(), said.wrong.len()), (MOST, 1));
+    let left_out = &world.daemon.cluster.services.left_out;
+    assert_eq!(left_out["service `…` of host `host-2`"], "there are more than 10000");
+    assert_eq!(
+        (services(&world).len(), left_out.len()),
+        (1, MOST),
+        "nor is the last one looked at"
+    );
     // A network goes with other hosts' services.
     let network =
         json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
@@ -328,4 +357,165 @@ fn many_services_come_and_go_at_once() {
         say(&mut world, 2, &[]);
         assert!(services(&world).is_empty());
     }
+}
+
+fn endpoint(name: String, [high, low]: [u8; 2]) -> Item {
+    let addresses = vec![format!("10.9.{high}.{low}/16").parse().unwrap()];
+    let mac = format!("02:42:0a:09:{high:02x}:{low:02x}");
+    Item::Endpoint(Record { vni: 5000, name, aliases: Vec::new(), addresses, mac })
+}
+
+fn wide() -> World {
+    member(1, &file(1).replace("/24", "/16"))
+}
+
+/// But for who listens to multicast, which is not in the model.
+fn rows(tables: &Tables) -> Vec<String> {
+    print(tables).lines().filter(|line| !line.contains("Snooping")).map(str::to_owned).collect()
+}
+
+/// What happens somewhere: on this host if that is the first one.
+#[derive(Debug, Clone)]
+enum Event {
+    /// A service by the numbers of its name, and of its address and port if it is there.
+    Service(u64, u8, Option<(u8, u16)>),
+    /// An endpoint by the numbers of its name, and of its address if it is there.
+    Endpoint(u64, u8, Option<u8>),
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let (host, name, at) = (1..4_u64, 0..3_u8, 20..26_u8);
+    prop_oneof![
+        (host.clone(), name.clone(), prop::option::of((at.clone(), 8080..8085_u16)))
+            .prop_map(|(host, name, at)| Event::Service(host, name, at)),
+        (host, name, prop::option::of(at))
+            .prop_map(|(host, name, at)| Event::Endpoint(host, name, at)),
+    ]
+}
+
+/// Has it happen, as far as it may on this host.
+fn happen(world: &mut World, said: &mut BTreeMap<u64, Records>, event: Event) {
+    let (host, kind, mut body, item, is_there) = match event {
+        Event::Service(host, name, at) => {
+            let (vip, port) = at.unwrap_or_default();
+            let mut body = body(&format!("service-{name}"), vip, port);
+            body["backends"] = json!([{ "endpoint": "end-0" }, { "address": "10.9.0.21" }]);
+            let item = Item::Service(records::Service { vni: 5000, body: body.clone() });
+            (host, Kind::Service, body, item, at.is_some())
+        }
+        Event::Endpoint(host, name, at) => {
+            let (name, low) = (format!("end-{name}"), at.unwrap_or_default());
+            let body =
+                json!({ "name": name, "kind": "memory", "address": format!("10.9.0.{low}") });
+            (host, Kind::Endpoint, body, endpoint(name, [0, low]), at.is_some())
+        }
+    };
+    if host == 1 {
+        body["network"] = "far".into();
+        let _ = world.daemon.remove(kind, body["name"].as_str().unwrap());
+        let _ = is_there.then(|| world.daemon.create(kind, body));
+    } else {
+        let records = said.entry(host).or_default();
+        if is_there { records.put(item) } else { records.remove(&item) }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    /// In the model, in the tables, and in what others are told.
+    #[test]
+    fn changes_come_to_what_a_look_at_everything_does(
+        batches in prop::collection::vec(prop::collection::vec(event(), 1..4), 1..20),
+    ) {
+        let (mut world, mut said) = (wide(), BTreeMap::new());
+        for events in batches {
+            events.into_iter().for_each(|event| happen(&mut world, &mut said, event));
+            let news = said.iter().map(|(host, records)| {
+                let said = records::Said { records: records.clone(), ..records::Said::default() };
+                News::Said(HostId(*host), said)
+            });
+            world.daemon.follow_cluster(news);
+            // What has gone by now may have made room.
+            (0..2).for_each(|_| world.daemon.follow_said());
+            told(&world);
+            let before = model(&world).clone();
+            world.daemon.follow_again();
+            prop_assert_eq!(Model::diff(&before, model(&world)), []);
+            let switch = world.daemon.switch();
+            let anew = compile_all(model(&world), switch.ways(), SEED);
+            prop_assert_eq!(rows(&switch.plane.tables()), rows(&anew));
+        }
+    }
+}
+
+/// Allocations for what happens among so many endpoints of another host, a tenth as many services, and as many endpoints of
+/// this host as services.
+fn costs(count: u16) -> [u64; 4] {
+    let port = |number| {
+        format!("[[port]]\nnetwork = \"far\"\nname = \"own-{number}\"\nkind = \"memory\"\n")
+    };
+    let ports: String = (0..count / 10).map(port).collect();
+    let mut world = member(1, &(file(1).replace("/24", "/16") + &ports));
+    let service = |number: u16, first: u16| {
+        let backends: Vec<_> =
+            (first..first + 5).map(|one| json!({ "endpoint": format!("end-{one}") })).collect();
+        let body = json!({
+            "name": format!("service-{number}"), "network": "far", "vip": format!("10.9.{}.{}", 200 + number / 256, number % 256),
+            "ports": [{ "target": 80 }], "backends": backends,
+        });
+        Item::Service(records::Service { vni: 5000, body })
+    };
+    let end = |number: u16| endpoint(format!("end-{number}"), (0x1000 + number).to_be_bytes());
+    let services = (0..count / 10).map(|number| service(number, 5 * number));
+    let mut records: Records = (1..count).map(end).chain(services).collect();
+    tell(&mut world, 2, records.clone());
+    world.daemon.follow_said();
+    let cost = |work: &mut dyn FnMut()| {
+        let before = allocations();
+        work();
+        allocations() - before
+    };
+    let [other, backend, service] = [end(count), end(0), service(1, 6)].map(|item| {
+        records.put(item);
+        let tables = world.daemon.switch().plane.tables();
+        let cost = cost(&mut || tell(&mut world, 2, records.clone()));
+        assert_ne!(print(&world.daemon.switch().plane.tables()), print(&tables));
+        cost
+    });
+    let mut before = Told::default();
+    before.follow(model(&world));
+    let new = json!({ "network": "far", "name": "new", "kind": "memory" });
+    world.daemon.create(Kind::Endpoint, new).unwrap();
+    [other, backend, service, cost(&mut || assert!(before.follow(model(&world))))]
+}
+
+#[test]
+fn a_change_costs_the_same_however_much_there_is() {
+    let [few, many] = [1_000, 8_000].map(costs);
+    println!(
+        "figure: a remote, a backend, a service and an own record take {few:?} allocations, and {many:?} among eight times as many"
+    );
+    assert!(
+        few.iter().zip(many).all(|(few, many)| 2 * many < 3 * few + 256),
+        "{many:?} and {few:?}"
+    );
+}
+
+#[test]
+fn endpoints_that_are_heard_of_together_change_the_tables_once() {
+    let mut world = wide();
+    let all = |lows: std::ops::Range<u8>| {
+        lows.map(|low| endpoint(format!("end-{low}"), [1, low])).collect()
+    };
+    let backends: Vec<_> =
+        (0..12).map(|low| json!({ "address": format!("10.9.1.{low}") })).collect();
+    let mut service = body("all", 200, 8080);
+    service["backends"] = backends.into();
+    say(&mut world, 3, &[service]);
+    tell(&mut world, 2, all(0..5));
+    let changes = |world: &World| world.daemon.switch().plane.tables().served;
+    let before = changes(&world);
+    tell(&mut world, 2, all(5..12));
+    assert_eq!((self::backends(&world).len(), changes(&world)), (7, before + 1));
 }

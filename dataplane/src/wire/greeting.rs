@@ -1,0 +1,97 @@
+//! What one heddle sends to a new endpoint of another, to find out since when packets get through, and what that one's
+//! heddle answers. No endpoint sees either. They have the first ethertype for local experiments (IEEE 802-2014, 9.2.3).
+
+use std::time::Duration;
+
+use zerocopy::byteorder::network_endian::U64;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use super::ethernet;
+use crate::ids::MacAddr;
+
+/// The ethertype of greetings.
+pub const ETHERTYPE: u16 = 0x88b5;
+
+const HELLO: u8 = 1;
+const ANSWER: u8 = 2;
+/// In the place of an age.
+const UNKNOWN: u64 = u64::MAX;
+
+/// A whole frame. What follows it is ignored.
+#[derive(Clone, Copy, Debug, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct Frame {
+    /// Its destination is the endpoint, also in an answer.
+    ethernet: ethernet::Header,
+    kind: u8,
+    reserved: u8,
+    /// In microseconds.
+    age: U64,
+}
+
+/// What is said.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Greeting {
+    /// Does this get through?
+    Hello {
+        /// To which endpoint.
+        to: MacAddr,
+    },
+    /// It did.
+    Answer {
+        /// To which endpoint.
+        of: MacAddr,
+        /// How long after that was made, if its host knows.
+        age: Option<Duration>,
+    },
+}
+
+impl Greeting {
+    /// What a frame says; `None` if it is no greeting.
+    pub fn of(frame: &[u8]) -> Option<Self> {
+        let (Frame { ethernet, kind, age, .. }, _) = Frame::read_from_prefix(frame).ok()?;
+        let age = (age != UNKNOWN).then(|| Duration::from_micros(age.get()));
+        match (ethernet.ethertype.get(), kind) {
+            (ETHERTYPE, HELLO) => Some(Self::Hello { to: ethernet.destination }),
+            (ETHERTYPE, ANSWER) => Some(Self::Answer { of: ethernet.destination, age }),
+            _ => None,
+        }
+    }
+
+    /// The frame by which a station says it.
+    pub fn frame(self, source: MacAddr) -> Vec<u8> {
+        let (kind, destination, age) = match self {
+            Self::Hello { to } => (HELLO, to, None),
+            Self::Answer { of, age } => (ANSWER, of, age),
+        };
+        let age = age.and_then(|age| u64::try_from(age.as_micros()).ok()).unwrap_or(UNKNOWN).into();
+        let ethernet = ethernet::Header { destination, source, ethertype: ETHERTYPE.into() };
+        Frame { ethernet, kind, reserved: 0, age }.as_bytes().to_vec()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_written_is_read_and_nothing_else() {
+        let (mac, source) = (MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 0, 0, 2]));
+        let answers = [None, Some(Duration::from_micros(0x1234))]
+            .map(|age| Greeting::Answer { of: mac, age });
+        for greeting in answers.into_iter().chain([Greeting::Hello { to: mac }]) {
+            let frame = greeting.frame(source);
+            assert_eq!(Greeting::of(&[&frame[..], &[0; 36]].concat()), Some(greeting));
+            assert_eq!(Greeting::of(&frame[..frame.len() - 1]), None);
+            for at in 12..15 {
+                let mut other = frame.clone();
+                other[at] ^= 4;
+                assert_eq!(Greeting::of(&other), None);
+            }
+        }
+        assert_eq!(
+            answers[1].frame(source)[12..],
+            [0x88, 0xb5, 2, 0, 0, 0, 0, 0, 0, 0, 0x12, 0x34]
+        );
+    }
+}
