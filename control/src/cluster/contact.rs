@@ -43,7 +43,7 @@ impl Contact {
     /// Tells whatever managers say that is new.
     pub(super) async fn follow(self, mut view: View, told: UnboundedSender<Heard>) {
         // Once more, since an older heddle may have kept less of it.
-        view.revision = view.revision.saturating_sub(1);
+        (view.revision, view.is_whole) = (view.revision.saturating_sub(1), false);
         let mut in_vain = 0;
         for turn in 0.. {
             let managers = self.managers.borrow().clone();

@@ -1,7 +1,7 @@
 //! Many hosts on many networks, who say what they have in virtual time, while endpoints come, move and go, connections
 //! break, the wire parts, and hosts change their networks, and begin anew.
 //!
-//! What a host has seen go never comes back to it. In the end, and when nothing has happened for long, everybody knows what there is in his networks, and nothing
+//! What a host has seen go never comes back to it, and nobody is believed what he says for another. In the end, and when nothing has happened for long, everybody knows what there is in his networks, and nothing
 //! else. It is measured how long it takes until
 //! all know of a change who are to know, and what a host sends for it.
 
@@ -78,7 +78,7 @@ const RELAYED: Size = Size { hosts: 40, many: 8, networks: 3, each: 2, ..SMALL }
 const FULL: Size =
     Size { hosts: 1_000, networks: 200, each: 5, endpoints: 100_000, pace: 500, ..SMALL };
 
-/// Of a thousand questions, so many break off.
+/// Of a thousand questions, so many break off; as many answers are repeated, and forged.
 const BROKEN: u32 = 5;
 /// How long everything goes well in the end: longer than a question may take, and the next one begin.
 const CALM: Duration = Duration::from_secs(5);
@@ -99,7 +99,9 @@ struct World {
     known: RefCell<BTreeMap<(HostId, HostId), Records>>,
     /// What each has seen go since it last came to other networks.
     buried: RefCell<BTreeMap<HostId, BTreeSet<Grave>>>,
-    /// Who has heard of such a one again. It is found in tasks, whose panics nobody would see.
+    /// The host of every endpoint that there has been, by name.
+    owners: RefCell<BTreeMap<String, HostId>>,
+    /// Who has heard of such a one again, or of one from another host. It is found in tasks, whose panics nobody would see.
     risen: RefCell<Vec<(HostId, Record)>>,
     /// Those beyond a cut in the wire.
     far: RefCell<BTreeSet<HostId>>,
@@ -131,6 +133,8 @@ struct Wire {
     own: HostId,
     to: HostId,
     world: Rc<World>,
+    /// What was answered last.
+    last: Option<Answer>,
 }
 
 impl Way for Wire {
@@ -150,11 +154,33 @@ impl Way for Wire {
         };
         self.world.sent.set(self.world.sent.get() + octets(question) + octets(&answer));
         passage().await;
-        (self.is_whole() && Random.gen_range(0..1_000) >= self.world.breaks.get()).then_some(answer)
+        (self.is_whole() && !self.goes_wrong()).then(|| answer.map(|answer| self.spoil(answer)))
     }
 }
 
 impl Wire {
+    fn goes_wrong(&self) -> bool {
+        Random.gen_range(0..1_000) < self.world.breaks.get()
+    }
+
+    /// Now and then the last answer comes once more instead, or one host's sheet as another one's besides.
+    fn spoil(&mut self, mut answer: Answer) -> Answer {
+        if self.goes_wrong()
+            && let Some(last) = self.last.take()
+        {
+            return last;
+        }
+        if self.goes_wrong()
+            && let Some(mut forged) = answer.sheets.last().cloned()
+        {
+            forged.source.host.0 += 1;
+            (forged.edition.start, forged.is_whole) = (u64::MAX, false);
+            answer.sheets.push(forged);
+        }
+        self.last = Some(answer.clone());
+        answer
+    }
+
     fn is_whole(&self) -> bool {
         let far = self.world.far.borrow();
         far.contains(&self.own) == far.contains(&self.to)
@@ -190,6 +216,7 @@ impl World {
             presence,
             known,
             buried,
+            owners: RefCell::default(),
             risen,
             far,
             renewed,
@@ -233,6 +260,9 @@ impl World {
     /// Has a host say what it has.
     fn publish(&self, host: HostId) {
         let endpoints = self.endpoints.borrow();
+        self.owners
+            .borrow_mut()
+            .extend(endpoints[&host].keys().map(|(_, name)| (name.clone(), host)));
         let records = endpoints[&host].iter().map(|(key, (number, _))| record(key, *number));
         let networks = self.networks.borrow()[&host].clone();
         let own = Own { records: records.collect(), networks };
@@ -264,7 +294,7 @@ impl World {
         let others = library.follow(Some(present.clone()), self.presence.borrow().stays(host));
         let sources = sources(host, &present, &BTreeSet::new(), self.size.many).into_iter();
         let sources = sources.map(|(host, wanted)| (host, (SocketAddr::from(([0; 4], 0)), wanted)));
-        let wire = |to, _| Ok::<_, ()>(Wire { own: host, to, world: Rc::clone(self) });
+        let wire = |to, _| Ok::<_, ()>(Wire { own: host, to, world: Rc::clone(self), last: None });
         listeners.attend(sources.collect(), wire).unwrap();
         let said: Vec<_> = others.into_iter().map(|other| (other, library.said(other))).collect();
         drop(programs);
@@ -286,7 +316,9 @@ impl World {
         let buried = buried.entry(own).or_default();
         let grave = |record: &Record| (to, record.name.clone(), record.mac.clone());
         for record in beyond(&records, before) {
-            if buried.contains(&grave(record)) {
+            if buried.contains(&grave(record))
+                || self.owners.borrow().get(&record.name) != Some(&to)
+            {
                 self.risen.borrow_mut().push((own, record.clone()));
             }
             let delay = since(record).filter(|since| is_new(*since)).map(Instant::elapsed);

@@ -189,7 +189,7 @@ impl Manager {
     /// Answers a request that only managers answer.
     async fn serve(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, Failure> {
         // What was agreed on counts, and not what this manager has heard of it.
-        if [JOIN, RENEW, SECRET, CHANGE, USAGE].contains(&path) {
+        if path == JOIN || caller.pass.is_some() && [RENEW, SECRET, CHANGE, USAGE].contains(&path) {
             self.catch_up().await?;
         }
         if path == JOIN {
@@ -258,6 +258,10 @@ impl Desk for Office {
         Pass::of(shown, &self.authority, since_epoch()).ok()
     }
 
+    fn expects(&self, from: IpAddr) -> bool {
+        self.members.borrow().values().any(|at| at.ip() == from.to_canonical())
+    }
+
     async fn answer(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, Failure> {
         if path == RECORDS {
             let is_known = |host: &HostId| self.members.borrow().contains_key(host);
@@ -287,7 +291,7 @@ fn said(answer: &impl Serialize) -> Result<Vec<u8>, Failure> {
 }
 
 /// Refuses what no other host could take for a peer.
-fn examine(member: &Member) -> Result<(), Failure> {
+pub(super) fn examine(member: &Member) -> Result<(), Failure> {
     Peer::from_json(member.as_peer()).map(drop).map_err(|problems| {
         let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
         Failure::Refused(format!("no host can be a peer of it: {}", problems.join("; ")))

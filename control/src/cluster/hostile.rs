@@ -4,29 +4,34 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
 use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 
 use super::HostId;
-use super::allocations::Ask;
+use super::allocations::{Ask, Usage};
 use super::certificate::{Authority, Error, Pass, der};
 use super::consensus::Managers;
-use super::desk::{Admission, Introduction};
+use super::desk::{Admission, Introduction, examine};
 use super::detector::{Detector, LONGEST};
 use super::library::{Answer, Library};
-use super::machine::Update;
+use super::line::No;
+use super::machine::{Revision, View};
 use super::manager::Sent;
 use super::private::Private;
-use super::records::Own;
+use super::records::{Item, Own, Records};
 use super::ring::{Ring, Seals};
 use super::roster::Role;
 use super::sheet::Pen;
 use super::state::{Command, Reply, Request, Session, State, Wish};
+use crate::config;
 use crate::switch::since_epoch;
 
 /// Hosts of the cluster, of which the first one hears it all.
@@ -98,7 +103,24 @@ pub fn serve(script: &str) {
         }
         read(line).map(|who: Introduction| state.roster.role_for(&who.secret));
         read::<Admission>(line).as_ref().map(Admission::issued);
-        read::<Update>(line);
+        read(line).map(|update| View::default().take(update));
+        read(line).as_ref().map(examine);
+        read::<Revision>(line);
+        read::<Reply>(line);
+        read::<No>(line);
+        read::<Vec<Usage>>(line);
+        read::<AppendEntriesResponse<HostId>>(line);
+        read::<VoteResponse<HostId>>(line);
+        read::<SnapshotResponse<HostId>>(line);
+        // As a member may have it under its own seal.
+        if let Some((item, text)) = read::<Item>(line).zip(read::<Box<RawValue>>(line)) {
+            let mut records = Records::default();
+            records.read((&item.key(), item.vni()), Some(&text));
+            assert_eq!(records.changes(&Records::default()).count(), 1);
+            if let Item::Service(service) = item {
+                let _ = config::Service::from_other(service.body);
+            }
+        }
         read::<AppendEntriesRequest<Managers>>(line);
         read::<VoteRequest<HostId>>(line);
         read::<Sent>(line);

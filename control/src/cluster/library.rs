@@ -110,6 +110,8 @@ struct Around {
     /// Who is in its networks, as far as managers have said it.
     present: Option<Present>,
     stays: Stays,
+    /// Whose sheets are not passed on: who has just begun could not tell that they count no more.
+    dead: BTreeSet<HostId>,
 }
 
 /// A sheet that is here.
@@ -136,10 +138,9 @@ impl Library {
         pen: Pen,
         start: u64,
     ) -> Self {
-        let (edition, around) = (
-            Edition { start, number: 0 },
-            Around { own, said: Rc::default(), present: None, stays: Stays::default() },
-        );
+        let (said, present, stays, dead) = Default::default();
+        let (edition, around) =
+            (Edition { start, number: 0 }, Around { own, said, present, stays, dead });
         let (sheets, written, cut, read, own_news, all_news) = Default::default();
         let shelves = RefCell::new(Shelves { pen, edition, sheets, written, around, cut });
         Self { authority, shelves, read, own_news, all_news }
@@ -181,6 +182,21 @@ impl Library {
         self.wake();
         self.write();
         others
+    }
+
+    /// Takes up whether another host is dead.
+    pub(super) fn mourn(&self, host: HostId, is_dead: bool) {
+        let Shelves { around, sheets, edition, .. } = &mut *self.shelves.borrow_mut();
+        if is_dead {
+            around.dead.insert(host);
+        } else if around.dead.remove(&host) {
+            edition.number += 1;
+            // Some have not been told of them meanwhile.
+            for (_, filed) in sheets.range_mut(all_of(host)) {
+                filed.editions = [(edition.number, filed.sheet.edition)].into();
+            }
+            self.all_news.notify_waiters();
+        }
     }
 
     /// All that a host says, as far as it counts. Only what has changed since the last time is read.
@@ -324,11 +340,8 @@ impl Shelves {
         for (vni, items) in self.unwritten()? {
             let source = Source { host, vni };
             let sheet = self.sheets.get(&source).map_or(&none, |filed| &filed.sheet);
-            sheets.extend(
-                sheet
-                    .next(source, next, items, (&self.pen, self.around.stays.own))?
-                    .map(|sheet| (source, sheet)),
-            );
+            let sheet = sheet.next(source, next, items, (&self.pen, self.around.stays.own))?;
+            sheets.extend(sheet.map(|sheet| (source, sheet)));
         }
         self.written = self.around.said.records.clone();
         for (source, sheet) in sheets {
@@ -388,7 +401,9 @@ impl Shelves {
             let is_asked = match asked.whose {
                 _ if source.host == own => true,
                 Whose::Own => false,
-                Whose::All => source.host != asker && filed.counts,
+                Whose::All => {
+                    source.host != asker && filed.counts && !self.around.dead.contains(&source.host)
+                }
             };
             let has = match known {
                 Some(known) => filed.at(known.number),

@@ -6,7 +6,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, spawn_local};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use super::HostId;
@@ -38,6 +38,7 @@ use super::certificate::Pass;
 use super::library::MOST_ANSWERED;
 use super::roster::Role;
 use super::trust::has_met_worker;
+use super::turnstile::Turnstiles;
 
 /// The protocol in a connection (RFC 7301).
 pub(super) const PROTOCOL: &[u8] = b"heddle-cluster/1";
@@ -56,6 +57,8 @@ const OF_MEMBER: usize = 32;
 /// Bytes of a request: of a stranger, of a worker, who may name all sheets that it has, and of a manager, who may send all that
 /// managers know.
 const MOST: [usize; 3] = [16 << 10, 16 << 20, 256 << 20];
+/// After so many strangers were turned away, nobody is let in for a moment.
+const TURNED_AWAY: (u64, Duration) = (32, Duration::from_millis(2));
 /// After an error of the system that is likely to come again.
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -111,7 +114,7 @@ fn elsewhere(leader: Option<SocketAddr>) -> String {
 
 /// What is said instead of an answer.
 #[derive(Debug, Serialize, Deserialize)]
-enum No {
+pub(super) enum No {
     Refused(String),
     Elsewhere(Option<SocketAddr>),
     Dismissed,
@@ -218,6 +221,9 @@ pub(super) trait Desk: 'static {
     /// Whom a certificate is for.
     fn pass(&self, shown: &CertificateDer<'_>) -> Option<Pass>;
 
+    /// Whether a member is at an address.
+    fn expects(&self, from: IpAddr) -> bool;
+
     /// Answers a request.
     async fn answer(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, Failure>;
 }
@@ -255,22 +261,33 @@ impl Open {
 pub(super) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, desk: Rc<impl Desk>) {
     let open = Rc::new(Open::default());
     let mut tasks = tokio::task::JoinSet::new();
+    let turnstiles = Rc::new(RefCell::new(Turnstiles::new(Instant::now())));
     for number in 0.. {
-        let stream = loop {
+        let (stream, from) = loop {
             tokio::select! {
                 Some(_) = tasks.join_next() => {}
                 accepted = listener.accept() => match accepted {
-                    Ok((stream, _)) => break stream,
+                    Ok((stream, from)) => break (stream, from.ip()),
                     Err(_) => sleep(PAUSE).await,
                 }
             }
         };
+        let is_counted = !desk.expects(from);
+        if is_counted && !turnstiles.borrow_mut().admit(from, Instant::now()) {
+            drop(stream);
+            if number % TURNED_AWAY.0 == 0 {
+                sleep(TURNED_AWAY.1).await;
+            }
+            continue;
+        }
+        let counted = is_counted.then(|| Rc::clone(&turnstiles));
         let (tls, desk, all) = (Arc::clone(&tls), Rc::clone(&desk), Rc::clone(&open));
         let task = tasks.spawn_local(async move {
             let mut host = None;
             if let Ok(Ok((stream, caller))) = timeout(GREETING, greet(stream, tls, &*desk)).await {
                 host = caller.pass.map(|pass| pass.host);
                 if host.is_some() {
+                    counted.inspect(|turnstiles| turnstiles.borrow_mut().pardon(from));
                     let task = all.remove(None, number);
                     task.into_iter().for_each(|task| all.add(host, number, task));
                     converse(stream, caller, desk).await;
@@ -303,6 +320,8 @@ async fn converse(stream: Stream, caller: Caller, desk: Rc<impl Desk>) {
     let service = service_fn(|request| respond(request, &caller, &*desk));
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(IDLE);
+    // A stranger asks once.
+    http.keep_alive(caller.pass.is_some());
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "another host has gone away");
     }

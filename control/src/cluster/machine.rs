@@ -1,7 +1,7 @@
 //! The state of one manager, as far as it has applied the log.
 
 use std::cell::{Ref, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -26,6 +26,8 @@ type Membership = StoredMembership<HostId, BasicNode>;
 
 /// How much longer a host waits for each neighbour before it asks for others.
 const EACH: Duration = Duration::from_millis(1);
+/// Views that are remembered.
+const RECENT: usize = 8;
 
 /// The state, and what there is to make it again: after a start it is that of the last snapshot, until the managers say
 /// how far the log counts. Copies are the same one.
@@ -34,6 +36,8 @@ pub struct Machine {
     applied: Rc<RefCell<Applied>>,
     journal: Journal,
     news: Rc<watch::Sender<News>>,
+    /// The last views, the latest first: who has one of them is told what has changed since.
+    recent: Rc<RefCell<VecDeque<View>>>,
 }
 
 /// The last changes that hosts are told of.
@@ -52,12 +56,16 @@ pub struct Revision {
     pub general: u64,
     /// The same for a host's neighbours.
     pub neighbours: u64,
+    /// Whether who asks has all of it as it was said, and needs to hear only what changes.
+    #[serde(default)]
+    pub is_whole: bool,
 }
 
 impl Revision {
     /// Whether nothing of it is older than in another one, and something is newer. Managers may be behind others.
     fn is_after(self, other: Self) -> bool {
-        self != other && self.general >= other.general && self.neighbours >= other.neighbours
+        let is_newer = self.general > other.general || self.neighbours > other.neighbours;
+        is_newer && self.general >= other.general && self.neighbours >= other.neighbours
     }
 }
 
@@ -91,6 +99,9 @@ pub struct View {
     /// Which stays there it is for them.
     #[serde(default)]
     pub stays: Stays,
+    /// Whether it is as a manager has said it to this process.
+    #[serde(skip)]
+    pub is_whole: bool,
     /// Something that an older version does not know.
     #[cfg(feature = "next")]
     #[serde(default)]
@@ -100,7 +111,7 @@ pub struct View {
 impl View {
     /// Which one it is.
     pub fn edition(&self) -> Revision {
-        Revision { general: self.revision, neighbours: self.presence }
+        Revision { general: self.revision, neighbours: self.presence, is_whole: self.is_whole }
     }
 
     /// Takes up what is new. Answers for how long nothing more is to be asked: where many hosts come to a network, each is
@@ -108,14 +119,38 @@ impl View {
     pub fn take(&mut self, update: Update) -> Duration {
         match update {
             Update::View(view) => {
-                *self = *view;
+                *self = Self { is_whole: true, ..*view };
                 Duration::ZERO
+            }
+            Update::Changes { mut view, hosts, networks } => {
+                let mut members = std::mem::take(&mut self.members);
+                members.retain(|host, _| !hosts.contains(host));
+                members.append(&mut view.members);
+                view.networks
+                    .extend(self.networks.drain(..).filter(|one| !networks.contains(&one.name)));
+                view.networks.sort_by(|one, other| one.name.cmp(&other.name));
+                self.take(Update::View(Box::new(Self { members, ..*view })))
             }
             Update::Neighbours { present, presence, stays } => {
                 let hosts = present.values().map(BTreeSet::len).max().unwrap_or_default();
                 (self.present, self.presence, self.stays) = (Some(present), presence, stays);
                 EACH * u32::try_from(hosts).unwrap_or(u32::MAX)
             }
+        }
+    }
+
+    /// What somebody is told of it who has another one.
+    fn since(mut self, before: &Self) -> Update {
+        let hosts = before.members.keys().filter(|host| !self.members.contains_key(host));
+        let hosts = hosts.copied().collect();
+        self.members.retain(|host, member| before.members.get(host) != Some(member));
+        let mut old: BTreeMap<_, _> = before.networks.iter().map(|one| (&one.name, one)).collect();
+        self.networks
+            .retain(|one| old.get(&one.name) != Some(&one) || old.remove(&one.name).is_none());
+        Update::Changes {
+            view: Box::new(self),
+            hosts,
+            networks: old.into_keys().cloned().collect(),
         }
     }
 
@@ -131,6 +166,15 @@ impl View {
 pub enum Update {
     /// All of it.
     View(Box<View>),
+    /// All but the members and networks that are as they were.
+    Changes {
+        /// With those that are new, or others.
+        view: Box<View>,
+        /// Members that are gone.
+        hosts: BTreeSet<HostId>,
+        /// Networks that are gone, or others.
+        networks: BTreeSet<String>,
+    },
     /// Who its neighbours are. The rest is as it was.
     Neighbours {
         /// The others in each of its networks.
@@ -159,7 +203,7 @@ impl Machine {
     pub fn new(journal: Journal) -> Result<Self, Error> {
         let applied = journal.snapshot().map(|snapshot| Applied::new(&snapshot)).transpose()?;
         let applied = Rc::new(RefCell::new(applied.unwrap_or_default()));
-        let machine = Self { applied, journal, news: Rc::default() };
+        let machine = Self { applied, journal, news: Rc::default(), recent: Rc::default() };
         machine.tell();
         Ok(machine)
     }
@@ -185,6 +229,7 @@ impl Machine {
             present: None,
             presence: 0,
             stays: Stays::default(),
+            is_whole: false,
             #[cfg(feature = "next")]
             more: vec![67],
         }
@@ -198,14 +243,21 @@ impl Machine {
             let neighbours = self.state().presence.revision(host);
             // One that was just taken out has no neighbours, and is to hear it at once.
             let is_gone = self.state().roster.was_dismissed(host);
-            if is_gone || (Revision { general, neighbours }).is_after(known) {
+            if is_gone || (Revision { general, neighbours, is_whole: true }).is_after(known) {
                 let (present, presence) = (self.state().presence.around(host), neighbours);
                 let stays = self.state().presence.stays(host);
                 if !is_gone && general == known.general {
                     return Update::Neighbours { present, presence, stays };
                 }
-                let present = Some(present);
-                return Update::View(Box::new(View { present, presence, stays, ..self.view() }));
+                let view = View { present: Some(present), presence, stays, ..self.view() };
+                let recent = self.recent.borrow();
+                return match recent
+                    .iter()
+                    .find(|one| known.is_whole && one.revision == known.general)
+                {
+                    Some(before) => view.since(before),
+                    None => Update::View(Box::new(view)),
+                };
             }
             // The machine is there for as long as somebody asks it.
             let _ = news.changed().await;
@@ -224,6 +276,11 @@ impl Machine {
             let next = News { general, presence };
             std::mem::replace(news, next) != next
         });
+        let mut recent = self.recent.borrow_mut();
+        if recent.front().is_none_or(|last| last.revision != general) {
+            recent.truncate(RECENT - 1);
+            recent.push_front(self.view());
+        }
     }
 
     fn snapshot(&self) -> Result<Rc<Snapshot>, Error> {
@@ -383,6 +440,47 @@ mod tests {
         let log_id = LogId::new(CommittedLeaderId::new(1, HostId(1)), index);
         let payload = EntryPayload::Normal(Command { time: Duration::from_secs(index), wish });
         machine.clone().apply([Entry { log_id, payload }]).await.unwrap();
+    }
+
+    #[test]
+    fn who_is_up_to_date_hears_what_has_changed_however_many_there_are() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        runtime.block_on(async {
+            let machine = Machine::new(Journal::open_on(InMemoryBackend::new()).unwrap()).unwrap();
+            let ask = |serial, ask| {
+                let session = Session { generation: 1, start: 0 };
+                Wish::Serve(Request { host: HostId(1), session, serial, asks: vec![ask] })
+            };
+            let create = |name: &str| Ask::CreateNetwork {
+                name: name.to_owned(),
+                subnets: None,
+                vni: None,
+                settings: String::new(),
+            };
+            let remove = || Ask::RemoveNetwork { name: "b".to_owned() };
+            let admissions =
+                (1..=HOSTS).map(|number| vec![Wish::Change(Change::Admit(member(number)))]);
+            let others = [
+                vec![ask(1, create("b")), ask(2, create("c")), ask(3, create("a"))],
+                vec![ask(4, remove()), ask(5, create("b"))],
+                vec![ask(6, remove()), Wish::Change(Change::Dismiss(HostId(2)))],
+            ];
+            let (mut view, mut index) = (View::default(), 0);
+            for wishes in admissions.chain(others) {
+                for wish in wishes {
+                    index += 1;
+                    obey(&machine, index, wish).await;
+                }
+                let update = machine.next(HostId(1), view.edition()).await;
+                assert!(serde_json::to_vec(&update).unwrap().len() < 1_000, "{update:?}");
+                view.take(update);
+                assert_eq!(
+                    view,
+                    View { present: Some(Present::new()), is_whole: true, ..machine.view() }
+                );
+            }
+            assert_eq!((view.members.len(), view.networks.len()), (usize::from(HOSTS) - 1, 2));
+        });
     }
 
     /// The first published port brings all hosts into one network.

@@ -262,6 +262,9 @@ impl Membership {
                 hosts.remove(&host)
             };
         }
+        if liveness != Liveness::Suspect {
+            self.library.mourn(host, liveness == Liveness::Dead);
+        }
         if is_back {
             self.listeners.forget(host);
         }

@@ -37,6 +37,7 @@ mod supply;
 mod thread;
 pub mod token;
 mod trust;
+mod turnstile;
 pub mod version;
 
 use std::fmt;

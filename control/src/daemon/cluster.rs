@@ -154,14 +154,21 @@ impl Cluster {
 impl Daemon {
     /// What other hosts have said, for another process.
     pub(super) fn heard(&self) -> Vec<Said> {
-        let hosts = self.cluster.said.iter();
-        hosts.map(|(&host, records)| Said::new(host, records, self.remotes_of(host))).collect()
+        let said = |(&host, records)| {
+            let mut said = Said::new(host, records);
+            (said.remotes, said.is_dead) = (self.remotes_of(host), self.is_dead(host));
+            said
+        };
+        self.cluster.said.iter().map(said).collect()
     }
 
     /// Notes what other hosts have said to the heddle before, and what it has made of that, to be planned with all else.
     pub(super) fn hear_again(&mut self, said: Vec<Said>, services: Vec<Value>) {
         for said in said {
             self.hear(said.host, said.records(), &BTreeSet::new());
+            if said.is_dead {
+                self.cluster.liveness.insert(said.host, (Liveness::Dead, Instant::now()));
+            }
             for (key, body) in said.remotes {
                 self.stored.insert((Kind::Remote, key), Stored::Remote(body));
             }
@@ -391,8 +398,8 @@ impl Daemon {
         let missing = std::mem::take(&mut self.cluster.missing);
         let mut gained: BTreeSet<_> = missing.keys().cloned().collect();
         for (name, body) in wanted {
-            let is_there = self.stored.contains_key(&(Kind::Peer, name.clone()));
-            if is_there && self.cluster.peers.get(&name) == Some(&body) {
+            let there = self.stored.get(&(Kind::Peer, name.clone())).map(Stored::body);
+            if there == Some(&body) && self.cluster.peers.get(&name) == Some(&body) {
                 continue;
             }
             let model = self.switch.inventory.model();
@@ -410,7 +417,10 @@ impl Daemon {
                         tracing::error!(name, %error, "a host of the cluster is no peer yet");
                     }
                     gained.remove(&name);
-                    self.cluster.missing.insert(name, body);
+                    self.cluster.missing.insert(name.clone(), body);
+                    if matches!(error, Error::Clash { .. }) {
+                        self.lose_former(&name);
+                    }
                 }
             }
         }
@@ -419,13 +429,28 @@ impl Daemon {
         self.heed_anew(gained.map(|(host, _)| *host).collect());
     }
 
+    /// Does without what a host was before it moved: another one may be there by now.
+    fn lose_former(&mut self, name: &str) {
+        if self.cluster.peers.contains_key(name) {
+            let hosts = self.cluster.known.members.iter().filter(|(_, member)| member.name == name);
+            self.follow_endpoints(hosts.flat_map(|(host, _)| self.endpoints_of(*host)).collect());
+            if self.go_on(Kind::Peer, name, None).is_ok() {
+                self.cluster.peers.remove(name);
+            }
+        }
+    }
+
     /// Takes up whether a host answers. What a dead one has said is kept until it is back, and nothing is sent to it.
     fn follow_liveness(&mut self, host: HostId, liveness: Liveness) {
         let Some(Member { name, address, .. }) = self.cluster.known.members.get(&host) else {
             return;
         };
-        let before = self.cluster.liveness.insert(host, (liveness, Instant::now()));
-        let was_dead = before.is_some_and(|(before, _)| before == Liveness::Dead);
+        let was_dead = self.is_dead(host);
+        // That is what everybody is to a detector that has just begun.
+        if was_dead && liveness == Liveness::Suspect {
+            return;
+        }
+        self.cluster.liveness.insert(host, (liveness, Instant::now()));
         match liveness {
             Liveness::Dead => {
                 tracing::warn!(name, %address, "a host of the cluster is dead: it does not answer by UDP");

@@ -85,6 +85,9 @@ pub struct Said {
     /// What the records have come to: bodies with the keys of `[[remote]]`, by where they are stored.
     #[serde(default)]
     pub(crate) remotes: BTreeMap<String, Value>,
+    /// Whether it is dead, so that none of that counts.
+    #[serde(default)]
+    pub(crate) is_dead: bool,
 }
 
 /// What it has said of services.
@@ -95,9 +98,10 @@ struct Services {
 }
 
 impl Said {
-    /// That a host has said this, and what it has come to.
-    pub(crate) fn new(host: HostId, all: &Records, remotes: BTreeMap<String, Value>) -> Self {
-        let mut said = Self { host, records: Vec::new(), services: Services::default(), remotes };
+    /// That a host has said this, and nothing has come of it.
+    pub(crate) fn new(host: HostId, all: &Records) -> Self {
+        let (records, services, remotes, is_dead) = Default::default();
+        let mut said = Self { host, records, services, remotes, is_dead };
         for item in all.iter().cloned() {
             match item {
                 Item::Endpoint(record) => said.records.push(record),

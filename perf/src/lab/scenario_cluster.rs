@@ -358,15 +358,24 @@ impl<'l> Cluster<'l> {
             this.reach(0, 1)?;
             Ok(cost)
         })?;
+        self.check("a container starts on that side, and is reached there", |this| {
+            let new = this.plug(worker)?;
+            let took = this.reach(manager, new)?;
+            Ok((true, format!("first packet after {} ms", took.as_millis())))
+        })?;
         self.check("that manager decides nothing, and says so", |this| {
+            let says_so = |this: &Self| {
+                Ok(this.run(manager, &["cluster", "status"])?.contains("no majority"))
+            };
+            this.wait("its status says so", says_so)?;
             match this.run(manager, &["network", "create", "third", "--driver", "overlay"]) {
-                Err(Error::Command { said, .. }) => Ok((true, said)),
+                Err(Error::Command { said, .. }) => Ok((said.contains("no majority"), said)),
                 made => Ok((false, made?)),
             }
         })?;
         self.check("the wire is whole again", |this| {
             this.wire.part(&[])?;
-            let both = [this.reach(0, manager)?, this.reach(worker, 1)?];
+            let both = [this.reach(0, manager)?, this.reach(this.containers.len() - 1, 1)?];
             let slowest = both.iter().max().map_or(0, Duration::as_millis);
             this.run(worker, &["network", "create", "fourth", "--driver", "overlay"])?;
             Ok((true, format!("containers reach each other after {slowest} ms")))

@@ -79,7 +79,8 @@ fn pools_are_used_up_to_their_last_subnet() {
         usage[..2],
         ["subnets /24 of 10.0.0.0/22: 3 of 4", "subnets /64 of fd00::/63: 2 of 2"]
     );
-    assert_eq!(usage[3], "addresses of `a` in 10.0.0.0/24: 3 of 256");
+    assert_eq!(usage[3], "VXLAN identifiers: 5 of 16773120");
+    assert_eq!(usage[7], "addresses of `a` in 10.0.0.0/24: 3 of 256");
     let refused = apply(&mut all, 1, create("f", Vec::new(), None), NOW).unwrap_err();
     assert_eq!(refused, Refusal::NoSubnet("10.0.0.0/22, 192.0.2.64/26".to_owned()));
 }

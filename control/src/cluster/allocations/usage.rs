@@ -1,13 +1,15 @@
 //! How much of what is handed out is left, so that nobody is surprised by its end.
 
+use dataplane::wire::protocol::{SCTP, TCP, UDP};
 use serde::{Deserialize, Serialize};
 
-use super::{Allocations, Pool, number, range};
+use super::{Allocations, FIRST_VNI, LAST_VNI, PORTS, Pool, number, range};
+use crate::config::service::protocol_name;
 
 /// How much of something can't be had any more.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Usage {
-    /// What it is: a pool with the length of its subnets' prefixes, a network's subnet, or published ports.
+    /// What it is: a pool with the length of its subnets' prefixes, VXLAN identifiers, published ports, or a network's subnet.
     pub of: String,
     /// How many hosts or networks have, or had a moment ago.
     pub taken: u64,
@@ -16,7 +18,7 @@ pub struct Usage {
 }
 
 impl Allocations {
-    /// Of subnets in the pools, of addresses in networks, and of ports that can be chosen.
+    /// Of subnets in the pools, of identifiers and ports that can be chosen, and of addresses in networks.
     pub fn usage(&self) -> Vec<Usage> {
         let subnets = || self.networks.values().flat_map(|network| &network.subnets);
         let pools = self.settings.pools.iter().map(|pool| {
@@ -34,7 +36,20 @@ impl Allocations {
                 usage(of, taken, all.saturating_add(1))
             })
         });
-        pools.chain(networks).collect()
+        let taken = self.vnis.taken((FIRST_VNI, LAST_VNI));
+        let vnis = usage("VXLAN identifiers".to_owned(), taken, LAST_VNI - FIRST_VNI + 1);
+        let ports = [TCP, UDP, SCTP].map(|protocol| {
+            let [first, last] =
+                [PORTS.0, PORTS.1].map(|port| u128::from(protocol) << 16 | u128::from(port));
+            let of = format!(
+                "published {} ports from {} to {}",
+                protocol_name(protocol),
+                PORTS.0,
+                PORTS.1
+            );
+            usage(of, self.ports.taken((first, last)), last - first + 1)
+        });
+        pools.chain([vnis]).chain(ports).chain(networks).collect()
     }
 }
 

@@ -296,6 +296,21 @@ fn a_host_is_awaited_in_its_networks_until_it_is_heard_there_or_leaves() {
 }
 
 #[test]
+fn what_a_dead_host_has_said_is_not_passed_on_until_it_is_back() {
+    run(async {
+        let [first, relay, last] = [FIRST, RELAY, LAST].map(library);
+        first.publish(own([record(VNI, "a", 1)]));
+        ask(&relay, &first, Whose::Own, &mut Talk::default()).await;
+        let mut talk = Talk::default();
+        for (is_dead, count) in [(true, 0), (false, 1)] {
+            relay.mourn(FIRST, is_dead);
+            ask(&last, &relay, Whose::All, &mut talk).await;
+            assert_eq!(heard(&last).len(), count);
+        }
+    });
+}
+
+#[test]
 fn only_those_hear_who_are_in_a_network() {
     run(async {
         let [first, other] = [FIRST, LAST].map(library);

@@ -259,6 +259,26 @@ impl Host {
 }
 
 #[test]
+fn a_pool_is_seen_to_run_out_and_named_when_it_has() {
+    let first = Host::start(1);
+    first.found(18);
+    let pool = Pool { base: "172.30.0.0/23".parse().unwrap(), length: 24 };
+    first.order(Order::Configure(vec![pool])).unwrap();
+    let taken = || {
+        let Ok(Outcome::Usage(all)) = first.order(Order::Usage) else { panic!("no usage") };
+        all.iter().take(4).map(|one| (one.taken, one.all)).collect::<Vec<_>>()
+    };
+    let Ok(Grant::Network(made)) = first.ask(create("web")) else { panic!("no network") };
+    assert!(pool.base.contains(&made.subnets[0]));
+    let (service, network) = ("web".to_owned(), made.name);
+    first.ask(Ask::Publish { protocol: 6, port: None, service, network }).unwrap();
+    assert_eq!(taken(), [(1, 2), (1, (1 << 24) - 4096), (1, 2768), (0, 2768)]);
+    first.ask(create("db")).unwrap();
+    let refused = first.ask(create("more")).unwrap_err().to_string();
+    assert!(refused.contains("172.30.0.0/23"), "{refused}");
+}
+
+#[test]
 fn managers_give_each_address_to_one_host() {
     let [mut first, mut second] = [1, 2].map(Host::start);
     assert!(matches!(first.ask(lease()), Err(Denied::Unanswered(_))), "it is in no cluster");

@@ -127,6 +127,35 @@ fn a_host_that_has_moved_is_the_same_peer() {
 }
 
 #[test]
+fn hosts_may_have_swapped_their_addresses() {
+    let mut world = World::new(FAR);
+    let all = view(&world, &[1, 2, 3]);
+    world.daemon.follow_cluster([all, said(2, records(5000, &[("web", 20)]))]);
+    let News::Cluster(mut moved) = view(&world, &[1, 2, 3]) else { panic!("no view") };
+    for (host, at) in [(2, 3), (3, 2)] {
+        moved.members.get_mut(&HostId(host)).unwrap().underlay = vec![[192, 0, 2, at].into()];
+    }
+    world.daemon.follow_cluster([News::Cluster(moved)]);
+    let peers = world.daemon.switch().inventory.model().peers.values();
+    assert!(peers.map(|peer| peer.spec.address.to_string()).eq(["192.0.2.3", "192.0.2.2"]));
+    assert_eq!(remotes(&world), ["`web` on `host-2` 10.9.0.20/24"]);
+}
+
+#[test]
+fn a_dead_host_stays_so_for_the_next_heddle_until_it_answers() {
+    let mut world = World::new(FAR);
+    let all = view(&world, &[1, 2]);
+    world.daemon.follow_cluster([all, said(2, records(5000, &[("web", 20)]))]);
+    world.daemon.follow_cluster([News::Liveness(HostId(2), Liveness::Dead)]);
+    let mut next = world.successor(FAR);
+    next.daemon.follow_again();
+    for (liveness, count) in [(Liveness::Suspect, 0), (Liveness::Alive, 1)] {
+        next.daemon.follow_cluster([News::Liveness(HostId(2), liveness)]);
+        assert_eq!(remotes(&next).len(), count);
+    }
+}
+
+#[test]
 fn others_are_told_where_this_host_listens() {
     let introduced = |cluster: &str, advertise: &str| {
         let underlay = format!("[underlay]\n{advertise}");

@@ -2,9 +2,58 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use rustix::net::{AddressFamily, SocketType, bind, socket};
+use rustls::ClientConnection;
 
 use super::*;
-use crate::cluster::line::STRANGERS;
+use crate::cluster::line::{PROTOCOL, STRANGERS};
+use crate::cluster::trust::Anybody;
+use crate::cluster::turnstile::{BURST, PACE};
+use crate::tls::Side;
+
+/// From one of many addresses.
+fn connect(from: u8, to: SocketAddr) -> TcpStream {
+    let socket = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+    bind(&socket, &SocketAddr::from(([127, 0, 68, from], 0))).unwrap();
+    rustix::net::connect(&socket, &to).unwrap();
+    socket.into()
+}
+
+#[test]
+fn who_floods_a_manager_with_handshakes_gets_few_and_keeps_nobody_out() {
+    let [first, second] = [1, 2].map(Host::start);
+    first.found(17);
+    let to = first.own(17).address;
+    let directory = tempfile::tempdir().unwrap();
+    let side =
+        Side::new(Identity::open(directory.path()).unwrap().certified.as_ref().clone(), PROTOCOL);
+    let mut client =
+        ClientConnection::new(side.client(Arc::new(Anybody)).unwrap(), to.ip().into()).unwrap();
+    let mut hello = Vec::new();
+    client.write_tls(&mut hello).unwrap();
+    let is_answered = || {
+        let (mut stream, mut kind) = (connect(1, to), [0]);
+        // The type of a handshake's records (RFC 8446, 5.1).
+        stream.write_all(&hello).is_ok() && stream.read_exact(&mut kind).is_ok() && kind == [22]
+    };
+    let (begun, has_joined) = (Instant::now(), AtomicBool::new(false));
+    let count = |tries: &mut dyn Iterator<Item = u32>| {
+        u32::try_from(tries.filter(|_| is_answered()).count()).unwrap()
+    };
+    let before = count(&mut (0..2_000));
+    let meanwhile = std::thread::scope(|scope| {
+        let flood = scope
+            .spawn(|| count(&mut (0..10_000).take_while(|_| !has_joined.load(Ordering::Relaxed))));
+        second.join(17, first.token(Role::Worker), &first).unwrap();
+        has_joined.store(true, Ordering::Relaxed);
+        flood.join().unwrap()
+    });
+    let (answered, took) = (before + meanwhile, begun.elapsed());
+    assert!(answered >= BURST && (answered - BURST) * PACE <= took, "{answered} in {took:?}");
+}
 
 #[test]
 fn strangers_get_little_room_and_keep_nobody_out() {
@@ -14,7 +63,7 @@ fn strangers_get_little_room_and_keep_nobody_out() {
     let datagrams = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     // Half of them talk nonsense, the others begin the longest record of a handshake and never end it.
     let stranger = |number: usize| {
-        let mut stream = TcpStream::connect(to).unwrap();
+        let mut stream = connect(u8::try_from(number % 200).unwrap(), to);
         let said = [&[0x43; 257][..], &[0x16, 3, 1, 0x40, 0, 1]][number % 2];
         stream.write_all(said).unwrap();
         stream.set_nonblocking(true).unwrap();
