@@ -286,8 +286,8 @@ pub(super) async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, desk: R
             let mut host = None;
             if let Ok(Ok((stream, caller))) = timeout(GREETING, greet(stream, tls, &*desk)).await {
                 host = caller.pass.map(|pass| pass.host);
-                if host.is_some() {
-                    counted.inspect(|turnstiles| turnstiles.borrow_mut().pardon(from));
+                if let Some(member) = host {
+                    counted.inspect(|turnstiles| turnstiles.borrow_mut().pardon(member, from));
                     let task = all.remove(None, number);
                     task.into_iter().for_each(|task| all.add(host, number, task));
                     converse(stream, caller, desk).await;

@@ -3,11 +3,13 @@
 //! Addresses share a few turnstiles by their hashes, so that one who floods keeps few others out, and all together have a
 //! limit too. Each is the generic cell rate algorithm (ITU-T I.371, annex A).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::HostId;
 use crate::model::fnv1a;
 
 const COUNT: usize = 32;
@@ -16,17 +18,25 @@ pub(super) const PACE: Duration = Duration::from_millis(100);
 /// Connections that pass it at once.
 pub(super) const BURST: u32 = 64;
 
-/// When each of them has come to rest.
+/// All of them.
 #[derive(Debug)]
-pub(super) struct Turnstiles([Instant; COUNT]);
+pub(super) struct Turnstiles {
+    /// When each one has come to rest.
+    rest: [Instant; COUNT],
+    /// Where members last came from, which need not be where they listen. They are not held up there.
+    members: BTreeMap<HostId, IpAddr>,
+}
 
 impl Turnstiles {
     pub(super) fn new(now: Instant) -> Self {
-        Self([now; COUNT])
+        Self { rest: [now; COUNT], members: BTreeMap::new() }
     }
 
     /// Whether somebody may connect now.
     pub(super) fn admit(&mut self, from: IpAddr, now: Instant) -> bool {
+        if self.members.values().any(|at| *at == from) {
+            return true;
+        }
         let rests = self.of(from);
         let next = now.max(*rests) + PACE;
         let is_admitted = next <= now + BURST * PACE;
@@ -36,10 +46,12 @@ impl Turnstiles {
         is_admitted
     }
 
-    /// Does not count one who was admitted, and has turned out to be a member.
-    pub(super) fn pardon(&mut self, from: IpAddr) {
-        let rests = self.of(from);
-        *rests = rests.checked_sub(PACE).unwrap_or(*rests);
+    /// Notes that one who was admitted has turned out to be a member, who does not count.
+    pub(super) fn pardon(&mut self, host: HostId, from: IpAddr) {
+        if self.members.insert(host, from) != Some(from) {
+            let rests = self.of(from);
+            *rests = rests.checked_sub(PACE).unwrap_or(*rests);
+        }
     }
 
     /// Whoever has one address of IPv6 may have all of its link.
@@ -48,6 +60,23 @@ impl Turnstiles {
             IpAddr::V4(from) => fnv1a(from.octets().into_iter()),
             IpAddr::V6(from) => fnv1a(from.octets().into_iter().take(8)),
         };
-        &mut self.0[usize::from(hash.to_le_bytes()[0]) % COUNT]
+        &mut self.rest[usize::from(hash.to_le_bytes()[0]) % COUNT]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_keeps_no_member_out_who_has_been_here() {
+        let [member, stranger] = ["2001:db8::1", "2001:db8::2"].map(|text| text.parse().unwrap());
+        let now = Instant::now();
+        let mut turnstiles = Turnstiles::new(now);
+        assert!(turnstiles.admit(member, now));
+        turnstiles.pardon(HostId(1), member);
+        let admitted = (0..1_000).filter(|_| turnstiles.admit(stranger, now)).count();
+        assert_eq!(admitted, BURST as usize);
+        assert!(turnstiles.admit(member, now) && turnstiles.admit(stranger, now + PACE));
     }
 }
