@@ -11,6 +11,7 @@ mod host;
 mod linear;
 mod model;
 mod referee;
+mod throng;
 mod world;
 
 use std::collections::BTreeMap;
