@@ -93,3 +93,30 @@ impl Capabilities {
         whole && (self.checksum || !matches!(offload.checksum, Checksum::Partial))
     }
 }
+
+/// [`Capabilities::takes`] as a table, with one bit for each pair of [`Gso`] and [`Checksum`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Accepted(u32);
+
+impl Accepted {
+    pub(crate) fn new(capabilities: Capabilities) -> Self {
+        let mut bits = 0;
+        for gso in [Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp] {
+            for checksum in [Checksum::Unverified, Checksum::Verified, Checksum::Partial] {
+                let offload = Offload { gso, checksum, ..Offload::PLAIN };
+                bits |= u32::from(capabilities.takes(offload)) << Self::bit(offload);
+            }
+        }
+        Self(bits)
+    }
+
+    #[inline(always)]
+    pub(crate) const fn contains(self, offload: Offload) -> bool {
+        self.0 >> Self::bit(offload) & 1 == 1
+    }
+
+    #[inline(always)]
+    const fn bit(offload: Offload) -> u32 {
+        offload.gso as u32 * 4 + offload.checksum as u32
+    }
+}

@@ -25,8 +25,9 @@ impl List {
     pub const ALL: Self = Self(u16::MAX);
 }
 
-/// The end of a packet's walk, in 8 bytes.
+/// The end of a packet's walk, in 8 bytes: aligned, so that it moves as one word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(align(8))]
 pub enum Verdict {
     /// Leaves by one port.
     Forward(Egress),

@@ -170,6 +170,7 @@ fn reply_solicitation(gateway: &Identity, packet: &mut Packet) -> Option<()> {
 pub(crate) const HOPS: u8 = 64;
 
 /// Changes an ICMP type and takes that into the checksum, unless that is still to be computed.
+#[inline(always)]
 fn retype(kind: &mut u8, to: u8, sum: &mut U16, partial: bool) {
     let (old, new) = (Sum::word(u16::from(*kind) << 8), Sum::word(u16::from(to) << 8));
     *kind = to;

@@ -47,3 +47,4 @@ pub mod tunnel;
 pub mod vlan;
 pub mod walk;
 pub mod watch;
+pub mod worker;

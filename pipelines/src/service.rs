@@ -236,7 +236,9 @@ impl Service {
                 Balance::LeastConnections => self.idlest().unwrap_or_else(follows),
             }
         });
-        let rotated = self.backends.iter().cycle().skip(first).take(self.backends.len());
+        let (before, rest) =
+            self.backends.split_at(first.checked_rem(self.backends.len()).unwrap_or(0));
+        let rotated = rest.iter().chain(before);
         rotated.filter(move |backend| backend.weight > 0 || Some(backend.station) == chosen)
     }
 

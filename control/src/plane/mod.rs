@@ -200,7 +200,7 @@ impl Plane {
             duplicates.push(Arc::clone(&state.duplicates));
             let switch = Switch::new(state, tables.subscribe(pool.owner())?);
             let policy = Policy { core, linger: settings.linger };
-            let worker = Handle::start(seat, switch, pool, neighbours, policy, origin)?;
+            let worker = pipelines::worker::start(seat, switch, pool, neighbours, policy, origin)?;
             worker.ask(|_| confine(Duty::Packets))?;
             workers.push(worker);
         }

@@ -312,7 +312,7 @@ impl<P: Pipeline> Engine<P> {
     fn send<T: Trace>(&mut self, egress: Egress, packet: Packet) {
         if let Some(Some(Slot { counters, place: Sender::Queue(queue) })) =
             self.slots.get_mut(egress.port.index())
-            && queue.takes.takes(packet.offload)
+            && queue.accepted.contains(packet.offload)
         {
             if queue.transmit.len() == BATCH {
                 queue.flush(&mut self.pool, counters);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::counters::PortCounters;
 use crate::ids::{PortId, WorkerId};
 use crate::memory::{Packet, Pool};
-use crate::offload::Capabilities;
+use crate::offload::{Accepted, Capabilities};
 use crate::pipeline::Pipeline;
 use crate::port::Port;
 
@@ -41,6 +41,8 @@ impl From<Place> for Sender {
 pub(super) struct Queue {
     pub(super) port: Box<dyn Port>,
     pub(super) takes: Capabilities,
+    /// The same, for the test that every packet passes.
+    pub(super) accepted: Accepted,
     pub(super) transmit: Vec<Packet>,
     /// How many of `transmit`, from the first on, the pipeline has completed.
     complete: usize,
@@ -58,6 +60,7 @@ impl Queue {
         Self {
             port,
             takes,
+            accepted: Accepted::new(takes),
             transmit: Vec::with_capacity(BATCH),
             complete: 0,
             bytes: 0,

@@ -180,10 +180,7 @@ impl Packet {
     /// Asks for the line of the packet's first header.
     #[inline(always)]
     pub fn prefetch(&self) {
-        // An empty packet has no first byte.
-        if let Some(first) = self.data().first() {
-            prefetch(first);
-        }
+        prefetch(self.data().as_ptr());
     }
 
     /// Asks for the lines around the packet that outer headers and a trailer will be written to.

@@ -31,8 +31,8 @@ impl Sum {
     #[inline]
     pub fn of(bytes: &[u8]) -> Self {
         let (blocks, tail) = bytes.as_chunks::<BLOCK>();
-        let lanes = blocks.iter().fold(Lanes::default(), Lanes::with);
-        lanes.sum().combine(Self::of_tail(tail))
+        let tail = Self::of_tail(tail);
+        if blocks.is_empty() { tail } else { Lanes::of(blocks).sum().combine(tail) }
     }
 
     /// The sum of one word in host order.
@@ -117,14 +117,13 @@ impl Sum {
     #[inline(always)]
     fn of_tail(tail: &[u8]) -> Self {
         let (words, rest) = tail.as_chunks::<8>();
-        let (longs, rest) = rest.as_chunks::<4>();
-        let (pairs, rest) = rest.as_chunks::<2>();
-        let words = words.iter().map(|word| u64::from_ne_bytes(*word));
-        let longs = longs.iter().map(|long| u64::from(u32::from_ne_bytes(*long)));
-        let pairs = pairs.iter().map(|pair| u64::from(u16::from_ne_bytes(*pair)));
-        let last = rest.iter().map(|byte| u64::from(u16::from_ne_bytes([*byte, 0])));
-        let parts = words.chain(longs).chain(pairs).chain(last);
-        parts.fold(Self::ZERO, |sum, part| sum.combine(Self(part)))
+        let (long, rest) = rest.split_first_chunk().map_or(([0; 4], rest), |(a, b)| (*a, b));
+        let (pair, rest) = rest.split_first_chunk().map_or(([0; 2], rest), |(a, b)| (*a, b));
+        let last = [rest.first().copied().unwrap_or(0), 0];
+        let short = u64::from(u32::from_ne_bytes(long))
+            + u64::from(u16::from_ne_bytes(pair))
+            + u64::from(u16::from_ne_bytes(last));
+        words.iter().fold(Self(short), |sum, word| sum.combine(Self(u64::from_ne_bytes(*word))))
     }
 }
 
@@ -136,7 +135,26 @@ struct Lanes {
     high: [u64; BLOCK / 8],
 }
 
+// The loops are functions of their own that return the lanes in memory: LLVM vectorises them only
+// when it sees the lanes stored side by side.
 impl Lanes {
+    #[inline(never)]
+    fn of(blocks: &[[u8; BLOCK]]) -> Self {
+        blocks.iter().fold(Self::default(), Self::with)
+    }
+
+    #[inline(never)]
+    fn of_copy(from: &[[u8; BLOCK]], to: &mut [[u8; BLOCK]]) -> Self {
+        let mut lanes = Self::default();
+        for (to, from) in to.iter_mut().zip(from) {
+            // By value, so that memory is read once: behind a store, it would be read again.
+            let block = *from;
+            lanes = lanes.with(&block);
+            *to = block;
+        }
+        lanes
+    }
+
     #[inline(always)]
     fn with(mut self, block: &[u8; BLOCK]) -> Self {
         let (words, _) = block.as_chunks::<8>();
@@ -167,15 +185,8 @@ pub fn copy_and_sum(source: &[u8], target: &mut [u8]) -> Sum {
     let length = source.len().min(target.len());
     let (from, from_tail) = source[..length].as_chunks::<BLOCK>();
     let (to, to_tail) = target[..length].as_chunks_mut::<BLOCK>();
-    let mut lanes = Lanes::default();
-    for (to, from) in to.iter_mut().zip(from) {
-        // By value, so that memory is read once: behind a store, it would be read again.
-        let block = *from;
-        lanes = lanes.with(&block);
-        *to = block;
-    }
     to_tail.copy_from_slice(from_tail);
-    lanes.sum().combine(Sum::of_tail(from_tail))
+    Lanes::of_copy(from, to).sum().combine(Sum::of_tail(from_tail))
 }
 
 /// The sum of the pseudo-header of IPv4 (RFC 9293, 3.1), `length` being that of layer 4 in bytes.

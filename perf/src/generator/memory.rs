@@ -58,7 +58,8 @@ pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(Inside, Wiring),
     let switch = Switch::new(WorkerState::new(fdb), publication.subscribe(WorkerId(0))?);
     let policy = Policy { core: Some(core), ..Policy::default() };
     let (seat, origin) = (Seat::new(WorkerId(0))?, time::Instant::now());
-    let handle = Handle::start(seat, switch, worker, Neighbours::default(), policy, origin)?;
+    let handle =
+        pipelines::worker::start(seat, switch, worker, Neighbours::default(), policy, origin)?;
     let counters = <[Arc<PortCounters>; 2]>::default();
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     for (number, counters) in [PortId(0), PortId(1)].into_iter().zip(&counters) {

@@ -235,7 +235,7 @@ fn heddle_measured_batch(
     batch: &mut Vec<Packet>,
     now: Nanos,
 ) {
-    engine.process(port, batch, now);
+    pipelines::worker::process(engine, port, batch, now);
 }
 
 fn step(told: Told) -> String {
