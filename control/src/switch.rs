@@ -2,6 +2,7 @@
 //! the one way in which the one follows the other.
 
 mod backends;
+mod cores;
 mod listeners;
 mod loads;
 mod rerouted;
@@ -19,7 +20,7 @@ use dataplane::ids::{Mtu, PortId};
 use dataplane::worker::WorkerError;
 use thiserror::Error;
 
-use crate::config::{Config, OUTSIDE, Workers};
+use crate::config::{Config, OUTSIDE};
 use crate::duplicates::Duplicates;
 use crate::keys::{Direction, Sa};
 use crate::manual::Manual;
@@ -101,7 +102,7 @@ impl Switch {
     ) -> Result<Self, SwitchError> {
         let ports = legacy.as_mut().map(|(legacy, files)| legacy.ports(files)).unwrap_or_default();
         let kept = legacy.as_ref().map(|(legacy, _)| legacy.cores.clone());
-        let cores = kept.unwrap_or_else(|| cores(&config.host.workers));
+        let cores = kept.unwrap_or_else(|| cores::choose(config));
         let instance = format!("heddle:{}:", config.host.state.display());
         let settings = Settings {
             cores: cores.clone(),
@@ -358,13 +359,16 @@ impl Switch {
             heard && device.is_some_and(|device| look_at(device) != *self.inventory.link());
         let underlay = model.underlay.as_ref().map(|underlay| underlay.id);
         self.find_ways()?;
+        self.take_in_published()?;
         self.attend_served(underlay)?;
         Ok(is_another)
     }
 
     /// Has the underlay be driven as published ports need it, after the tables say by which frames packets leave.
     fn take_in_published(&mut self) -> Result<(), SwitchError> {
-        let Some(underlay) = &self.inventory.model().underlay else { return Ok(()) };
+        let model = self.inventory.model();
+        let Some(underlay) = &model.underlay else { return Ok(()) };
+        self.ports.set_detour(underlay.id, self.scout.detour(model));
         if self.ports.take_in_published(&self.plane, underlay.id)? {
             self.find_ways()?;
         }
@@ -552,18 +556,6 @@ fn look_at(device: &str) -> Link {
 /// Whether an address is more than one of a link, which peers elsewhere can't reach.
 fn is_global(address: &IpAddr) -> bool {
     !matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
-}
-
-/// The core of each worker. By default one worker per two cores, so that containers' own work,
-/// which takes the larger part, keeps the others.
-fn cores(workers: &Workers) -> Vec<Option<usize>> {
-    match workers {
-        Workers::Cores(cores) => cores.iter().copied().map(Some).collect(),
-        Workers::Auto => {
-            let cores = std::thread::available_parallelism().map_or(1, usize::from);
-            vec![None; (cores / 2).clamp(1, 8)]
-        }
-    }
 }
 
 /// Time since 1970: addresses rest across restarts, so their clock must too.

@@ -41,4 +41,5 @@ static void *(*const map_lookup)(const void *map, const void *key) = (void *)1;
 static long (*const map_update)(const void *map, const void *key, const void *value, u64 flags) = (void *)2;
 static long (*const map_delete)(const void *map, const void *key) = (void *)3;
 static u64 (*const nanoseconds)(void) = (void *)5;
+static long (*const adjust_head)(struct xdp_md *context, int bytes) = (void *)44;
 static long (*const redirect_map)(const void *map, u64 key, u64 flags) = (void *)51;

@@ -7,6 +7,9 @@
 /* Which kinds of rules there are: what no rule needs is not looked up. */
 enum { STATIONS = 1, ADDRESSES = 2 };
 
+/* Above them is a VLAN ID, or zero. With one, the rules apply inside that VLAN only, and its tag is removed. */
+enum { VLAN_SHIFT = 16 };
+
 struct map kinds SECTION("maps") = { MAP_ARRAY, sizeof(u32), sizeof(u32), 1, 0 };
 
 /* Stations of heddle's, by address: six bytes and two zeroes. */
@@ -78,6 +81,7 @@ enum whose { OTHERS, OURS, MALFORMED, FRAGMENTED };
 /* Why there is no protocol. */
 enum { CUT_SHORT = -1, IN_TRANSIT = -2 };
 
+INLINE int remove_tag(struct xdp_md *context);
 INLINE enum whose whose_frame(struct reader *frame, u32 kinds);
 INLINE enum whose whose_ipv4(struct reader *frame);
 INLINE enum whose whose_ipv6(struct reader *frame);
@@ -100,13 +104,28 @@ SECTION("xdp.frags") int heddle_rules(struct xdp_md *context)
     if (!rules || !counters)
         return XDP_PASS;
     struct reader frame = { (void *)(long)context->data, (void *)(long)context->data_end, 0, READABLE };
-    enum whose whose = whose_frame(&frame, *rules);
+    u32 kinds = *rules;
+    enum whose whose = whose_frame(&frame, kinds);
+    if (whose == OURS && kinds >> VLAN_SHIFT && !remove_tag(context))
+        whose = MALFORMED;
     if (whose == OURS)
         return take(context, counters);
     counters->passed++;
     counters->malformed += whose == MALFORMED;
     counters->fragments += whose == FRAGMENTED;
     return XDP_PASS;
+}
+
+/* Moves the addresses over the outermost tag. Returns whether it did. */
+INLINE int remove_tag(struct xdp_md *context)
+{
+    u32 *words = (void *)(long)context->data;
+    if ((void *)(words + 4) > (void *)(long)context->data_end)
+        return 0;
+    words[3] = words[2];
+    words[2] = words[1];
+    words[1] = words[0];
+    return adjust_head(context, sizeof(struct tag)) == 0;
 }
 
 /* Group frames are for the host, too, and can't be given to both: heddle has its own tap for them. */
@@ -117,6 +136,13 @@ INLINE enum whose whose_frame(struct reader *frame, u32 kinds)
         return MALFORMED;
     if (ethernet->destination[0] & 1)
         return OTHERS;
+    u16 type = ethernet->type;
+    if (kinds >> VLAN_SHIFT) {
+        struct tag *tag = type == NET16(VLAN) ? next(frame, sizeof(*tag)) : 0;
+        if (!tag || (NET16(tag->control) & 0x0fff) != kinds >> VLAN_SHIFT)
+            return OTHERS;
+        type = tag->type;
+    }
     if (kinds & STATIONS) {
         u64 station = 0;
         __builtin_memcpy(&station, ethernet->destination, sizeof(ethernet->destination));
@@ -125,7 +151,6 @@ INLINE enum whose whose_frame(struct reader *frame, u32 kinds)
     }
     if (!(kinds & ADDRESSES))
         return OTHERS;
-    u16 type = ethernet->type;
     /* The addresses of rules are the device's own. In a VLAN they are somebody else's; tags of VLAN 0 carry only a
      * priority. */
     for (int tags = 0; tags < 2; tags++) {

@@ -8,10 +8,11 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::ids::Mtu;
 use dataplane::memory::{Kind, Packet};
+use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
-use dataplane::wire::{ipv4, ipv6};
+use dataplane::wire::{ipv4, ipv6, protocol, tcp};
 
-use crate::guard::layer3;
+use crate::guard::{layer3, layer4};
 use crate::origin::Origin;
 use crate::report::{self, Offence};
 use crate::state::WorkerState;
@@ -44,6 +45,12 @@ fn refuse<T: Trace>(
     mtu: Mtu,
     packet: &mut Packet,
 ) -> Step {
+    if matches!(from.port.role, Role::Tunnel(_))
+        && let Some(offload) = as_super_packet(packet, mtu)
+    {
+        packet.offload = offload;
+        return Continue(());
+    }
     service::restore(state, from, packet);
     // heddle's own host stack knows the MTU of its network. What is longer than its IP packet says has
     // something else behind it.
@@ -53,6 +60,24 @@ fn refuse<T: Trace>(
     }
     state.tell::<T>(|| Told::TooBig { port: way.port, mtu });
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
+}
+
+/// The state of a TCP packet with a partial checksum as a super-packet whose segments fit `mtu`.
+///
+/// A kernel VXLAN peer behind a veth or virtio-net sends TSO packets unsegmented, and a UDP socket
+/// delivers them without their segment size. They have not crossed a wire, or their checksum would
+/// be complete.
+fn as_super_packet(packet: &Packet, mtu: Mtu) -> Option<Offload> {
+    let (offload, layers) = (packet.offload, packet.layers);
+    if offload.checksum != Checksum::Partial || layers.protocol != protocol::TCP {
+        return None;
+    }
+    let gso = if layers.kind == Kind::Ipv4 { Gso::Tcp4 } else { Gso::Tcp6 };
+    let (tcp, _) = layer4::<tcp::Header>(packet)?;
+    let headers = usize::from(layers.l4.checked_sub(layers.l3)?) + tcp.length()?;
+    let gso_size =
+        mtu.bytes().checked_sub(u16::try_from(headers).ok()?).filter(|&size| size > 0)?;
+    Some(Offload { gso, gso_size, ..offload })
 }
 
 /// Bytes of an IP packet, as it says; zero of what is none.

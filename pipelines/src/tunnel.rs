@@ -11,10 +11,10 @@ use std::sync::Arc;
 use dataplane::drops::{BAD_OFFLOAD, NO_HOST_STACK, Reason};
 use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId, Vni, WorkerId};
 use dataplane::memory::{Kind, Packet};
-use dataplane::offload::Offload;
+use dataplane::offload::{Checksum, Offload};
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::greeting::Greeting;
-use dataplane::wire::{arp, ipv4, ipv6};
+use dataplane::wire::{arp, ipv4, ipv6, partial};
 
 use crate::address::{self, Address, Neighbor};
 use crate::class::{self, ECN};
@@ -134,7 +134,10 @@ fn decap<T: Trace>(
         return drop(drops::CLEARTEXT);
     }
     packet.in_port = from.id;
-    packet.offload = Offload::PLAIN;
+    packet.offload = match packet.offload.checksum {
+        Checksum::Partial => inner_offload(packet, arrival.len),
+        _ => Offload::PLAIN,
+    };
     if unwrap(packet, arrival).is_none() {
         return drop(drops::MALFORMED);
     }
@@ -147,6 +150,19 @@ fn decap<T: Trace>(
     let tunnel = from.id;
     state.tell::<T>(|| Told::Decapsulated { tunnel, vni, segment });
     Continue(())
+}
+
+/// The state of the inner frame of a packet with a partial checksum, behind `outer` bytes of
+/// headers. A kernel peer on the same hypervisor leaves the inner checksum partial.
+#[cold]
+#[inline(never)]
+fn inner_offload(packet: &Packet, outer: u8) -> Offload {
+    let Offload { checksum, csum_start, csum_offset, .. } = packet.offload;
+    let inner = packet.data().get(outer.into()..).unwrap_or_default();
+    let offload = csum_start.checked_sub(outer.into());
+    let offload =
+        offload.map(|csum_start| Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN });
+    offload.filter(|&offload| partial::is_in_place(inner, offload)).unwrap_or(Offload::PLAIN)
 }
 
 /// Leaves the inner frame, without what may lie behind the datagram. `None` if there is less, which

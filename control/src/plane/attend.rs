@@ -9,7 +9,9 @@ use dataplane::port::tap::device as tap_device;
 use dataplane::worker::WorkerError;
 
 use super::backstage::{BackstageError, Hearsay};
-use super::port::{Device, Owner, Port, open_or_own};
+use super::drive::Drive;
+use super::offloads::TurnedOff;
+use super::port::{Device, Owner, Port, left_on, open_or_own};
 use super::wish::Wish;
 use super::{Plane, device, handover};
 
@@ -22,6 +24,8 @@ impl Port {
         let there = self.wish.netns();
         if let Some(reason) = self.fault(plane, there, heard) {
             self.lose(plane, &reason)?;
+        } else if self.misses_queues(plane, heard) {
+            self.rebind(plane)?;
         }
         self.take_in_published(plane)?;
         self.take_in_esp(plane)?;
@@ -59,6 +63,43 @@ impl Port {
         self.retire(plane)?;
         self.release(plane, reason);
         tracing::info!(port = self.name(), "{reason}");
+        Ok(())
+    }
+
+    /// Whether AF_XDP serves other queues than the device uses. Hardware sends no notification of
+    /// that, so it is polled; the veths that heddle makes do, and there may be hundreds.
+    fn misses_queues(&self, plane: &Plane, heard: &Hearsay) -> bool {
+        let Device::Driven { link, drive, .. } = &self.device else { return false };
+        let may_differ = self.wish.finds().is_some() || heard.backstage.concern(link.index);
+        drive.is_xdp()
+            && may_differ
+            && !plane.is_heir()
+            && self.home(plane).is_ok_and(|home| drive.misses_queues(&home))
+    }
+
+    /// Binds sockets to the queues that the device has now. Its program stays attached meanwhile:
+    /// detaching resets the link of many cards, and the host would reset published connections.
+    fn rebind(&mut self, plane: &Plane) -> Result<(), WorkerError> {
+        const REASON: &str = "its device has other queues";
+        let Some(Drive::Xdp { .. }) = self.driven() else { return self.lose(plane, REASON) };
+        self.retire(plane)?;
+        tracing::info!(port = self.name(), "{REASON}");
+        self.closed = self.sockets();
+        let before = std::mem::replace(&mut self.device, Device::waiting(REASON.to_owned(), None));
+        let Device::Driven { link, drive: Drive::Xdp { program, off, fill, .. }, .. } = before
+        else {
+            return Ok(());
+        };
+        drop((program, fill));
+        let Ok(home) = self.home(plane) else { return Ok(()) };
+        if let Device::Waiting { left, .. } = &mut self.device {
+            *left = left_on(plane, &home, &link);
+        }
+        self.try_again(plane)?;
+        match &mut self.device {
+            Device::Driven { drive: Drive::Xdp { off: adopted, .. }, .. } => *adopted = off,
+            _ => _ = home.run(|| off.iter().for_each(TurnedOff::put_back)),
+        }
         Ok(())
     }
 
@@ -124,9 +165,13 @@ impl Port {
                 let gone = !tap_device::is_there(carrier.as_fd());
                 gone.then_some("its device was deleted")
             }
-            Device::Driven { link, .. } => {
+            Device::Driven { link, drive, .. } => {
                 let news = self.news(heard).unwrap_or(&heard.backstage);
-                news.concern(link.index).then(|| self.fault_of_link(plane)).flatten()
+                // Any device may have joined a bond or a bridge.
+                let is_stacked = matches!(drive, Drive::Lower { .. }) && !news.is_empty();
+                (is_stacked || news.concern(link.index))
+                    .then(|| self.fault_of_link(plane))
+                    .flatten()
             }
         };
         fault.map(str::to_owned).or_else(|| self.fault_of_address(heard))
@@ -164,10 +209,10 @@ impl Port {
             Some(Link { name, .. }) if self.wish.finds().is_some_and(|wanted| name != wanted) => {
                 Some("its device was renamed")
             }
-            Some(now) if drive.misses_queues(&home, &now) => Some("its device has other queues"),
             Some(now) => {
+                let outdated = drive.outdated(&home, link, &now);
                 *link = now;
-                None
+                outdated
             }
         }
     }

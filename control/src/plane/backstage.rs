@@ -16,6 +16,7 @@ use dataplane::memory::Ledger;
 use dataplane::port::af_xdp::{self, Umem};
 use thiserror::Error;
 
+use super::bindings::Bindings;
 use super::fill::{Budget, Grant};
 
 /// What ports share that are driven by sockets. All of it is made when it is first needed.
@@ -23,6 +24,7 @@ pub struct Backstage {
     name: String,
     ledger: Arc<Ledger>,
     fill: Budget,
+    bindings: Bindings,
     netns: OnceCell<Netns>,
     umem: OnceCell<Umem>,
     pins: OnceCell<Pins>,
@@ -56,10 +58,7 @@ pub enum BackstageError {
     #[error(transparent)]
     Umem(#[from] af_xdp::Error),
     /// Too many AF_XDP queues for so much memory.
-    #[error(
-        "AF_XDP queues have three quarters of the packet memory already: give heddle more, or use \
-         io = \"af_packet\""
-    )]
+    #[error("AF_XDP queues hold three quarters of the packet memory already: raise `host.memory`")]
     Spent,
     /// No place for what outlives heddle.
     #[error(transparent)]
@@ -78,15 +77,20 @@ impl Backstage {
         umem: Option<Umem>,
         workers: usize,
     ) -> Self {
-        let (netns, pins, near, host) = Default::default();
+        let (bindings, netns, pins, near, host) = Default::default();
         let fill = Budget::new(ledger.arena().geometry().small * workers / 4 * 3, workers);
         let umem = umem.map(OnceCell::from).unwrap_or_default();
-        Self { name, ledger, fill, netns, umem, pins, near, host }
+        Self { name, ledger, fill, bindings, netns, umem, pins, near, host }
     }
 
     /// What of the packet memory is where.
     pub(super) fn ledger(&self) -> &Arc<Ledger> {
         &self.ledger
+    }
+
+    /// The AF_XDP sockets of all ports.
+    pub(super) fn bindings(&self) -> &Bindings {
+        &self.bindings
     }
 
     /// The packet memory as the kernel knows it, if it does.

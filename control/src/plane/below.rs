@@ -25,8 +25,8 @@ pub struct Sockets {
 
 impl Sockets {
     /// These and those of sockets that have `meters`.
-    pub(super) fn with(self, meters: &[Arc<Meter>]) -> Self {
-        meters.iter().map(|meter| meter.read()).fold(self, |sum, one| Self {
+    pub(super) fn with<'m>(self, meters: impl Iterator<Item = &'m Arc<Meter>>) -> Self {
+        meters.map(|meter| meter.read()).fold(self, |sum, one| Self {
             fill_ring_empty: sum.fill_ring_empty + one.fill_ring_empty,
             tx_invalid: sum.tx_invalid + one.tx_invalid,
             foreign: sum.foreign + one.foreign,
@@ -39,33 +39,45 @@ impl Port {
     /// Whether frames are written and read whole, their Ethernet headers included: no socket finds
     /// the next hop, or completes a checksum.
     pub fn is_raw(&self) -> bool {
-        matches!(self.device, Device::Driven { drive: Drive::Xdp { .. }, .. })
+        self.driven().is_some_and(Drive::is_xdp)
     }
 
     /// Whether what comes for endpoints from outside comes by this port.
     pub fn masquerades(&self) -> bool {
-        self.is_raw() && matches!(&self.wish, Wish::Underlay { tunnels, .. } if tunnels.masquerades)
+        self.driven().is_some_and(Drive::takes_ports)
+            && matches!(&self.wish, Wish::Underlay { tunnels, .. } if tunnels.masquerades)
     }
 
     /// What the XDP program of the device did with frames since it was first attached, which an
     /// earlier heddle may have done. `None` without a program.
     pub fn program(&self) -> Option<xdp::Counters> {
-        let Device::Driven { drive: Drive::Xdp { program: Some((program, _)), .. }, .. } =
-            &self.device
-        else {
-            return None;
+        let of_device = |part: &Drive| {
+            let Drive::Xdp { program: Some((program, _)), .. } = part else { return None };
+            let warn = |error: &_| tracing::warn!(port = self.name(), %error, "not counted");
+            program.counters().inspect_err(warn).ok()
         };
-        let counters = program.counters();
-        counters.inspect_err(|error| tracing::warn!(port = self.name(), %error, "not counted")).ok()
+        self.driven()?.parts().iter().filter_map(of_device).reduce(|sum, one| xdp::Counters {
+            taken: sum.taken + one.taken,
+            passed: sum.passed + one.passed,
+            unserved: sum.unserved + one.unserved,
+            malformed: sum.malformed + one.malformed,
+            fragments: sum.fragments + one.fragments,
+        })
     }
 
     /// What happened at the sockets of the device. `None` if there was none by AF_XDP.
     pub fn sockets(&self) -> Option<Sockets> {
+        match self.driven().filter(|drive| drive.is_xdp()) {
+            Some(drive) => Some(self.closed.unwrap_or_default().with(drive.meters())),
+            None => self.closed,
+        }
+    }
+
+    /// What drives its device, if sockets do.
+    pub(super) fn driven(&self) -> Option<&Drive> {
         match &self.device {
-            Device::Driven { drive: Drive::Xdp { meters, .. }, .. } => {
-                Some(self.closed.unwrap_or_default().with(meters))
-            }
-            _ => self.closed,
+            Device::Driven { drive, .. } => Some(drive),
+            _ => None,
         }
     }
 }

@@ -35,6 +35,7 @@ impl Port {
             return self.serve(plane);
         }
         self.take_in_esp(plane)?;
+        self.check_published(plane);
         self.adapt(plane);
         self.measure();
         Ok(())
@@ -56,11 +57,11 @@ impl Port {
                 near.and_then(|()| handover::resize(taken_to.as_deref(), &wanted.alias, wanted.mtu))
             }
             Wish::Veth(path, wanted, _) => change_veth(plane, path, wanted),
-            Wish::Parent { name, io, stations, .. } => {
-                reclaim(&mut self.device, name, &Claim::Stations(*io, stations))
+            Wish::Parent { io, stations, .. } => {
+                reclaim(&mut self.device, &Claim::Stations(*io, stations))
             }
-            Wish::Underlay { name, io, tunnels, .. } => {
-                reclaim(&mut self.device, name, &Claim::Tunnels(*io, tunnels))
+            Wish::Underlay { io, tunnels, .. } => {
+                reclaim(&mut self.device, &Claim::Tunnels(*io, tunnels))
             }
             Wish::Existing { .. } | Wish::Memory => Ok(()),
         };
@@ -71,9 +72,9 @@ impl Port {
 }
 
 /// Has a device follow what is heddle's of it.
-fn reclaim(device: &mut Device, name: &str, claim: &Claim<'_>) -> Result<(), DeviceError> {
+fn reclaim(device: &mut Device, claim: &Claim<'_>) -> Result<(), DeviceError> {
     match device {
-        Device::Driven { drive, .. } => Ok(drive.set_claim(name, claim)?),
+        Device::Driven { drive, .. } => Ok(drive.set_claim(claim)?),
         _ => Ok(()),
     }
 }

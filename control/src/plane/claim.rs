@@ -82,6 +82,25 @@ impl Claim<'_> {
         }
     }
 
+    /// Whether AF_XDP was asked for.
+    pub(super) fn requires_xdp(&self) -> bool {
+        match self {
+            Self::All(io) | Self::Stations(io, _) => *io == Io::AfXdp,
+            Self::Tunnels(io, _) => *io == Transport::AfXdp,
+        }
+    }
+
+    /// The change to the configuration that replaces AF_XDP, if that was asked for, by sockets.
+    pub(super) fn advice(&self) -> Option<&'static str> {
+        self.requires_xdp().then_some(match self {
+            Self::All(_) => "set io = \"auto\" for this port",
+            Self::Stations(..) => "set io = \"auto\" in every network of this parent",
+            Self::Tunnels(..) => {
+                "set io = \"auto\" in [underlay], and remove every `udp_encap` key"
+            }
+        })
+    }
+
     /// Whether there are published ports, of which sockets get nothing.
     pub(super) fn publishes(&self) -> bool {
         matches!(self, Self::Tunnels(_, tunnels) if !tunnels.published.is_empty())

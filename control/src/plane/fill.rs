@@ -41,7 +41,8 @@ impl Budget {
     /// left.
     ///
     /// A quarter of all is kept for those that get the least. Of the rest of its worker's share the
-    /// first queue gets a third, and one after n others a part in 2n + 3 of what is left of that.
+    /// first queue gets a third, and one after n others a part in 2n + 3 of what is left of that;
+    /// each of k queues that a worker has of one device gets a part in 2n + k + 2.
     /// So few queues take a burst of some super-packets' segments each, also where memory is
     /// small, and hundreds still find something.
     pub(super) fn grant(&self, queues: NonZeroU32) -> Option<Grant> {
@@ -50,7 +51,8 @@ impl Budget {
         let left = self.frames.saturating_sub(given.frames);
         let others = given.queues.div_ceil(self.workers);
         let free = left.saturating_sub(self.frames / 4);
-        let depth = (free / self.workers / (2 * others + 3)).clamp(LEAST, MOST);
+        let depth = (free / self.workers / (2 * others + queues.div_ceil(self.workers) + 2))
+            .clamp(LEAST, MOST);
         let what = Given { frames: depth.checked_mul(queues)?, queues };
         if what.frames > left {
             return None;
@@ -113,6 +115,14 @@ mod tests {
         assert!(depths.is_sorted_by(|one, next| one >= next));
         assert!(depths.len() > 512, "{}", depths.len());
         assert_eq!(depths.last(), Some(&8));
+    }
+
+    #[test]
+    fn a_card_with_many_more_queues_than_workers_leaves_room() {
+        let budget = Budget::new(28_000, 8);
+        let card = grant(&budget, 64).unwrap();
+        assert!(card.depth() >= 256, "{}", card.depth());
+        assert!(grant(&budget, 64).is_some());
     }
 
     #[test]

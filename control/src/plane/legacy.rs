@@ -66,6 +66,13 @@ struct Given {
     is_sealed: bool,
     /// Each worker's queue; none if nobody can go on with them.
     queues: Vec<Queue<File>>,
+    /// The same for AF_XDP, where a worker may have several sockets. Commit 147231e reads one socket per
+    /// worker from `queues`; it ignores this field and opens the port again.
+    #[serde(default)]
+    xdp_queues: Vec<Queue<File>>,
+    /// Why `auto` uses sockets on hardware.
+    #[serde(default)]
+    reason: Option<String>,
 }
 
 /// A worker's queue of a port.
@@ -86,8 +93,10 @@ impl Legacy {
             Ok(packets) => Some(packets),
             Err(error) => {
                 self.refused.push(format!("packet memory begins anew: {error}"));
-                let on_it = |port: &&mut Given| port.has_parameters();
-                self.ports.values_mut().filter(on_it).for_each(|port| port.queues.clear());
+                for port in self.ports.values_mut() {
+                    port.xdp_queues.clear();
+                    port.queues.retain(|queue| queue.parameters.is_empty());
+                }
                 None
             }
         }
@@ -290,12 +299,14 @@ impl Given {
             Device::Memory(_) | Device::Waiting { .. } => return None,
         };
         let (place, wish) = (port.wish.place()?, format!("{:?}", port.wish));
-        Some(Self { name: port.name().to_owned(), place, wish, driven, link, is_sealed, queues })
-    }
-
-    /// Whether its queues are made of packet memory.
-    fn has_parameters(&self) -> bool {
-        self.queues.iter().any(|queue| !queue.parameters.is_empty())
+        let (queues, xdp_queues) =
+            if port.is_raw() { (Vec::new(), queues) } else { (queues, Vec::new()) };
+        let reason = match &port.device {
+            Device::Driven { drive, .. } => drive.why().fallback().map(str::to_owned),
+            _ => None,
+        };
+        let name = port.name().to_owned();
+        Some(Self { name, place, wish, driven, link, is_sealed, queues, xdp_queues, reason })
     }
 }
 
@@ -330,6 +341,11 @@ impl Inherited {
     /// Whether half of its sockets are those for ESP.
     pub(super) fn is_sealed(&self) -> bool {
         self.given.is_sealed
+    }
+
+    /// Why the previous process used sockets on hardware, if it says so.
+    pub(super) fn reason(&self) -> Option<&str> {
+        self.given.reason.as_deref()
     }
 
     /// That it is not gone on with, for people.
@@ -428,7 +444,8 @@ impl Start {
                     .push(format!("access rules are asked anew for all flows: {error}"));
             }
         }
-        for (port, given) in legacy.ports {
+        for (port, mut given) in legacy.ports {
+            given.queues.append(&mut given.xdp_queues);
             let take = |queue: &Queue<File>| {
                 let taken = queue.files.iter().map(|file| files.take(*file));
                 Some(Queue {

@@ -47,6 +47,8 @@ pub struct Port {
     pub(super) aim: Option<Aim>,
     /// What happened at AF_XDP sockets that it has no more.
     pub(super) closed: Option<Sockets>,
+    /// Of an underlay: a peer whose route AF_XDP cannot follow, with the reason.
+    pub(super) detour: Option<String>,
 }
 
 /// Whose a port is.
@@ -81,6 +83,7 @@ impl Owner {
 }
 
 /// How a port is served.
+#[expect(clippy::large_enum_variant, reason = "one per port, and its fields are public")]
 pub enum Device {
     /// By the queues of a TAP in this namespace.
     Tap {
@@ -134,9 +137,16 @@ pub(super) enum PortError {
     /// Nothing to drive it with.
     #[error(transparent)]
     Drive(#[from] DriveError),
-    /// The same for a device that keeps an earlier heddle's program meanwhile.
-    #[error("{0}")]
-    Undriven(Box<DriveError>, Left),
+    /// Its device can't be opened in the way that is configured.
+    #[error("{error}{}", advice.map(|advice| format!("; {advice}")).unwrap_or_default())]
+    Undriven {
+        /// Why.
+        error: Box<DriveError>,
+        /// The configuration that would work.
+        advice: Option<&'static str>,
+        /// The program of an earlier process, which stays on the device meanwhile.
+        left: Option<Left>,
+    },
     /// The heddle before this one has not left it.
     #[error("the heddle before this one has its device until it ends")]
     Held,
@@ -175,6 +185,7 @@ impl Port {
             times_served: 0,
             wish,
             closed: None,
+            detour: None,
         }
     }
 
@@ -365,10 +376,8 @@ impl Port {
         let task = self.task(plane, netns, link, claim);
         let drive::Opened { places, drive } = drive::open(&task).map_err(|error| {
             let left = if claim.excludes_xdp() { None } else { left_on(plane, netns, link) };
-            match left {
-                Some(left) => PortError::Undriven(error.into(), left),
-                None => error.into(),
-            }
+            let advice = claim.advice().filter(|_| !error.is_transient());
+            PortError::Undriven { error: error.into(), advice, left }
         })?;
         match self.attach(plane, places) {
             Ok(()) => Ok(drive),
@@ -484,8 +493,8 @@ impl Port {
 
     /// Takes off the device what has driven it.
     pub(super) fn stop(&mut self, plane: &Plane, drive: Drive) {
-        if let Drive::Xdp { meters, .. } = &drive {
-            self.closed = Some(self.closed.unwrap_or_default().with(meters));
+        if drive.is_xdp() {
+            self.closed = Some(self.closed.unwrap_or_default().with(drive.meters()));
         }
         let stopped = match self.home(plane) {
             Ok(netns) => drive.stop(&netns),
@@ -498,7 +507,7 @@ impl Port {
 }
 
 /// What an earlier heddle has left on a device that can't be served.
-fn left_on(plane: &Plane, netns: &Netns, link: &Link) -> Option<Left> {
+pub(super) fn left_on(plane: &Plane, netns: &Netns, link: &Link) -> Option<Left> {
     let pins = plane.backstage().pins().ok()?;
     // What can't be held is swept: nothing better is to be had.
     netns.run(|| Left::hold(pins, link.index)).ok()?.ok()?
@@ -524,7 +533,7 @@ impl PortError {
     fn wait(self, netns: Option<Identity>) -> Device {
         let (reason, tried) = (self.to_string(), Instant::now());
         let missing = matches!(self, Self::NoDevice { .. } | Self::Address(_));
-        let left = if let Self::Undriven(_, left) = self { Some(left) } else { None };
+        let left = if let Self::Undriven { left, .. } = self { left } else { None };
         Device::Waiting { reason, tried, netns, missing, left }
     }
 }

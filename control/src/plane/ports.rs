@@ -261,6 +261,13 @@ impl Ports {
         copies.map(|copy| copy.map(|(door, socket)| (door, files.add(socket)))).collect()
     }
 
+    /// Records a peer whose route AF_XDP on the underlay cannot follow, with the reason, or that there is none.
+    pub(crate) fn set_detour(&mut self, underlay: PortId, detour: Option<String>) {
+        if let Some(port) = self.ports.get_mut(&underlay) {
+            port.set_detour(detour);
+        }
+    }
+
     /// Has the underlay be driven as published ports need it now, once it is known by which frames packets leave. Answers
     /// whether that was to be done.
     ///

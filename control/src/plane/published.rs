@@ -1,5 +1,6 @@
 //! Published ports come to an underlay by AF_XDP alone. Where UDP sockets lead it, that takes their place with the first such
-//! port, and gives it back after the last one.
+//! port, and gives it back after the last one. AF_XDP also gives way to UDP sockets while the route to a peer leaves by
+//! another device, unless it was asked for.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -37,32 +38,67 @@ impl Port {
     pub fn is_behind(&self) -> bool {
         let publishes = self.wish.claim().is_some_and(|claim| claim.publishes());
         match &self.device {
-            Device::Driven { drive: Drive::Udp { refused: None, .. }, .. } => publishes,
-            Device::Driven { drive: Drive::Xdp { why: Why::Published, .. }, .. } => !publishes,
+            Device::Driven { drive: Drive::Udp { refused, .. }, .. } => {
+                publishes && refused.is_none()
+            }
+            // While the link is down, as it is after attaching, any route may lead elsewhere.
+            Device::Driven { link, .. } if self.detour.is_some() => link.running,
+            Device::Driven { drive, .. } => *drive.why() == Why::Published && !publishes,
             _ => false,
         }
+    }
+
+    /// Whether the route to a peer keeps an underlay from using AF_XDP.
+    pub fn has_detour(&self) -> bool {
+        self.detour.is_some()
+    }
+
+    /// Records a peer whose route AF_XDP cannot follow, with the reason, or that there is none.
+    pub(super) fn set_detour(&mut self, detour: Option<String>) {
+        if self.detour != detour
+            && let Device::Driven { drive: Drive::Udp { refused, .. }, .. } = &mut self.device
+        {
+            *refused = None;
+        }
+        self.detour = detour;
     }
 
     /// Has an underlay be driven as published ports need it. If that can't be had, networks go on by UDP sockets, and it is tried
     /// again.
     pub(super) fn take_in_published(&mut self, plane: &Plane) -> Result<(), WorkerError> {
         let Some(claim @ Claim::Tunnels(..)) = self.wish.claim() else { return Ok(()) };
-        let Device::Driven { drive, .. } = &mut self.device else { return Ok(()) };
-        match drive {
-            // The heddle before this one still has its queues.
-            _ if plane.is_heir() => Ok(()),
-            Drive::Xdp { why: Why::Published, .. } if !claim.publishes() => {
-                self.exchange(plane, drive::reopen_sockets)
-            }
-            Drive::Udp { refused, .. } if claim.publishes() => match refused {
-                Some(Refused { tried, pause, .. }) if tried.elapsed() < *pause => Ok(()),
-                _ => self.exchange(plane, |task| drive::open_xdp(task, Why::Published)),
-            },
-            Drive::Udp { refused, .. } => {
-                *refused = None;
-                Ok(())
-            }
-            _ => Ok(()),
+        // The heddle before this one still has its queues.
+        if plane.is_heir() {
+            return Ok(());
+        }
+        let (publishes, detour) = (claim.publishes(), self.detour.clone().map(DriveError::Detour));
+        if self.is_raw() && self.is_behind() {
+            self.exchange(plane, |task| drive::reopen_sockets(task, detour.as_ref()))?;
+        }
+        let Device::Driven { drive: Drive::Udp { refused, .. }, .. } = &mut self.device else {
+            return Ok(());
+        };
+        match (&*refused, detour) {
+            _ if !publishes => *refused = None,
+            (Some(Refused { tried, pause, .. }), _) if tried.elapsed() < *pause => {}
+            (_, Some(detour)) => self.refuse(&detour),
+            (_, None) => self.exchange(plane, |task| drive::open_xdp(task, Why::Published))?,
+        }
+        Ok(())
+    }
+
+    /// Lets published ports wait at once on a device that rules AF_XDP out. Otherwise the tables would
+    /// switch to next hops first, which such a device may not have, and the overlay would lose packets.
+    pub(super) fn check_published(&mut self, plane: &Plane) {
+        let Device::Driven { link, drive: Drive::Udp { refused: None, .. }, .. } = &self.device
+        else {
+            return;
+        };
+        let Some(claim) = self.wish.claim().filter(Claim::publishes) else { return };
+        let Ok(home) = self.home(plane) else { return };
+        if let Err(error) = drive::check_xdp(&self.task(plane, &home, link, claim), &Why::Published)
+        {
+            self.refuse(&error);
         }
     }
 
@@ -99,7 +135,13 @@ impl Port {
 
     /// Whether published ports wait for that.
     pub(super) fn waits_for_xdp(&self) -> bool {
-        matches!(&self.device, Device::Driven { drive: Drive::Udp { refused: Some(_), .. }, .. })
+        match self.driven() {
+            Some(Drive::Udp { refused, .. }) => refused.is_some(),
+            Some(drive) => {
+                !drive.takes_ports() && self.wish.claim().is_some_and(|claim| claim.publishes())
+            }
+            None => false,
+        }
     }
 
     /// Notes that it goes on by UDP sockets.

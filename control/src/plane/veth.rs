@@ -5,6 +5,7 @@ use dataplane::device::ethtool;
 use dataplane::device::netlink::{Link, Netlink};
 use dataplane::device::netns::Netns;
 use dataplane::ids::Mtu;
+use dataplane::port::uso;
 
 use super::device::{self, DeviceError, Wanted, configure, earlier, link, prepare};
 use crate::model::fnv1a;
@@ -161,6 +162,10 @@ fn create(netns: &Netns, wanted: &Wanted, queues: u32) -> Result<Link, DeviceErr
     let name = near_name(wanted);
     let mut netlink = Netlink::open()?;
     netlink.add_veth(&name, &wanted.name, queues, Some(netns))?;
+    if !uso::is_supported() {
+        // Packet sockets would lose the container's UDP super-packets.
+        netns.run(|| ethtool::switch(&wanted.name, &["tx-udp-segmentation"], false))??;
+    }
     link(&mut netlink, &name)
 }
 

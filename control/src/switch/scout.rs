@@ -1,13 +1,14 @@
 //! Finds the ways to peers while heddle writes outer packets itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use dataplane::device::netlink;
 use dataplane::ids::PortId;
 
-use crate::hops::{Follower, Way};
+use crate::config::Transport;
+use crate::hops::{Follower, NoWay, Way};
 use crate::model::{Model, Peer, Underlay};
 use crate::plane::{Port, Ports};
 use crate::ways::{Rerouted, Ways};
@@ -16,6 +17,10 @@ use crate::ways::{Rerouted, Ways};
 #[derive(Default)]
 pub(super) struct Scout {
     following: Option<(Ends, Follower)>,
+    /// What the follower has said of each peer.
+    known: BTreeMap<PortId, Way>,
+    /// The peers among them that only the kernel can reach.
+    detours: BTreeMap<PortId, NoWay>,
 }
 
 /// The underlay's device, and this host's address on it.
@@ -26,13 +31,12 @@ impl Scout {
     /// the kernel does not say now is asked again with the next call.
     pub(super) fn find(&mut self, ports: &Ports, model: &Model, ways: &mut Ways) -> Rerouted {
         // Sockets take frames that are written whole, too.
-        let is_raw = |port: &Port| port.is_raw() || port.is_behind();
-        let is_raw = |underlay: &&Arc<Underlay>| ports.port(underlay.id).is_some_and(is_raw);
-        let Some(underlay) = model.underlay.as_ref().filter(is_raw) else {
+        let is_needed = |port: &&Port| port.is_raw() || port.is_behind() || port.has_detour();
+        let underlay = model.underlay.as_ref();
+        let port = underlay.and_then(|underlay| ports.port(underlay.id)).filter(is_needed);
+        let Some((underlay, port)) = underlay.zip(port) else {
             self.close();
-            ways.look_beyond(None);
-            let other = ways.leave_to_sockets();
-            return if other { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) };
+            return leave_to_sockets(ways);
         };
         let begun = self.begin(underlay, model);
         let news = begun.and_then(|begun| Ok((begun, self.news()?)));
@@ -40,12 +44,17 @@ impl Scout {
             tracing::warn!(%error, "nothing is known of next hops");
             (false, Vec::new())
         });
+        news.iter().for_each(|(peer, way)| self.record(*peer, way));
+        if !port.is_raw() && self.detour(model).is_some() {
+            return leave_to_sockets(ways);
+        }
         if let Err(error) = self.look_beyond(underlay, ports, ways) {
             tracing::warn!(%error, "nothing new is known of hosts outside");
         }
         let anew = begun || ways.are_of_sockets();
         if anew {
             ways.forget_hops();
+            self.known.iter().for_each(|(peer, way)| ways.set(*peer, way.clone()));
         }
         let peers = news.iter().map(|(peer, _)| *peer).collect();
         for (peer, way) in news {
@@ -53,6 +62,25 @@ impl Scout {
             ways.set(peer, way);
         }
         if anew { Rerouted::All } else { Rerouted::Peers(peers) }
+    }
+
+    /// A peer that UDP sockets reach and AF_XDP does not, with the reason, if `auto` may choose.
+    pub(super) fn detour(&self, model: &Model) -> Option<String> {
+        model.underlay.as_ref().filter(|underlay| underlay.spec.io == Transport::Auto)?;
+        let (id, reason) = self.detours.first_key_value()?;
+        let name =
+            model.peers.values().find(|peer| peer.id == *id).map_or("", |peer| &peer.spec.name);
+        Some(format!("{name}: {reason}"))
+    }
+
+    fn record(&mut self, peer: PortId, way: &Way) {
+        match way {
+            Err(reason @ (NoWay::OtherDevice(_) | NoWay::Encapsulated)) => {
+                self.detours.insert(peer, reason.clone())
+            }
+            _ => self.detours.remove(&peer),
+        };
+        self.known.insert(peer, way.clone());
     }
 
     /// Takes up peers that there are, and where they are.
@@ -66,6 +94,8 @@ impl Scout {
 
     /// A peer is no more.
     pub(super) fn forget(&mut self, peer: PortId) {
+        self.known.remove(&peer);
+        self.detours.remove(&peer);
         if let Some((_, follower)) = &mut self.following {
             follower.remove(peer);
         }
@@ -73,6 +103,7 @@ impl Scout {
 
     /// Follows no more; neighbours are left to the kernel.
     pub(super) fn close(&mut self) {
+        (self.known, self.detours) = Default::default();
         let closed = self.following.take().map(|(_, follower)| follower.close());
         if let Some(Err(error)) = closed {
             tracing::warn!(%error, "next hops are still asked for");
@@ -128,6 +159,12 @@ impl Scout {
     fn news(&mut self) -> Result<Vec<(PortId, Way)>, netlink::Error> {
         self.following.as_mut().map_or(Ok(Vec::new()), |(_, follower)| follower.tend())
     }
+}
+
+/// Leaves routing to the kernel.
+fn leave_to_sockets(ways: &mut Ways) -> Rerouted {
+    ways.look_beyond(None);
+    if ways.leave_to_sockets() { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) }
 }
 
 fn tell(model: &Model, peer: PortId, way: &Way) {

@@ -59,6 +59,10 @@ pub const TAG_INSERTION: [&str; 2] = ["tx-vlan-hw-insert", "tx-vlan-stag-hw-inse
 /// without a tag then.
 pub const TAG_STRIPPING: [&str; 2] = ["rx-vlan-hw-parse", "rx-vlan-stag-hw-parse"];
 
+/// What makes a device merge received segments before its driver sees them. An XDP program gets
+/// frames of up to 64 KiB then, without their segment size.
+pub const MERGING: [&str; 2] = ["rx-lro", "rx-gro-hw"];
+
 /// What went wrong with a device's features or queues.
 #[derive(Debug, Error)]
 pub enum Error {

@@ -21,6 +21,9 @@ use super::netlink::{self, Netlink};
 /// Where named namespaces are bound, as iproute2 has it.
 pub const RUN_DIR: &str = "/run/netns";
 
+/// The namespace of the calling thread.
+const OWN: &str = "/proc/thread-self/ns/net";
+
 /// The file system type of namespace files (`linux/magic.h`, `NSFS_MAGIC`).
 const NSFS_MAGIC: u64 = 0x6e73_6673;
 
@@ -108,7 +111,7 @@ impl Netns {
     /// # Errors
     /// As [`Netns::open`].
     pub fn current() -> Result<Self, Error> {
-        Self::open("/proc/thread-self/ns/net")
+        Self::open(OWN)
     }
 
     /// Makes a namespace called `name`, as `ip netns add` does, and sets its `lo` up.
@@ -235,12 +238,17 @@ fn create_file(path: &Path) -> io::Result<()> {
 }
 
 fn bind_new_namespace(path: &Path) -> Result<(), Error> {
-    on_a_thread(path, || {
+    isolated(|| mount_bind(OWN, path))?.map_err(|e| refused("create", path)(e.into()))
+}
+
+/// Runs `work` on a thread in a new network namespace, which ends when nothing refers to it.
+pub(crate) fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
+    on_a_thread(Path::new(OWN), || {
         // SAFETY: the file table stays shared, only the network namespace of this thread
         // changes, and the thread ends with this closure.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }
-            .and_then(|()| mount_bind("/proc/thread-self/ns/net", path))
-            .map_err(|e| refused("create", path)(e.into()))
+            .map_err(|e| refused("create", Path::new(OWN))(e.into()))?;
+        Ok(work())
     })
 }
 

@@ -6,7 +6,7 @@ use std::io::IoSlice;
 use rustix::io::Errno;
 use zerocopy::IntoBytes;
 
-use super::Refused;
+use super::{Refused, uso};
 use crate::memory::{Packet, Pool};
 use crate::wire::gro::Run;
 use crate::wire::vnet::{HEADER_LEN, Header};
@@ -165,7 +165,7 @@ fn first_of_run(head: &Packet, rest: &[Packet]) -> Option<Run> {
     if rest.is_empty() || head.len() > RUN_HEAD {
         return None;
     }
-    Run::start(head.data(), head.offload)
+    Run::start(head.data(), head.offload).filter(|run| !(run.is_udp() && uso::is_missing()))
 }
 
 /// The packet behind its virtio-net header, which is written to its headroom.

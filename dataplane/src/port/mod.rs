@@ -3,6 +3,7 @@
 pub mod af_packet;
 #[cfg(not(loom))]
 pub mod af_xdp;
+pub mod bundle;
 mod coalesce;
 pub mod impaired;
 mod landing;
@@ -15,6 +16,7 @@ pub mod sockopt;
 mod steering;
 pub mod tap;
 pub mod udp;
+pub mod uso;
 
 // The model checker has no kernel: of AF_XDP it checks the rings, on the heap.
 #[cfg(loom)]

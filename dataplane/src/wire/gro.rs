@@ -125,6 +125,12 @@ impl Run {
         Some(next.payload..next.layers.end)
     }
 
+    /// Whether it is a run of UDP datagrams.
+    #[inline(always)]
+    pub const fn is_udp(&self) -> bool {
+        matches!(self.head.gso, Gso::Udp)
+    }
+
     /// Whether another segment may still follow.
     #[inline(always)]
     pub const fn is_open(&self) -> bool {

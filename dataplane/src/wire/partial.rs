@@ -2,13 +2,14 @@
 //!
 //! A kernel that sends into a veth leaves the layer 4 checksum to the device, and the veth leaves it
 //! undone: the field holds the sum of the pseudo-header only. A virtio-net header would say so;
-//! AF_XDP says nothing. So the field is compared with that sum.
+//! AF_XDP and UDP sockets say nothing. So the field is compared with that sum. Paravirtual devices
+//! (virtio-net, Xen's netfront) pass such packets between the guests of one hypervisor as well.
 
 use zerocopy::FromBytes;
 
-use super::checksum::{pseudo, verify};
+use super::checksum::{complete, pseudo, verify};
 use super::layers::Layers;
-use super::{ethernet, protocol, tcp, udp};
+use super::{ethernet, protocol, tcp, udp, vxlan};
 use crate::offload::{Checksum, Offload};
 
 /// VLAN tags in front of a packet at most: a trunk's, a service tag and a customer tag.
@@ -18,24 +19,74 @@ const MOST_TAGS: usize = 3;
 ///
 /// A complete checksum equals the sum of the pseudo-header once in 65,536 packets; it is told
 /// apart by summing the packet up. Fragments are complete, since a kernel completes before it
-/// cuts. Checksums that are left open inside a tunnel, and those of SCTP, are not seen: whoever
-/// sends such by a veth has to turn their offload off.
+/// cuts. Partial checksums of SCTP are not recognised, and those inside VXLAN by
+/// [`recognise_in_tunnel`].
 #[inline]
 pub fn recognise(frame: &[u8]) -> Offload {
-    let Some(layers) = Layers::of(frame).filter(|layers| !layers.fragment) else {
-        return Offload::PLAIN;
-    };
-    let Some((csum_offset, length)) = field(frame, &layers) else { return Offload::PLAIN };
-    let at = layers.l4 + usize::from(csum_offset);
-    let found = frame.get(at..).and_then(|rest| rest.first_chunk());
-    if found != Some(&pseudo(frame, &layers, length).fold().to_bytes()) {
-        return Offload::PLAIN;
+    match pseudo_header_only(frame, 0) {
+        None => Offload::PLAIN,
+        Some((layers, _)) if verify(frame, &layers) => {
+            Offload { checksum: Checksum::Verified, ..Offload::PLAIN }
+        }
+        Some((_, partial)) => partial,
     }
-    if verify(frame, &layers) {
-        return Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
+}
+
+/// The state of a VXLAN packet whose inner TCP or UDP checksum is partial, with offsets from the
+/// start of the outer frame. `None` for every other frame.
+///
+/// A complete checksum that equals the sum of the pseudo-header is reported as partial. Completing
+/// it gives the same value again.
+#[inline]
+pub fn recognise_in_tunnel(frame: &[u8]) -> Option<Offload> {
+    in_tunnel(frame).map(|(_, partial)| partial)
+}
+
+/// Completes the partial inner checksum of a VXLAN packet, and returns whether it did.
+///
+/// The sender computed the outer checksum as if the inner one were complete (local checksum
+/// offload, `Documentation/networking/checksum-offloads.rst`). A datagram whose outer checksum
+/// would be wrong afterwards only looks like such a packet, and is left unchanged.
+#[inline]
+pub fn complete_in_tunnel(frame: &mut [u8]) -> bool {
+    let Some((outer, mut partial)) = in_tunnel(frame) else { return false };
+    let at = usize::from(partial.csum_start) + usize::from(partial.csum_offset);
+    let before = [frame[at], frame[at + 1]];
+    let has_no_checksum = frame[outer.l4 + usize::from(udp::CHECKSUM_OFFSET)..][..2] == [0, 0];
+    let completed = complete(&mut frame[..outer.end], &mut partial).is_ok()
+        && (has_no_checksum || verify(frame, &outer));
+    if !completed {
+        frame[at..at + 2].copy_from_slice(&before);
     }
-    let Ok(csum_start) = u16::try_from(layers.l4) else { return Offload::PLAIN };
-    Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN }
+    completed
+}
+
+/// The outer layers of a VXLAN packet with a partial inner checksum, and the state of that.
+#[inline(always)]
+fn in_tunnel(frame: &[u8]) -> Option<(Layers, Offload)> {
+    let outer = Layers::of(frame)?;
+    if outer.protocol != protocol::UDP || outer.fragment {
+        return None;
+    }
+    let payload = frame.get(outer.l4 + udp::HEADER_LEN..outer.end)?;
+    let (header, inner) = vxlan::Header::ref_from_prefix(payload).ok()?;
+    header.vni()?;
+    let (layers, partial) = pseudo_header_only(inner, outer.end - inner.len())?;
+    (layers.end == inner.len()).then_some((outer, partial))
+}
+
+/// The layers of a frame whose checksum field holds the sum of the pseudo-header, and its state as
+/// a partial checksum, with `offset` bytes in front of the frame.
+#[inline(always)]
+fn pseudo_header_only(frame: &[u8], offset: usize) -> Option<(Layers, Offload)> {
+    let layers = Layers::of(frame).filter(|layers| !layers.fragment)?;
+    let (csum_offset, length) = field(frame, &layers)?;
+    let found = frame.get(layers.l4 + usize::from(csum_offset)..)?.first_chunk()?;
+    if *found != pseudo(frame, &layers, length).fold().to_bytes() {
+        return None;
+    }
+    let (checksum, csum_start) = (Checksum::Partial, u16::try_from(offset + layers.l4).ok()?);
+    Some((layers, Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN }))
 }
 
 /// Whether the checksum that a frame's sender has left open, if any, is where one belongs.
@@ -177,7 +228,39 @@ mod tests {
         }
     }
 
+    /// `inner` in VXLAN, with the outer checksum that is right for `summed`, or with none.
+    fn tunnelled(inner: &[u8], summed: Option<&[u8]>, v6: bool) -> Vec<u8> {
+        let payload = [&[8, 0, 0, 0, 0, 0, 67, 0], summed.unwrap_or(inner)].concat();
+        let mut frame = Shape { v6, tcp: false, tagged: false, payload }.complete();
+        let start = frame.len() - inner.len();
+        frame[start..].copy_from_slice(inner);
+        if summed.is_none() {
+            frame[start - 10..start - 8].fill(0);
+        }
+        frame
+    }
+
     proptest! {
+        #[test]
+        fn partial_ones_inside_vxlan_are_completed(
+            shape in any_shape(), v6 in any::<bool>(), has_checksum in any::<bool>(),
+        ) {
+            let (whole, (partial, offload)) = (shape.complete(), shape.partial());
+            prop_assume!(partial != whole);
+            let summed = has_checksum.then_some(&*whole);
+            let (mut frame, expected) = (tunnelled(&partial, summed, v6), tunnelled(&whole, summed, v6));
+            let csum_start = offload.csum_start + if v6 { 70 } else { 50 };
+            prop_assert_eq!(recognise_in_tunnel(&frame), Some(Offload { csum_start, ..offload }));
+            prop_assert!(complete_in_tunnel(&mut frame));
+            prop_assert_eq!(&frame, &expected);
+            prop_assert_eq!(recognise_in_tunnel(&frame), None);
+
+            // The outer checksum covers the bytes as they are: they are some application's data.
+            let mut data = tunnelled(&partial, Some(&partial), v6);
+            prop_assert!(!complete_in_tunnel(&mut data));
+            prop_assert_eq!(data, tunnelled(&partial, Some(&partial), v6));
+        }
+
         #[test]
         fn partial_ones_are_recognised_and_complete_to_what_they_were(shape in any_shape()) {
             let (mut frame, expected) = shape.partial();

@@ -4,11 +4,14 @@ use dataplane::device::{ethtool, netlink, netns, xdp};
 use dataplane::port::af_packet::socket;
 use dataplane::port::{af_xdp, udp};
 use dataplane::worker::WorkerError;
+use rustix::io::Errno;
 use thiserror::Error;
 
+use super::stack::Unsupported;
 use crate::plane::backstage::BackstageError;
 
-/// Why a device can't be driven.
+/// Why a device can't be driven. The messages give no advice, since that depends on the kind of
+/// port: see [`Claim::advice`](crate::plane::claim::Claim::advice).
 #[derive(Debug, Error)]
 pub enum DriveError {
     /// Its namespace is gone.
@@ -38,57 +41,72 @@ pub enum DriveError {
     /// No worker.
     #[error(transparent)]
     Worker(#[from] WorkerError),
+    /// AF_XDP would lose frames of this kind of device.
+    #[error(transparent)]
+    Unsupported(#[from] Unsupported),
     /// The program can't know which frames are not the host's.
     #[error(
         "`{0}` has a trunk network or one with anti_spoof = false, behind which any station may \
-         be, and the host uses it as well: AF_XDP can't tell whose a frame is, use \
-         io = \"af_packet\""
+         be, and the host uses it as well: AF_XDP can't tell whose a frame is"
     )]
     AnyStation(String),
+    /// A port of kind `device` would need all frames of its lower devices.
+    #[error("`{0}` is stacked on other devices, whose frames AF_XDP cannot all take")]
+    Stacked(String),
+    /// A device has one program.
+    #[error("another port uses AF_XDP on `{0}`")]
+    Shared(String),
     /// Frames would be in the wrong VLAN.
     #[error(
-        "`{0}` takes VLAN tags out of frames, and can't be told not to (`ethtool -K`): AF_XDP \
-         does not see them, use io = \"af_packet\""
+        "`{0}` strips VLAN tags and does not allow to turn that off, so AF_XDP cannot see them"
     )]
     Tags(String),
-    /// A socket sends by the queue that it receives by.
-    #[error(
-        "`{device}` receives by {receive} queues and sends by {send}: AF_XDP needs as many to send \
-         (`ethtool -L`), or use io = \"af_packet\""
-    )]
-    FewToSend {
+    /// Bulk TCP would be lost.
+    #[error("`{device}` merges received TCP segments ({feature} is fixed on), which AF_XDP loses")]
+    Merges {
         /// Its name.
         device: String,
-        /// Queues that it receives by.
-        receive: u32,
-        /// Queues that it sends by.
-        send: u32,
+        /// The offload, as `ethtool -k` names it.
+        feature: String,
     },
-    /// Frames that arrive on a queue without a worker would be lost.
-    #[error(
-        "`{device}` has {queues} receive queues, and heddle {workers} workers: give it fewer \
-         (`ethtool -L`), or use io = \"af_packet\""
-    )]
-    Queues {
+    /// The driver has no XDP, or none in this configuration.
+    #[error("the driver of `{device}` refuses native XDP at MTU {mtu}: {cause}")]
+    NoNativeXdp {
         /// Its name.
         device: String,
-        /// Its queues.
-        queues: u32,
-        /// Workers.
-        workers: usize,
+        /// Its MTU, in bytes.
+        mtu: u32,
+        /// What the kernel said.
+        cause: xdp::Cause,
     },
+    /// The driver has no zero-copy mode, or none in this configuration.
+    #[error("the driver of `{device}` refuses zero-copy: {source}")]
+    NoZeroCopy {
+        /// Its name.
+        device: String,
+        /// What the kernel said.
+        source: Errno,
+    },
+    /// Long frames would be lost.
+    #[error("MTU {mtu} of `{device}` needs multi-buffer AF_XDP, which the kernel or driver lacks")]
+    Mtu {
+        /// Its name.
+        device: String,
+        /// Its MTU, in bytes.
+        mtu: u32,
+    },
+    /// AF_XDP transmits by the underlay's device only.
+    #[error("AF_XDP would not reach peer {0}")]
+    Detour(String),
 }
 
 impl DriveError {
-    /// Whether the device itself is not fit for AF_XDP: another try would end the same. That
-    /// somebody else has it is not of this kind; more rules than the program has room for are.
-    pub(super) fn is_of_the_device(&self) -> bool {
+    /// Whether it says nothing about the device: a process that is ending still holds it, or a worker
+    /// is gone. Another way to drive the device is not tried then.
+    pub(in crate::plane) fn is_transient(&self) -> bool {
         match self {
-            Self::Queues { .. } | Self::FewToSend { .. } | Self::Tags(_) | Self::Ethtool(_) => true,
-            Self::Program(error) => {
-                matches!(error, xdp::Error::Attach { .. } | xdp::Error::Rules { .. })
-            }
-            Self::Xdp(error) => !error.is_busy(),
+            Self::Xdp(error) => error.is_busy(),
+            Self::Program(xdp::Error::InUse { .. }) | Self::Worker(_) | Self::Netns(_) => true,
             _ => false,
         }
     }

@@ -1,205 +1,209 @@
-//! AF_XDP queues of a device, and the program that gives them what is heddle's.
+//! Opening a port by AF_XDP: a program on each device that receives its frames, and a socket on
+//! each receive queue.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use dataplane::device::ethtool::{self, Queues};
-use dataplane::device::netlink::Link;
-use dataplane::device::netns::Netns;
-use dataplane::device::xdp::{self, Adoption, Pins, Program, Rule};
-use dataplane::engine::Place;
-use dataplane::ids::WorkerId;
-use dataplane::port::Port;
+use dataplane::device::ethtool::{MERGING, TAG_STRIPPING};
+use dataplane::device::netlink::{Link, Netlink};
+use dataplane::device::xdp::{self, Left};
 use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::Frames;
-use dataplane::port::af_xdp::{self, AfXdp, Meter, Peer, Umem};
-use dataplane::port::shared::Shared;
-use dataplane::worker::{Handle, WorkerError};
-use pipelines::switch::Switch;
+use dataplane::port::af_xdp::{AfXdp, Binding, Mode};
+use dataplane::wire::vlan::Vid;
 
+use super::bind::{Binder, Bound};
+use super::program::{Attached, Request, set_rules};
+use super::receiver::{Receiver, queues};
+use super::spread::{Sockets, Spread};
+use super::stack::Stack;
 use super::{Drive, DriveError, Opened, Task, Why, packet_sockets};
 use crate::plane::claim::Claim;
-use crate::plane::tags::{self, TurnedOff};
+use crate::plane::offloads;
 
-/// How long a queue is waited for that a heddle which has just died still holds.
-const RELEASE: Duration = Duration::from_millis(500);
-
-/// Opens a device's queues.
+/// Opens a port by AF_XDP.
 ///
 /// # Errors
 ///
 /// [`DriveError`]; nothing stays open.
 pub(in crate::plane) fn open_xdp(task: &Task<'_>, why: Why) -> Result<Opened, DriveError> {
-    let Queues { receive: queues, send } = queues(task.netns, task.link)?;
-    if send < queues {
-        let (device, receive) = (task.link.name.clone(), queues);
-        return Err(DriveError::FewToSend { device, receive, send });
-    }
-    if usize::try_from(queues).is_ok_and(|queues| queues > task.workers.len()) {
-        let (device, workers) = (task.link.name.clone(), task.workers.len());
-        return Err(DriveError::Queues { device, queues, workers });
-    }
-    let (pins, umem) = (task.backstage.pins()?, task.backstage.umem()?);
-    let fill = task.backstage.fill(queues)?;
-    let settings: Vec<_> = (0..queues).map(|number| settings(task, number, fill.depth())).collect();
-    let (link, made, workers) = (task.link, task.made, task.workers);
-    let rules = task.claim.rules(&link.name)?;
-    // What heddle chooses by itself is worth it: in the network stack it is not. There a veth would
-    // also hand over super-packets, which AF_XDP loses.
-    let in_driver = why == Why::Hardware || link.kind.as_deref() == Some("veth");
-    let mode = in_driver.then_some(xdp::Mode::Driver);
-    // First: what fails after the program is on the device has to take it off again.
-    let groups = match task.claim {
-        Claim::Stations(..) => packet_sockets(task, Frames::Groups, 1)?.pop(),
-        // Peers are addressed one by one.
-        Claim::All(_) | Claim::Tunnels(..) => None,
+    let Receivers { devices, is_lower } = Receivers::of(task, &why)?;
+    let packet = |frames, count| -> Result<Vec<Queue>, DriveError> {
+        let sockets = packet_sockets(task, frames, count)?;
+        Ok(sockets.into_iter().map(|socket| Queue::new(task.port, socket)).collect())
     };
-    let open = || -> Result<_, DriveError> {
-        let mut program = load(pins, link.index, rules.is_some())?;
-        rules.iter().try_for_each(|rules| program.check_rules(rules))?;
-        // On a device without a program, frames go on to the kernel until there are sockets for them.
-        let (before, after) = if program.has_earlier() { (rules, None) } else { (None, rules) };
-        set_rules(&mut program, before)?;
-        let attached = program.attach(mode)?;
-        let adoption = (!made).then_some(attached.adoption);
-        let open = |program: &mut Program| {
-            let ports = sockets(program, umem, link, &settings)?;
-            supply(program, ports, workers, after)
-        };
-        match serve(&mut program, link, adoption, open) {
-            Ok((off, ports)) => Ok((program, attached.mode, off, ports)),
+    // First, since a failure here needs no undoing.
+    let mut sockets = Sockets::default();
+    if matches!(task.claim, Claim::Stations(..)) {
+        sockets.groups = packet(Frames::Groups, 1)?.pop();
+    }
+    if is_lower {
+        sockets.senders = packet(Frames::Nothing, task.workers.len())?;
+    }
+    let (mut drives, mut spread) = (Vec::new(), Spread { owners: task.workers.len() });
+    for receiver in devices {
+        let first = is_lower.then_some(sockets.queues.len());
+        match open_device(task, receiver, first, &why) {
+            Ok((drive, bound)) => {
+                drives.push(drive);
+                sockets.queues.extend(bound.queues);
+                spread = bound.spread;
+            }
             Err(error) => {
-                // An earlier heddle's stays: the host would answer in its place.
-                if attached.adoption == Adoption::New {
-                    program.detach()?;
-                }
-                Err(error)
+                Bound::close(task, spread, 0, sockets.queues);
+                drives.into_iter().try_for_each(|drive: Drive| drive.stop(task.netns))?;
+                return Err(error);
             }
         }
-    };
-    let (program, runs, off, ports) = task.netns.run(open)??;
-    let (meters, mode) = known(&ports);
-    let groups = groups.map(|socket| Queue::new(task.port, socket));
-    let program = Some((Box::new(program), runs));
-    let drive = Drive::Xdp { program, mode, queues: ports.len(), meters, fill, off, why };
-    Ok(Opened { places: places(ports, groups, task.workers.len()), drive })
+    }
+    let drive = if is_lower { Drive::Lower { devices: drives, why } } else { drives.remove(0) };
+    Ok(Opened { places: spread.places(sockets, task.workers.len()), drive })
 }
 
-/// What control has of ports that workers get.
-pub(super) fn known(ports: &[AfXdp]) -> (Vec<Arc<Meter>>, af_xdp::Mode) {
-    let meters = ports.iter().map(|port| Arc::clone(port.meter())).collect();
-    (meters, ports.first().map_or(af_xdp::Mode::Copy, AfXdp::mode))
+/// Finds what rules AF_XDP out on a port, as far as that is known without changing a device.
+///
+/// # Errors
+///
+/// [`DriveError`] with the reason.
+pub(in crate::plane) fn check_xdp(task: &Task<'_>, why: &Why) -> Result<(), DriveError> {
+    Receivers::of(task, why).map(drop)
 }
 
-/// Has the program give what arrives to sockets, with its VLAN tags: of a veth of heddle's the far
-/// end sees to that, and `adoption` is of another device.
-fn serve(
-    program: &mut Program,
-    link: &Link,
-    adoption: Option<Adoption>,
-    open: impl FnOnce(&mut Program) -> Result<Vec<AfXdp>, DriveError>,
-) -> Result<(Option<TurnedOff>, Vec<AfXdp>), DriveError> {
-    let in_frames = |adoption| tags::receive_in_frames(link, adoption != Adoption::New);
-    let off = adoption.map(in_frames).transpose()?;
-    match open(program) {
-        Ok(ports) => Ok((off, ports)),
-        Err(error) => {
-            off.iter().for_each(TurnedOff::put_back);
-            Err(error)
+/// Removes the program that an earlier process has left on a device which sockets are to serve:
+/// it would drop their traffic.
+pub(super) fn remove_earlier(task: &Task<'_>) -> Result<(), DriveError> {
+    let Ok(pins) = task.backstage.pins() else { return Ok(()) };
+    let index = task.link.index;
+    match task.netns.run(|| Left::hold(pins, index)?.map_or(Ok(()), Left::remove))? {
+        // It serves another port.
+        Err(xdp::Error::InUse { .. }) => Ok(()),
+        removed => Ok(removed?),
+    }
+}
+
+/// The devices that receive a port's frames.
+pub(super) struct Receivers {
+    pub(super) devices: Vec<Receiver>,
+    /// Whether they are lower devices of the port's own.
+    pub(super) is_lower: bool,
+}
+
+impl Receivers {
+    pub(super) fn of(task: &Task<'_>, why: &Why) -> Result<Self, DriveError> {
+        let (link, made) = (task.link, task.made);
+        // A veth that heddle has made has no lower devices, and no fixed offloads.
+        let links =
+            if made { Vec::new() } else { task.netns.run(|| Netlink::open()?.links())?? };
+        let (links, vlan, is_lower) = match Stack::of(link, &links)? {
+            Stack::Direct => (vec![link.clone()], None, false),
+            // The program would take the frames of LACP and of other VLANs too.
+            Stack::Lower { .. } if matches!(task.claim, Claim::All(_)) => {
+                return Err(DriveError::Stacked(link.name.clone()));
+            }
+            Stack::Lower { devices, vlan } => (devices, vlan, true),
+        };
+        let devices = links.into_iter().map(|link| examine(task, link, vlan, why));
+        Ok(Self { devices: devices.collect::<Result<_, _>>()?, is_lower })
+    }
+}
+
+fn examine(
+    task: &Task<'_>,
+    link: Link,
+    vlan: Option<Vid>,
+    why: &Why,
+) -> Result<Receiver, DriveError> {
+    let mut receiver = Receiver::new(link, vlan);
+    if task.made {
+        return Ok(receiver);
+    }
+    let link = &receiver.link;
+    if task.backstage.bindings().is_in_use(task.netns.identity()?, link.index) {
+        return Err(DriveError::Shared(link.name.clone()));
+    }
+    let fixed = |names| task.netns.run(|| offloads::fixed_on(link, names))?;
+    if fixed(&TAG_STRIPPING)?.is_some() {
+        return Err(DriveError::Tags(link.name.clone()));
+    }
+    if let Some(feature) = fixed(&MERGING)? {
+        let error = DriveError::Merges { device: link.name.clone(), feature };
+        // Only TCP is merged, so tunnels work.
+        if *why != Why::Asked || !matches!(task.claim, Claim::Tunnels(..)) {
+            return Err(error);
         }
+        receiver.merges = Some(error.to_string());
     }
+    Ok(receiver)
 }
 
-/// The queues that a device uses. It may have more.
-pub(super) fn queues(netns: &Netns, link: &Link) -> Result<Queues, DriveError> {
-    let all = link.rx_queues.max(1);
-    let in_use = netns.run(|| ethtool::queues(&link.name))??;
-    Ok(in_use.unwrap_or(Queues { receive: all, send: all }))
-}
-
-/// The program that takes everything, or what rules say.
-pub(super) fn load(pins: &Pins, index: u32, has_rules: bool) -> Result<Program, xdp::Error> {
-    if has_rules { Program::load_with_rules(pins, index) } else { Program::load(pins, index) }
-}
-
-pub(super) fn set_rules(program: &mut Program, rules: Option<Vec<Rule>>) -> Result<(), xdp::Error> {
-    rules.map_or(Ok(()), |rules| program.set_rules(rules))
-}
-
-/// Opens a socket on each queue, and has the program give it what arrives there.
-fn sockets(
-    program: &mut Program,
-    umem: &Umem,
-    link: &Link,
-    settings: &[af_xdp::Settings],
-) -> Result<Vec<AfXdp>, DriveError> {
-    let ports: Vec<AfXdp> = patiently(|| match link.kind {
-        None => AfXdp::open_native(umem.ledger(), settings),
-        Some(_) => settings.iter().map(|&settings| AfXdp::open(umem, settings)).collect(),
-    })?;
-    for (number, port) in (0..).zip(&ports) {
-        program.insert_socket(number, port.socket())?;
-    }
-    Ok(ports)
-}
-
-/// Has frames come to queues that can hold them, by rules that are not set yet.
-fn supply(
-    program: &mut Program,
-    ports: Vec<AfXdp>,
-    workers: &[Handle<Switch>],
-    rules: Option<Vec<Rule>>,
-) -> Result<Vec<AfXdp>, DriveError> {
-    let ports = lend(ports, workers)?;
-    if let Err(error) = set_rules(program, rules) {
-        let queues = ports.into_iter().zip(workers);
-        queues.for_each(|(port, worker)| worker.close(Box::new(port)));
-        return Err(error.into());
-    }
-    Ok(ports)
-}
-
-/// Has each worker lend the queue that it is to serve frames for arrivals.
-fn lend(ports: Vec<AfXdp>, workers: &[Handle<Switch>]) -> Result<Vec<AfXdp>, WorkerError> {
-    let filled = ports.into_iter().zip(workers).map(|(mut port, worker)| {
-        worker.ask(move |worker| {
-            port.fill(worker.engine().pool());
-            port
-        })
+/// Attaches the program to one device, and binds its queues. Of a lower device, `first` is the
+/// number of queues that other lower devices have before it.
+fn open_device(
+    task: &Task<'_>,
+    mut receiver: Receiver,
+    first: Option<usize>,
+    why: &Why,
+) -> Result<(Drive, Bound), DriveError> {
+    let rules = receiver.rules(&task.claim)?;
+    let link = &receiver.link;
+    // `auto` has sockets, which are faster than skb mode. There a veth would also deliver
+    // super-packets, which AF_XDP loses.
+    let allows_skb = *why != Why::Hardware && link.kind.as_deref() != Some("veth");
+    let (pins, made) = (task.backstage.pins()?, task.made);
+    let request = Request { pins, link, rules: rules.as_deref(), allows_skb, made };
+    let mut attached = task.netns.run(|| Attached::new(&request))??;
+    let needs_zero_copy = *why == Why::Hardware && matches!(task.claim, Claim::Tunnels(..));
+    let allows = |binding: &Binding| match binding.mode {
+        Mode::ZeroCopy => attached.mode == xdp::Mode::Driver,
+        Mode::Copy => !needs_zero_copy,
+    };
+    let bindings: Vec<_> = Binding::ALL.into_iter().filter(allows).collect();
+    // After attaching, which makes virtio-net use more queues.
+    let bound = queues(task.netns, link).and_then(|counted| {
+        let workers = task.workers.len();
+        let spread = first.map_or(Spread::direct(counted, workers), |_| Spread { owners: workers });
+        let fill = task.backstage.fill(counted.receive)?;
+        let (queues, depth, first) = (counted.receive, fill.depth(), first.unwrap_or(0));
+        let binder = Binder { task, link, queues, depth, spread, first };
+        let bound = binder.bind(&bindings)?;
+        match activate(&mut attached, &bound.queues, rules.as_deref()) {
+            Ok(()) => Ok((counted, fill, bound)),
+            Err(error) => {
+                Bound::close(task, spread, first, bound.queues);
+                Err(error.into())
+            }
+        }
     });
-    filled.collect()
-}
-
-pub(super) fn settings(task: &Task<'_>, number: u32, frames: u32) -> af_xdp::Settings {
-    let peer = if task.link.kind.is_some() { Peer::Veth } else { Peer::Wire };
-    let queue = af_xdp::Queue { device: task.link.index, number };
-    af_xdp::Settings { port: task.port, queue, frames, peer }
-}
-
-/// A heddle that was killed a moment ago may not have let go of its queues yet.
-fn patiently<T>(open: impl Fn() -> Result<T, af_xdp::Error>) -> Result<T, af_xdp::Error> {
-    let deadline = Instant::now() + RELEASE;
-    loop {
-        match open() {
-            Err(error) if error.is_busy() && Instant::now() < deadline => {
-                std::thread::sleep(RELEASE / 500);
-            }
-            opened => return opened,
-        }
-    }
-}
-
-/// A worker without a queue of its own hands what it has to send to one that has. The first takes
-/// what is for groups.
-pub(super) fn places(ports: Vec<AfXdp>, mut groups: Option<Queue>, workers: usize) -> Vec<Place> {
-    let queues = ports.len().max(1);
-    let port = |port| -> Box<dyn Port> {
-        match groups.take() {
-            Some(groups) => Box::new(Shared::new(port, groups)),
-            None => Box::new(port),
+    let (counted, fill, mut bound) = match bound {
+        Ok(bound) => bound,
+        Err(error) => {
+            task.netns.run(|| attached.undo())??;
+            return Err(error);
         }
     };
-    let here = ports.into_iter().map(port).map(Place::Here);
-    let owner = |worker: usize| WorkerId(u8::try_from(worker % queues).unwrap_or(0));
-    here.chain((queues..workers).map(|worker| Place::At(owner(worker)))).collect()
+    let Attached { program, mode: runs, refusal, off, .. } = attached;
+    let binding = bound.queues[0].binding();
+    receiver.opened(counted, binding, refusal.or(bound.refusal.take()));
+    let drive = Drive::Xdp {
+        program: Some((Box::new(program), runs)),
+        mode: binding.mode,
+        queues: bound.queues.len(),
+        meters: bound.queues.iter().map(|queue| Arc::clone(queue.meter())).collect(),
+        fill,
+        off,
+        why: why.clone(),
+        receiver: Box::new(receiver),
+    };
+    Ok((drive, bound))
+}
+
+/// Makes the program redirect frames to the sockets.
+fn activate(
+    attached: &mut Attached,
+    queues: &[AfXdp],
+    rules: Option<&[xdp::Rule]>,
+) -> Result<(), xdp::Error> {
+    for (number, queue) in (0..).zip(queues) {
+        attached.program.insert_socket(number, queue.socket())?;
+    }
+    set_rules(&mut attached.program, rules)
 }

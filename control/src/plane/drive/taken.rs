@@ -1,23 +1,32 @@
 //! Sockets that the heddle before this one has opened, and with which this one goes on. The XDP program that feeds them
 //! stays as it is, and is taken up when that heddle has ended: there is one heddle for each at a time.
 
+use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 
 use dataplane::engine::Place;
 use dataplane::port::Port;
 use dataplane::port::af_packet;
 use dataplane::port::af_packet::socket::{Frames, Socket};
-use dataplane::port::af_xdp::AfXdp;
+use dataplane::port::af_xdp::{AfXdp, Mode};
 use dataplane::port::udp::socket::Sockets;
 use dataplane::port::udp::{self, Both};
 use dataplane::wire::esp::UDP_PORT;
 
-use super::rings::{known, load, places, set_rules, settings};
-use super::{By, Drive, DriveError, Opened, Task, Why, choice, esp, tags};
-use crate::plane::backstage::BackstageError;
+use super::bind::settings;
+use super::program::{load, set_rules};
+use super::receiver::queues;
+use super::rings::Receivers;
+use super::spread::{self, Spread};
+use super::{By, Drive, DriveError, Opened, Task, Why, choose, esp};
 use crate::plane::claim::Claim;
 use crate::plane::legacy::{Inherited, Queue};
+use crate::plane::offloads::TurnedOff;
+
+/// Why a mode that would not be chosen now is in use.
+const KEPT: &str = "kept from before the upgrade; a restart chooses again";
 
 /// Goes on with a device's sockets. `None` if it is to be driven otherwise now, or not all are there.
 ///
@@ -28,18 +37,15 @@ pub(in crate::plane) fn take_over(
     task: &Task<'_>,
     inherited: Inherited,
 ) -> Result<Option<Opened>, DriveError> {
-    let (by, why) = match choice(task)? {
-        (By::Sockets, _) if inherited.is_by_xdp() && task.claim.publishes() => {
-            (By::Xdp, Why::Published)
-        }
-        chosen => chosen,
+    if inherited.is_by_xdp() {
+        return take_over_xdp(task, inherited.queues);
+    }
+    // Sockets work, and replacing them would lose packets.
+    let why = match choose(&task.claim, task.link, || Ok(true))? {
+        (By::Xdp, Why::Hardware) => Why::NoXdp(inherited.reason().unwrap_or(KEPT).to_owned()),
+        (By::Xdp, _) => return Ok(None),
+        (By::Sockets, why) => why,
     };
-    if inherited.is_by_xdp() != (by == By::Xdp) {
-        return Ok(None);
-    }
-    if by == By::Xdp {
-        return take_over_xdp(task, inherited.queues, why).map(Some);
-    }
     let is_sealed = inherited.is_sealed();
     let queues = inherited.queues.into_iter().map(|own| queue(task, own.files, is_sealed));
     let queues = queues.collect::<Option<Vec<_>>>().filter(|all| all.len() == task.workers.len());
@@ -54,56 +60,125 @@ pub(in crate::plane) fn take_over(
     Ok(places.map(|places| Opened { places, drive }))
 }
 
-/// The same with AF_XDP sockets.
+/// The same with AF_XDP sockets. Each worker has its own in the order of [`Spread::places`]. Which
+/// queue a socket is bound to follows from the devices' queues, so these must be unchanged.
 fn take_over_xdp(
     task: &Task<'_>,
-    queues: Vec<Queue<OwnedFd>>,
-    why: Why,
-) -> Result<Opened, DriveError> {
-    let (mut ports, mut groups) = (Vec::new(), None);
-    for (number, Queue { mut files, parameters }) in (0..).zip(queues) {
-        // The first queue has a socket for groups with it, where others need those as well.
-        let socket = files.split_off(files.len().min(SOCKETS)).pop();
-        let socket = socket.map(|socket| Socket::taken_over(socket, Frames::Groups));
-        groups = groups.or(socket.map(|socket| af_packet::Queue::new(task.port, socket)));
-        let (settings, ledger) = (settings(task, number, 0), task.backstage.ledger());
-        let port = AfXdp::take_over(ledger, settings, files, &parameters);
-        ports.push(port.map_err(BackstageError::from)?);
+    inherited: Vec<Queue<OwnedFd>>,
+) -> Result<Option<Opened>, DriveError> {
+    let expected = if task.claim.requires_xdp() { Why::Asked } else { Why::Hardware };
+    let Receivers { devices, is_lower } = Receivers::of(task, &expected)?;
+    let mut workers: Vec<_> = inherited.into_iter().map(Remaining::from).collect();
+    let spread = Spread { owners: workers.len() };
+    let mut sockets = spread::Sockets::default();
+    if is_lower {
+        let senders = workers.iter_mut().map(|own| own.packet_socket(task, Frames::Nothing));
+        sockets.senders = senders.flatten().collect();
     }
-    let (meters, mode) = known(&ports);
-    let depth = ports.first().map_or(0, AfXdp::depth);
-    let fill = task.backstage.held(u32::try_from(ports.len()).unwrap_or(u32::MAX), depth);
-    let (queues, program, off) = (ports.len(), None, None);
-    let drive = Drive::Xdp { program, mode, queues, meters, fill, off, why };
-    Ok(Opened { places: places(ports, groups, task.workers.len()), drive })
+    let mut parts = Vec::new();
+    for receiver in devices {
+        let (counted, first) = (queues(task.netns, &receiver.link)?, sockets.queues.len());
+        for number in 0..counted.receive.max(1) {
+            let own = &mut workers[spread.owner(sockets.queues.len())];
+            let Some((files, parameters)) = own.queue() else { return Ok(None) };
+            let settings = settings(task, &receiver.link, number, 0);
+            let queue = AfXdp::take_over(task.backstage.ledger(), settings, files, &parameters)?;
+            sockets.queues.push(queue);
+        }
+        parts.push((receiver, counted, first..sockets.queues.len()));
+    }
+    sockets.groups = workers[0].packet_socket(task, Frames::Groups);
+    let is_complete = sockets.groups.is_some() == matches!(task.claim, Claim::Stations(..))
+        && (!is_lower || sockets.senders.len() == task.workers.len())
+        && workers.iter().all(Remaining::is_empty);
+    let zero_copy = sockets.queues.iter().all(|queue| queue.mode() == Mode::ZeroCopy);
+    let why = match choose(&task.claim, task.link, || Ok(zero_copy))? {
+        (By::Xdp, why) if is_complete => why,
+        (By::Sockets, _) if is_complete && task.claim.publishes() => Why::Published,
+        _ => return Ok(None),
+    };
+    let netns = task.netns.identity()?;
+    let drives = parts.into_iter().map(|(mut receiver, counted, range)| {
+        let queues = &sockets.queues[range];
+        for (number, queue) in (0..).zip(queues) {
+            let at = settings(task, &receiver.link, number, 0).queue;
+            task.backstage.bindings().replace(netns, at, queue);
+        }
+        let binding = queues[0].binding();
+        let copies = receiver.link.kind.is_none() && binding.mode == Mode::Copy;
+        receiver.opened(counted, binding, copies.then(|| KEPT.to_owned()));
+        Drive::Xdp {
+            program: None,
+            mode: binding.mode,
+            queues: queues.len(),
+            meters: queues.iter().map(|queue| Arc::clone(queue.meter())).collect(),
+            fill: task.backstage.held(counted.receive, queues[0].depth()),
+            off: None,
+            why: why.clone(),
+            receiver: Box::new(receiver),
+        }
+    });
+    let mut devices: Vec<_> = drives.collect();
+    let drive = if is_lower { Drive::Lower { devices, why } } else { devices.remove(0) };
+    Ok(Some(Opened { places: spread.places(sockets, task.workers.len()), drive }))
 }
 
-/// Sockets of one queue by AF_XDP.
-const SOCKETS: usize = 2;
+/// The sockets of one worker that have not been taken yet.
+struct Remaining {
+    files: VecDeque<OwnedFd>,
+    parameters: VecDeque<u64>,
+}
+
+impl From<Queue<OwnedFd>> for Remaining {
+    fn from(Queue { files, parameters }: Queue<OwnedFd>) -> Self {
+        Self { files: files.into(), parameters: parameters.into() }
+    }
+}
+
+impl Remaining {
+    fn packet_socket(&mut self, task: &Task<'_>, frames: Frames) -> Option<af_packet::Queue> {
+        let socket = Socket::taken_over(self.files.pop_front()?, frames);
+        Some(af_packet::Queue::new(task.port, socket))
+    }
+
+    fn queue(&mut self) -> Option<(Vec<OwnedFd>, Vec<u64>)> {
+        let files = (0..AfXdp::DESCRIPTORS).map(|_| self.files.pop_front());
+        let parameters = (0..AfXdp::PARAMETERS).map(|_| self.parameters.pop_front());
+        Some((files.collect::<Option<_>>()?, parameters.collect::<Option<_>>()?))
+    }
+
+    fn is_empty(&self) -> bool {
+        self.files.is_empty() && self.parameters.is_empty()
+    }
+}
 
 impl Drive {
-    /// Takes up the XDP program that feeds the sockets: the heddle before this one has ended.
+    /// Takes up the XDP programs that feed the sockets: the heddle before this one has ended.
     ///
     /// # Errors
     ///
-    /// [`DriveError`] if the program can't be had, and the sockets go on with it.
+    /// [`DriveError`] if a program can't be had, and the sockets go on with it.
     pub(in crate::plane) fn settle_in(&mut self, task: &Task<'_>) -> Result<(), DriveError> {
-        let Self::Xdp { program: program @ None, off, meters, .. } = self else { return Ok(()) };
-        let (pins, link, made) = (task.backstage.pins()?, task.link, task.made);
-        let rules = task.claim.rules(&link.name)?;
-        let take = || -> Result<_, DriveError> {
-            let mut taken = load(pins, link.index, rules.is_some())?;
-            set_rules(&mut taken, rules)?;
-            // This version's program may have another map for them.
-            for (number, socket) in (0..).zip(meters.iter().map(|meter| meter.socket())) {
-                socket.map_or(Ok(()), |socket| taken.insert_socket(number, socket))?;
-            }
-            let runs = taken.attach(None)?.mode;
-            let off = (!made).then(|| tags::receive_in_frames(link, true)).transpose()?;
-            Ok(((Box::new(taken), runs), off))
-        };
-        let (taken, turned_off) = task.netns.run(take)??;
-        (*program, *off) = (Some(taken), turned_off);
+        for part in self.parts_mut() {
+            let Self::Xdp { program: program @ None, off, meters, receiver, .. } = part else {
+                continue;
+            };
+            let rules = receiver.rules(&task.claim)?;
+            let (pins, link, made) = (task.backstage.pins()?, &receiver.link, task.made);
+            let take = || -> Result<_, DriveError> {
+                let mut taken = load(pins, link.index, rules.is_some())?;
+                set_rules(&mut taken, rules.as_deref())?;
+                // This version's program may have another map for them.
+                for (number, socket) in (0..).zip(meters.iter().map(|meter| meter.socket())) {
+                    socket.map_or(Ok(()), |socket| taken.insert_socket(number, socket))?;
+                }
+                let runs = taken.attach(None)?.mode;
+                let off = (!made).then(|| TurnedOff::vlan_stripping(link, true)).transpose()?;
+                Ok(((Box::new(taken), runs), off))
+            };
+            let (taken, turned_off) = task.netns.run(take)??;
+            (*program, *off) = (Some(taken), turned_off);
+        }
         Ok(())
     }
 }

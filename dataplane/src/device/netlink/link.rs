@@ -5,13 +5,15 @@ use std::os::fd::{AsFd, AsRawFd};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
-    InfoData, InfoKind, InfoVeth, LinkAttribute, LinkFlags, LinkInfo, LinkMessage,
+    InfoBridge, InfoData, InfoKind, InfoVeth, InfoVlan, LinkAttribute, LinkFlags, LinkInfo,
+    LinkLayerType, LinkMessage, VlanProtocol,
 };
 use rustix::io::Errno;
 
 use super::{Error, Netlink, Subject};
 use crate::device::netns::Netns;
 use crate::ids::MacAddr;
+use crate::wire::vlan::Vid;
 
 /// A network device, as it was when it was asked for.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -40,8 +42,16 @@ pub struct Link {
     pub discipline: Option<String>,
     /// Its receive queues, those that are not in use included.
     pub rx_queues: u32,
-    /// The index of the bridge that it is a port of.
+    /// The index of the bridge or bond that it is a port of.
     pub master: Option<u32>,
+    /// Whether its frames have an Ethernet header; not so on `lo`, a TUN or WireGuard.
+    pub is_ethernet: bool,
+    /// The index of the device that it is stacked on (`IFLA_LINK`), if that is in the same namespace.
+    pub lower: Option<u32>,
+    /// Its VLAN, if it is an IEEE 802.1Q device.
+    pub vlan: Option<Vid>,
+    /// Whether it is a bridge with VLAN filtering.
+    pub filters_vlans: bool,
 }
 
 impl Netlink {
@@ -281,8 +291,12 @@ fn parse(message: RouteNetlinkMessage) -> Option<Link> {
         up: flags.contains(LinkFlags::Up),
         carrier: flags.contains(LinkFlags::LowerUp),
         running: flags.contains(LinkFlags::Running),
+        is_ethernet: message.header.link_layer_type == LinkLayerType::Ether,
         ..Link::default()
     };
+    let is_elsewhere =
+        |attribute: &LinkAttribute| matches!(attribute, LinkAttribute::LinkNetNsId(_));
+    let lower_is_here = !message.attributes.iter().any(is_elsewhere);
     for attribute in message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name = name,
@@ -294,18 +308,32 @@ fn parse(message: RouteNetlinkMessage) -> Option<Link> {
             LinkAttribute::NumRxQueues(queues) => link.rx_queues = queues,
             LinkAttribute::IfAlias(alias) => link.alias = Some(alias),
             LinkAttribute::Controller(index) => link.master = Some(index),
-            LinkAttribute::LinkInfo(infos) => link.kind = kind_of(&infos),
+            LinkAttribute::Link(index) if lower_is_here => link.lower = Some(index),
+            LinkAttribute::LinkInfo(infos) => {
+                infos.iter().for_each(|info| describe(&mut link, info))
+            }
             _ => {}
         }
     }
     Some(link)
 }
 
-fn kind_of(infos: &[LinkInfo]) -> Option<String> {
-    infos.iter().find_map(|info| match info {
-        LinkInfo::Kind(kind) => Some(kind.to_string()),
-        _ => None,
-    })
+fn describe(link: &mut Link, info: &LinkInfo) {
+    match info {
+        LinkInfo::Kind(kind) => link.kind = Some(kind.to_string()),
+        LinkInfo::Data(InfoData::Bridge(settings)) => {
+            link.filters_vlans = settings.contains(&InfoBridge::VlanFiltering(true));
+        }
+        LinkInfo::Data(InfoData::Vlan(settings))
+            if settings.contains(&InfoVlan::Protocol(VlanProtocol::Ieee8021Q)) =>
+        {
+            link.vlan = settings.iter().find_map(|setting| match setting {
+                InfoVlan::Id(id) => Vid::new(*id),
+                _ => None,
+            });
+        }
+        _ => {}
+    }
 }
 
 #[cfg(test)]

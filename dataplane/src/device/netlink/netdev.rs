@@ -35,6 +35,14 @@ const ATTRIBUTE_BYTES: usize = 4;
 /// # Errors
 /// [`enum@Error`]; the device is gone.
 pub fn has_zero_copy(index: u32) -> Result<bool, Error> {
+    Ok(zero_copy(index)?.unwrap_or(false))
+}
+
+/// As [`has_zero_copy`], but `None` where the kernel does not report it.
+///
+/// # Errors
+/// [`enum@Error`]; the device is gone.
+pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
     let mut netlink = Netlink::connect(Some(netlink::GENERIC))?;
     let name = index.to_string();
     let subject = Subject { operation: "ask what XDP has of device", device: &name };
@@ -44,7 +52,7 @@ pub fn has_zero_copy(index: u32) -> Result<bool, Error> {
         attributes: vec![(CTRL_ATTR_FAMILY_NAME, NETDEV.to_bytes_with_nul().to_vec())],
     };
     let family = match netlink.query(subject, family) {
-        Err(error) if error.is(Errno::NOENT) => return Ok(false),
+        Err(error) if error.is(Errno::NOENT) => return Ok(None),
         answer => answer?.and_then(|answer| answer.number(CTRL_ATTR_FAMILY_ID)),
     };
     let Some(family) = family.and_then(|number| u16::try_from(number).ok()) else {
@@ -57,7 +65,7 @@ pub fn has_zero_copy(index: u32) -> Result<bool, Error> {
     };
     let device = netlink.query(subject, device)?;
     let features = device.and_then(|device| device.number(NETDEV_A_DEV_XDP_FEATURES));
-    Ok(features.is_some_and(|features| features & NETDEV_XDP_ACT_XSK_ZEROCOPY != 0))
+    Ok(features.map(|features| features & NETDEV_XDP_ACT_XSK_ZEROCOPY != 0))
 }
 
 /// A message of a family, with attributes by kind.

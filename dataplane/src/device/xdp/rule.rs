@@ -11,6 +11,7 @@ use zerocopy::{Immutable, IntoBytes, transmute};
 
 use crate::ids::{MacAddr, Vni};
 use crate::wire::protocol;
+use crate::wire::vlan::Vid;
 
 /// Stations at most.
 pub const MOST_STATIONS: usize = 4096;
@@ -54,6 +55,9 @@ pub enum Rule {
         /// Our security parameter indices.
         spis: SpiPrefix,
     },
+    /// Restricts all other rules to frames with this IEEE 802.1Q tag, which is removed from the
+    /// frames that are taken. For the lower device of a VLAN device; a program has one such rule.
+    Vlan(Vid),
 }
 
 /// A protocol with ports.
@@ -150,6 +154,7 @@ pub(super) struct Compiled {
 
 const KIND_STATIONS: u32 = 1;
 const KIND_ADDRESSES: u32 = 2;
+const VLAN_SHIFT: u32 = 16;
 
 /// The value of maps of which only the keys say something.
 const PRESENT: [u8; 4] = [1, 0, 0, 0];
@@ -206,6 +211,7 @@ impl Compiled {
                     compiled.add_tunnel(address, port, vni);
                 }
                 Rule::Esp { address, spis } => local(&mut locals, address).seal(address, spis)?,
+                Rule::Vlan(vid) => compiled.kinds = u32::from(vid.number()) << VLAN_SHIFT,
             }
         }
         compiled.addresses =
@@ -219,7 +225,7 @@ impl Compiled {
         within("VXLAN tunnels", self.tunnels.len(), MOST_TUNNELS)?;
         within("blocks of ports", self.ports.len(), MOST_BLOCKS)?;
         let kind = |kind, used: bool| if used { kind } else { 0 };
-        self.kinds = kind(KIND_STATIONS, !self.stations.is_empty())
+        self.kinds |= kind(KIND_STATIONS, !self.stations.is_empty())
             | kind(KIND_ADDRESSES, !self.addresses.is_empty());
         Ok(self)
     }

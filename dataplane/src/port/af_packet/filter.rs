@@ -11,15 +11,16 @@ pub(super) const fn of(frames: Frames) -> [sock_filter; 7] {
     let skip = matches!(frames, Frames::Groups) as u8;
     let host = match frames {
         Frames::ForOthers => libc::PACKET_HOST,
-        Frames::All | Frames::Groups => libc::PACKET_OUTGOING,
+        Frames::All | Frames::Groups | Frames::Nothing => libc::PACKET_OUTGOING,
     };
+    let accepted = if matches!(frames, Frames::Nothing) { NOTHING } else { EVERYTHING };
     [
         instruction(LOAD_WORD, 0, PACKET_TYPE),
         sock_filter { code: JUMP_IF_EQUAL, jt: 4, jf: 0, k: libc::PACKET_OUTGOING as u32 },
         sock_filter { code: JUMP_IF_EQUAL, jt: 3, jf: 0, k: host as u32 },
         instruction(LOAD_BYTE, 0, 0),
         sock_filter { code: JUMP_IF_SET, jt: 0, jf: skip, k: GROUP_BIT },
-        instruction(RETURN, 0, EVERYTHING),
+        instruction(RETURN, 0, accepted),
         instruction(RETURN, 0, NOTHING),
     ]
 }

@@ -18,7 +18,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use rustix::io::Errno;
 
 use super::landing::BATCH_BYTES;
-use super::{Intake, Port, Refused, coalesce};
+use super::{Intake, Port, Refused, coalesce, uso};
 use crate::counters::PortCounters;
 use crate::drops;
 use crate::ids::PortId;
@@ -41,6 +41,7 @@ pub struct Queue {
     /// Frames received since the kernel was last asked how many it had no room for.
     unaudited: usize,
     link: Link,
+    capabilities: Capabilities,
 }
 
 /// What is known of the device.
@@ -56,7 +57,8 @@ enum Link {
 impl Queue {
     /// The port on one socket that [`socket::open`] has answered.
     pub fn new(port: PortId, socket: Socket) -> Self {
-        Self { port, socket, landings: Landings::new(), unaudited: 0, link: Link::Up }
+        let (landings, capabilities) = (Landings::new(), uso::capabilities());
+        Self { port, socket, landings, unaudited: 0, link: Link::Up, capabilities }
     }
 
     /// Takes some frames, and counts those that are lost.
@@ -155,7 +157,7 @@ impl Port for Queue {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::VNET
+        self.capabilities
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {

@@ -22,6 +22,8 @@ pub enum Frames {
     /// Those for a group address, and it does not send: the rest of a shared NIC's frames comes
     /// and goes by another port.
     Groups,
+    /// None, and it sends: AF_XDP receives on the lower devices of a bond, a bridge or a VLAN.
+    Nothing,
 }
 
 /// What the device is asked to let in that is not for its own address.

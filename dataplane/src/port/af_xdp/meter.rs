@@ -64,6 +64,11 @@ impl Meter {
         Statistics { foreign, quarantined, ..kernel }
     }
 
+    /// Whether the port is open.
+    pub fn is_open(&self) -> bool {
+        matches!(*self.source.lock().unwrap_or_else(PoisonError::into_inner), Source::Open(_))
+    }
+
     /// A copy of the socket that receives, while the port is open.
     pub fn socket(&self) -> Option<OwnedFd> {
         match &*self.source.lock().unwrap_or_else(PoisonError::into_inner) {

@@ -8,7 +8,8 @@
 //! frames to be sent go by the *transmit* ring and come back by the *completion* ring. What the
 //! kernel has is on a [ledger](Ledger)'s account of this queue.
 //!
-//! A veth leaves checksums open and does not say so: see [`Peer`].
+//! Veths and paravirtual devices deliver [partial](crate::wire::partial) checksums, and AF_XDP does
+//! not report that. Queues in copy mode look for them; zero-copy drivers deliver none.
 
 mod claim;
 mod metadata;
@@ -86,10 +87,9 @@ impl Error {
 /// Who sends at the other end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peer {
-    /// A kernel at the other end of a veth, which may leave the checksums of TCP and UDP open
-    /// ([`partial`](crate::wire::partial)), and which copies what it is sent at once.
+    /// A kernel at the other end of a veth, which copies what it is sent at once.
     Veth,
-    /// A wire: checksums are complete, and the device may read a frame after it was sent.
+    /// A wire: the device may read a frame after it was sent.
     Wire,
 }
 
@@ -125,6 +125,43 @@ impl fmt::Display for Mode {
     }
 }
 
+/// How the sockets of a device that registers the packet memory for itself are bound.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Binding {
+    /// Who moves the bytes. Zero-copy needs the XDP program in driver mode.
+    pub mode: Mode,
+    /// Whether a frame may span several buffers (`XDP_USE_SG`, Linux 6.6). Few drivers support that
+    /// in zero-copy mode.
+    pub multi_buffer: bool,
+}
+
+impl Binding {
+    /// All of them, the best first. The kernel rejects those that it or the driver lacks.
+    pub const ALL: [Self; 4] = [
+        Self { mode: Mode::ZeroCopy, multi_buffer: true },
+        Self { mode: Mode::ZeroCopy, multi_buffer: false },
+        Self { mode: Mode::Copy, multi_buffer: true },
+        Self { mode: Mode::Copy, multi_buffer: false },
+    ];
+
+    /// The largest MTU whose frames fit one buffer: a chunk, less the kernel's headroom
+    /// (`XDP_PACKET_HEADROOM`), the Ethernet header, two tags and the FCS.
+    pub const SINGLE_BUFFER_MTU: u32 = 4096 - 256 - 14 - 2 * 4 - 4;
+
+    /// Whether it receives all frames of a device with this MTU.
+    pub const fn carries(self, mtu: u32) -> bool {
+        self.multi_buffer || mtu <= Self::SINGLE_BUFFER_MTU
+    }
+
+    fn flags(self) -> SocketAddrXdpFlags {
+        let mut flags = SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP;
+        flags.set(SocketAddrXdpFlags::XDP_ZEROCOPY, self.mode == Mode::ZeroCopy);
+        flags.set(SocketAddrXdpFlags::XDP_COPY, self.mode == Mode::Copy);
+        flags.set(SocketAddrXdpFlags::XDP_USE_SG, self.multi_buffer);
+        flags
+    }
+}
+
 /// One queue of a device, by AF_XDP.
 ///
 /// It receives once its socket is in the map of the device's XDP program, and a worker has supplied the
@@ -156,6 +193,11 @@ pub struct AfXdp {
 }
 
 impl AfXdp {
+    /// How many [descriptors](Port::descriptors) a queue has.
+    pub const DESCRIPTORS: usize = 2;
+    /// How many [parameters](Port::parameters) a queue has.
+    pub const PARAMETERS: usize = 5;
+
     /// A port in copy mode, which every device can do, over memory that all such ports share. To
     /// be called in the device's namespace, with the device's XDP program attached.
     ///
@@ -175,17 +217,51 @@ impl AfXdp {
     ///
     /// [`struct@Error`] of the step that the kernel refuses; nothing stays open.
     pub fn open_native(ledger: &Arc<Ledger>, queues: &[Settings]) -> Result<Vec<Self>, Error> {
-        let mut ports: Vec<Self> = Vec::with_capacity(queues.len());
-        for &settings in queues {
-            let flags = SocketAddrXdpFlags::XDP_USE_NEED_WAKEUP | SocketAddrXdpFlags::XDP_USE_SG;
-            let memory = match ports.first() {
-                Some(first) => Memory::Shared(first.socket()),
-                None => Memory::Own(Layout::NATIVE.registration(ledger), flags),
-            };
-            let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
-            ports.push(Self::over(socket, Layout::NATIVE, Arc::clone(ledger), settings));
-        }
-        Ok(ports)
+        let Some((&first, others)) = queues.split_first() else { return Ok(Vec::new()) };
+        let [best, fallbacks @ ..] = Binding::ALL;
+        let open = |binding| Self::open_bound(ledger, first, binding);
+        let first =
+            fallbacks.into_iter().fold(open(best), |tried, next| tried.or_else(|_| open(next)))?;
+        let others = others.iter().map(|&settings| first.open_sibling(settings));
+        let others = others.collect::<Result<Vec<_>, _>>()?;
+        Ok([first].into_iter().chain(others).collect())
+    }
+
+    /// The first port of a device that registers the memory for itself. To be called as
+    /// [`AfXdp::open`].
+    ///
+    /// # Errors
+    ///
+    /// [`struct@Error`] of the step that the kernel refuses: `bind`, if it or the driver lacks
+    /// this binding.
+    pub fn open_bound(
+        ledger: &Arc<Ledger>,
+        settings: Settings,
+        binding: Binding,
+    ) -> Result<Self, Error> {
+        let layout = Layout { pieces: binding.multi_buffer, ..Layout::NATIVE };
+        let memory = Memory::Own(layout.registration(ledger), binding.flags());
+        let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
+        Ok(Self::over(socket, layout, Arc::clone(ledger), settings))
+    }
+
+    /// A port on another queue of the same device, with this one's registration and binding. To be
+    /// called as [`AfXdp::open`].
+    ///
+    /// # Errors
+    ///
+    /// [`struct@Error`] of the step that the kernel refuses.
+    pub fn open_sibling(&self, settings: Settings) -> Result<Self, Error> {
+        let memory = Memory::Shared(self.socket());
+        let socket = Socket::bind(settings.queue, Sizes::of(settings), memory)?;
+        Ok(Self::over(socket, self.layout, Arc::clone(&self.ledger), settings))
+    }
+
+    /// Whether the driver accepts a zero-copy socket on a queue: for kernels before 6.3, which do
+    /// not report it. A driver that does restarts the queue. To be called in the device's namespace.
+    pub fn probe_zero_copy(ledger: &Ledger, queue: Queue) -> bool {
+        let binding = Binding { mode: Mode::ZeroCopy, multi_buffer: false };
+        socket::anchor(queue, Layout::NATIVE.registration(ledger), binding.flags()).is_ok()
     }
 
     /// The queue that another process has opened on this memory, by its [descriptors](Port::descriptors) and
@@ -214,15 +290,27 @@ impl AfXdp {
         Ok(Self { borrower, sizes, lost, is_lent: true, ..this })
     }
 
-    /// Takes home the frames of a queue that another process has had, by its [parameters](Port::parameters), when
-    /// nobody has its sockets any more. What a device may use by itself stays lent: see [`Port::close`].
+    /// Takes home the frames of queues that another process has had, by their
+    /// [parameters](Port::parameters), when nobody has their sockets any more. What a device may use
+    /// by itself stays lent: see [`Port::close`].
     pub fn forsake(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
-        let &[borrower, .., layout] = parameters else { return };
-        if Layout::from(layout) != Layout::NATIVE {
-            let mut borrower = ledger.borrower_again(borrower);
-            ledger.reclaim_all(&mut borrower, Purpose::Fill, &mut give);
-            ledger.reclaim_all(&mut borrower, Purpose::Transmit, &mut give);
+        for queue in parameters.as_chunks::<{ Self::PARAMETERS }>().0 {
+            let [.., layout] = *queue;
+            // Only the registration that all copying ports share is unaligned.
+            if Layout::from(layout).unaligned {
+                Self::reclaim(ledger, queue, &mut give);
+            }
         }
+    }
+
+    /// Takes home all frames that a closed queue with these [parameters](Port::parameters) still
+    /// has on loan. The kernel must have released its sockets, which is certain once another socket
+    /// has been bound to the same queue of the device.
+    pub fn reclaim(ledger: &Ledger, parameters: &[u64], mut give: impl FnMut(Frame)) {
+        let Some(&borrower) = parameters.first() else { return };
+        let mut borrower = ledger.borrower_again(borrower);
+        ledger.reclaim_all(&mut borrower, Purpose::Fill, &mut give);
+        ledger.reclaim_all(&mut borrower, Purpose::Transmit, &mut give);
     }
 
     fn over(socket: Socket, layout: Layout, ledger: Arc<Ledger>, settings: Settings) -> Self {
@@ -259,6 +347,11 @@ impl AfXdp {
     /// Who moves the bytes.
     pub fn mode(&self) -> Mode {
         if self.socket.zero_copy { Mode::ZeroCopy } else { Mode::Copy }
+    }
+
+    /// How it is bound.
+    pub fn binding(&self) -> Binding {
+        Binding { mode: self.mode(), multi_buffer: self.layout.pieces }
     }
 
     /// Frames that it holds for arrivals.
@@ -312,7 +405,10 @@ impl Port for AfXdp {
         if self.unaudited >= AUDIT {
             self.audit(counters);
         }
-        if any { Intake::More } else { self.look() }
+        // A zero-copy queue without frames receives nothing, not even for the host, and never
+        // becomes readable: it is polled until the pool has frames again.
+        let is_starved = self.socket.zero_copy && self.filled == 0;
+        if any || is_starved { Intake::More } else { self.look() }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -369,7 +465,7 @@ impl Port for AfXdp {
     /// A zero-copy driver uses our memory until the kernel has got round to telling it. So behind
     /// a [`Peer::Veth`] all frames come home; of other ports in copy mode, all but those that the
     /// device has begun to send and not finished; of zero-copy ports, those that have come back by
-    /// themselves. The rest stays lent, is counted, and is never used again. Of a queue that another process still has,
+    /// themselves. The rest stays lent and is counted, until [`AfXdp::reclaim`]. Of a queue that another process still has,
     /// nothing is touched.
     fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
         if self.is_lent {

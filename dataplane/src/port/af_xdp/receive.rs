@@ -4,10 +4,11 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 
 use super::ring::{Descriptor, Piece};
-use super::{AfXdp, Peer, is_gone};
+use super::{AfXdp, is_gone};
 use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
 use crate::memory::{Frame, Packet, Pool, Purpose, Return, SMALL_BYTES, Size, TAILROOM};
+use crate::offload::{Checksum, Offload};
 use crate::port::Intake;
 use crate::sync::Ordering;
 use crate::wire::partial;
@@ -137,8 +138,12 @@ impl AfXdp {
     /// A whole frame, with what is known of its checksum.
     #[inline(always)]
     fn known(&self, mut packet: Packet) -> Packet {
-        if self.peer == Peer::Veth {
-            packet.offload = partial::recognise(packet.data());
+        if self.socket.zero_copy {
+            return packet;
+        }
+        packet.offload = partial::recognise(packet.data());
+        if partial::complete_in_tunnel(packet.data_mut()) {
+            packet.offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
         }
         packet
     }

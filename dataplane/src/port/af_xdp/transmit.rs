@@ -9,7 +9,7 @@ use super::metadata::{self, METADATA};
 use super::receive::CONTINUES;
 use super::ring::{Descriptor, Piece};
 use super::umem::Pieces;
-use crate::memory::{Frame, Packet, Pool, Purpose, Return, drain_each};
+use crate::memory::{Frame, Packet, Pool, Purpose, Return, SMALL_BYTES, Size, drain_each};
 use crate::offload::Checksum;
 use crate::port::Refused;
 use crate::sync::Ordering;
@@ -53,14 +53,14 @@ impl AfXdp {
         pool: &mut Pool,
         kicks: &mut u32,
     ) -> Result<(), (Packet, Refusal)> {
-        let (packet, metadata) = self.prepare(packet, pool)?;
+        let (mut packet, metadata) = self.prepare(packet, pool)?;
+        if !self.layout.pieces && packet.headroom() % SMALL_BYTES + packet.len() > SMALL_BYTES {
+            packet = into_one_chunk(packet, pool)?;
+        }
         let pieces = self.layout.pieces(packet.headroom(), packet.len());
         let Ok(count) = u8::try_from(pieces.clone().count()) else {
             return Err((packet, Refusal::Failed));
         };
-        if count > 1 && !self.layout.pieces {
-            return Err((packet, Refusal::Failed));
-        }
         if !self.has_room(count.into(), pool, kicks) {
             return Err((packet, Refusal::Full));
         }
@@ -185,6 +185,25 @@ impl AfXdp {
             }
             Return::Part => {}
             Return::Foreign => self.meter.foreign.add(1),
+        }
+    }
+}
+
+/// Copies a packet that crosses the border of a chunk to the start of a small slot, for sockets
+/// without multi-buffer frames. Those have no metadata either, so no headroom is needed.
+#[cold]
+#[inline(never)]
+fn into_one_chunk(packet: Packet, pool: &mut Pool) -> Result<Packet, (Packet, Refusal)> {
+    let Some(frame) = pool.take(Size::Small) else { return Err((packet, Refusal::Full)) };
+    match Packet::received(frame, packet.in_port, 0, packet.len()) {
+        Ok(mut copy) => {
+            copy.data_mut().copy_from_slice(packet.data());
+            pool.give(packet.into_frame());
+            Ok(copy)
+        }
+        Err(frame) => {
+            pool.give(frame);
+            Err((packet, Refusal::Failed))
         }
     }
 }

@@ -7,7 +7,7 @@ use rustix::io::Errno;
 use rustix::net::xdp::{SocketAddrXdpFlags, XdpUmemReg, XdpUmemRegFlags};
 
 use super::metadata::METADATA;
-use super::{Error, Queue, socket};
+use super::{Binding, Error, Mode, Queue, socket};
 use crate::memory::{Ledger, SMALL_BYTES};
 
 /// The device of the anchor: `lo`, which has index 1 in every namespace.
@@ -89,6 +89,11 @@ impl Umem {
     /// How it is registered.
     pub fn layout(&self) -> Layout {
         self.layout
+    }
+
+    /// How the sockets that share it are bound.
+    pub fn binding(&self) -> Binding {
+        Binding { mode: Mode::Copy, multi_buffer: self.layout.pieces }
     }
 
     /// The socket that keeps it registered.

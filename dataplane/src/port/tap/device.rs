@@ -8,12 +8,13 @@
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 
-use libc::{c_int, c_ulong};
+use libc::{c_char, c_int, c_ulong};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::port::steering::{self, Layer};
+use crate::port::uso;
 use crate::wire::vnet::HEADER_LEN;
 
 /// Why a TAP device can't be opened or set up.
@@ -29,7 +30,7 @@ pub struct TapError {
 }
 
 /// Opens `queues` queues of the device `name` in the namespace of the calling thread, and makes
-/// the device if it is not there. It has every offload, our own steering, and no carrier yet. A
+/// the device if it is not there. It has every offload that the kernel knows, our own steering, and no carrier yet. A
 /// new one goes with its queues unless it is [made persistent](set_persistent).
 ///
 /// # Errors
@@ -39,7 +40,7 @@ pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let failed = |step| move |source| TapError { device: name.to_owned(), step, source };
     let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;
     if let Some(first) = queues.first() {
-        set(first, libc::TUNSETOFFLOAD, offloads()).map_err(failed("TUNSETOFFLOAD"))?;
+        uso::record(set_offloads(first).map_err(failed("TUNSETOFFLOAD"))?);
         let program =
             steering::load(Layer::Ethernet).map_err(failed("loading the steering program"))?;
         set_by_pointer(first, libc::TUNSETSTEERINGEBPF, program.as_raw_fd())
@@ -64,7 +65,7 @@ pub fn name(queue: BorrowedFd<'_>) -> Option<String> {
     // SAFETY: TUNGETIFF writes one `ifreq`, which outlives the call.
     let answer = unsafe { libc::ioctl(queue.as_raw_fd(), libc::TUNGETIFF, &raw mut request) };
     let letters = request.ifr_name.iter().take_while(|letter| **letter != 0);
-    let name: Vec<u8> = letters.map(|letter| letter.cast_unsigned()).collect();
+    let name: Vec<u8> = letters.map(|letter| letter.to_ne_bytes()[0]).collect();
     (answer >= 0).then(|| String::from_utf8_lossy(&name).into_owned())
 }
 
@@ -82,7 +83,7 @@ pub fn set_persistent(queue: BorrowedFd<'_>) -> Result<(), Errno> {
     set(queue, libc::TUNSETPERSIST, 1)
 }
 
-fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
+pub(in crate::port) fn open_queue(name: &str) -> Result<OwnedFd, TapError> {
     let failed = |step| move |source| TapError { device: name.to_owned(), step, source };
     let flags = OFlags::RDWR | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let queue = rustix::fs::open("/dev/net/tun", flags, Mode::empty())
@@ -103,7 +104,7 @@ fn attach(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
         return Err(Errno::NAMETOOLONG);
     }
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
-        *to = from.cast_signed();
+        *to = c_char::from_ne_bytes([from]);
     }
     let flags = libc::IFF_TAP
         | libc::IFF_NO_PI
@@ -116,16 +117,15 @@ fn attach(queue: &OwnedFd, name: &str) -> Result<(), Errno> {
     outcome(answer)
 }
 
-/// What the kernel may leave to us in frames that we read.
-fn offloads() -> c_ulong {
-    c_ulong::from(
-        libc::TUN_F_CSUM
-            | libc::TUN_F_TSO4
-            | libc::TUN_F_TSO6
-            | libc::TUN_F_TSO_ECN
-            | libc::TUN_F_USO4
-            | libc::TUN_F_USO6,
-    )
+/// Lets the kernel leave checksums and segmentation to the reader. Returns whether that includes
+/// UDP segmentation, which kernels before 6.2 reject.
+pub(in crate::port) fn set_offloads(queue: &OwnedFd) -> Result<bool, Errno> {
+    let tcp = libc::TUN_F_CSUM | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
+    let udp = libc::TUN_F_USO4 | libc::TUN_F_USO6;
+    match set(queue, libc::TUNSETOFFLOAD, (tcp | udp).into()) {
+        Err(Errno::INVAL) => set(queue, libc::TUNSETOFFLOAD, tcp.into()).map(|()| false),
+        outcome => outcome.map(|()| true),
+    }
 }
 
 /// An ioctl whose argument is the value itself.

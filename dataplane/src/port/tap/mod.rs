@@ -13,7 +13,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use rustix::io::Errno;
 
 use super::landing::{BATCH_BYTES, Landing};
-use super::{Intake, Port, Refused, coalesce};
+use super::{Intake, Port, Refused, coalesce, uso};
 use crate::counters::PortCounters;
 use crate::drops::Reason;
 use crate::ids::PortId;
@@ -25,12 +25,13 @@ use crate::time::Nanos;
 pub struct Tap {
     port: PortId,
     queue: OwnedFd,
+    capabilities: Capabilities,
 }
 
 impl Tap {
     /// The port on one queue that [`device::open`] has answered.
     pub fn new(port: PortId, queue: OwnedFd) -> Self {
-        Self { port, queue }
+        Self { port, queue, capabilities: uso::capabilities() }
     }
 
     /// Reads one frame.
@@ -90,7 +91,7 @@ impl Port for Tap {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::VNET
+        self.capabilities
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {

@@ -8,9 +8,9 @@
 //! The inner packet is what the walk makes of it: neither checksums nor segmentation of inner packets
 //! are left to the kernel (`UDP_SEGMENT` cuts bytes and writes no inner headers). The outer UDP
 //! checksum is always there on what is sent, since without it trains are not put together again, and
-//! the kernel has verified it on what is received.
+//! the kernel has verified it on what is received. The inner checksum of a received packet may be
+//! [partial], which the socket does not report.
 
-mod both;
 mod outer;
 mod receive;
 pub mod socket;
@@ -31,7 +31,7 @@ use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
-pub use both::Both;
+use crate::wire::partial;
 use outer::Writer;
 use receive::Landings;
 use socket::Sockets;
@@ -40,6 +40,9 @@ use transmit::Sender;
 /// Messages between two questions for the kernel's own drops, at least. To lose any a socket must
 /// be full, and more than these wait in it then; where fewer do, they are counted a little later.
 const AUDIT: usize = 64;
+
+/// One worker's queues on two UDP ports: that of VXLAN, and that of ESP in UDP (RFC 3948).
+pub type Both = super::bundle::Bundle;
 
 /// One worker's sockets.
 #[derive(Debug)]
@@ -84,6 +87,9 @@ impl Queue {
             Err(reason) => return Some(Err(reason)),
         };
         if self.writer.write(&mut packet, message).is_some() {
+            if let Some(offload) = partial::recognise_in_tunnel(packet.data()) {
+                packet.offload = offload;
+            }
             return Some(Ok(packet));
         }
         pool.give(packet.into_frame());

@@ -290,7 +290,7 @@ fn quoted_source(message: &[u8], is_v4: bool) -> Option<(IpAddr, u8, u16)> {
 
 fn address_of(rule: &Rule) -> Option<IpAddr> {
     match *rule {
-        Rule::Station(_) => None,
+        Rule::Station(_) | Rule::Vlan(_) => None,
         Rule::Ports { address, .. } | Rule::Vxlan { address, .. } | Rule::Esp { address, .. } => {
             Some(address)
         }

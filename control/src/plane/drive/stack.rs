@@ -1,0 +1,147 @@
+//! The devices on which an XDP program receives the frames of a given device.
+//!
+//! An AF_XDP socket accepts only frames of the device that it is bound to. On a bond a program runs
+//! in the members' drivers, and on a bridge or a VLAN device it runs after the lower device has
+//! merged frames. So sockets are bound to the lower devices, where that covers all traffic.
+
+use dataplane::device::netlink::Link;
+use dataplane::wire::vlan::Vid;
+use thiserror::Error;
+
+/// Where the frames of a device arrive.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Stack {
+    /// On the device itself.
+    Direct,
+    /// On lower devices.
+    Lower {
+        /// At least one, ordered by index.
+        devices: Vec<Link>,
+        /// The tag that the frames have there.
+        vlan: Option<Vid>,
+    },
+}
+
+/// Why AF_XDP would lose frames of a device.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum Unsupported {
+    /// Such as `lo`, a TUN or WireGuard.
+    #[error("`{0}` is not an Ethernet device, which AF_XDP needs")]
+    NotEthernet(String),
+    /// A bond without members.
+    #[error("`{0}` has no lower device in this namespace")]
+    NoLower(String),
+    /// Frames may arrive by any port, also by one that spanning tree blocks.
+    #[error("`{0}` is a bridge with {1} ports, and AF_XDP serves a bridge with one port only")]
+    BridgePorts(String, usize),
+    /// The bridge decides which tags a port's frames may have.
+    #[error("`{0}` is a bridge with VLAN filtering, which AF_XDP would bypass")]
+    VlanFiltering(String),
+    /// The program removes one IEEE 802.1Q tag.
+    #[error("`{0}` is an 802.1ad or a stacked VLAN, which AF_XDP does not serve")]
+    StackedVlan(String),
+    /// Any other virtual device.
+    #[error("`{0}` is a {1} device, on which AF_XDP would lose merged frames")]
+    Kind(String, String),
+}
+
+impl Stack {
+    /// The stack of `link`, among all `links` of its namespace.
+    ///
+    /// # Errors
+    ///
+    /// [`Unsupported`] names the device that rules AF_XDP out.
+    pub(super) fn of(link: &Link, links: &[Link]) -> Result<Self, Unsupported> {
+        let (mut devices, mut vlan) = (Vec::new(), None);
+        // The kernel does not allow cycles.
+        let mut pending = vec![link];
+        while let Some(next) = pending.pop() {
+            let lower = lower(next, links)?;
+            if next.vlan.is_some() && std::mem::replace(&mut vlan, next.vlan).is_some() {
+                return Err(Unsupported::StackedVlan(next.name.clone()));
+            }
+            if lower.is_empty() {
+                devices.push(next.clone());
+            }
+            pending.extend(lower);
+        }
+        devices.sort_by_key(|device| device.index);
+        let is_direct = devices.iter().all(|device| device.index == link.index);
+        Ok(if is_direct { Self::Direct } else { Self::Lower { devices, vlan } })
+    }
+}
+
+/// The devices directly below one; none if it receives frames itself.
+fn lower<'l>(link: &Link, links: &'l [Link]) -> Result<Vec<&'l Link>, Unsupported> {
+    let name = link.name.clone();
+    if !link.is_ethernet {
+        return Err(Unsupported::NotEthernet(name));
+    }
+    let members: Vec<_> = links.iter().filter(|other| other.master == Some(link.index)).collect();
+    let lower = match link.kind.as_deref() {
+        None | Some("veth" | "tun" | "dummy") if members.is_empty() => return Ok(Vec::new()),
+        Some("bond") => members,
+        Some("bridge") if link.filters_vlans => return Err(Unsupported::VlanFiltering(name)),
+        Some("bridge") if members.len() > 1 => {
+            return Err(Unsupported::BridgePorts(name, members.len()));
+        }
+        Some("bridge") => members,
+        Some("vlan") if link.vlan.is_none() => return Err(Unsupported::StackedVlan(name)),
+        Some("vlan") => links.iter().filter(|other| Some(other.index) == link.lower).collect(),
+        // Without a kind, it is virtio's or Hyper-V's master of a virtual function.
+        kind => return Err(Unsupported::Kind(name, kind.unwrap_or("failover").to_owned())),
+    };
+    if lower.is_empty() { Err(Unsupported::NoLower(name)) } else { Ok(lower) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn link(index: u32, kind: Option<&str>, master: Option<u32>) -> Link {
+        let (name, kind) = (format!("d{index}"), kind.map(str::to_owned));
+        Link { index, name, kind, master, is_ethernet: true, ..Link::default() }
+    }
+
+    fn vlan(index: u32, lower: u32) -> Link {
+        Link { lower: Some(lower), vlan: Vid::new(10), ..link(index, Some("vlan"), None) }
+    }
+
+    fn of_first(links: &[Link]) -> Result<Stack, Unsupported> {
+        Stack::of(&links[0], links)
+    }
+
+    #[test]
+    fn a_vlan_on_a_bond_is_received_on_the_members() {
+        let members = [link(3, None, Some(2)), link(4, None, Some(2))];
+        let others = [vlan(1, 2), link(2, Some("bond"), None), link(5, None, None)];
+        let links = [&others[..], &members].concat();
+        let lower = |vlan| Ok(Stack::Lower { devices: members.to_vec(), vlan });
+        assert_eq!(Stack::of(&links[0], &links), lower(Vid::new(10)));
+        assert_eq!(Stack::of(&links[1], &links), lower(None));
+        assert_eq!(Stack::of(&links[2], &links), Ok(Stack::Direct));
+    }
+
+    #[test]
+    fn a_bridge_is_served_while_it_has_one_port() {
+        let links = [link(1, Some("bridge"), None), link(2, None, Some(1)), link(3, None, Some(1))];
+        let devices = vec![links[1].clone()];
+        assert_eq!(of_first(&links[..1]), Err(Unsupported::NoLower("d1".to_owned())));
+        assert_eq!(of_first(&links[..2]), Ok(Stack::Lower { devices, vlan: None }));
+        assert_eq!(of_first(&links), Err(Unsupported::BridgePorts("d1".to_owned(), 2)));
+        let filtering = [Link { filters_vlans: true, ..links[0].clone() }, links[1].clone()];
+        assert_eq!(of_first(&filtering), Err(Unsupported::VlanFiltering("d1".to_owned())));
+    }
+
+    #[test]
+    fn the_device_that_rules_af_xdp_out_is_named() {
+        let tun = Link { is_ethernet: false, ..link(1, Some("tun"), None) };
+        assert_eq!(of_first(&[tun]), Err(Unsupported::NotEthernet("d1".to_owned())));
+        let stacked = [vlan(1, 2), vlan(2, 3), link(3, None, None)];
+        assert_eq!(of_first(&stacked), Err(Unsupported::StackedVlan("d2".to_owned())));
+        let macvlan = [vlan(1, 2), link(2, Some("macvlan"), None)];
+        assert_eq!(of_first(&macvlan), Err(Unsupported::Kind("d2".into(), "macvlan".into())));
+        let failover = [link(1, None, None), link(2, None, Some(1))];
+        assert_eq!(of_first(&failover), Err(Unsupported::Kind("d1".into(), "failover".into())));
+    }
+}

@@ -1,0 +1,102 @@
+//! Several queues that one worker serves as one port: the receive queues of a card that has more of
+//! them than there are workers, or the sockets of two UDP ports.
+
+use std::os::fd::BorrowedFd;
+
+use super::{Intake, Port, Refused};
+use crate::counters::PortCounters;
+use crate::memory::{Frame, Lent, Packet, Pool};
+use crate::offload::Capabilities;
+use crate::time::Nanos;
+
+/// Queues as one port: all of them receive, in round-robin order, and the first transmits.
+pub struct Bundle {
+    queues: Vec<Box<dyn Port>>,
+    /// The queue that the next receive starts with, so that a busy one cannot starve the others.
+    next: usize,
+}
+
+impl Bundle {
+    /// One port of these queues.
+    ///
+    /// # Panics
+    ///
+    /// If there is none.
+    pub fn new(queues: impl Into<Vec<Box<dyn Port>>>) -> Self {
+        let queues = queues.into();
+        assert!(!queues.is_empty(), "a bundle needs a queue to transmit by");
+        Self { queues, next: 0 }
+    }
+}
+
+impl Port for Bundle {
+    fn receive(
+        &mut self,
+        pool: &mut Pool,
+        batch: &mut Vec<Packet>,
+        budget: usize,
+        now: Nanos,
+        counters: &PortCounters,
+    ) -> Intake {
+        let (before, first, count) = (batch.len(), self.next, self.queues.len());
+        self.next = (first + 1) % count;
+        let mut intake = Intake::Gone;
+        for index in (first..count).chain(0..first) {
+            let left = budget.saturating_sub(batch.len() - before);
+            if left == 0 {
+                // The queues that were not polled may have frames.
+                return Intake::More;
+            }
+            match self.queues[index].receive(pool, batch, left, now, counters) {
+                Intake::More => intake = Intake::More,
+                Intake::Empty if intake == Intake::Gone => intake = Intake::Empty,
+                Intake::Empty | Intake::Gone => {}
+            }
+        }
+        intake
+    }
+
+    fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
+        self.queues[0].transmit(pool, packets)
+    }
+
+    fn capabilities(&self) -> Capabilities {
+        self.queues[0].capabilities()
+    }
+
+    fn readiness(&self) -> Vec<BorrowedFd<'_>> {
+        self.queues.iter().flat_map(|queue| queue.readiness()).collect()
+    }
+
+    fn leftover(
+        &mut self,
+        pool: &mut Pool,
+        batch: &mut Vec<Packet>,
+        budget: usize,
+        counters: &PortCounters,
+    ) {
+        let before = batch.len();
+        for queue in &mut self.queues {
+            let left = budget.saturating_sub(batch.len() - before);
+            queue.leftover(pool, batch, left, counters);
+        }
+    }
+
+    /// Those of all queues, in order.
+    fn descriptors(&self) -> Vec<BorrowedFd<'_>> {
+        self.queues.iter().flat_map(|queue| queue.descriptors()).collect()
+    }
+
+    /// Those of all queues, in order.
+    fn parameters(&self) -> Vec<u64> {
+        self.queues.iter().flat_map(|queue| queue.parameters()).collect()
+    }
+
+    fn resume(&mut self, pool: &mut Pool, lent: &Lent) {
+        self.queues.iter_mut().for_each(|queue| queue.resume(pool, lent));
+    }
+
+    fn close(self: Box<Self>, frames: &mut Vec<Frame>) {
+        self.queues.into_iter().for_each(|queue| queue.close(frames));
+    }
+}

@@ -1,0 +1,48 @@
+//! Whether the kernel takes UDP super-packets behind a virtio-net header (USO, Linux 6.2).
+//!
+//! Without it TAPs and packet sockets reject coalesced datagrams, and a packet socket loses every
+//! UDP super-packet that it should receive.
+
+use std::sync::{OnceLock, mpsc};
+use std::thread;
+
+use super::tap;
+use crate::device::netns;
+use crate::offload::Capabilities;
+
+static SUPPORTED: OnceLock<bool> = OnceLock::new();
+
+/// Whether the kernel supports USO. Unless a TAP has been opened before, the first call probes it
+/// with a TAP in a temporary namespace; if that is not permitted, the answer is no. Not for workers.
+pub fn is_supported() -> bool {
+    *SUPPORTED.get_or_init(|| probe().unwrap_or(false))
+}
+
+/// What a TAP or a packet socket takes on this kernel. Not for workers.
+pub(super) fn capabilities() -> Capabilities {
+    Capabilities { udp_gso: is_supported(), ..Capabilities::VNET }
+}
+
+/// Whether USO is known to be missing. This never blocks.
+#[inline]
+pub(super) fn is_missing() -> bool {
+    SUPPORTED.get() == Some(&false)
+}
+
+/// Records what the kernel answered when a TAP was opened.
+pub(super) fn record(supported: bool) {
+    let _ = SUPPORTED.set(supported);
+}
+
+fn probe() -> Option<bool> {
+    let (answer, answered) = mpsc::channel();
+    // Closing the TAP takes some 20 ms, which the caller does not wait for.
+    let probe = move || {
+        netns::isolated(move || {
+            let queue = tap::device::open_queue("probe").ok()?;
+            answer.send(tap::device::set_offloads(&queue).ok()?).ok()
+        })
+    };
+    thread::Builder::new().name("probe".to_owned()).spawn(probe).ok()?;
+    answered.recv().ok()
+}
