@@ -1,0 +1,88 @@
+//! A TCP echo server, and a client that verifies the contents and the source address.
+//!
+//! The server first sends one line with the client's IP address, then returns all that it receives.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::thread;
+use std::time::Duration;
+
+/// The server's port (RFC 862).
+pub const PORT: u16 = 7;
+
+/// The time without progress after which a client fails.
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Serves IPv4 and IPv6 clients in the calling thread's network namespace.
+///
+/// # Errors
+/// If the port can't be bound or a connection can't be accepted; it does not return otherwise.
+pub fn serve() -> io::Result<()> {
+    let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, PORT))?;
+    loop {
+        let (stream, client) = listener.accept()?;
+        thread::spawn(move || {
+            stream.set_nodelay(true)?;
+            (&stream).write_all(format!("{}\n", client.ip().to_canonical()).as_bytes())?;
+            io::copy(&mut BufReader::with_capacity(1 << 16, &stream), &mut &stream)
+        });
+    }
+}
+
+/// A connection to an echo server.
+#[derive(Debug)]
+pub struct Client(BufReader<TcpStream>);
+
+impl Client {
+    /// Connects to `server`.
+    ///
+    /// # Errors
+    /// If that fails, or if the server sees another source address than the client's own.
+    pub fn connect(server: SocketAddr) -> io::Result<Self> {
+        let stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
+        stream.set_nodelay(true)?;
+        let own = stream.local_addr()?.ip().to_string();
+        let (mut reader, mut seen) = (BufReader::new(stream), String::new());
+        reader.read_line(&mut seen)?;
+        if seen.trim_end() != own {
+            return Err(io::Error::other(format!("the server sees the client {own} as {seen:?}")));
+        }
+        Ok(Self(reader))
+    }
+
+    /// Sends `bytes` pseudo-random bytes and compares them with those that return.
+    ///
+    /// # Errors
+    /// If the connection fails or stalls, or if the contents differ.
+    pub fn exchange(&mut self, bytes: usize) -> io::Result<()> {
+        let mut writer = self.0.get_ref().try_clone()?;
+        let sent = contents(writer.local_addr()?, bytes);
+        let mut received = Vec::with_capacity(bytes);
+        thread::scope(|scope| {
+            // If writing fails, reading does too.
+            scope.spawn(|| writer.write_all(&sent));
+            (&mut self.0).take(bytes as u64).read_to_end(&mut received).or_else(|error| {
+                self.0.get_ref().shutdown(Shutdown::Both).ok();
+                Err(io::Error::other(format!("after {} of {bytes} bytes: {error}", received.len())))
+            })
+        })?;
+        match (0..bytes).find(|&offset| received.get(offset) != sent.get(offset)) {
+            Some(offset) => Err(io::Error::other(format!("byte {offset} is wrong or missing"))),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Contents that differ between connections and don't repeat within one.
+fn contents(client: SocketAddr, bytes: usize) -> Vec<u8> {
+    let mut hasher = DefaultHasher::new();
+    client.hash(&mut hasher);
+    let words = std::iter::repeat_with(|| {
+        hasher.write_u8(0);
+        hasher.finish().to_le_bytes()
+    });
+    words.flatten().take(bytes).collect()
+}

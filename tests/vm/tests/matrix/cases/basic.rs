@@ -1,0 +1,67 @@
+//! heddle directly on a NIC: overlays, published ports, parents, and restarts.
+
+use crate::rig::{Guest, Heddle, Lan, Session};
+
+pub(crate) fn overlay(guest: &Guest) {
+    run_overlay(&Lan::new(guest).up());
+}
+
+pub(crate) fn published(guest: &Guest) {
+    run_published(&Lan::new(guest).up());
+}
+
+pub(crate) fn parent(guest: &Guest) {
+    run_parent(&Lan::new(guest).up());
+}
+
+/// The host's own TCP session survives every start and stop, and heddle resumes in the same mode.
+pub(crate) fn restarts(guest: &Guest) {
+    let lan = Lan::new(guest).up();
+    let configuration = lan.overlay() + &lan.service();
+    let session = Session::open(lan.host_address());
+
+    let heddle = Heddle::start(guest, &configuration);
+    lan.check_published(&heddle);
+    session.check("the start");
+    let mode = heddle.mode().unwrap();
+
+    heddle.kill("KILL");
+    session.check("SIGKILL");
+
+    let heddle = Heddle::start(guest, &configuration);
+    lan.check_published(&heddle);
+    session.check("the restart");
+
+    heddle.upgrade();
+    lan.check_published(&heddle);
+    lan.check_overlay();
+    lan.expect_mode(&heddle, |now| now == mode);
+    session.check("the upgrade");
+
+    heddle.stop();
+    session.check("the stop");
+}
+
+pub(super) fn run_overlay(lan: &Lan) {
+    let heddle = Heddle::start(lan.guest, &lan.overlay());
+    lan.check_overlay();
+    lan.check_mode(&heddle);
+    heddle.stop();
+}
+
+pub(super) fn run_published(lan: &Lan) {
+    let heddle = Heddle::start(lan.guest, &(lan.overlay() + &lan.service()));
+    lan.check_published(&heddle);
+    lan.check_overlay();
+    lan.check_mode(&heddle);
+    heddle.stop();
+}
+
+pub(super) fn run_parent(lan: &Lan) {
+    let keys = format!(r#"driver = "bridge", parent = "{}""#, lan.device);
+    let heddle = Heddle::start(lan.guest, &lan.parent(&keys));
+    lan.check_parent();
+    lan.check_mode(&heddle);
+    lan.peer.check_tcp(lan.host_address(), vm::echo::PORT);
+    heddle.stop();
+}

@@ -1,0 +1,108 @@
+//! Controls the heddle in a guest through its command line.
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use super::Guest;
+use super::shell::Shell;
+
+/// Prints heddle's state after a failure.
+pub(super) const STATE: &str = "cd /tmp/heddle; cat heddle.toml; tail -n 60 log
+    for view in ports services drops counters; do timeout 10 heddle show $view; done";
+
+pub(crate) struct Heddle<'a>(Shell<'a>);
+
+/// A row of `heddle show ports`.
+#[derive(Debug, Deserialize)]
+struct Port {
+    kind: String,
+    state: String,
+    io: Option<String>,
+    reason: Option<String>,
+}
+
+/// A row of `heddle show workers`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Worker {
+    pub(crate) worker: usize,
+    pub(crate) core: Option<usize>,
+}
+
+impl<'a> Heddle<'a> {
+    #[track_caller]
+    pub(crate) fn start(guest: &'a Guest, configuration: &str) -> Self {
+        Self::start_by(guest, configuration, "")
+    }
+
+    /// Starts heddle as the argument of a command such as `taskset`, which must `exec` it.
+    #[track_caller]
+    pub(crate) fn start_by(guest: &'a Guest, configuration: &str, command: &str) -> Self {
+        let heddle = Self(guest.host());
+        heddle.0.run(&format!(
+            "mkdir -p /tmp/heddle; cd /tmp/heddle; cat >heddle.toml <<'END'\n{configuration}\nEND
+             : >log
+             {command} heddle run --config /tmp/heddle/heddle.toml >>log 2>&1 &
+             echo $! >pid
+             until grep -q 'run: ready' log; do kill -0 $!; sleep 0.3; done"
+        ));
+        heddle
+    }
+
+    /// Adds `tables` to the configuration and reloads it.
+    #[track_caller]
+    pub(crate) fn reload_with(&self, tables: &str) {
+        self.0.run(&format!("cat >>/tmp/heddle/heddle.toml <<'END'\n{tables}\nEND\nheddle reload"));
+    }
+
+    /// Replaces the running process by a new one of the same binary.
+    #[track_caller]
+    pub(crate) fn upgrade(&self) {
+        self.0.run("heddle upgrade");
+        self.wait_for_exit();
+        self.0.run("pidof heddle >/tmp/heddle/pid");
+    }
+
+    /// Sends a signal and waits for the process to exit.
+    #[track_caller]
+    pub(crate) fn kill(self, signal: &str) {
+        self.0.run(&format!("cat /tmp/heddle/log; kill -{signal} $(cat /tmp/heddle/pid)"));
+        self.wait_for_exit();
+    }
+
+    /// Stops heddle and checks that it has detached its XDP programs.
+    #[track_caller]
+    pub(crate) fn stop(self) {
+        self.0.run("heddle stop --detach");
+        self.wait_for_exit();
+        let log = self.0.run("cat /tmp/heddle/log");
+        assert!(!log.contains("panicked"), "{log}");
+        let links = self.0.run("ip link");
+        assert!(!links.contains("xdp"), "an XDP program is still attached:\n{links}");
+    }
+
+    /// What `heddle show ports` says about the underlay or the parent. All ports must be serving.
+    pub(crate) fn mode(&self) -> Result<String, String> {
+        let ports: Vec<Port> = self.show("ports");
+        if ports.iter().any(|port| port.state != "serving") {
+            return Err(format!("a port is not serving: {ports:?}"));
+        }
+        let port = ports.into_iter().find(|port| matches!(&*port.kind, "underlay" | "uplink"));
+        let port = port.ok_or("there is neither an underlay nor a parent")?;
+        Ok([port.io, port.reason].into_iter().flatten().collect::<Vec<_>>().join(", but "))
+    }
+
+    pub(crate) fn workers(&self) -> Vec<Worker> {
+        self.show("workers")
+    }
+
+    fn show<T: DeserializeOwned>(&self, view: &str) -> Vec<T> {
+        let json = self.0.run(&format!("heddle show {view} --json"));
+        let mut json: serde_json::Value = serde_json::from_str(&json).unwrap();
+        serde_json::from_value(json[view].take()).unwrap()
+    }
+
+    #[track_caller]
+    fn wait_for_exit(&self) {
+        self.0.wait_for("! kill -0 $(cat /tmp/heddle/pid)");
+    }
+}

@@ -1,0 +1,240 @@
+//! The link between heddle's host and its peer: addresses, heddle's configuration for it, and the
+//! traffic that checks it.
+
+use std::io::{self, Write};
+use std::net::IpAddr;
+
+use vm::echo;
+
+use super::shell::Shell;
+use super::{Guest, Heddle, eventually};
+
+/// The last part of addresses, on the LAN or in the overlay.
+const PEER: u8 = 130;
+const HOST: u8 = 12;
+const CONTAINER: u8 = 66;
+const VIP: u8 = 2;
+
+const PUBLISHED_PORT: u16 = 8080;
+const PEER_MAC: &str = "02:00:00:00:00:82";
+
+/// The IP version of both the LAN and the overlay.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Family {
+    V4,
+    V6,
+}
+
+pub(crate) struct Lan<'a> {
+    pub(crate) guest: &'a Guest,
+    /// The device that has the host's address.
+    pub(crate) device: &'static str,
+    pub(crate) peer: Shell<'a>,
+    pub(crate) peer_device: &'static str,
+    pub(crate) family: Family,
+    pub(crate) mtu: usize,
+    /// The value of `io` for the underlay or the parent; `None` omits the key.
+    pub(crate) io: Option<&'static str>,
+    /// Whether the overlay is encrypted.
+    pub(crate) encrypted: bool,
+}
+
+impl<'a> Lan<'a> {
+    /// IPv4 at an MTU of 1500 between `eth0` and a peer outside the guest.
+    pub(crate) fn new(guest: &'a Guest) -> Self {
+        Self {
+            guest,
+            device: "eth0",
+            peer: guest.wire(),
+            peer_device: "wire",
+            family: Family::V4,
+            mtu: 1500,
+            io: None,
+            encrypted: false,
+        }
+    }
+
+    /// The same with a peer inside the guest, which has the features of the guest's kernel.
+    pub(crate) fn with_peer_in_guest(guest: &'a Guest) -> Self {
+        guest.host().run("ip netns add peer; ip link set eth2 netns peer up");
+        let peer = guest.namespace("peer");
+        peer.run("ip link set lo up; vm-agent echo &");
+        Self { peer, peer_device: "eth2", ..Self::new(guest) }
+    }
+
+    /// Assigns the addresses, creates the peer's VXLAN device with its default offloads, and waits
+    /// until the host is reachable.
+    #[track_caller]
+    pub(crate) fn up(self) -> Self {
+        let (host, peer) = (self.host_address(), self.peer_address());
+        self.guest.host().run(&self.configure(self.device, self.mtu, host));
+        self.peer.run(&self.configure(self.peer_device, self.mtu, peer));
+        // With `txrehash`, a retransmission gets another outer source port, and so a flow would
+        // move away from a queue that is not served.
+        self.peer.run(&format!(
+            "echo 0 >/proc/sys/net/core/txrehash
+             ip link add overlay address {PEER_MAC} type vxlan id 5000 local {peer} remote {host} dstport 4789
+             {}",
+            self.configure("overlay", self.overlay_mtu(), self.on_overlay(PEER))
+        ));
+        self.peer.wait_for_ping(host, self.mtu);
+        self
+    }
+
+    pub(crate) fn host_address(&self) -> IpAddr {
+        self.on_lan(HOST)
+    }
+
+    pub(crate) fn peer_address(&self) -> IpAddr {
+        self.on_lan(PEER)
+    }
+
+    /// The configuration of an overlay with the container and the peer.
+    pub(crate) fn overlay(&self) -> String {
+        format!(
+            r#"underlay = {{ device = "{}"{} }}
+            peer = [{{ name = "peer", address = "{}" }}]
+            network = [{{ name = "net", driver = "overlay", vni = 5000, subnets = ["{}"]{} }}]
+            remote = [{{ network = "net", peer = "peer", address = "{}", mac = "{PEER_MAC}" }}]
+            {}"#,
+            self.device,
+            self.io_key(),
+            self.peer_address(),
+            self.with_prefix(self.on_overlay(0)),
+            if self.encrypted { ", encrypted = true" } else { "" },
+            self.on_overlay(PEER),
+            port(self.on_overlay(CONTAINER)),
+        )
+    }
+
+    /// The addition to [`Self::overlay`] that publishes the container's echo server.
+    pub(crate) fn service(&self) -> String {
+        format!(
+            r#"
+            [[service]]
+            name = "echo"
+            network = "net"
+            vip = "{}"
+            ports = [{{ target = {}, published = {PUBLISHED_PORT} }}]
+            backends = [{{ endpoint = "container" }}]
+            "#,
+            self.on_overlay(VIP),
+            echo::PORT,
+        )
+    }
+
+    /// The configuration of a network that puts the container on the LAN. `keys` name its driver
+    /// and its parent.
+    pub(crate) fn parent(&self, keys: &str) -> String {
+        let mtu = if self.mtu == 1500 { String::new() } else { format!(", mtu = {}", self.mtu) };
+        format!(
+            "network = [{{ name = \"net\", {keys}, subnets = [\"{}\"]{}{mtu} }}]\n{}",
+            self.with_prefix(self.on_lan(0)),
+            self.io_key(),
+            port(self.on_lan(CONTAINER)),
+        )
+    }
+
+    #[track_caller]
+    pub(crate) fn check_overlay(&self) {
+        self.check_between(self.on_overlay(CONTAINER), self.on_overlay(PEER), self.overlay_mtu());
+    }
+
+    #[track_caller]
+    pub(crate) fn check_parent(&self) {
+        self.check_between(self.on_lan(CONTAINER), self.peer_address(), self.mtu);
+    }
+
+    /// Checks that the published port works, and that the container sees the client's address.
+    #[track_caller]
+    pub(crate) fn check_published(&self, heddle: &Heddle) {
+        eventually(|| require(heddle.mode()?, |mode| !mode.contains("published ports wait")));
+        self.peer.wait_for_ping(self.host_address(), self.mtu);
+        self.peer.check_tcp(self.host_address(), PUBLISHED_PORT);
+    }
+
+    /// Checks that heddle uses zero-copy where the driver has it, and otherwise the requested mode
+    /// or one for which it gives a reason.
+    #[track_caller]
+    pub(crate) fn check_mode(&self, heddle: &Heddle) {
+        let has_zero_copy = self.guest.machine.has_zero_copy()
+            && (self.device, self.mtu) == ("eth0", 1500)
+            && matches!(self.io, None | Some("af_xdp"));
+        self.expect_mode(heddle, |mode| {
+            let is_zero_copy = is_zero_copy(mode);
+            match self.io {
+                _ if has_zero_copy => is_zero_copy,
+                Some(io) => mode.starts_with(io),
+                None => is_zero_copy || mode.contains('('),
+            }
+        });
+    }
+
+    /// Waits until the text of `heddle show ports` is as expected, and prints it beside the result.
+    #[track_caller]
+    pub(crate) fn expect_mode(&self, heddle: &Heddle, is_expected: impl Fn(&str) -> bool) {
+        let mode = eventually(|| require(heddle.mode()?, &is_expected));
+        // Unlike `print!`, this is not captured by the test harness.
+        write!(io::stdout(), "[{mode}] ").unwrap();
+    }
+
+    /// Checks packets of the full MTU, and TCP connections opened by either side.
+    #[track_caller]
+    fn check_between(&self, container_address: IpAddr, peer_address: IpAddr, mtu: usize) {
+        let container = self.guest.namespace("container");
+        container.wait_for_ping(peer_address, mtu);
+        container.check_tcp(peer_address, echo::PORT);
+        self.peer.check_tcp(container_address, echo::PORT);
+    }
+
+    /// The MTU less the outer IP, UDP, VXLAN and inner Ethernet headers, and ESP in tunnel mode.
+    fn overlay_mtu(&self) -> usize {
+        let ip = if self.family == Family::V4 { 20 } else { 40 };
+        let esp = if self.encrypted { ip + 48 } else { 0 };
+        self.mtu - ip - 30 - esp
+    }
+
+    fn configure(&self, device: &str, mtu: usize, address: IpAddr) -> String {
+        let (address, flags) =
+            (self.with_prefix(address), if address.is_ipv6() { "nodad" } else { "" });
+        format!("ip link set {device} mtu {mtu} up; ip address add {address} dev {device} {flags}")
+    }
+
+    fn io_key(&self) -> String {
+        self.io.map(|io| format!(r#", io = "{io}""#)).unwrap_or_default()
+    }
+
+    fn on_lan(&self, n: u8) -> IpAddr {
+        match self.family {
+            Family::V4 => [192, 0, 2, n].into(),
+            Family::V6 => [0x2001, 0xdb8, 0, 0, 0, 0, 0, u16::from(n)].into(),
+        }
+    }
+
+    fn on_overlay(&self, n: u8) -> IpAddr {
+        match self.family {
+            Family::V4 => [10, 0, 20, n].into(),
+            Family::V6 => [0xfd00, 0x20, 0, 0, 0, 0, 0, u16::from(n)].into(),
+        }
+    }
+
+    fn with_prefix(&self, address: IpAddr) -> String {
+        format!("{address}/{}", if self.family == Family::V4 { 24 } else { 64 })
+    }
+}
+
+/// A reason in parentheses may mention zero-copy too, so only the text before it counts.
+fn is_zero_copy(mode: &str) -> bool {
+    let before_reason = mode.split('(').next().unwrap_or_default();
+    before_reason.contains("af_xdp") && before_reason.contains("zero-copy")
+}
+
+fn require(mode: String, is_expected: impl Fn(&str) -> bool) -> Result<String, String> {
+    if is_expected(&mode) { Ok(mode) } else { Err(format!("`show ports` says: {mode}")) }
+}
+
+fn port(address: IpAddr) -> String {
+    format!(
+        r#"port = [{{ network = "net", name = "container", kind = "tap", netns = "container", address = "{address}" }}]"#
+    )
+}

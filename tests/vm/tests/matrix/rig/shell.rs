@@ -1,0 +1,79 @@
+//! Runs scripts and TCP clients in one of the rig's network namespaces.
+
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+
+use vm::script;
+
+use super::guest::AGENT;
+use super::{Guest, eventually};
+
+/// With this many flows, the chance that one of four queues gets none is below 1e-7.
+const FLOWS: usize = 67;
+
+/// Where a script runs; see the constructors in [`Guest`].
+#[derive(Clone, Copy)]
+pub(crate) enum Shell<'a> {
+    Host(&'a Guest),
+    Namespace(&'a Guest, &'static str),
+    Wire(&'a Guest),
+}
+
+impl Shell<'_> {
+    /// Returns the output of a script, and panics if any of its commands fails.
+    #[track_caller]
+    pub(crate) fn run(self, script: &str) -> String {
+        match self.attempt(script) {
+            Ok(output) => output,
+            Err(error) => panic!("{error}"),
+        }
+    }
+
+    /// Repeats a script until it succeeds.
+    #[track_caller]
+    pub(crate) fn wait_for(self, script: &str) -> String {
+        eventually(|| self.attempt(script))
+    }
+
+    pub(crate) fn attempt(self, script: &str) -> Result<String, String> {
+        let (Self::Host(guest) | Self::Namespace(guest, _) | Self::Wire(guest)) = self;
+        guest.record(&format!("{self}$ {script}"));
+        let outcome = match self {
+            Self::Host(_) => guest.execute(script),
+            Self::Namespace(_, name) => {
+                let quoted = script.replace('\'', r"'\''");
+                guest.execute(&format!("exec ip netns exec {name} dash -ec '{quoted}'"))
+            }
+            Self::Wire(_) => script::run(script).unwrap(),
+        };
+        let (success, output) = (outcome.success, outcome.output);
+        guest.record(&format!("{} {output}", if success { "ok" } else { "FAILED" }));
+        if success { Ok(output) } else { Err(format!("{self}$ {script}\n{output}")) }
+    }
+
+    /// Waits until an unfragmented IP packet of `bytes` reaches `address` and returns.
+    #[track_caller]
+    pub(crate) fn wait_for_ping(self, address: IpAddr, bytes: usize) {
+        let payload = bytes - if address.is_ipv4() { 28 } else { 48 };
+        self.wait_for(&format!("ping -n -q -c 1 -W 1 -M do -s {payload} {address}"));
+    }
+
+    /// Checks contents and source address of one bulk connection to an echo server, and of enough
+    /// short ones to use every queue. No connection is retried.
+    #[track_caller]
+    pub(crate) fn check_tcp(self, address: IpAddr, port: u16) {
+        let agent = if let Self::Wire(_) = self { AGENT } else { "vm-agent" };
+        let exchange = format!("'{agent}' exchange {}", SocketAddr::new(address, port));
+        self.run(&format!("{exchange} {FLOWS} 3001; {exchange} 1 1000003"));
+    }
+}
+
+impl fmt::Display for Shell<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Host(_) => "host",
+            Self::Namespace(_, name) => name,
+            Self::Wire(_) => "wire",
+        })
+    }
+}
