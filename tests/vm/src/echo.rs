@@ -64,9 +64,9 @@ impl Client {
         thread::scope(|scope| {
             // If writing fails, reading does too.
             scope.spawn(|| writer.write_all(&sent));
-            (&mut self.0).take(bytes as u64).read_to_end(&mut received).or_else(|error| {
+            (&mut self.0).take(bytes as u64).read_to_end(&mut received).map_err(|error| {
                 self.0.get_ref().shutdown(Shutdown::Both).ok();
-                Err(io::Error::other(format!("after {} of {bytes} bytes: {error}", received.len())))
+                io::Error::other(format!("after {} of {bytes} bytes: {error}", received.len()))
             })
         })?;
         match (0..bytes).find(|&offset| received.get(offset) != sent.get(offset)) {

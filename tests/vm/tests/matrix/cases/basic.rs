@@ -62,6 +62,5 @@ pub(super) fn run_parent(lan: &Lan) {
     let heddle = Heddle::start(lan.guest, &lan.parent(&keys));
     lan.check_parent();
     lan.check_mode(&heddle);
-    lan.peer.check_tcp(lan.host_address(), vm::echo::PORT);
     heddle.stop();
 }

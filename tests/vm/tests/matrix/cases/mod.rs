@@ -1,5 +1,15 @@
-//! The test cases. Each can run in any guest; `main.rs` selects the combinations.
+//! The test cases. `main.rs` selects the guests in which each runs.
 
 mod basic;
+mod esp;
+mod pinning;
+mod queues;
+mod stacked;
+mod variants;
 
 pub(crate) use basic::*;
+pub(crate) use esp::*;
+pub(crate) use pinning::*;
+pub(crate) use queues::*;
+pub(crate) use stacked::*;
+pub(crate) use variants::*;

@@ -95,6 +95,14 @@ impl<'a> Heddle<'a> {
         self.show("workers")
     }
 
+    /// The kernel's list of the CPUs on which the thread of that name may run.
+    pub(crate) fn affinity(&self, thread: &str) -> String {
+        self.0.run(&format!(
+            "comm=$(grep -lx {thread} /proc/$(cat /tmp/heddle/pid)/task/*/comm)
+             awk '/^Cpus_allowed_list/ {{ print $2 }}' ${{comm%comm}}status"
+        ))
+    }
+
     fn show<T: DeserializeOwned>(&self, view: &str) -> Vec<T> {
         let json = self.0.run(&format!("heddle show {view} --json"));
         let mut json: serde_json::Value = serde_json::from_str(&json).unwrap();

@@ -89,6 +89,11 @@ impl<'a> Lan<'a> {
         self.on_lan(PEER)
     }
 
+    /// The container's address in a network with a parent.
+    pub(crate) fn container_address(&self) -> IpAddr {
+        self.on_lan(CONTAINER)
+    }
+
     /// The configuration of an overlay with the container and the peer.
     pub(crate) fn overlay(&self) -> String {
         format!(
@@ -131,8 +136,17 @@ impl<'a> Lan<'a> {
             "network = [{{ name = \"net\", {keys}, subnets = [\"{}\"]{}{mtu} }}]\n{}",
             self.with_prefix(self.on_lan(0)),
             self.io_key(),
-            port(self.on_lan(CONTAINER)),
+            port(self.container_address()),
         )
+    }
+
+    /// Starts heddle with the overlay alone, checks that, and adds the service by a reload.
+    #[track_caller]
+    pub(crate) fn start_overlay_then_publish(&self) -> Heddle<'a> {
+        let heddle = Heddle::start(self.guest, &self.overlay());
+        self.check_overlay();
+        heddle.reload_with(&self.service());
+        heddle
     }
 
     #[track_caller]
@@ -140,9 +154,11 @@ impl<'a> Lan<'a> {
         self.check_between(self.on_overlay(CONTAINER), self.on_overlay(PEER), self.overlay_mtu());
     }
 
+    /// Checks the container, and that the host still gets its own traffic.
     #[track_caller]
     pub(crate) fn check_parent(&self) {
-        self.check_between(self.on_lan(CONTAINER), self.peer_address(), self.mtu);
+        self.check_between(self.container_address(), self.peer_address(), self.mtu);
+        self.peer.check_tcp(self.host_address(), echo::PORT);
     }
 
     /// Checks that the published port works, and that the container sees the client's address.
@@ -175,7 +191,7 @@ impl<'a> Lan<'a> {
     pub(crate) fn expect_mode(&self, heddle: &Heddle, is_expected: impl Fn(&str) -> bool) {
         let mode = eventually(|| require(heddle.mode()?, &is_expected));
         // Unlike `print!`, this is not captured by the test harness.
-        write!(io::stdout(), "[{mode}] ").unwrap();
+        io::stdout().write_all(format!("[{mode}] ").as_bytes()).unwrap();
     }
 
     /// Checks packets of the full MTU, and TCP connections opened by either side.

@@ -1,0 +1,148 @@
+//! Encrypted overlays with manual keys, against the ESP implementation of the guest's kernel.
+
+use std::net::IpAddr;
+
+use crate::rig::{Family, Guest, Heddle, Lan};
+
+pub(crate) fn esp_gcm(guest: &Guest) {
+    run(guest, PLAIN);
+}
+
+pub(crate) fn esp_chacha20(guest: &Guest) {
+    run(guest, Esp { cipher: CHACHA20_POLY1305, ..PLAIN });
+}
+
+pub(crate) fn esp_esn(guest: &Guest) {
+    run(guest, Esp { cipher: AES_256_GCM, esn: true, ..PLAIN });
+}
+
+pub(crate) fn esp_tunnel(guest: &Guest) {
+    run(guest, Esp { mode: "tunnel", ..PLAIN });
+}
+
+pub(crate) fn esp_ipv6(guest: &Guest) {
+    run(guest, Esp { family: Family::V6, ..PLAIN });
+}
+
+/// heddle's defaults for a manual SA.
+pub(crate) fn esp_in_udp(guest: &Guest) {
+    run(guest, Esp { udp_encap: true, esn: true, io: None, ..PLAIN });
+}
+
+pub(crate) fn esp_udp_sockets(guest: &Guest) {
+    run(guest, Esp { udp_encap: true, io: Some("udp"), ..PLAIN });
+}
+
+#[derive(Clone, Copy)]
+struct Esp {
+    cipher: Cipher,
+    mode: &'static str,
+    esn: bool,
+    udp_encap: bool,
+    family: Family,
+    io: Option<&'static str>,
+}
+
+#[derive(Clone, Copy)]
+struct Cipher {
+    heddle: &'static str,
+    kernel: &'static str,
+    key_bytes: u8,
+}
+
+/// One direction's SA.
+struct Sa {
+    /// As heddle sees it.
+    direction: &'static str,
+    spi: u8,
+    source: IpAddr,
+    destination: IpAddr,
+}
+
+fn run(guest: &Guest, esp: Esp) {
+    let lan = Lan::with_peer_in_guest(guest);
+    let lan = Lan { family: esp.family, io: esp.io, encrypted: true, ..lan }.up();
+    let (host, peer) = (lan.host_address(), lan.peer_address());
+    let mut configuration = lan.overlay();
+    for sa in [
+        Sa { direction: "out", spi: 1, source: host, destination: peer },
+        Sa { direction: "in", spi: 2, source: peer, destination: host },
+    ] {
+        let key = esp.key(&sa);
+        guest.host().run(&format!("umask 077; echo {key} >/tmp/{}.sa", sa.direction));
+        lan.peer.run(&esp.xfrm(&sa));
+        configuration += &esp.table(&sa);
+    }
+    if esp.udp_encap {
+        // The kernel decapsulates only for a socket with UDP_ENCAP (100) set to UDP_ENCAP_ESPINUDP (2).
+        lan.peer.run("socat -u UDP4-RECV:4500,setsockopt-listen=17:100:x02000000 /dev/null &");
+    }
+    let heddle = Heddle::start(guest, &configuration);
+    lan.check_overlay();
+    if esp.esn {
+        lan.peer.run("ip xfrm state | grep 'oseq-hi 0x1,'");
+    }
+    lan.check_mode(&heddle);
+    heddle.stop();
+}
+
+impl Esp {
+    /// Key and salt in hex.
+    fn key(&self, sa: &Sa) -> String {
+        (0..self.cipher.key_bytes + 4).map(|n| format!("{:02x}", 64 * sa.spi + n)).collect()
+    }
+
+    fn table(&self, sa: &Sa) -> String {
+        let (Self { mode, esn, udp_encap, .. }, Sa { direction, spi, .. }) = (self, sa);
+        format!(
+            r#"
+            [[sa]]
+            peer = "peer"
+            direction = "{direction}"
+            spi = "0x100{spi}"
+            key_file = "/tmp/{direction}.sa"
+            cipher = "{}"
+            mode = "{mode}"
+            esn = {esn}
+            udp_encap = {udp_encap}
+            "#,
+            self.cipher.heddle
+        )
+    }
+
+    /// The peer's state and policy. The inbound policy drops VXLAN that is not encrypted.
+    fn xfrm(&self, sa: &Sa) -> String {
+        let ends = format!("src {} dst {}", sa.source, sa.destination);
+        let template = format!("{ends} proto esp reqid 1 mode {}", self.mode);
+        // The low 32 bits of the peer's sequence number wrap after 1,280 packets. A start within
+        // heddle's window of 1,024 below 2^32 would look like a replay (RFC 4303, A2.2).
+        let esn = if self.esn { "flag esn replay-window 1024 replay-oseq 0xfffffb00" } else { "" };
+        let encap = if self.udp_encap { "encap espinudp 4500 4500 0.0.0.0" } else { "" };
+        format!(
+            "ip xfrm state add {ends} proto esp spi 0x100{} reqid 1 mode {} \
+                 aead '{}' 0x{} 128 {esn} {encap} sel {ends}
+             ip xfrm policy add {ends} proto 17 dport 4789 dir {} tmpl {template}",
+            sa.spi,
+            self.mode,
+            self.cipher.kernel,
+            self.key(sa),
+            if sa.direction == "in" { "out" } else { "in" },
+        )
+    }
+}
+
+const AES_128_GCM: Cipher =
+    Cipher { heddle: "aes-128-gcm", kernel: "rfc4106(gcm(aes))", key_bytes: 16 };
+const AES_256_GCM: Cipher = Cipher { heddle: "aes-256-gcm", key_bytes: 32, ..AES_128_GCM };
+const CHACHA20_POLY1305: Cipher =
+    Cipher { heddle: "chacha20-poly1305", kernel: "rfc7539esp(chacha20,poly1305)", key_bytes: 32 };
+
+/// ESP directly in IP, which heddle supports by AF_XDP only.
+const PLAIN: Esp = Esp {
+    cipher: AES_128_GCM,
+    mode: "transport",
+    esn: false,
+    udp_encap: false,
+    family: Family::V4,
+    io: Some("af_xdp"),
+};

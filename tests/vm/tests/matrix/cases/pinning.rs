@@ -1,0 +1,48 @@
+//! With `workers = "auto"` and four or more cores, each worker is pinned to its own core.
+
+use std::collections::BTreeSet;
+
+use crate::rig::{Guest, Heddle, Lan};
+
+pub(crate) fn pinned(guest: &Guest) {
+    run_pinned(guest, "", &[0, 1, 2, 3]);
+}
+
+pub(crate) fn pinned_on_node(guest: &Guest) {
+    assert_eq!(guest.host().run("cat /sys/class/net/eth0/device/numa_node"), "1");
+    run_pinned(guest, "", &[4, 5, 6, 7]);
+}
+
+/// The affinity mask has no core of the NIC's node.
+pub(crate) fn pinned_in_affinity(guest: &Guest) {
+    run_pinned(guest, "taskset 0x0f", &[0, 1, 2, 3]);
+}
+
+/// The cpuset has two cores of each node.
+pub(crate) fn pinned_in_cpuset(guest: &Guest) {
+    guest.host().run(
+        "cd /sys/fs/cgroup; echo +cpuset >cgroup.subtree_control
+         mkdir heddle; echo 1,2,5,7 >heddle/cpuset.cpus",
+    );
+    let enter = r#"dash -ec 'echo $$ >/sys/fs/cgroup/heddle/cgroup.procs; exec "$@"' -"#;
+    run_pinned(guest, enter, &[5, 7]);
+    guest.host().wait_for("rmdir /sys/fs/cgroup/heddle");
+}
+
+fn run_pinned(guest: &Guest, command: &str, allowed: &[usize]) {
+    let lan = Lan::new(guest).up();
+    let heddle = Heddle::start_by(guest, &(lan.overlay() + &lan.service()), command);
+    let workers = heddle.workers();
+    assert!(workers.len() >= 2, "{workers:?}");
+    let mut cores = BTreeSet::new();
+    for worker in &workers {
+        let core = worker.core.unwrap_or_else(|| panic!("a worker is not pinned: {workers:?}"));
+        assert!(allowed.contains(&core), "cores outside of {allowed:?}: {workers:?}");
+        assert!(cores.insert(core), "workers share a core: {workers:?}");
+        assert_eq!(heddle.affinity(&format!("worker-{}", worker.worker)), core.to_string());
+    }
+    lan.check_published(&heddle);
+    lan.check_overlay();
+    lan.check_mode(&heddle);
+    heddle.stop();
+}

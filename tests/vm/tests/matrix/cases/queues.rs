@@ -1,0 +1,52 @@
+//! Queue counts that differ from the number of workers, or that change.
+
+use crate::rig::{Guest, Heddle, Lan, Nic};
+
+pub(crate) fn one_queue_two_workers(guest: &Guest) {
+    run_two_workers(guest, 1);
+}
+
+pub(crate) fn three_queues_two_workers(guest: &Guest) {
+    run_two_workers(guest, 3);
+}
+
+/// `ethtool -L` while heddle runs.
+///
+/// The kernel refuses to remove a queue that has an AF_XDP socket, and virtio-net refuses any change
+/// while it has an XDP program. Traffic must pass after a refusal too.
+pub(crate) fn queue_count_changes(guest: &Guest) {
+    let lan = Lan::new(guest).up();
+    let heddle = Heddle::start(guest, &(lan.overlay() + &lan.service()));
+    lan.check_published(&heddle);
+    for count in [4, 1] {
+        let result = guest.host().attempt(&format!("ethtool -L eth0 combined {count}"));
+        assert!(result.is_ok() || count == 1 || guest.machine.nic != Nic::Igb, "{result:?}");
+        check_all_queues(&lan, &heddle);
+    }
+    lan.check_mode(&heddle);
+    heddle.stop();
+}
+
+fn run_two_workers(guest: &Guest, queues: usize) {
+    guest.host().run(&format!("ethtool -L eth0 combined {queues}"));
+    let lan = Lan::new(guest).up();
+    let configuration = format!("host.workers = [0, 1]\n{}{}", lan.overlay(), lan.service());
+    let heddle = Heddle::start(guest, &configuration);
+    check_all_queues(&lan, &heddle);
+    lan.check_mode(&heddle);
+    heddle.stop();
+}
+
+fn check_all_queues(lan: &Lan, heddle: &Heddle) {
+    let (host, is_igb) = (lan.guest.host(), lan.guest.machine.nic == Nic::Igb);
+    if is_igb {
+        // By default igb hashes UDP by addresses alone, so one peer's VXLAN uses one queue.
+        host.run("ethtool -N eth0 rx-flow-hash udp4 sdfn");
+    }
+    lan.check_published(heddle);
+    lan.check_overlay();
+    if is_igb {
+        let counters = host.run("ethtool -S eth0 | grep 'rx_queue_.*_packets'");
+        assert!(!counters.lines().any(|line| line.ends_with(" 0")), "an idle queue:\n{counters}");
+    }
+}

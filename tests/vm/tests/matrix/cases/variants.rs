@@ -1,0 +1,61 @@
+//! The basic cases with an explicit I/O mode, IPv6, jumbo frames or VLAN tags.
+
+use super::basic::{run_overlay, run_parent, run_published};
+use crate::rig::{Family, Guest, Heddle, Lan};
+
+pub(crate) fn overlay_udp(guest: &Guest) {
+    run_overlay(&Lan { io: Some("udp"), ..Lan::new(guest) }.up());
+}
+
+pub(crate) fn overlay_af_xdp(guest: &Guest) {
+    run_overlay(&Lan { io: Some("af_xdp"), ..Lan::new(guest) }.up());
+}
+
+pub(crate) fn parent_af_xdp(guest: &Guest) {
+    run_parent(&Lan { io: Some("af_xdp"), ..Lan::new(guest) }.up());
+}
+
+pub(crate) fn ipv6_published(guest: &Guest) {
+    run_published(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
+}
+
+pub(crate) fn ipv6_parent(guest: &Guest) {
+    run_parent(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
+}
+
+pub(crate) fn jumbo_published(guest: &Guest) {
+    run_published(&Lan { mtu: 9000, ..Lan::new(guest) }.up());
+}
+
+pub(crate) fn jumbo_parent(guest: &Guest) {
+    run_parent(&Lan { mtu: 9000, ..Lan::new(guest) }.up());
+}
+
+/// Publishing a port can change the underlay's mode, which must not break the overlay.
+pub(crate) fn service_added(guest: &Guest) {
+    let lan = Lan::new(guest).up();
+    let heddle = lan.start_overlay_then_publish();
+    lan.check_published(&heddle);
+    lan.check_overlay();
+    lan.check_mode(&heddle);
+    heddle.stop();
+}
+
+/// The container is in VLAN 100, and the host stays reachable without a tag.
+pub(crate) fn vlan_parent(guest: &Guest) {
+    let lan = Lan::with_peer_in_guest(guest).up();
+    // Strict reverse path filtering makes the peer drop untagged frames from the container.
+    lan.peer.run(&format!(
+        "ip link add link eth2 name tagged up type vlan id 100
+         ip address add {} dev tagged
+         ip route add {} dev tagged
+         echo 1 >/proc/sys/net/ipv4/conf/all/rp_filter",
+        lan.peer_address(),
+        lan.container_address(),
+    ));
+    let keys = r#"driver = "vlan", parent = "eth0", vlan = 100"#;
+    let heddle = Heddle::start(guest, &lan.parent(keys));
+    lan.check_parent();
+    lan.check_mode(&heddle);
+    heddle.stop();
+}
