@@ -49,9 +49,12 @@ impl Machine {
         let mut arguments = format!("-machine q35 -cpu max -m 2G {}", self.cpus.arguments());
         for (n, nic) in [self.nic, self.nic, Nic::Virtio].into_iter().enumerate() {
             let (device, queues) = nic.device();
+            // A physical link carries only complete frames. Given one with an unfinished inner
+            // checksum, QEMU's models of hardware would finish the outer one instead.
+            let offloads = if nic.driver() == "virtio_net" { "on" } else { "off" };
             let bus = if self.cpus == Cpus::TwoNodes { "node1" } else { "pcie.0" };
             arguments += &format!(
-                " -netdev tap,id=tap{n},ifname=tap{n},queues={queues},vhost=off,script=no,downscript=no \
+                " -netdev tap,id=tap{n},ifname=tap{n},queues={queues},vnet_hdr={offloads},script=no,downscript=no \
                   -device pcie-root-port,id=slot{n},chassis={n},bus={bus} \
                   -device {device},id=eth{n},bus=slot{n},netdev=tap{n},mac=52:54:00:00:00:1{n},romfile="
             );
