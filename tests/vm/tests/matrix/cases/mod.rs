@@ -1,0 +1,15 @@
+//! The test cases. `main.rs` selects the guests in which each runs.
+
+mod basic;
+mod esp;
+mod pinning;
+mod queues;
+mod stacked;
+mod variants;
+
+pub(crate) use basic::*;
+pub(crate) use esp::*;
+pub(crate) use pinning::*;
+pub(crate) use queues::*;
+pub(crate) use stacked::*;
+pub(crate) use variants::*;
