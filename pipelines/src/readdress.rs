@@ -151,18 +151,17 @@ pub fn readdress(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends)
 #[inline(always)]
 pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), partial: bool) {
     let addresses = [old.addresses(), new.addresses()];
-    let found = match headers.kind {
-        Kind::Ipv4 => at::<ipv4::Header>(frame, headers.l3).map(|ip| {
-            ip.source_address = new.source.address.to_v4();
-            ip.destination_address = new.destination.address.to_v4();
-            ip.header_checksum = checksum::update(ip.header_checksum, addresses[0], addresses[1]);
-        }),
-        _ => at::<ipv6::Header>(frame, headers.l3).map(|ip| {
-            ip.source_address = new.source.address.to_v6();
-            ip.destination_address = new.destination.address.to_v6();
-        }),
-    };
-    let (Some(()), Some(l4)) = (found, headers.l4) else { return };
+    if headers.kind == Kind::Ipv4 {
+        let Some(ip) = at::<ipv4::Header>(frame, headers.l3) else { return };
+        ip.source_address = new.source.address.to_v4();
+        ip.destination_address = new.destination.address.to_v4();
+        ip.header_checksum = checksum::update(ip.header_checksum, addresses[0], addresses[1]);
+    } else {
+        let Some(ip) = at::<ipv6::Header>(frame, headers.l3) else { return };
+        ip.source_address = new.source.address.to_v6();
+        ip.destination_address = new.destination.address.to_v6();
+    }
+    let Some(l4) = headers.l4 else { return };
     let Some(ports) = at::<Ports>(frame, l4) else { return };
     // SCTP's checksum covers its ports, which stay therefore, and no addresses (RFC 9260, 6.8).
     let field = match headers.protocol {

@@ -139,3 +139,47 @@ impl Claim<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::Config;
+
+    #[test]
+    fn following_the_advice_gives_a_valid_configuration() {
+        let tunnels = Tunnels {
+            address: [192, 0, 2, 11].into(),
+            other: None,
+            port: 4789,
+            sealed: true,
+            vnis: BTreeSet::new(),
+            published: BTreeSet::new(),
+            masquerades: false,
+        };
+        let bridge =
+            "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+        let port =
+            "[[port]]\nnetwork = \"n\"\nname = \"p\"\nkind = \"device\"\ndevice = \"eth1\"\n";
+        let underlay = format!(
+            "{}vni = 67\n[[service]]\nname = \"s\"\nnetwork = \"n\"\n\
+             ports = [{{ target = 80, published = 8080 }}]\n\
+             [encryption]\nudp_encap = \"never\"\n[underlay]\ndevice = \"eth0\"\n",
+            bridge.replace("bridge", "overlay")
+        );
+        for (claim, text) in [
+            (Claim::All(Io::AfXdp), format!("{bridge}{port}")),
+            (Claim::Stations(Io::AfXdp, &None), format!("{bridge}parent = \"eth0\"\n")),
+            (Claim::Tunnels(Transport::AfXdp, &tunnels), underlay),
+        ] {
+            Config::parse(&format!("{text}io = \"af_xdp\"\n"), "test").unwrap();
+            let advice = claim.advice().unwrap();
+            let setting = advice.split(' ').skip(1).take(3).collect::<Vec<_>>().join(" ");
+            let is_removed =
+                |line: &str| advice.split('`').nth(1).is_some_and(|key| line.starts_with(key));
+            let kept: Vec<_> = text.lines().filter(|line| !is_removed(line)).collect();
+            let advised = format!("{}\n{setting}\n", kept.join("\n"));
+            assert!(Config::parse(&advised, "test").is_ok(), "{advised}");
+        }
+        assert_eq!(Claim::All(Io::Auto).advice(), None);
+    }
+}

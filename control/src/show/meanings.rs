@@ -40,7 +40,7 @@ const MEANINGS: [(&str, &str); 27] = [
     (
         "af_xdp.quarantined",
         "Frames of packet memory that a device may still use though its socket is closed: they \
-         come back with a restart.",
+         come back when the next socket is bound to its queue.",
     ),
     ("learning.learned", "Addresses inserted."),
     ("learning.moved", "Addresses that appeared behind another port."),

@@ -100,3 +100,34 @@ impl Port for Bundle {
         self.queues.into_iter().for_each(|queue| queue.close(frames));
     }
 }
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+    use crate::ids::PortId;
+    use crate::memory::{Arena, Geometry};
+    use crate::port::memory::Memory;
+
+    #[test]
+    fn queues_take_turns_within_the_budget_and_the_first_transmits() {
+        let mut pool = Arena::create(Geometry { owners: 1, small: 67, runs: 1 }).unwrap().remove(0);
+        let pairs = (0..3).map(|_| Memory::pair(PortId(0), 16, Capabilities::default()));
+        let (queues, mut ends): (Vec<Box<dyn Port>>, Vec<_>) =
+            pairs.map(|(queue, end)| (Box::new(queue) as _, end)).unzip();
+        for (number, end) in (0..).zip(&mut ends) {
+            for _ in 0..3 {
+                end.tx.push(Packet::holding(&mut pool, PortId(0), &[number]).unwrap()).unwrap();
+            }
+        }
+        let (mut bundle, mut batch) = (Bundle::new(queues), Vec::new());
+        let counters = PortCounters::default();
+        while bundle.receive(&mut pool, &mut batch, 2, Nanos(0), &counters) == Intake::More {}
+        let order: Vec<_> = batch.iter().map(|packet| packet.data()[0]).collect();
+        assert_eq!(order, [0, 0, 1, 1, 2, 2, 0, 1, 2]);
+        assert_eq!(bundle.transmit(&mut pool, &mut batch), Refused::default());
+        assert_eq!(ends.iter().map(|end| end.rx.slots()).collect::<Vec<_>>(), [9, 0, 0]);
+        while let Ok(packet) = ends[0].rx.pop() {
+            pool.give(packet.into_frame());
+        }
+    }
+}

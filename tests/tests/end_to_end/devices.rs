@@ -199,27 +199,22 @@ fn existing_devices_that_are_deleted_are_waited_for() {
     }
 }
 
-/// A device may have more queues than it uses, and use more of them later, or fewer: but the kernel
-/// keeps those in use that have an AF_XDP socket.
+/// A device may have more queues than it uses, and use more of them later, also more than there are
+/// workers. The kernel refuses fewer while they have AF_XDP sockets.
 #[test]
 fn queues_that_come_into_use_are_served() {
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
         let mut world = World::start(plan(kind));
         let (netns, near) = near(&world, kind);
         let mut served = 0;
-        for (queues, fits) in [(2, true), (3, false), (2, true)] {
+        let counts: &[u32] = if kind == Kind::DeviceXdp { &[2, 3] } else { &[2, 3, 2] };
+        for &queues in counts {
             // What a program is on receives by as many queues as the other end sends by.
             let both = [(&netns, &*near.name), (world.netns("b"), DEVICE)];
             let grows = queues_of(&netns, &near.name) < queues;
             for (netns, name) in if grows { both } else { [both[1], both[0]] } {
                 let queues = Queues { receive: queues, send: queues };
                 netns.run(|| ethtool::set_queues(name, queues)).unwrap().unwrap();
-            }
-            if kind == Kind::DeviceXdp && !fits {
-                eventually("heddle has too few workers", PATIENCE, || {
-                    (state(&world, "b") == "waiting").then_some(())
-                });
-                continue;
             }
             served += usize::from(kind == Kind::DeviceXdp);
             eventually("heddle serves all queues", PATIENCE, || {
@@ -232,6 +227,8 @@ fn queues_that_come_into_use_are_served() {
             assert_eq!(lost, [0; 17], "{kind:?}, {queues}");
         }
         is_quiet(&mut world, kind, served);
+        assert_eq!(world.upgrade(&[]).unwrap()["anew"], serde_json::json!([]), "{kind:?}");
+        assert_eq!([(); 17].map(|()| world.ping("b", "a", Family::V4).lost()), [0; 17], "{kind:?}");
     }
 }
 

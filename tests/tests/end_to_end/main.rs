@@ -51,6 +51,7 @@ mod top;
 mod trace;
 mod trunks;
 mod udp;
+mod underlay_devices;
 mod underlay_follows;
 mod underlay_xdp;
 mod upgrade;

@@ -18,6 +18,7 @@ use super::frames::{
 };
 use super::oracle::{Oracle, Whose};
 use crate::ids::{MacAddr, Vni};
+use crate::wire::vlan::Vid;
 use crate::wire::{ethernet, protocol};
 
 /// What `enum xdp_action` calls the answers of the programs (`linux/bpf.h`).
@@ -96,6 +97,32 @@ fn esp(family: usize) -> Rule {
 
 fn to_vni(family: usize, vni: u32) -> Shape {
     Shape::udp(family, 4789, Payload::Vxlan { flags: 8, vni })
+}
+
+#[test]
+fn a_vlan_rule_restricts_the_others_and_removes_the_tag() {
+    let mut bench = Bench::with(&[vxlan(0, 4789, 7), Rule::Vlan(Vid::new(257).unwrap())]);
+    let tagged = |frame: &[u8], tag: [u8; 4]| [&frame[..12], &tag, &frame[12..]].concat();
+    let (ours, other) = (to_vni(0, 7).bytes(), to_vni(0, 8).bytes());
+    let mut run = |frame: &[u8]| {
+        let mut out = vec![0; 2048];
+        let options = TestRunOptions {
+            data_in: Some(frame),
+            data_out: Some(&mut out),
+            ..TestRunOptions::default()
+        };
+        let result = bench.program.xdp().unwrap().test_run(options).unwrap();
+        out.truncate(result.data_size_out.try_into().unwrap());
+        (result.return_value, out)
+    };
+    // With priority 5.
+    assert_eq!(run(&tagged(&ours, [0x81, 0, 0xa1, 1])), (DROP, ours.clone()));
+    let (customer, service) = (|low| [0x81, 0, 1, low], [0x88, 0xa8, 1, 1]);
+    for frame in
+        [tagged(&other, customer(1)), tagged(&ours, customer(2)), tagged(&ours, service), ours]
+    {
+        assert_eq!(run(&frame), (PASS, frame.clone()));
+    }
 }
 
 #[test]
