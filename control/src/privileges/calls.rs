@@ -116,7 +116,7 @@ const FILES_AND_THREADS: &[c_long] = &[
     libc::SYS_getdents64,
     libc::SYS_mkdirat,
     libc::SYS_unlinkat,
-    libc::SYS_renameat,
+    SYS_RENAMEAT,
     libc::SYS_renameat2,
     libc::SYS_fchmod,
     libc::SYS_fchmodat,
@@ -158,6 +158,13 @@ const FILES_AND_THREADS: &[c_long] = &[
     #[cfg(target_arch = "x86_64")]
     libc::SYS_chmod,
 ];
+
+/// glibc's rename(3) calls renameat(2) on aarch64, where the `libc` crate has no constant for it. The number is from
+/// the kernel's `include/uapi/asm-generic/unistd.h`.
+#[cfg(target_arch = "aarch64")]
+const SYS_RENAMEAT: c_long = 38;
+#[cfg(not(target_arch = "aarch64"))]
+const SYS_RENAMEAT: c_long = libc::SYS_renameat;
 
 /// Of prctl(2): to be called something, and to be left less.
 const OPERATIONS: &[i32] = &[
