@@ -7,7 +7,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::checks::Checks;
 use super::host::{Container, Lab};
@@ -30,6 +30,8 @@ const MINORITY: [usize; 2] = [2, 3];
 const NETWORK: &str = "app";
 const SERVICE: &str = "web";
 const PORT: u16 = 80;
+/// The API's HTTP status for a request that the managers did not answer.
+const SERVICE_UNAVAILABLE: u16 = 503;
 
 /// Each client asks so often.
 const PACE: Duration = Duration::from_millis(10);
@@ -185,6 +187,15 @@ impl<'l> Cluster<'l> {
             }
         }
         Ok(true)
+    }
+
+    /// Whether a host reports at least half of the voting managers as dead.
+    fn lacks_majority(&self, host: usize) -> Result<bool, Error> {
+        let api = network::api(self.lab, &self.hosts[host]);
+        let shown = shown::topic(&self.heddle, &api, "cluster")?;
+        let members = shown["members"].as_array().into_iter().flatten();
+        let dead = members.filter(|member| member["decides"] == true && member["state"] == "dead");
+        Ok(2 * dead.count() >= MANAGERS)
     }
 
     /// Plugs a new container in on a host; answers its number.
@@ -364,14 +375,13 @@ impl<'l> Cluster<'l> {
             Ok((true, format!("first packet after {} ms", took.as_millis())))
         })?;
         self.check("that manager decides nothing, and says so", |this| {
-            let says_so = |this: &Self| {
-                Ok(this.run(manager, &["cluster", "status"])?.contains("no majority"))
-            };
-            this.wait("its status says so", says_so)?;
-            match this.run(manager, &["network", "create", "third", "--driver", "overlay"]) {
-                Err(Error::Command { said, .. }) => Ok((said.contains("no majority"), said)),
-                made => Ok((false, made?)),
-            }
+            this.wait("its status shows no majority", |this| this.lacks_majority(manager))?;
+            // The message names the last manager that was tried, so only the status code is stable.
+            let network = json!({ "name": "third", "driver": "overlay" });
+            let api = network::api(this.lab, &this.hosts[manager]);
+            let (status, body) = shown::post(&api, "/v1/networks", &network, PATIENCE)?;
+            let message = body["error"].as_str().unwrap_or_default();
+            Ok((status == SERVICE_UNAVAILABLE, format!("status {status}: {message}")))
         })?;
         self.check("the wire is whole again", |this| {
             this.wire.part(&[])?;

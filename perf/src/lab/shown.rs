@@ -1,7 +1,10 @@
 //! What heddle says of itself.
 
+use std::io::{self, Read, Write};
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::Value;
 
@@ -18,6 +21,38 @@ pub(super) fn topic(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Err
     let text = String::from_utf8_lossy(&output.stdout);
     let unreadable = || Error::Shown(format!("{text}{}", String::from_utf8_lossy(&output.stderr)));
     serde_json::from_str(&text).map_err(|_| unreadable())
+}
+
+/// Sends a POST request to the API, and returns the HTTP status code and the body of the response.
+///
+/// # Errors
+/// [`Error::File`] if the socket fails or times out, [`Error::Shown`] if the response is malformed.
+pub(super) fn post(
+    api: &Path,
+    path: &str,
+    body: &Value,
+    timeout: Duration,
+) -> Result<(u16, Value), Error> {
+    let body = body.to_string();
+    let request = format!(
+        "POST {path} HTTP/1.1\r\nhost: heddle\r\nconnection: close\r\n\
+         content-length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    let response = exchange(api, &request, timeout).map_err(|e| Error::file("query", api, e))?;
+    let parsed = response.split_once("\r\n\r\n").and_then(|(head, body)| {
+        Some((head.split(' ').nth(1)?.parse().ok()?, serde_json::from_str(body).ok()?))
+    });
+    parsed.ok_or(Error::Shown(response))
+}
+
+fn exchange(api: &Path, request: &str, timeout: Duration) -> io::Result<String> {
+    let mut socket = UnixStream::connect(api)?;
+    socket.set_read_timeout(Some(timeout))?;
+    socket.write_all(request.as_bytes())?;
+    let mut response = String::new();
+    socket.read_to_string(&mut response)?;
+    Ok(response)
 }
 
 /// How the port is driven whose `key` is `value`, or why it is not.
