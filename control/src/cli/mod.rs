@@ -97,6 +97,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Perf(Perf::Pipeline(options)) => perf::pipeline(options),
         Command::Perf(Perf::Search(options)) => search::run(&options),
         Command::Perf(Perf::Compare(options)) => perf::compare(options),
+        Command::Perf(Perf::Limits(options)) => perf::limits(options),
         Command::Perf(Perf::Diff(options)) => perf::diff(&options),
         Command::Perf(Perf::Gen(options)) => generate::run(&options),
         Command::Contract(contract) => contracts::run(&contract),

@@ -34,6 +34,12 @@ pub(super) enum Perf {
     /// The same topology and traffic go through heddle and through each peer that this machine has, by turns, in
     /// namespaces that are made for it and removed again. It takes under 20 minutes, with --quick under two.
     Compare(Compare),
+    /// Measure rate limits: the TCP rate under a limit, and what a flooding container costs the others.
+    ///
+    /// Run it on an idle machine. It takes 5 to 15 minutes, with --quick under one.
+    ///
+    /// Exit codes: 0 every median meets its target, 1 one does not. With --quick, targets are shown but not enforced.
+    Limits(Limits),
     /// Say what got better or worse between two reports, beyond the noise.
     ///
     /// A figure counts as changed when all its repeats lie above, or all below, those of the other
@@ -51,6 +57,15 @@ pub(super) struct Compare {
     #[arg(value_parser = table)]
     pub(super) tables: Vec<String>,
     /// Measure briefly and once: it shows that all of it works, and gives no figures to be quoted.
+    #[arg(long)]
+    pub(super) quick: bool,
+    #[command(flatten)]
+    pub(super) output: Output,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Limits {
+    /// Measure briefly and once, as a smoke test: the figures are not reliable.
     #[arg(long)]
     pub(super) quick: bool,
     #[command(flatten)]
@@ -152,6 +167,19 @@ pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
     compare::run(&options, &cancel, &mut document)?;
     document.seconds = started.elapsed().as_secs_f64();
     output.show(&document, &document)
+}
+
+/// Measures rate limits and shows the figures; fails if one misses its target.
+pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
+    let Limits { quick, output } = arguments;
+    let cancel = Cancel::new();
+    cancel_on_signals(&cancel)?;
+    let options = compare::Options { heddle: own_path()?, tables: Vec::new(), quick };
+    let (started, mut document) = (Instant::now(), Document::new(std::env::args().skip(1)));
+    let missed = compare::limits(&options, &cancel, &mut document)?;
+    document.seconds = started.elapsed().as_secs_f64();
+    output.show(&document, &document)?;
+    if quick || missed.is_empty() { Ok(()) } else { Err(Failure::failed(missed.join("\n"))) }
 }
 
 /// Shows what differs between two reports; fails if anything got worse.

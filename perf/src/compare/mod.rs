@@ -2,7 +2,9 @@
 //! turns.
 
 mod changes;
+mod flood;
 mod hosts;
+mod limits;
 mod packets;
 mod table;
 mod tcp;
@@ -14,7 +16,7 @@ use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 
-use crate::document::Document;
+use crate::document::{Better, Document, Figure, Key};
 use crate::lab::host::Lab;
 use crate::lab::{Cancel, Error};
 use crate::peers::{Connection, Peer, Site};
@@ -55,19 +57,8 @@ pub fn tables() -> impl Iterator<Item = &'static str> {
 /// # Errors
 /// If the lab can't be made, heddle fails, or `cancel` was set. A peer that can't be had is in the document.
 pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<(), Error> {
-    let last = thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
-    let cores = measure::pair(last)?;
     let lab = Lab::new(cancel.clone())?;
-    let effort = if options.quick { Effort::QUICK } else { Effort::FULL };
-    let lineup = Lineup {
-        lab: &lab,
-        options,
-        effort,
-        cancel,
-        cores,
-        bar: progress_bar(),
-        sites: AtomicU32::new(0),
-    };
+    let lineup = Lineup::new(&lab, options)?;
     let is_wanted = |name: &str| {
         options.tables.is_empty() || options.tables.iter().any(|wanted| wanted == name)
     };
@@ -79,7 +70,7 @@ pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Resul
     if is_wanted(PIPELINE) {
         lineup.begin("the pipeline in memory");
         // On a thread of its own, which it pins.
-        let options = effort.pipeline(cores[1]);
+        let options = lineup.effort.pipeline(lineup.cores[1]);
         let report = thread::scope(|scope| scope.spawn(|| pipeline::run(&options)).join());
         let report = report.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         let Document { figures, notes, .. } = report.document([PIPELINE]);
@@ -87,6 +78,37 @@ pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Resul
         document.notes.extend(notes);
     }
     Ok(())
+}
+
+/// `heddle perf limits`: measures the TCP rate under an endpoint's limits, and the throughput that a flood from one
+/// container costs the others. Adds the figures to `document`, and returns one line for each whose median misses its
+/// target. [`Options::tables`] is ignored.
+///
+/// # Errors
+/// If the lab can't be made, heddle fails, or `cancel` was set.
+pub fn limits(
+    options: &Options,
+    cancel: &Cancel,
+    document: &mut Document,
+) -> Result<Vec<String>, Error> {
+    let lab = Lab::new(cancel.clone())?;
+    let lineup = Lineup::new(&lab, options)?;
+    limits::measure(&lineup, &mut Table::new("TCP under a rate limit", document))?;
+    flood::measure(&lineup, &mut Table::new("TCP during a flood", document))?;
+    Ok(document.figures.iter().filter_map(missed_target).collect())
+}
+
+/// Describes a figure whose median is on the wrong side of its target.
+fn missed_target(figure: &Figure) -> Option<String> {
+    let (median, target) = (figure.spread()?.median, figure.target?);
+    let (is_met, relation) = match figure.better? {
+        Better::Lower => (median < target, "below"),
+        Better::Higher => (median >= target, "at least"),
+    };
+    let Figure { key: Key { workload, quantity, .. }, unit, .. } = figure;
+    (!is_met).then(|| {
+        format!("{workload}: {quantity} is {median:.1} {unit}, expected {relation} {target} {unit}")
+    })
 }
 
 /// The table of the pipeline alone, which has no peer here.
@@ -163,7 +185,20 @@ struct Lineup<'a> {
     sites: AtomicU32,
 }
 
-impl Lineup<'_> {
+impl<'a> Lineup<'a> {
+    fn new(lab: &'a Lab, options: &'a Options) -> Result<Self, Error> {
+        let last = thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
+        Ok(Self {
+            lab,
+            options,
+            effort: if options.quick { Effort::QUICK } else { Effort::FULL },
+            cancel: lab.cancel(),
+            cores: measure::pair(last)?,
+            bar: progress_bar(),
+            sites: AtomicU32::new(0),
+        })
+    }
+
     /// A name that no site has.
     fn name(&self, kind: &str) -> String {
         format!("{kind}-{}", self.sites.fetch_add(1, Ordering::Relaxed))
@@ -198,4 +233,23 @@ fn progress_bar() -> ProgressBar {
     }
     bar.enable_steady_tick(Duration::from_millis(120));
     bar
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_median_is_compared_with_the_target() {
+        let missed = |better, target| {
+            let key = Key::new("flood", "broadcast", "loss", "heddle");
+            missed_target(&Figure { target, ..Figure::new(key, "%", better, [67.0, 3.0, 25.0]) })
+        };
+        let message = "broadcast: loss is 25.0 %, expected below 25 %";
+        assert_eq!(missed(Better::Lower, Some(25.0)).as_deref(), Some(message));
+        assert_eq!(missed(Better::Lower, Some(26.0)), None);
+        assert_eq!(missed(Better::Higher, Some(25.0)), None);
+        assert!(missed(Better::Higher, Some(26.0)).is_some());
+        assert_eq!(missed(Better::Higher, None), None);
+    }
 }

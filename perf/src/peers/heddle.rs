@@ -40,7 +40,7 @@ impl Heddle {
     }
 
     /// The same with `more` in the configuration.
-    pub(super) fn start_with(self, site: &Site<'_>, more: &str) -> Result<Running, Error> {
+    pub(crate) fn start_with(self, site: &Site<'_>, more: &str) -> Result<Running, Error> {
         let host = site.host()?;
         let network = Network { kinds: [self.kind; 2], ..NETWORK };
         let cores = if self.pinned { &[site.core][..] } else { &[] };

@@ -1,62 +1,55 @@
-//! A container that does its worst, beside others that only want to talk: what they lose by it is a stated share.
+//! Floods from a container and abuse of the API, while other containers exchange traffic.
 //!
-//! What it costs to make packets is the container's own affair, and any other program could use up the CPU as well. So the
-//! others' traffic is compared with what they have while the same packets go nowhere.
+//! `heddle perf limits` measures how much throughput the others lose.
 
 use std::net::IpAddr;
 use std::os::unix::net::UnixStream;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use dataplane::ids::MacAddr;
 use etherparse::PacketBuilder;
 use perf::lab::traffic::inject::Injector;
 use perf::lab::traffic::ping::ping;
-use perf::lab::traffic::tcp::{self, Bulk};
+use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use tests::hostile::Generator;
-use tests::{DEVICE, Family, Plan, World};
+use tests::{DEVICE, Family, PATIENCE, Plan, World, eventually};
 
 use super::bridge::neighbour_of;
 
-/// What others may lose at most while the container has a limit.
-const SHARE: f64 = 0.25;
-/// Comparisons with each attack: more where the share is judged, since on few cores one differs from the next by half.
-const TIMES: [usize; 2] = [5, 49];
-/// By how much the median of so many may be off: while it is nearer to the share than that, more rounds of them are made.
-const DOUBT: f64 = 0.08;
-const ROUNDS: u8 = 10;
 const TIME: Duration = Duration::from_millis(300);
-const LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }";
+/// The flooding container's limit in packets per second: low enough for a busy machine to exceed it.
+const LIMIT: f64 = 500.0;
+/// Packets that a limit admits at once: the minimum burst, and one more.
+const BURST: f64 = 65.0;
 
 /// Frames that are sent over and over.
 type Frames = Vec<Vec<u8>>;
 
+/// What a flood costs other containers is bounded because frames above the limit are dropped before the pipeline.
 #[test]
-#[ignore = "it judges speed, so tests/run has it try the release build"]
-fn who_floods_takes_no_more_than_a_share() {
-    for (limits, times) in ["", LIMITS].into_iter().zip(TIMES) {
-        let plan = Plan::new().network("web", "").port("a", "").port("b", "").port("x", limits);
-        let world = World::start(plan);
-        for (name, frames) in attacks(&world) {
-            let mut shares = Vec::new();
-            for round in 1..=ROUNDS {
-                shares.extend((0..times).map(|_| share(&world, &frames)));
-                shares.sort_by(f64::total_cmp);
-                let doubt = DOUBT / f64::from(round).sqrt();
-                if limits.is_empty() || shares[shares.len() / 2] + doubt < SHARE {
-                    break;
-                }
-            }
-            let (median, most) = (shares[shares.len() / 2], shares[shares.len() - 1]);
-            let limited = if limits.is_empty() { "without limits" } else { "at 20 kpps" };
-            println!(
-                "figure: {name}, {limited}: others lose {:.0} % ({:.0} to {:.0} %)",
-                median * 100.0,
-                shares[0] * 100.0,
-                most * 100.0
-            );
-            assert!(limits.is_empty() || median < SHARE, "{name}: {shares:?}");
-        }
+fn a_flood_is_dropped_at_the_limit_while_others_communicate() {
+    let limits = format!("limits = {{ rate = [\"1Gbps\", \"{LIMIT}pps\"] }}");
+    let world =
+        World::start(Plan::new().network("web", "").port("a", "").port("b", "").port("x", &limits));
+    let injector = Injector::open(world.netns("x"), DEVICE).unwrap();
+    for (name, frames) in attacks(&world) {
+        let started = Instant::now();
+        let (admitted, dropped) = (received(&world, "x"), world.drops("over_limit"));
+        let flood = || frames.iter().for_each(|frame| injector.send(frame));
+        beside(flood, || {
+            eventually("the limit drops frames", PATIENCE, || {
+                (world.drops("over_limit") > dropped + 1000).then_some(())
+            });
+            let (amount, direction) = (Amount::BytesPerStream(4 << 20), Direction::ClientSends);
+            let plan = Bulk { streams: 1, amount, direction, verify: Some(67) };
+            tcp::bulk(&world.pair("a", "b", Family::V4), &plan, world.cancel()).unwrap();
+            assert_eq!(world.ping("a", "b", Family::V4).lost(), 0, "{name}");
+        });
+        let admitted = (received(&world, "x") - admitted) as f64;
+        // The previous flood may have left a burst and 50 ms of frames in the queue.
+        let allowed = LIMIT * (started.elapsed().as_secs_f64() + 0.05) + 2.0 * BURST;
+        assert!(admitted <= allowed, "{name}: {admitted} frames admitted, {allowed:.0} allowed");
     }
 }
 
@@ -123,13 +116,11 @@ fn udp(from: (MacAddr, IpAddr), to: (MacAddr, IpAddr), port: u16, payload: &[u8]
     frame
 }
 
-/// The part of their throughput that `a` and `b` lose when these frames come to heddle rather than to nobody.
-fn share(world: &World, frames: &Frames) -> f64 {
-    let [nowhere, there] = ["lo", DEVICE].map(|device| {
-        let injector = Injector::open(world.netns("x"), device).unwrap();
-        beside(|| frames.iter().for_each(|frame| injector.send(frame)), || throughput(world))
-    });
-    1.0 - there / nowhere
+/// Packets that the pipeline has received from a port.
+fn received(world: &World, port: &str) -> u64 {
+    let shown = world.show("ports");
+    let port = shown["ports"].as_array().unwrap().iter().find(|one| one["name"] == port);
+    port.unwrap()["rx_packets"].as_u64().unwrap()
 }
 
 /// By one stream, in bits per second.

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use tests::greeter::{carry, connect, greeted, serve};
 use tests::{Cnitool, Containerd, DEVICE, End, Runtime, Sites};
 
-use super::limits::{keeps_to, steady_rate};
+use super::limits::assert_limited;
 
 /// A host of heddle's with nothing on it, and one beside it.
 fn hosts() -> Sites {
@@ -373,6 +373,16 @@ fn a_container_has_the_bandwidth_that_is_wanted_for_it() {
         address: address(&result, 0).parse().unwrap(),
     };
     for (direction, limit) in [(Direction::ClientSends, 40), (Direction::ServerSends, 80)] {
-        keeps_to(limit, steady_rate(&pair, direction));
+        assert_limited(&pair, direction, limit);
     }
+    // The transfers only show that the limits are not too high.
+    let ports = sites.show(0, "ports");
+    let rates = ports["ports"].as_array().unwrap().iter().filter_map(|port| {
+        let inspect = ["endpoint", "inspect", port["name"].as_str()?];
+        let shown = sites.command(0, &inspect).output().unwrap().stdout;
+        let endpoint: Value = serde_json::from_slice(&shown).ok()?;
+        let rate = |way| endpoint["limits"][way]["rate"][0].as_str().map(str::to_owned);
+        Some(format!("{} {}", rate("egress")?, rate("ingress")?))
+    });
+    assert_eq!(rates.collect::<Vec<_>>(), ["40Mbps 80Mbps"]);
 }

@@ -1,14 +1,16 @@
-//! Limits of endpoints: what real TCP makes of them.
+//! Rate limits of endpoints, with real TCP.
+//!
+//! A busy machine only lowers a rate, so these tests check that limits are not exceeded. `heddle perf limits` measures how
+//! much of a limit TCP reaches.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use perf::lab::Cancel;
 use perf::lab::traffic::Pair;
-use perf::lab::traffic::tcp::{Amount, Bulk, Direction, watched_bulk};
+use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use tests::{Family, Kind, Plan, World};
 
-/// Two ports that may send and get so much, in Mbit/s.
+/// Two ports, of which `a` has these egress and ingress limits, in Mbit/s.
 fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
     let limits = format!(
         "limits = {{ egress = {{ rate = \"{egress}Mbps\" }}, ingress = {{ rate = \"{ingress}Mbps\" }} }}"
@@ -16,55 +18,57 @@ fn plan(kind: Kind, [egress, ingress]: [u32; 2]) -> Plan {
     Plan::new().network("web", "").port("a", &limits).of(kind).port("b", "")
 }
 
-/// What TCP moves from the limited port, or to it.
-fn rate(world: &World, direction: Direction) -> f64 {
-    steady_rate(&world.pair("a", "b", Family::V4), direction)
+/// Transfers and verifies this many megabits by two streams, and returns the time from the first byte to the last.
+fn transfer(pair: &Pair<'_>, direction: Direction, megabits: u32) -> Duration {
+    let amount = Amount::BytesPerStream(u64::from(megabits) * 1_000_000 / 8 / 2);
+    let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
+    Duration::from_secs_f64(tcp::bulk(pair, &plan, &Cancel::new()).unwrap().seconds)
 }
 
-/// What two streams move while both send, in Mbit/s. After that, the one that has more left in its socket keeps to the
-/// pace that it had, and leaves the rest of a limit unused.
-pub(super) fn steady_rate(pair: &Pair<'_>, direction: Direction) -> f64 {
-    let time = Duration::from_secs(3);
-    let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
-    let (begun, moved) = (Instant::now(), [0, 0].map(AtomicU64::new));
-    let note = |stream: usize, bytes| {
-        if begun.elapsed() < time {
-            moved[stream].store(bytes, Ordering::Relaxed);
-        }
-    };
-    watched_bulk(pair, &plan, &Cancel::new(), &AtomicBool::new(false), &note).unwrap();
-    moved.map(AtomicU64::into_inner).iter().sum::<u64>() as f64 * 8e-6 / time.as_secs_f64()
+/// Transfers two seconds' worth of a limit in Mbit/s, and checks that the rate is at most 5 % above it, which allows for
+/// the initial burst.
+#[track_caller]
+pub(super) fn assert_limited(pair: &Pair<'_>, direction: Direction, limit: u32) {
+    let rate = f64::from(2 * limit) / transfer(pair, direction, 2 * limit).as_secs_f64();
+    println!("{direction:?}: {rate:.1} of {limit} Mbit/s");
+    assert!(rate < f64::from(limit) * 1.05, "{rate:.1} Mbit/s of {limit}");
 }
 
-/// Headers are a twentieth, and a burst comes on top once.
-pub(super) fn keeps_to(limit: u32, rate: f64) {
-    println!("{rate:.1} of {limit} Mbit/s");
-    let limit = f64::from(limit);
-    assert!((limit * 0.75..limit * 1.05).contains(&rate), "{rate:.1} Mbit/s of {limit}");
-}
-
-/// Has another plan be in force: the command waits for that, which a signal does not.
+/// Applies another plan. Unlike SIGHUP, the command waits until it is in force.
 fn change(world: &mut World, plan: Plan) {
     world.reload(plan);
     world.call(&["reload"]).unwrap();
 }
 
 #[test]
-fn tcp_has_what_it_may_have_and_follows_a_change() {
+fn tcp_does_not_exceed_a_limit_and_follows_a_change() {
     for kind in [Kind::Tap, Kind::VethPacket, Kind::VethXdp] {
-        let mut world = World::start(plan(kind, [100, 50]));
-        let rates = [Direction::ClientSends, Direction::ServerSends].map(|way| rate(&world, way));
         println!("{kind:?}");
-        keeps_to(100, rates[0]);
-        keeps_to(50, rates[1]);
+        let mut world = World::start(plan(kind, [100, 50]));
+        let check = |world: &World, [egress, ingress]: [u32; 2]| {
+            let pair = world.pair("a", "b", Family::V4);
+            assert_limited(&pair, Direction::ClientSends, egress);
+            assert_limited(&pair, Direction::ServerSends, ingress);
+        };
+        check(&world, [100, 50]);
         if kind == Kind::Tap {
             change(&mut world, plan(kind, [20, 200]));
-            keeps_to(20, rate(&world, Direction::ClientSends));
-            keeps_to(200, rate(&world, Direction::ServerSends));
-            // Without a limit again, by the same queues.
-            change(&mut world, Plan::pair(""));
-            let free = rate(&world, Direction::ClientSends);
-            assert!(free > 400.0, "{free:.1} Mbit/s without a limit");
+            check(&world, [20, 200]);
+        }
+    }
+}
+
+#[test]
+fn a_limit_that_is_raised_or_removed_no_longer_applies() {
+    let slow = || plan(Kind::Tap, [1, 1]);
+    let mut world = World::start(slow());
+    for faster in [plan(Kind::Tap, [200, 200]), Plan::pair("")] {
+        change(&mut world, slow());
+        change(&mut world, faster);
+        for direction in [Direction::ClientSends, Direction::ServerSends] {
+            // The old limit would need a minute.
+            let took = transfer(&world.pair("a", "b", Family::V4), direction, 60);
+            assert!(took < Duration::from_secs(30), "{direction:?}: {took:?}");
         }
     }
 }

@@ -180,3 +180,17 @@ fn everything_that_is_there_is_compared_and_written_down() {
     let page = std::fs::read_to_string(directory.path().join("report.html")).unwrap();
     assert!(page.contains("bare forwarder") && page.contains("<svg"));
 }
+
+#[test]
+fn limits_are_measured_and_shown_with_their_targets() {
+    let _turn = Turn::take();
+    let report = document(&["limits", "--quick", "--json"]);
+    let target = |workload: &str| {
+        let figure = report.figures.iter().find(|figure| figure.key.workload == workload);
+        figure.unwrap_or_else(|| panic!("no {workload}: {report}")).target
+    };
+    assert_eq!(target("af_xdp, ingress 50 Mbit/s"), Some(37.5));
+    assert_eq!(target("DNS queries, limited to 20 kpps"), Some(25.0));
+    assert_eq!(target("DNS queries, unlimited"), None);
+    assert!(report.figures.iter().flat_map(|figure| &figure.values).all(|value| value.is_finite()));
+}

@@ -1,0 +1,178 @@
+//! The share of their TCP throughput that two containers lose while a third one floods heddle.
+//!
+//! Generating frames takes CPU time, as any other program could. The baseline is therefore the throughput while the same
+//! frames are sent to the flooding container's loopback device.
+
+use std::net::{IpAddr, Ipv4Addr};
+use std::thread;
+use std::time::Duration;
+
+use dataplane::device::netlink;
+use dataplane::ids::MacAddr;
+use dataplane::wire::{ethernet, ipv4, protocol};
+
+use super::Lineup;
+use super::table::{Reading, Table};
+use crate::document::{Better, HEDDLE};
+use crate::headers::{over_ethernet, over_ipv4, over_udp};
+use crate::lab::Error;
+use crate::lab::host::Container;
+use crate::lab::network::{self, DEVICE, Kind};
+use crate::lab::spread::Spread;
+use crate::lab::traffic::inject::Injector;
+use crate::lab::traffic::ping::until_answered;
+use crate::lab::traffic::tcp::{self, Bulk};
+use crate::peers::{Heddle, NETWORK, Site};
+use crate::pipeline::traffic::Random;
+
+/// The loss that the other containers may have while the flooding one has [`LIMITS`], in percent.
+const BOUND: f64 = 25.0;
+const LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }\n";
+/// Samples per round with limits. On few cores, consecutive samples differ by up to half.
+const SAMPLES: usize = 49;
+/// The uncertainty of one round's median, in percentage points. Rounds are added while the median is not clearly below
+/// the bound.
+const UNCERTAINTY: f64 = 8.0;
+const MAX_ROUNDS: u8 = 10;
+const DURATION: Duration = Duration::from_millis(300);
+const LOSS: &str = "throughput lost";
+/// The flooding container's number in the network, after the site's two.
+const MEMBER: u8 = 2;
+
+/// Frames that are sent in a loop.
+type Frames = Vec<Vec<u8>>;
+type Station = (MacAddr, Ipv4Addr);
+
+/// Measures each flood, without and with limits.
+///
+/// # Errors
+/// If the lab fails or is cancelled.
+pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    table.note(
+        "One TCP stream between two containers while a third floods heddle, relative to the same frames sent to its \
+         loopback device. Nothing is pinned.",
+    );
+    for (label, limits) in [("unlimited", ""), ("limited to 20 kpps", LIMITS)] {
+        let name = lineup.name("flood");
+        let site = Site::new(lineup.lab, &lineup.options.heddle, &name, lineup.cores[1])?;
+        let attacker = lineup.lab.container(&format!("{name}-3"))?;
+        let port = network::port(&NETWORK, Kind::Tap, MEMBER, &attacker) + limits;
+        let running = Heddle { kind: Kind::Tap, pinned: false }.start_with(&site, &port)?;
+        attacker.wait_until_running(DEVICE, netlink::TIMEOUT, lineup.cancel)?;
+        for (flood, frames) in floods(lineup, &site, &attacker)? {
+            let workload = format!("{flood}, {label}");
+            lineup.begin(&workload);
+            let sample = || loss(lineup, &site, &attacker, &frames);
+            let losses = if limits.is_empty() || lineup.options.quick {
+                (0..lineup.effort.repeats).map(|_| sample()).collect()
+            } else {
+                sample_until_clear(sample)
+            };
+            for loss in losses? {
+                table.add(&workload, HEDDLE, Reading::new(LOSS, "%", Better::Lower, loss));
+            }
+            if !limits.is_empty() {
+                table.target(&workload, LOSS, HEDDLE, BOUND);
+            }
+        }
+        running.switch.stop()?;
+    }
+    Ok(())
+}
+
+/// Takes rounds of samples until their median is clearly below the bound, or the rounds are used up.
+fn sample_until_clear(sample: impl Fn() -> Result<f64, Error>) -> Result<Vec<f64>, Error> {
+    let mut losses = Vec::new();
+    for round in 1..=MAX_ROUNDS {
+        for _ in 0..SAMPLES {
+            losses.push(sample()?);
+        }
+        let margin = UNCERTAINTY / f64::from(round).sqrt();
+        if Spread::of(losses.iter().copied()).is_some_and(|all| all.median + margin < BOUND) {
+            break;
+        }
+    }
+    Ok(losses)
+}
+
+/// One sample, in percent.
+fn loss(
+    lineup: &Lineup<'_>,
+    site: &Site<'_>,
+    attacker: &Container,
+    frames: &Frames,
+) -> Result<f64, Error> {
+    let time = if lineup.options.quick { lineup.effort.time } else { DURATION };
+    let (pair, plan, cancel) = (site.pair(false), Bulk::throughput(1, time), lineup.cancel);
+    let throughput = |device| {
+        let injector = Injector::open(attacker.netns(), device)?;
+        let transfer = thread::scope(|scope| {
+            let transfer = scope.spawn(|| tcp::bulk(&pair, &plan, cancel));
+            while !transfer.is_finished() {
+                frames.iter().for_each(|frame| injector.send(frame));
+            }
+            transfer.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        });
+        Ok::<_, Error>(transfer?.bits_per_second())
+    };
+    let baseline = throughput("lo")?;
+    Ok(100.0 * (1.0 - throughput(DEVICE)? / baseline))
+}
+
+/// The floods, by name.
+fn floods(
+    lineup: &Lineup<'_>,
+    site: &Site<'_>,
+    attacker: &Container,
+) -> Result<[(&'static str, Frames); 5], Error> {
+    let own = resolve(lineup, &site.containers[0], site.address(MEMBER, false))?;
+    let victim = resolve(lineup, attacker, site.address(1, false))?;
+    let gateway = resolve(lineup, attacker, NETWORK.gateways()[0])?;
+    let broadcast = (MacAddr::BROADCAST, Ipv4Addr::BROADCAST);
+    let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
+    let small = |source, destination| datagram(source, destination, 9, &[0; 18]);
+    Ok([
+        ("small datagrams", vec![small(own, victim)]),
+        ("spoofed source", vec![small(victim, gateway)]),
+        ("broadcast", vec![small(own, broadcast)]),
+        ("malformed frames", corrupted(&small(own, victim))),
+        ("DNS queries", vec![datagram(own, gateway, 53, query)]),
+    ])
+}
+
+/// Resolves an IPv4 address by ARP from a container.
+fn resolve(lineup: &Lineup<'_>, container: &Container, address: IpAddr) -> Result<Station, Error> {
+    let within = netlink::TIMEOUT;
+    until_answered(container.netns(), address, within, lineup.cancel)?;
+    let read = || std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
+    let (table, text) = (container.netns().run(read)?, address.to_string());
+    let entry = table.lines().find(|line| line.split(' ').next() == Some(&text));
+    let mac = entry.and_then(|line| line.split_whitespace().nth(3)?.parse().ok());
+    match (mac, address) {
+        (Some(mac), IpAddr::V4(address)) if mac != MacAddr([0; 6]) => Ok((mac, address)),
+        _ => Err(Error::Unreachable { host: container.name().to_owned(), address, within }),
+    }
+}
+
+fn datagram(source: Station, destination: Station, port: u16, payload: &[u8]) -> Vec<u8> {
+    let mut packet = over_ipv4(protocol::UDP, &over_udp(4000, port, payload));
+    packet[12..16].copy_from_slice(&source.1.octets());
+    packet[16..20].copy_from_slice(&destination.1.octets());
+    ipv4::fill_checksum(&mut packet[..ipv4::HEADER_LEN]);
+    over_ethernet([source.0, destination.0], &[], ethernet::IPV4, &packet)
+}
+
+/// 1,000 copies of a frame, each with up to three random bytes; the same ones in every run.
+fn corrupted(frame: &[u8]) -> Frames {
+    let mut random = Random(67);
+    let corrupt = |_| {
+        let mut frame = frame.to_vec();
+        for _ in 0..3 {
+            let [.., position, value] = random.below(1 << 16).to_be_bytes();
+            let position = usize::from(position) % frame.len();
+            frame[position] = value;
+        }
+        frame
+    };
+    (0..1000).map(corrupt).collect()
+}

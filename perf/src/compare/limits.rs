@@ -1,0 +1,80 @@
+//! The rate that TCP reaches under an endpoint's `limits`.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use super::Lineup;
+use super::table::{Reading, Table};
+use super::tcp::THROUGHPUT;
+use crate::document::{Better, HEDDLE};
+use crate::lab::Error;
+use crate::lab::network::Kind;
+use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
+use crate::peers::{Heddle, Site};
+
+/// The kind of the limited port, and its egress and ingress limits in Mbit/s.
+const CASES: [(Kind, Option<[u32; 2]>); 5] = [
+    (Kind::Tap, Some([100, 50])),
+    (Kind::VethByPacketSockets, Some([100, 50])),
+    (Kind::VethByAfXdp, Some([100, 50])),
+    (Kind::Tap, Some([20, 200])),
+    (Kind::Tap, None),
+];
+
+/// The fraction of a limit that TCP's payload has to reach. Headers take about 5 %.
+const MINIMUM_FRACTION: f64 = 0.75;
+/// The rate that a port without limits has to reach, in Mbit/s: twice the highest limit.
+const MINIMUM_UNLIMITED: f64 = 400.0;
+
+const DURATION: Duration = Duration::from_secs(3);
+
+/// Measures both directions of each case.
+///
+/// # Errors
+/// If the lab fails or is cancelled.
+pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    table.note("Payload of two TCP streams while both send. Limits also count headers.");
+    for (kind, limits) in CASES {
+        let name = lineup.name("limits");
+        let site = Site::new(lineup.lab, &lineup.options.heddle, &name, lineup.cores[1])?;
+        // The configuration ends with the table of the server's port, so this key belongs to it.
+        let key = limits.map_or(String::new(), |[egress, ingress]| {
+            format!(
+                "limits.egress.rate = \"{egress}Mbps\"\nlimits.ingress.rate = \"{ingress}Mbps\"\n"
+            )
+        });
+        let running = Heddle { kind, pinned: false }.start_with(&site, &key)?;
+        let directions = [("egress", Direction::ServerSends), ("ingress", Direction::ClientSends)];
+        for (index, (name, direction)) in directions.into_iter().enumerate() {
+            let limit = limits.map(|limits| f64::from(limits[index]));
+            let shown = limit.map_or("unlimited".to_owned(), |limit| format!("{limit} Mbit/s"));
+            let workload = format!("{}, {name} {shown}", kind.mode());
+            lineup.begin(&workload);
+            for _ in 0..lineup.effort.repeats {
+                let rate = steady_rate(lineup, &site, direction)?;
+                let reading = Reading::new(THROUGHPUT, "Mbit/s", Better::Higher, rate);
+                table.add(&workload, HEDDLE, reading);
+            }
+            let target = limit.map_or(MINIMUM_UNLIMITED, |limit| limit * MINIMUM_FRACTION);
+            table.target(&workload, THROUGHPUT, HEDDLE, target);
+        }
+        running.switch.stop()?;
+    }
+    Ok(())
+}
+
+/// The rate of two streams while both send, in Mbit/s. The tail is excluded, because the stream that ends last does not
+/// speed up to use the whole limit.
+fn steady_rate(lineup: &Lineup<'_>, site: &Site<'_>, direction: Direction) -> Result<f64, Error> {
+    let time = if lineup.options.quick { lineup.effort.time } else { DURATION };
+    let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
+    let (started, received) = (Instant::now(), [0, 0].map(AtomicU64::new));
+    let record = |stream: usize, bytes| {
+        if started.elapsed() < time {
+            received[stream].store(bytes, Ordering::Relaxed);
+        }
+    };
+    tcp::watched_bulk(&site.pair(false), &plan, lineup.cancel, &AtomicBool::new(false), &record)?;
+    let bytes: u64 = received.map(AtomicU64::into_inner).iter().sum();
+    Ok(bytes as f64 * 8e-6 / time.as_secs_f64())
+}
