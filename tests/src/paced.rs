@@ -3,12 +3,14 @@
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use perf::lab::traffic::Pair;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
+
+use crate::{PATIENCE, eventually};
 
 /// How long the last datagram may be on its way.
 const LAST: Duration = Duration::from_millis(300);
@@ -24,7 +26,8 @@ const BURST: u32 = 128;
 #[derive(Debug)]
 pub struct Paced {
     stop: Stop,
-    sender: JoinHandle<u64>,
+    sent: Arc<AtomicU64>,
+    sender: JoinHandle<()>,
     receiver: JoinHandle<Vec<(u64, Instant)>>,
 }
 
@@ -47,16 +50,27 @@ impl Paced {
         let client = pair.client.run(|| connected(address)).unwrap();
         let stop = Stop::default();
         let (ends, ended) = (stop.0.clone(), stop.0.clone());
-        let sender = thread::spawn(move || send(&client, interval, &ends));
+        let sent = Arc::<AtomicU64>::default();
+        let counter = Arc::clone(&sent);
+        let sender = thread::spawn(move || send(&client, interval, &counter, &ends));
         let receiver = thread::spawn(move || receive(&server, &ended));
-        Self { stop, sender, receiver }
+        Self { stop, sent, sender, receiver }
     }
 
     /// Ends the flow, and waits for what is still on its way.
     pub fn stop(self) -> Arrivals {
         self.stop.0.set();
-        let sent = self.sender.join().unwrap();
+        self.sender.join().unwrap();
+        let sent = self.sent.load(Ordering::Relaxed);
         Arrivals { sent, received: self.receiver.join().unwrap() }
+    }
+
+    /// As [`Paced::stop`], once more than `count` datagrams have been sent, however fast the test was.
+    pub fn stop_after(self, count: u64) -> Arrivals {
+        eventually("the flow sends enough datagrams", PATIENCE, || {
+            (self.sent.load(Ordering::Relaxed) > count).then_some(())
+        });
+        self.stop()
     }
 }
 
@@ -117,21 +131,18 @@ fn connected(address: SocketAddr) -> UdpSocket {
 
 /// Sends at the pace, catching up after a short delay. What the own kernel refuses counts as sent: it
 /// is a loss that the flow is to show.
-fn send(client: &UdpSocket, interval: Duration, stop: &Flag) -> u64 {
+fn send(client: &UdpSocket, interval: Duration, sent: &AtomicU64, stop: &Flag) {
     let started = Instant::now();
     let mut due = Duration::ZERO;
-    let mut sent = 0_u64;
     while !stop.is_set() {
         let now = started.elapsed();
         if let Some(early) = due.checked_sub(now) {
             thread::sleep(early);
         }
         due = due.max(now.saturating_sub(interval * BURST));
-        let _ = client.send(&sent.to_be_bytes());
-        sent += 1;
+        let _ = client.send(&sent.fetch_add(1, Ordering::Relaxed).to_be_bytes());
         due += interval;
     }
-    sent
 }
 
 fn receive(server: &UdpSocket, stop: &Flag) -> Vec<(u64, Instant)> {

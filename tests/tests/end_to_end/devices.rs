@@ -59,7 +59,9 @@ fn mtus_change_and_are_compared_with_the_networks() {
         let text = world.call(&["show", "ports"]).unwrap();
         assert!(text.contains(&format!(", but {NARROW}")), "{text}");
         world.reload(plan_with(kind, "mtu = 1280"));
-        assert_eq!(row(&world, "b")["reason"].as_str(), None);
+        eventually("the reload is applied", PATIENCE, || {
+            row(&world, "b")["reason"].as_str().is_none().then_some(())
+        });
         is_quiet(&mut world, kind, 0);
         // One that is narrow from the start.
         world.set_mtu("b", 1279);

@@ -11,6 +11,7 @@ use dataplane::device::netns::Netns;
 use perf::lab::host::Container;
 use perf::lab::overlay;
 use perf::lab::underlay::{self, Underlay};
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use serde_json::Value;
 use tests::{DEVICE, End, Family, PATIENCE, Plan, Sites, World, eventually};
 
@@ -59,6 +60,8 @@ impl<'a> Station<'a> {
                 IpAddr::V6(_) => socket.join_multicast_v6(&GROUP_V6, self.device)?,
             }
             socket.set_read_timeout(Some(ARRIVAL))?;
+            // A whole run fits, so a reader that is not scheduled loses nothing.
+            set_socket_recv_buffer_size_force(&socket, 4 << 20)?;
             io::Result::Ok(socket)
         };
         self.netns.run(open).unwrap().unwrap()

@@ -22,7 +22,7 @@ fn untouched_ports_lose_nothing() {
     }
     let moved = load.stop();
     for (flow, family) in flows.into_iter().zip(Family::BOTH) {
-        let arrivals = flow.stop();
+        let arrivals = flow.stop_after(1000);
         let sent = arrivals.sent;
         println!("figure: {family:?}: {sent} datagrams passed while {} MB of TCP did", moved >> 20);
         assert!(arrivals.sent > 1000, "{family:?}: {} sent", arrivals.sent);

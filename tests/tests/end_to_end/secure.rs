@@ -60,7 +60,9 @@ fn hosts_that_know_each_other_agree_on_keys() {
 /// loses more by itself if its end has to wait for a core.
 #[test]
 fn nothing_is_lost_when_keys_are_renewed() {
-    for (io, seconds, interval) in [("udp", 60, 100), ("af_xdp", 10, 500)] {
+    let seconds = std::env::var("HEDDLE_REKEY_SECONDS")
+        .map_or(60, |seconds| seconds.parse().expect("HEDDLE_REKEY_SECONDS is a number"));
+    for (io, seconds, interval) in [("udp", seconds, 100), ("af_xdp", 10, 500)] {
         let sites = start_rotating(Family::V4, io, "1s");
         let flows = [[0, 1], [1, 0]].map(|[from, to]| {
             let pair = sites.topology().pair(from, to, Family::V4);

@@ -104,7 +104,9 @@ fn top_shows_traffic_and_gives_the_terminal_back() {
     let screen = terminal.wait_for(&world, "the shell again", |screen| {
         screen.trim_end().ends_with("ready$") && !screen.contains("q quit")
     });
-    assert!(screen.contains("--interval 200ms"), "{screen}");
+    // Where the command line wraps depends on the binary's path.
+    let unwrapped: String = screen.split_whitespace().collect();
+    assert!(unwrapped.contains("--interval200ms"), "{screen}");
     // tmux tells programs of another size a little later.
     let is_as_before = || (terminal.settings() == before).then_some(());
     eventually("the terminal as it was", PATIENCE, is_as_before);

@@ -48,7 +48,7 @@ fn no_packet_between_containers_is_lost() {
             assert_eq!(report["anew"], json!([]), "{kind:?}");
             speak(&mut stream);
         }
-        let arrivals = flows.map(Paced::stop);
+        let arrivals = flows.map(finish);
         arrivals.iter().for_each(check);
         let sent: u64 = arrivals.iter().map(|flow| flow.sent).sum();
         assert!(received(&world, "b") >= received_before + sent, "it counts on");
@@ -90,7 +90,7 @@ fn who_refuses_has_changed_nothing() {
     world.api().create("networks", &json!({ "name": "more", "driver": "bridge" })).unwrap();
     world.upgrade(&[]).unwrap();
     assert!(world.call(&["network", "ls"]).unwrap().contains("more"));
-    check(&flow.stop());
+    check(&finish(flow));
 }
 
 /// Nobody else is left then but the one before.
@@ -105,7 +105,7 @@ fn who_ends_right_after_it_has_taken_over_is_replaced() {
     }
     let flow = flow(&world, ["a", "b"], Family::V4);
     world.upgrade(&[]).unwrap();
-    check(&flow.stop());
+    check(&finish(flow));
 }
 
 /// Writes a script, and answers its path.
@@ -142,7 +142,7 @@ fn no_nonce_comes_again_when_the_new_one_fails() {
     assert!(why.contains("/nowhere"), "{why}");
     sites.configure(0, |text| text);
     (0..3).for_each(|_| hand_over(&mut sites, 0));
-    flows.map(Paced::stop).iter().for_each(check);
+    flows.map(finish).iter().for_each(check);
 
     // What it has in its hands is lost with it.
     let flows = both_ways(&sites, PACE * 5);
@@ -164,15 +164,39 @@ fn an_encrypted_overlay_goes_on_and_no_nonce_comes_again() {
         for host in [0, 1, 0, 1] {
             hand_over(&mut sites, host);
         }
-        flows.map(Paced::stop).iter().for_each(check);
+        flows.map(finish).iter().for_each(check);
         nonces.check();
     }
 }
 
-/// Everything at once: sealed packets, a hundred thousand connections, streams that speak on, and each way half of what
-/// gets through here without a loss.
 #[test]
+fn nothing_is_lost_with_many_connections() {
+    upgrade_under_load(|_| 2000);
+}
+
+#[test]
+#[ignore = "it measures the highest loss-free rate, which needs an idle machine"]
 fn nothing_is_lost_at_half_of_what_gets_through() {
+    upgrade_under_load(|sites| loss_free_rate(sites) / 2);
+}
+
+/// The highest rate in packets per second that passes in both directions without a loss.
+fn loss_free_rate(sites: &Sites) -> u32 {
+    let passes = |rate: &u32| {
+        let flows = both_ways(sites, Duration::from_secs(1) / *rate);
+        thread::sleep(Duration::from_secs(1));
+        let arrivals = flows.map(Paced::stop);
+        println!("{rate}: {:?}", arrivals.each_ref().map(|flow| (flow.sent, flow.lost().len())));
+        arrivals.iter().all(|flow| flow.lost().is_empty() && flow.sent > u64::from(*rate) * 9 / 10)
+    };
+    let rates = successors(Some(2000), |rate| Some(rate + rate / 4));
+    // Another program may have had the cores for a moment.
+    rates.take_while(|rate| passes(rate) || passes(rate)).last().expect("a rate")
+}
+
+/// Upgrades both hosts twice, with encryption, 100,000 connections, open TCP streams, and datagrams in both directions at
+/// the rate that `rate` returns, in packets per second.
+fn upgrade_under_load(rate: impl FnOnce(&Sites) -> u32) {
     let members = overlay::Plan::pair("", Underlay::default(), [By::Heddle; 2]);
     let backends = members.addresses(1).map(|address| format!("{{ address = \"{address}\" }}"));
     let mut sites = encrypted(
@@ -193,31 +217,18 @@ fn nothing_is_lost_at_half_of_what_gets_through() {
         }
         (count(&sites.show(0, "connections")) >= MANY).then_some(())
     });
-    let passes = |rate: &u32| {
-        let flows = both_ways(&sites, Duration::from_secs(1) / *rate);
-        thread::sleep(Duration::from_secs(1));
-        let arrivals = flows.map(Paced::stop);
-        println!("{rate}: {:?}", arrivals.each_ref().map(|flow| (flow.sent, flow.lost().len())));
-        arrivals.iter().all(|flow| flow.lost().is_empty() && flow.sent > u64::from(*rate) * 9 / 10)
-    };
-    let rates = successors(Some(2000), |rate| Some(rate + rate / 4));
-    // Another program may have had the cores for a moment.
-    let most = rates.take_while(|rate| passes(rate) || passes(rate)).last().expect("a rate");
-
+    let rate = rate(&sites);
     let connections = count(&sites.show(0, "connections"));
     let nonces = Nonces::watch(&sites);
-    let flows = both_ways(&sites, Duration::from_secs(2) / most);
+    let flows = both_ways(&sites, Duration::from_secs(1) / rate);
     for host in [0, 1, 0, 1] {
         hand_over(&mut sites, host);
         streams.iter_mut().for_each(speak);
     }
-    flows.map(Paced::stop).iter().for_each(check);
+    flows.map(finish).iter().for_each(check);
     nonces.check();
     assert_eq!(count(&sites.show(0, "connections")), connections);
-    println!(
-        "figure: {connections} connections, {} packets a second each way, of {most}",
-        most / 2
-    );
+    println!("figure: {connections} connections, {rate} packets a second each way");
 }
 
 /// Two hosts with a container each, and keys.
@@ -318,7 +329,7 @@ fn connections_to_a_service_go_on() {
     tell(format!("{before} connections"), &report);
     assert_eq!(count(&world.show("connections")), before);
     streams.iter_mut().for_each(speak);
-    check(&flow.stop());
+    check(&finish(flow));
 }
 
 /// What can't be taken over is opened anew, and named.
@@ -334,7 +345,7 @@ fn what_is_begun_anew_is_named() {
     let report = world.upgrade(&[]).unwrap();
     let anew = report["anew"].as_array().unwrap();
     assert!(anew.len() == 1 && anew[0].as_str().unwrap().contains("`x`"), "{anew:?}");
-    check(&flow.stop());
+    check(&finish(flow));
     eventually("it is served again", PATIENCE, || {
         world.answers("x", "a", Family::V4).then_some(())
     });
@@ -371,6 +382,11 @@ fn services(port: u16) -> impl Iterator<Item = SocketAddr> {
 /// All connections, of what `show` says of them.
 fn count(shown: &Value) -> u64 {
     shown["omitted"].as_u64().unwrap() + shown["connections"].as_array().unwrap().len() as u64
+}
+
+/// Stops a flow once it has sent enough for [`check`].
+fn finish(flow: Paced) -> Arrivals {
+    flow.stop_after(1000)
 }
 
 /// Nothing is lost, and nothing has overtaken.
