@@ -4,7 +4,8 @@
 //! nobody should send are made by [`hostile`].
 //!
 //! The tests need root and the binary: `cargo build --workspace`, or another one named by the
-//! environment variable `HEDDLE`. Those of all processes take turns, since they share the CPU.
+//! environment variable `HEDDLE`. Under `cargo test` they run one at a time ([`Turn`]); under nextest,
+//! `.config/nextest.toml` says which may run concurrently.
 #![forbid(unsafe_code)]
 
 mod api;
@@ -124,7 +125,8 @@ pub fn eventually<T>(what: &str, within: Duration, mut answer: impl FnMut() -> O
     }
 }
 
-/// The right to use the CPU: held by one test at a time, also among processes.
+/// A lock, also between processes, that serialises tests under `cargo test`. Tests under nextest share it, because
+/// nextest schedules them.
 #[derive(Debug)]
 pub struct Turn {
     /// Closing it gives the turn to the next.
@@ -139,7 +141,9 @@ impl Turn {
     pub fn take() -> Self {
         let path = std::env::temp_dir().join("heddle-tests.lock");
         let lock = File::create(&path).expect("a file in the directory for temporary ones");
-        lock.lock().expect("a file system with locks");
+        let is_scheduled = std::env::var_os("NEXTEST").is_some();
+        let locked = if is_scheduled { lock.lock_shared() } else { lock.lock() };
+        locked.expect("a file system with locks");
         Self { _lock: lock }
     }
 }
