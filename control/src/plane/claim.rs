@@ -161,7 +161,7 @@ mod tests {
         let port =
             "[[port]]\nnetwork = \"n\"\nname = \"p\"\nkind = \"device\"\ndevice = \"eth1\"\n";
         let underlay = format!(
-            "{}vni = 67\n[[service]]\nname = \"s\"\nnetwork = \"n\"\n\
+            "{}vni = 67\n[[service]]\nname = \"s\"\nnetwork = \"n\"\nvip = \"10.0.9.2\"\n\
              ports = [{{ target = 80, published = 8080 }}]\n\
              [encryption]\nudp_encap = \"never\"\n[underlay]\ndevice = \"eth0\"\n",
             bridge.replace("bridge", "overlay")
