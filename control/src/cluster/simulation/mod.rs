@@ -172,7 +172,10 @@ fn history(seed: u64) -> History {
 }
 
 /// The seeds from the first up to, but without, the last one that `HEDDLE_SEEDS` names, as in `67..68`; or else so many.
+/// With `HEDDLE_FEW_SEEDS` set, it is a fifth of them.
 pub(super) fn seeds(count: u64) -> Range<u64> {
+    let is_short = std::env::var_os("HEDDLE_FEW_SEEDS").is_some();
+    let count = if is_short { count.div_ceil(5) } else { count };
     let Ok(text) = std::env::var("HEDDLE_SEEDS") else { return 0..count };
     let (first, end) = text.split_once("..").expect("HEDDLE_SEEDS is FIRST..END");
     first.parse().unwrap()..end.parse().unwrap()
