@@ -13,7 +13,7 @@ use vm::script::{self, Outcome};
 
 use super::shell::Shell;
 use super::wire::{self, Wire};
-use super::{Machine, heddle};
+use super::{Machine, Nic, heddle};
 
 pub(super) const AGENT: &str = env!("CARGO_BIN_EXE_vm-agent");
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
@@ -68,6 +68,11 @@ impl Guest {
         self.host().run(&format!(
             "uname -r; dmesg -c >/dev/null; modprobe --all {driver} virtio_net; ip netns add container"
         ));
+        if self.machine.nic == Nic::Igb {
+            // QEMU's igb turns a `UDP_SEGMENT` batch into IP fragments of one large datagram.
+            self.host()
+                .run("for nic in eth0 eth1; do ethtool -K $nic tx-udp-segmentation off; done");
+        }
         self.namespace("container").run("ip link set lo up; vm-agent echo &");
     }
 
