@@ -45,7 +45,7 @@ mod full {
             bridge_two_ports, ipip_device, esp_udp_sockets;
         newest_virtio_iommu(Newest, VirtioIommu, Two): parent, restarts, jumbo_published;
         newest_virtio_fixed_offloads(Newest, VirtioFixedOffloads, Two):
-            overlay_udp, overlay_af_xdp, service_added, ipv6_published, parent;
+            overlay_udp, overlay_af_xdp, ipv6_overlay_af_xdp, published_waits, parent;
         newest_virtio_spare_queues(Newest, VirtioSpareQueues, Two):
             published, parent_af_xdp, one_queue_two_workers, queue_count_changes;
         newest_e1000e(Newest, E1000e, Two): service_added, parent;
@@ -62,6 +62,6 @@ mod full {
             overlay, parent, restarts, jumbo_parent, vlan_parent, queue_count_changes;
         linux_6_1_virtio(Linux6_1, Virtio, Two):
             service_added, overlay_udp, parent_af_xdp, restarts, ipv6_published, bond_active_backup,
-            esp_in_udp;
+            jumbo_published_waits, esp_in_udp;
     }
 }

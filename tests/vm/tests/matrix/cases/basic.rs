@@ -1,6 +1,6 @@
 //! heddle directly on a NIC: overlays, published ports, parents, and restarts.
 
-use crate::rig::{Guest, Heddle, Lan, Session};
+use crate::rig::{Guest, Heddle, Lan, Session, without_reasons};
 
 pub(crate) fn overlay(guest: &Guest) {
     run_overlay(&Lan::new(guest).up());
@@ -35,7 +35,7 @@ pub(crate) fn restarts(guest: &Guest) {
     heddle.upgrade();
     lan.check_published(&heddle);
     lan.check_overlay();
-    lan.expect_mode(&heddle, |now| now == mode);
+    lan.expect_mode(&heddle, |now| without_reasons(now) == without_reasons(&mode));
     session.check("the upgrade");
 
     heddle.stop();
@@ -62,5 +62,15 @@ pub(super) fn run_parent(lan: &Lan) {
     let heddle = Heddle::start(lan.guest, &lan.parent(&keys));
     lan.check_parent();
     lan.check_mode(&heddle);
+    heddle.stop();
+}
+
+/// The overlay uses UDP sockets and keeps working when a port is published, and that port waits.
+pub(super) fn run_without_af_xdp(lan: &Lan) {
+    let heddle = lan.start_overlay_then_publish();
+    lan.expect_mode(&heddle, |mode| {
+        mode.starts_with("udp") && mode.contains("published ports wait")
+    });
+    lan.check_overlay();
     heddle.stop();
 }

@@ -1,5 +1,6 @@
 //! Underlays on a virtual device, `upper`, that is stacked on the NIC.
 
+use super::basic::run_without_af_xdp;
 use crate::rig::{Guest, Heddle, Lan};
 
 const UPPER_MAC: &str = "02:00:00:00:00:0c";
@@ -102,14 +103,4 @@ fn start_af_xdp<'a>(lan: &Lan<'a>) -> Heddle<'a> {
     let heddle = lan.start_overlay_then_publish();
     lan.expect_mode(&heddle, |mode| mode.starts_with("af_xdp"));
     heddle
-}
-
-/// The overlay uses UDP sockets and keeps working when a port is published, and that port waits.
-fn run_without_af_xdp(lan: &Lan) {
-    let heddle = lan.start_overlay_then_publish();
-    lan.expect_mode(&heddle, |mode| {
-        mode.starts_with("udp") && mode.contains("published ports wait")
-    });
-    lan.check_overlay();
-    heddle.stop();
 }

@@ -1,6 +1,6 @@
 //! The basic cases with an explicit I/O mode, IPv6, jumbo frames or VLAN tags.
 
-use super::basic::{run_overlay, run_parent, run_published};
+use super::basic::{run_overlay, run_parent, run_published, run_without_af_xdp};
 use crate::rig::{Family, Guest, Heddle, Lan};
 
 pub(crate) fn overlay_udp(guest: &Guest) {
@@ -17,6 +17,10 @@ pub(crate) fn parent_af_xdp(guest: &Guest) {
 
 pub(crate) fn ipv6_published(guest: &Guest) {
     run_published(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
+}
+
+pub(crate) fn ipv6_overlay_af_xdp(guest: &Guest) {
+    run_overlay(&Lan { family: Family::V6, io: Some("af_xdp"), ..Lan::new(guest) }.up());
 }
 
 pub(crate) fn ipv6_parent(guest: &Guest) {
@@ -39,6 +43,16 @@ pub(crate) fn service_added(guest: &Guest) {
     lan.check_overlay();
     lan.check_mode(&heddle);
     heddle.stop();
+}
+
+/// AF_XDP can't receive the merged frames of a NIC whose hardware GRO is fixed on.
+pub(crate) fn published_waits(guest: &Guest) {
+    run_without_af_xdp(&Lan::new(guest).up());
+}
+
+/// AF_XDP can't receive frames larger than a page before Linux 6.6.
+pub(crate) fn jumbo_published_waits(guest: &Guest) {
+    run_without_af_xdp(&Lan { mtu: 9000, ..Lan::new(guest) }.up());
 }
 
 /// The container is in VLAN 100, and the host stays reachable without a tag.

@@ -3,11 +3,12 @@
 use std::cell::RefCell;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
+use std::net::Shutdown;
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use vm::script::{self, Outcome};
 
@@ -18,6 +19,7 @@ use super::{Machine, Nic, heddle};
 pub(super) const AGENT: &str = env!("CARGO_BIN_EXE_vm-agent");
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const LOGS: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/vm");
+const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// `tsc=reliable` and `no_timer_check` keep a busy machine from failing the kernel's clock checks.
 const KERNEL_ARGUMENTS: &str = "console=ttyS0 loglevel=5 panic=-1 mitigations=off tsc=reliable \
@@ -35,26 +37,36 @@ pub(crate) struct Guest {
 }
 
 impl Guest {
+    /// A boot on an overloaded machine occasionally hangs. heddle does not run yet at that point,
+    /// so another attempt hides no defect of it.
     pub(super) fn boot(machine: Machine) -> Self {
         fs::create_dir_all(LOGS).unwrap();
         let directory = tempfile::tempdir_in(LOGS).unwrap();
         pack(machine, directory.path());
+        for _ in 0..3 {
+            let guest = Self::spawn(machine, directory.path());
+            match guest.receive(BOOT_TIMEOUT) {
+                Ok(_) => return guest,
+                Err(error) => io::stderr().write_all(error.as_bytes()).unwrap(),
+            }
+        }
+        panic!("the guest does not boot");
+    }
+
+    fn spawn(machine: Machine, directory: &Path) -> Self {
         let wire = Wire::create();
         let (agent, agent_in_qemu) = UnixStream::pair().unwrap();
         let (monitor, monitor_in_qemu) = UnixStream::pair().unwrap();
-        agent.set_read_timeout(Some(2 * script::TIMEOUT)).unwrap();
-        let console = directory.path().join("console");
+        let console = directory.join("console");
         let qemu = qemu(machine)
-            .current_dir(&directory)
+            .current_dir(directory)
             .stdin(OwnedFd::from(agent_in_qemu))
             .stdout(OwnedFd::from(monitor_in_qemu))
             .stderr(File::options().create(true).append(true).open(&console).unwrap())
             .spawn()
             .expect("QEMU is missing: run the tests by tests/vm/run");
         let (agent, console) = (RefCell::new(BufReader::new(agent)), File::open(console).unwrap());
-        let guest = Self { machine, wire, qemu, agent, monitor, console, transcript: None };
-        guest.receive();
-        guest
+        Self { machine, wire, qemu, agent, monitor, console, transcript: None }
     }
 
     /// Starts the transcript of a test, and resets the NICs by reloading their drivers.
@@ -128,7 +140,8 @@ impl Guest {
         let request = serde_json::to_string(script).unwrap() + "\n";
         // If the guest has ended, `receive` reports it.
         self.agent.borrow().get_ref().write_all(request.as_bytes()).ok();
-        serde_json::from_str(&self.receive()).unwrap()
+        let reply = self.receive(2 * script::TIMEOUT).unwrap_or_else(|error| panic!("{error}"));
+        serde_json::from_str(&reply).unwrap()
     }
 
     pub(super) fn record(&self, text: &str) {
@@ -137,15 +150,17 @@ impl Guest {
         }
     }
 
-    fn receive(&self) -> String {
-        let mut line = String::new();
-        let result = self.agent.borrow_mut().read_line(&mut line);
-        if !line.ends_with('\n') {
-            self.agent.borrow().get_ref().shutdown(std::net::Shutdown::Both).ok();
-            let console = io::read_to_string(&self.console).unwrap_or_default();
-            panic!("the guest does not respond ({result:?}); its console:\n{console}");
+    /// Reads a line from the agent. An error includes the console's output and ends the connection.
+    fn receive(&self, timeout: Duration) -> Result<String, String> {
+        let (mut agent, mut line) = (self.agent.borrow_mut(), String::new());
+        agent.get_ref().set_read_timeout(Some(timeout)).unwrap();
+        let result = agent.read_line(&mut line);
+        if line.ends_with('\n') {
+            return Ok(line);
         }
-        line
+        agent.get_ref().shutdown(Shutdown::Both).ok();
+        let console = io::read_to_string(&self.console).unwrap_or_default();
+        Err(format!("the guest does not respond ({result:?}); its console:\n{console}"))
     }
 }
 

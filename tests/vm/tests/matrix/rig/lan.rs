@@ -239,10 +239,13 @@ impl<'a> Lan<'a> {
     }
 }
 
-/// A reason in parentheses may mention zero-copy too, so only the text before it counts.
+/// The text of a mode before its first reason, which is in parentheses.
+pub(crate) fn without_reasons(mode: &str) -> &str {
+    mode.split(" (").next().unwrap_or_default()
+}
+
 fn is_zero_copy(mode: &str) -> bool {
-    let before_reason = mode.split('(').next().unwrap_or_default();
-    before_reason.contains("af_xdp") && before_reason.contains("zero-copy")
+    mode.starts_with("af_xdp") && without_reasons(mode).contains("zero-copy")
 }
 
 fn require(mode: String, is_expected: impl Fn(&str) -> bool) -> Result<String, String> {
