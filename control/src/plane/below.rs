@@ -44,8 +44,7 @@ impl Port {
 
     /// Whether what comes for endpoints from outside comes by this port.
     pub fn masquerades(&self) -> bool {
-        self.driven().is_some_and(Drive::takes_ports)
-            && matches!(&self.wish, Wish::Underlay { tunnels, .. } if tunnels.masquerades)
+        self.is_raw() && matches!(&self.wish, Wish::Underlay { tunnels, .. } if tunnels.masquerades)
     }
 
     /// What the XDP program of the device did with frames since it was first attached, which an

@@ -96,8 +96,7 @@ impl Port {
         };
         let Some(claim) = self.wish.claim().filter(Claim::publishes) else { return };
         let Ok(home) = self.home(plane) else { return };
-        if let Err(error) = drive::check_xdp(&self.task(plane, &home, link, claim), &Why::Published)
-        {
+        if let Err(error) = drive::check_xdp(&self.task(plane, &home, link, claim)) {
             self.refuse(&error);
         }
     }
@@ -135,13 +134,7 @@ impl Port {
 
     /// Whether published ports wait for that.
     pub(super) fn waits_for_xdp(&self) -> bool {
-        match self.driven() {
-            Some(Drive::Udp { refused, .. }) => refused.is_some(),
-            Some(drive) => {
-                !drive.takes_ports() && self.wish.claim().is_some_and(|claim| claim.publishes())
-            }
-            None => false,
-        }
+        matches!(self.driven(), Some(Drive::Udp { refused: Some(_), .. }))
     }
 
     /// Notes that it goes on by UDP sockets.

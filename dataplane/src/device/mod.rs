@@ -9,4 +9,5 @@ pub mod ethtool;
 pub mod icmp;
 pub mod netlink;
 pub mod netns;
+pub mod sysfs;
 pub mod xdp;

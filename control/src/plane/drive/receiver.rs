@@ -1,8 +1,6 @@
 //! A device with an XDP program and AF_XDP sockets: its state when they were opened, and the
 //! changes that require opening them again.
 
-use std::fmt;
-
 use dataplane::device::ethtool::{self, Queues};
 use dataplane::device::netlink::Link;
 use dataplane::device::netns::Netns;
@@ -19,23 +17,19 @@ pub struct Receiver {
     /// The port's own device or a lower one, as it was when the sockets were bound.
     pub(super) link: Link,
     /// The tag that the port's frames have on it.
-    pub(super) vlan: Option<Vid>,
+    vlan: Option<Vid>,
     /// Its queues then.
     queues: Queues,
     /// Whether frames may span several buffers.
     multi_buffer: bool,
     /// Why hardware is not in driver mode with zero-copy.
-    refusal: Option<String>,
-    /// Why TCP from outside is left to the kernel, if it is: the device merges it.
-    pub(super) merges: Option<String>,
-    /// Whether there are published ports.
-    publishes: bool,
+    pub(super) refusal: Option<String>,
 }
 
 impl Receiver {
     pub(super) fn new(link: Link, vlan: Option<Vid>) -> Self {
-        let (queues, refusal, merges) = (Queues { receive: 0, send: 0 }, None, None);
-        Self { link, vlan, queues, multi_buffer: false, refusal, merges, publishes: false }
+        let queues = Queues { receive: 0, send: 0 };
+        Self { link, vlan, queues, multi_buffer: false, refusal: None }
     }
 
     /// Records how its sockets are bound, and why not in a better way.
@@ -48,10 +42,8 @@ impl Receiver {
     /// # Errors
     ///
     /// [`DriveError::AnyStation`].
-    pub(super) fn rules(&mut self, claim: &Claim<'_>) -> Result<Option<Vec<Rule>>, DriveError> {
-        self.publishes = claim.publishes();
+    pub(super) fn rules(&self, claim: &Claim<'_>) -> Result<Option<Vec<Rule>>, DriveError> {
         let Some(mut rules) = claim.rules(&self.link.name)? else { return Ok(None) };
-        rules.retain(|rule| self.merges.is_none() || !matches!(rule, Rule::Ports { .. }));
         rules.extend(self.vlan.map(Rule::Vlan));
         Ok(Some(rules))
     }
@@ -72,19 +64,6 @@ impl Receiver {
     pub(super) fn is_outdated_by(&self, mtu: u32) -> bool {
         let outgrown = !self.multi_buffer && mtu > Binding::SINGLE_BUFFER_MTU;
         outgrown || (self.refusal.is_some() && mtu < self.link.mtu)
-    }
-}
-
-/// The text behind the mode in `show ports`.
-impl fmt::Display for Receiver {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(refusal) = &self.refusal {
-            write!(f, " ({refusal})")?;
-        }
-        match self.merges.as_ref().filter(|_| self.publishes) {
-            Some(reason) => write!(f, ", published ports wait: {reason}"),
-            None => Ok(()),
-        }
     }
 }
 

@@ -3,13 +3,13 @@
 
 use std::sync::Arc;
 
-use dataplane::device::ethtool::{MERGING, TAG_STRIPPING};
+use dataplane::device::ethtool::{MERGING, Queues, TAG_STRIPPING};
 use dataplane::device::netlink::{Link, Netlink};
+use dataplane::device::sysfs;
 use dataplane::device::xdp::{self, Left};
 use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::Frames;
 use dataplane::port::af_xdp::{AfXdp, Binding, Mode};
-use dataplane::wire::vlan::Vid;
 
 use super::bind::{Binder, Bound};
 use super::program::{Attached, Request, set_rules};
@@ -26,7 +26,7 @@ use crate::plane::offloads;
 ///
 /// [`DriveError`]; nothing stays open.
 pub(in crate::plane) fn open_xdp(task: &Task<'_>, why: Why) -> Result<Opened, DriveError> {
-    let Receivers { devices, is_lower } = Receivers::of(task, &why)?;
+    let Receivers { devices, is_lower } = Receivers::of(task)?;
     let packet = |frames, count| -> Result<Vec<Queue>, DriveError> {
         let sockets = packet_sockets(task, frames, count)?;
         Ok(sockets.into_iter().map(|socket| Queue::new(task.port, socket)).collect())
@@ -64,8 +64,8 @@ pub(in crate::plane) fn open_xdp(task: &Task<'_>, why: Why) -> Result<Opened, Dr
 /// # Errors
 ///
 /// [`DriveError`] with the reason.
-pub(in crate::plane) fn check_xdp(task: &Task<'_>, why: &Why) -> Result<(), DriveError> {
-    Receivers::of(task, why).map(drop)
+pub(in crate::plane) fn check_xdp(task: &Task<'_>) -> Result<(), DriveError> {
+    Receivers::of(task).map(drop)
 }
 
 /// Removes the program that an earlier process has left on a device which sockets are to serve:
@@ -88,7 +88,7 @@ pub(super) struct Receivers {
 }
 
 impl Receivers {
-    pub(super) fn of(task: &Task<'_>, why: &Why) -> Result<Self, DriveError> {
+    pub(super) fn of(task: &Task<'_>) -> Result<Self, DriveError> {
         let (link, made) = (task.link, task.made);
         // A veth that heddle has made has no lower devices, and no fixed offloads.
         let links =
@@ -101,38 +101,35 @@ impl Receivers {
             }
             Stack::Lower { devices, vlan } => (devices, vlan, true),
         };
-        let devices = links.into_iter().map(|link| examine(task, link, vlan, why));
-        Ok(Self { devices: devices.collect::<Result<_, _>>()?, is_lower })
+        if !made {
+            links.iter().try_for_each(|link| check_device(task, link))?;
+        }
+        let devices = links.into_iter().map(|link| Receiver::new(link, vlan)).collect();
+        Ok(Self { devices, is_lower })
     }
 }
 
-fn examine(
-    task: &Task<'_>,
-    link: Link,
-    vlan: Option<Vid>,
-    why: &Why,
-) -> Result<Receiver, DriveError> {
-    let mut receiver = Receiver::new(link, vlan);
-    if task.made {
-        return Ok(receiver);
-    }
-    let link = &receiver.link;
+/// Checks that a device is free, and that its offloads can be turned off.
+fn check_device(task: &Task<'_>, link: &Link) -> Result<(), DriveError> {
+    let device = link.name.clone();
     if task.backstage.bindings().is_in_use(task.netns.identity()?, link.index) {
-        return Err(DriveError::Shared(link.name.clone()));
+        return Err(DriveError::Shared(device));
     }
     let fixed = |names| task.netns.run(|| offloads::fixed_on(link, names))?;
     if fixed(&TAG_STRIPPING)?.is_some() {
-        return Err(DriveError::Tags(link.name.clone()));
+        return Err(DriveError::Tags(device));
     }
-    if let Some(feature) = fixed(&MERGING)? {
-        let error = DriveError::Merges { device: link.name.clone(), feature };
-        // Only TCP is merged, so tunnels work.
-        if *why != Why::Asked || !matches!(task.claim, Claim::Tunnels(..)) {
-            return Err(error);
-        }
-        receiver.merges = Some(error.to_string());
-    }
-    Ok(receiver)
+    // Even where only tunnels are taken: attaching in skb mode would cause a kernel warning.
+    fixed(&MERGING)?.map_or(Ok(()), |feature| Err(DriveError::Merges { device, feature }))
+}
+
+/// How the queues of a device are spread if its own sockets transmit.
+fn direct_spread(task: &Task<'_>, link: &Link, counted: Queues) -> Result<Spread, DriveError> {
+    let is_hardware = link.kind.is_none();
+    let in_use = is_hardware.then(|| task.netns.run(|| sysfs::transmit_queues(&link.name)));
+    // Without sysfs, the first queue is the only one that is certain to transmit.
+    let send = in_use.transpose()?.map_or(counted.send, |count| count.unwrap_or(1));
+    Ok(Spread::direct(Queues { send, ..counted }, task.workers.len()))
 }
 
 /// Attaches the program to one device, and binds its queues. Of a lower device, `first` is the
@@ -159,8 +156,10 @@ fn open_device(
     let bindings: Vec<_> = Binding::ALL.into_iter().filter(allows).collect();
     // After attaching, which makes virtio-net use more queues.
     let bound = queues(task.netns, link).and_then(|counted| {
-        let workers = task.workers.len();
-        let spread = first.map_or(Spread::direct(counted, workers), |_| Spread { owners: workers });
+        let spread = match first {
+            Some(_) => Spread { owners: task.workers.len() },
+            None => direct_spread(task, link, counted)?,
+        };
         let fill = task.backstage.fill(counted.receive)?;
         let (queues, depth, first) = (counted.receive, fill.depth(), first.unwrap_or(0));
         let binder = Binder { task, link, queues, depth, spread, first };

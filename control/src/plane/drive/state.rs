@@ -141,12 +141,6 @@ impl Drive {
         })
     }
 
-    /// Whether AF_XDP takes TCP and UDP to the host's own address: for published ports, and the
-    /// replies to masqueraded connections.
-    pub(in crate::plane) fn takes_ports(&self) -> bool {
-        self.is_xdp() && self.receivers().all(|receiver| receiver.merges.is_none())
-    }
-
     /// Lets the device go: nothing of heddle's stays on it, and queues that workers still have get nothing more.
     ///
     /// # Errors
@@ -240,7 +234,8 @@ impl Drive {
     fn fmt_mode(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self::Xdp { program, mode, receiver, .. } = self else { return Ok(()) };
         program.iter().try_for_each(|(_, runs)| write!(f, "{runs} mode, "))?;
-        write!(f, "{mode}{receiver}")
+        write!(f, "{mode}")?;
+        receiver.refusal.iter().try_for_each(|refusal| write!(f, " ({refusal})"))
     }
 }
 

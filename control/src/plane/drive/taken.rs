@@ -66,8 +66,7 @@ fn take_over_xdp(
     task: &Task<'_>,
     inherited: Vec<Queue<OwnedFd>>,
 ) -> Result<Option<Opened>, DriveError> {
-    let expected = if task.claim.requires_xdp() { Why::Asked } else { Why::Hardware };
-    let Receivers { devices, is_lower } = Receivers::of(task, &expected)?;
+    let Receivers { devices, is_lower } = Receivers::of(task)?;
     let mut workers: Vec<_> = inherited.into_iter().map(Remaining::from).collect();
     let spread = Spread { owners: workers.len() };
     let mut sockets = spread::Sockets::default();
