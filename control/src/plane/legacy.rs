@@ -21,6 +21,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use super::drive::Drive;
 use super::packets::{self, Packets};
 use super::port::{Device, Port, PortError};
 use super::reserved::Reservation;
@@ -70,9 +71,9 @@ struct Given {
     /// worker from `queues`; it ignores this field and opens the port again.
     #[serde(default)]
     xdp_queues: Vec<Queue<File>>,
-    /// Why `auto` uses sockets on hardware.
+    /// For each device, why it is not driven in a better mode.
     #[serde(default)]
-    reason: Option<String>,
+    refusals: Vec<Option<String>>,
 }
 
 /// A worker's queue of a port.
@@ -301,12 +302,9 @@ impl Given {
         let (place, wish) = (port.wish.place()?, format!("{:?}", port.wish));
         let (queues, xdp_queues) =
             if port.is_raw() { (Vec::new(), queues) } else { (queues, Vec::new()) };
-        let reason = match &port.device {
-            Device::Driven { drive, .. } => drive.why().fallback().map(str::to_owned),
-            _ => None,
-        };
+        let refusals = port.driven().map(Drive::refusals).unwrap_or_default();
         let name = port.name().to_owned();
-        Some(Self { name, place, wish, driven, link, is_sealed, queues, xdp_queues, reason })
+        Some(Self { name, place, wish, driven, link, is_sealed, queues, xdp_queues, refusals })
     }
 }
 
@@ -343,9 +341,10 @@ impl Inherited {
         self.given.is_sealed
     }
 
-    /// Why the previous process used sockets on hardware, if it says so.
-    pub(super) fn reason(&self) -> Option<&str> {
-        self.given.reason.as_deref()
+    /// Why the previous process did not drive the device with this number in a better mode.
+    pub(super) fn refusal(&self, device: usize) -> String {
+        const UNKNOWN: &str = "kept from before the upgrade; a restart chooses again";
+        self.given.refusals.get(device).cloned().flatten().unwrap_or_else(|| UNKNOWN.to_owned())
     }
 
     /// That it is not gone on with, for people.

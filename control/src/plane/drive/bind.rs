@@ -57,6 +57,8 @@ impl Binder<'_> {
         for &binding in bindings {
             let bound = if binding.carries(link.mtu) {
                 self.bind_all(|settings| AfXdp::open_bound(ledger, settings, binding))
+            } else if binding.mode == Mode::ZeroCopy {
+                Err(DriveError::NoJumboZeroCopy { device: link.name.clone(), mtu: link.mtu })
             } else {
                 Err(too_long())
             };

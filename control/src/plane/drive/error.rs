@@ -87,8 +87,16 @@ pub enum DriveError {
         /// What the kernel said.
         source: Errno,
     },
+    /// The driver has no zero-copy mode for frames of several buffers.
+    #[error("the driver of `{device}` has no zero-copy at MTU {mtu}")]
+    NoJumboZeroCopy {
+        /// Its name.
+        device: String,
+        /// Its MTU, in bytes.
+        mtu: u32,
+    },
     /// Long frames would be lost.
-    #[error("MTU {mtu} of `{device}` needs multi-buffer AF_XDP, which the kernel or driver lacks")]
+    #[error("MTU {mtu} of `{device}` needs multi-buffer AF_XDP, which this kernel lacks")]
     Mtu {
         /// Its name.
         device: String,

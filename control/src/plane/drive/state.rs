@@ -83,17 +83,6 @@ pub enum Why {
     Stations,
 }
 
-impl Why {
-    /// Why `auto` has fallen back to sockets on hardware, if it has.
-    pub(in crate::plane) fn fallback(&self) -> Option<&str> {
-        match self {
-            Self::Copies => Some(COPIES),
-            Self::NoXdp(reason) => Some(reason),
-            _ => None,
-        }
-    }
-}
-
 const COPIES: &str = "the driver would copy for AF_XDP";
 
 impl Drive {
@@ -109,6 +98,17 @@ impl Drive {
         | Self::Xdp { why, .. }
         | Self::Lower { why, .. }) = self;
         why
+    }
+
+    /// For each of its [parts](Self::parts), why hardware is not driven in a better mode.
+    pub(in crate::plane) fn refusals(&self) -> Vec<Option<String>> {
+        let refusal = |part: &Self| match (part, part.why()) {
+            (Self::Xdp { receiver, .. }, _) => receiver.refusal.clone(),
+            (_, Why::Copies) => Some(COPIES.to_owned()),
+            (_, Why::NoXdp(reason)) => Some(reason.clone()),
+            _ => None,
+        };
+        self.parts().iter().map(refusal).collect()
     }
 
     /// Those of the lower devices, or else itself.

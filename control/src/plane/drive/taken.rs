@@ -25,9 +25,6 @@ use crate::plane::claim::Claim;
 use crate::plane::legacy::{Inherited, Queue};
 use crate::plane::offloads::TurnedOff;
 
-/// Why a mode that would not be chosen now is in use.
-const KEPT: &str = "kept from before the upgrade; a restart chooses again";
-
 /// Goes on with a device's sockets. `None` if it is to be driven otherwise now, or not all are there.
 ///
 /// # Errors
@@ -38,11 +35,11 @@ pub(in crate::plane) fn take_over(
     inherited: Inherited,
 ) -> Result<Option<Opened>, DriveError> {
     if inherited.is_by_xdp() {
-        return take_over_xdp(task, inherited.queues);
+        return take_over_xdp(task, inherited);
     }
     // Sockets work, and replacing them would lose packets.
     let why = match choose(&task.claim, task.link, || Ok(true))? {
-        (By::Xdp, Why::Hardware) => Why::NoXdp(inherited.reason().unwrap_or(KEPT).to_owned()),
+        (By::Xdp, Why::Hardware) => Why::NoXdp(inherited.refusal(0)),
         (By::Xdp, _) => return Ok(None),
         (By::Sockets, why) => why,
     };
@@ -62,12 +59,9 @@ pub(in crate::plane) fn take_over(
 
 /// The same with AF_XDP sockets. Each worker has its own in the order of [`Spread::places`]. Which
 /// queue a socket is bound to follows from the devices' queues, so these must be unchanged.
-fn take_over_xdp(
-    task: &Task<'_>,
-    inherited: Vec<Queue<OwnedFd>>,
-) -> Result<Option<Opened>, DriveError> {
+fn take_over_xdp(task: &Task<'_>, mut inherited: Inherited) -> Result<Option<Opened>, DriveError> {
     let Receivers { devices, is_lower } = Receivers::of(task)?;
-    let mut workers: Vec<_> = inherited.into_iter().map(Remaining::from).collect();
+    let mut workers: Vec<_> = inherited.queues.drain(..).map(Remaining::from).collect();
     let spread = Spread { owners: workers.len() };
     let mut sockets = spread::Sockets::default();
     if is_lower {
@@ -97,7 +91,7 @@ fn take_over_xdp(
         _ => return Ok(None),
     };
     let netns = task.netns.identity()?;
-    let drives = parts.into_iter().map(|(mut receiver, counted, range)| {
+    let drives = parts.into_iter().enumerate().map(|(device, (mut receiver, counted, range))| {
         let queues = &sockets.queues[range];
         for (number, queue) in (0..).zip(queues) {
             let at = settings(task, &receiver.link, number, 0).queue;
@@ -105,7 +99,7 @@ fn take_over_xdp(
         }
         let binding = queues[0].binding();
         let copies = receiver.link.kind.is_none() && binding.mode == Mode::Copy;
-        receiver.opened(counted, binding, copies.then(|| KEPT.to_owned()));
+        receiver.opened(counted, binding, copies.then(|| inherited.refusal(device)));
         Drive::Xdp {
             program: None,
             mode: binding.mode,

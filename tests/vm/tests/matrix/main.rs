@@ -45,7 +45,9 @@ mod full {
             bridge_two_ports, ipip_device, esp_udp_sockets;
         newest_virtio_iommu(Newest, VirtioIommu, Two): parent, restarts, jumbo_published;
         newest_virtio_fixed_offloads(Newest, VirtioFixedOffloads, Two):
-            overlay_udp, overlay_af_xdp, ipv6_overlay_af_xdp, published_waits, parent;
+            overlay_udp, published_waits, parent;
+        newest_virtio_fixed_checksums(Newest, VirtioFixedChecksums, Two):
+            overlay_af_xdp, ipv6_overlay_af_xdp, service_added;
         newest_virtio_spare_queues(Newest, VirtioSpareQueues, Two):
             published, parent_af_xdp, one_queue_two_workers, queue_count_changes;
         newest_e1000e(Newest, E1000e, Two): service_added, parent;

@@ -1,6 +1,6 @@
 //! heddle directly on a NIC: overlays, published ports, parents, and restarts.
 
-use crate::rig::{Guest, Heddle, Lan, Session, without_reasons};
+use crate::rig::{Guest, Heddle, Lan, Session};
 
 pub(crate) fn overlay(guest: &Guest) {
     run_overlay(&Lan::new(guest).up());
@@ -35,7 +35,7 @@ pub(crate) fn restarts(guest: &Guest) {
     heddle.upgrade();
     lan.check_published(&heddle);
     lan.check_overlay();
-    lan.expect_mode(&heddle, |now| without_reasons(now) == without_reasons(&mode));
+    lan.expect_mode(&heddle, |now| now == mode);
     session.check("the upgrade");
 
     heddle.stop();

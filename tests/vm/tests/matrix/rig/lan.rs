@@ -240,7 +240,7 @@ impl<'a> Lan<'a> {
 }
 
 /// The text of a mode before its first reason, which is in parentheses.
-pub(crate) fn without_reasons(mode: &str) -> &str {
+fn without_reasons(mode: &str) -> &str {
     mode.split(" (").next().unwrap_or_default()
 }
 

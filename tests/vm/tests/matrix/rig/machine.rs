@@ -24,6 +24,8 @@ pub(crate) enum Nic {
     VirtioIommu,
     /// With `ctrl_guest_offloads=off` the guest can't turn receive offloads off.
     VirtioFixedOffloads,
+    /// The same without TSO: only unfinished checksums can't be turned off, so XDP runs in skb mode.
+    VirtioFixedChecksums,
     /// Four queues. The driver enables one per CPU, and the others when XDP is attached.
     VirtioSpareQueues,
     E1000e,
@@ -91,6 +93,10 @@ impl Nic {
             Self::Virtio => ("", 2),
             Self::VirtioIommu => (",disable-legacy=on,iommu_platform=on", 2),
             Self::VirtioFixedOffloads => (",ctrl_guest_offloads=off", 2),
+            Self::VirtioFixedChecksums => (
+                ",ctrl_guest_offloads=off,guest_tso4=off,guest_tso6=off,guest_ecn=off,guest_ufo=off",
+                2,
+            ),
             Self::VirtioSpareQueues => ("", 4),
         };
         (format!("virtio-net-pci,mq=on,vectors={}{options}", 2 * queues + 2), queues)

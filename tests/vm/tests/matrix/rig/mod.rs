@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 
 pub(crate) use guest::Guest;
 pub(crate) use heddle::Heddle;
-pub(crate) use lan::{Family, Lan, without_reasons};
+pub(crate) use lan::{Family, Lan};
 pub(crate) use machine::{Cpus, Kernel, Machine, Nic};
 pub(crate) use session::Session;
 
