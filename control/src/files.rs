@@ -1,4 +1,4 @@
-//! Files that must survive a crash.
+//! Atomic, crash-safe writes of private files (mode 0600).
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

@@ -1,4 +1,5 @@
-//! Programs of the host: which ports they have.
+//! The TCP and UDP ports that other processes on the host use, read from `/proc`. Published ports
+//! and SNAT ports must not collide with them.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -51,7 +52,8 @@ pub fn owner(protocol: u8, port: u16) -> Option<String> {
     Some(format!("{} (pid {})", name.trim(), process.file_name().to_string_lossy()))
 }
 
-/// Why the host can't do without these ports, if that is so: a program has one, or new connections may get one.
+/// Why heddle can't reserve these ports, if it can't: a process uses one, or they overlap the
+/// ephemeral port range.
 pub fn in_the_way(ports: RangeInclusive<u16>) -> Option<String> {
     const OWN: &str = "net/ipv4/ip_local_port_range";
     let range = fs::read_to_string(format!("/proc/sys/{OWN}")).unwrap_or_default();
@@ -62,7 +64,7 @@ pub fn in_the_way(ports: RangeInclusive<u16>) -> Option<String> {
     let socket = sockets().into_iter().find(|socket| ports.contains(&socket.port))?;
     let Socket { protocol, port, .. } = socket;
     let program = owner(protocol, port).unwrap_or_else(|| "a program".to_owned());
-    Some(format!("{program} has port {port}"))
+    Some(format!("{program} uses port {port}"))
 }
 
 fn sockets() -> Vec<Socket> {

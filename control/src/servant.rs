@@ -1,11 +1,11 @@
-//! Threads that do what control asks them for.
+//! A service thread: a named thread that handles requests from the control thread over a channel.
 
 use std::io;
 use std::thread::{Builder, JoinHandle};
 
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
-/// A running thread. Dropping it ends the thread, whose work is done when there are no more requests.
+/// A running thread with a request channel. Dropping it closes the channel and joins the thread.
 #[derive(Debug)]
 pub(crate) struct Servant<Request> {
     requests: Option<UnboundedSender<Request>>,

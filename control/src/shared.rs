@@ -1,15 +1,15 @@
-//! Ordered maps whose copies share what is the same in both: copying a large one costs nothing, and
-//! changing the copy what is near the change.
+//! A persistent (copy-on-write) ordered map. Cloning is O(1), and a change copies only the entries
+//! near it.
 //!
-//! So what is planned lies beside what is in force, and either can be dropped, however much there
-//! is of both.
+//! This lets a planned state coexist with the active one, and either can be dropped, however large
+//! they are.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Index;
 use std::sync::Arc;
 
-/// Entries of a chunk, at most.
+/// Maximum number of entries in a chunk.
 const MOST: usize = 128;
 
 /// A chunk of entries in the order of their keys.

@@ -1,9 +1,9 @@
-//! What must survive a crash: leases, the objects made at run time, and where devices are.
+//! Persistent state: address leases, objects created at run time, and the locations of devices.
 //!
-//! One `redb` file in the state directory. A write is one transaction, durable when the call
-//! returns, so that whatever was acknowledged is there after a crash at any moment, and of a
-//! write that was not acknowledged either all or nothing. Opening verifies every page: a file
-//! that something else altered is refused and never half believed.
+//! It is one `redb` file in the state directory. Each write is one transaction, durable when the
+//! call returns: an acknowledged write survives a crash at any moment, and an unacknowledged one is
+//! applied entirely or not at all. Opening verifies every page, so a file that was altered
+//! externally is rejected as a whole.
 
 use std::fs::{self, File};
 use std::net::IpAddr;
@@ -68,7 +68,7 @@ pub enum Error {
         source: std::io::Error,
     },
     /// Another process has the file open.
-    #[error("{}: another heddle uses it; give each its own [host] state directory", path.display())]
+    #[error("{}: in use by another heddle; give each its own [host] state directory", path.display())]
     InUse {
         /// The file.
         path: PathBuf,
@@ -82,7 +82,8 @@ pub enum Error {
         found: u64,
     },
     /// The file is not what heddle wrote.
-    #[error("{}: damaged ({detail}); restore it from a backup, or move it away to begin anew", path.display())]
+    #[error("{}: damaged ({detail}); restore it from a backup, or move it away to start with empty \
+         state", path.display())]
     Corrupt {
         /// The file.
         path: PathBuf,
@@ -270,7 +271,7 @@ impl Store {
             let (name, number) = entry.map_err(|e| self.failed(e))?;
             let (name, number) = (name.value().to_owned(), number.value());
             let vni = Vni::new(number).ok_or_else(|| {
-                self.corrupt(format!("the network {name:?} has the VNI {number}"))
+                self.corrupt(format!("the network {name:?} has the invalid VNI {number}"))
             })?;
             vnis.push((name, vni));
         }
@@ -384,7 +385,7 @@ impl Store {
     ) -> Result<Record, Error> {
         let address: IpAddr = address
             .parse()
-            .map_err(|_| self.corrupt(format!("a lease of {address:?}, which is no address")))?;
+            .map_err(|_| self.corrupt(format!("a lease has the invalid address {address:?}")))?;
         let rests_until = rests_until.map(Duration::from_nanos);
         let lease = Some(Lease { owner: owner.to_owned(), rests_until });
         Ok(Record { network: network.to_owned(), address, lease })
@@ -507,7 +508,7 @@ fn cannot_open(path: &Path, error: DatabaseError) -> Error {
             Error::Corrupt { path, detail: error.to_string() }
         }
         DatabaseError::UpgradeRequired(version) => {
-            Error::Corrupt { path, detail: format!("redb's own file format {version}") }
+            Error::Corrupt { path, detail: format!("unsupported redb file format {version}") }
         }
         error => Error::Storage { path, source: Box::new(error.into()) },
     }

@@ -1,8 +1,8 @@
-//! TLS 1.3 between hosts. Whose certificates are good is for those to say who want a connection.
+//! Mutual TLS 1.3 between hosts. The caller supplies the policy for which certificates to trust.
 //!
-//! That the other host has its certificate's private key is proven by its signature over the handshake
-//! (RFC 8446, 4.4.3), which is verified in any case. Sessions are never resumed, so that each connection has
-//! its own key exchange: X25519MLKEM768, where both know it.
+//! The peer's handshake signature (RFC 8446, 4.4.3), which proves that it holds the certificate's
+//! private key, is always verified. Sessions are never resumed, so each connection has its own key
+//! exchange: X25519MLKEM768 if both sides support it.
 
 use std::fmt::Debug;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -25,7 +25,7 @@ pub(crate) trait Trust: Debug + Send + Sync + 'static {
     -> Result<(), Error>;
 }
 
-/// This host's side of connections that carry one protocol (RFC 7301).
+/// This host's TLS configuration for one application protocol (ALPN, RFC 7301).
 #[derive(Clone)]
 pub(crate) struct Side {
     provider: Arc<CryptoProvider>,
@@ -33,7 +33,7 @@ pub(crate) struct Side {
     protocol: &'static [u8],
 }
 
-/// What this host shows of itself from now on.
+/// The certificate that this host presents in new connections.
 #[derive(Debug)]
 struct Shown(RwLock<Arc<CertifiedKey>>);
 

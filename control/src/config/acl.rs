@@ -1,5 +1,5 @@
-//! Access rules: `acl`, a list of sentences such as `deny tcp to any port 25`, of which the first one counts that a flow
-//! meets.
+//! Parser for access rules (`acl`), such as `deny tcp to any port 25`. The first rule that matches
+//! a flow wins.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -14,7 +14,7 @@ use super::fields::Fields;
 use super::report::{Kind, Problem};
 use super::values;
 
-/// Rules of one list.
+/// Maximum number of rules in one list.
 const MOST_RULES: usize = 10_000;
 
 /// One rule: what is `None` may be anything, and is not said.
@@ -32,7 +32,7 @@ pub struct Rule {
     pub ports: Option<RangeInclusive<u16>>,
 }
 
-/// Whom a rule is about.
+/// The source or destination that a rule matches.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Who {
     /// Everybody: that the word is there says who begins the flow.
@@ -47,28 +47,28 @@ pub enum Who {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum BadRule {
     /// It begins with another word.
-    #[error("a rule begins with `allow` or `deny`, not with `{0}`")]
+    #[error("a rule must begin with `allow` or `deny`, not `{0}`")]
     Verdict(String),
     /// Something follows that is not understood there.
     #[error("`{0}` is neither a protocol nor `from`, `to` or `port`")]
     Word(String),
     /// The same is said twice.
-    #[error("`{0}` is there twice")]
+    #[error("`{0}` appears twice")]
     Twice(&'static str),
     /// Nothing follows it.
-    #[error("nothing follows `{0}`")]
+    #[error("`{0}` needs a value")]
     Missing(&'static str),
     /// No address, prefix or name.
     #[error("`{0}` is neither an address, a prefix nor a name")]
     Who(String),
     /// A prefix that is somebody's address, too.
-    #[error("{0} has bits beyond its length; did you mean {1}?")]
+    #[error("{0} has host bits set; did you mean {1}?")]
     Prefix(IpNet, IpNet),
     /// No port, or no range of them.
     #[error("`{0}` is neither a port from 1 to 65535 nor a range such as 8000-8099")]
     Port(String),
     /// Ports of a protocol that has none.
-    #[error("`{0}` has no ports: they are of tcp, udp and sctp")]
+    #[error("`{0}` has no ports: `port` applies only to tcp, udp and sctp")]
     NoPorts(String),
 }
 
@@ -96,7 +96,7 @@ pub(super) fn read(fields: &mut Fields<'_>, of_endpoint: bool) -> Option<Vec<Rul
     let both = rules.iter().find(|(_, rule)| of_endpoint && has_both(rule));
     if let Some((path, rule)) = both {
         let expected = "`from` or `to`, since the endpoint itself is the other end";
-        let advice = "rules of a network have both";
+        let advice = "only a network's rules may have both";
         let problem =
             Problem::new(Kind::Conflict, path.clone(), rule.to_string(), expected, advice);
         fields.problem(problem);

@@ -1,7 +1,8 @@
-//! What exists so far, and whether one object more fits in: the checks between objects.
+//! Validation across objects: unique names, addresses, devices and published ports, and references
+//! that resolve. Used for the configuration file and for API requests.
 //!
-//! The file's objects are counted first, then those of the API, so that what clashes with the
-//! file is always the API's object.
+//! The file's objects are added first, so a conflict with the file is always reported against the
+//! API's object.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
@@ -25,19 +26,19 @@ use super::tunnels::Tunnels;
 use super::underlay::Underlay;
 use crate::model::{self, Step};
 
-/// Networks, ports, and services that one heddle has at most.
+/// Maximum number of networks, of ports, of services and of peers.
 pub const MOST_OBJECTS: usize = 65_000;
 
-/// Remotes that one heddle has at most.
+/// Maximum number of remotes.
 const MOST_REMOTES: usize = 1_000_000;
 
-/// Names that a name which is none of them is compared with.
+/// Maximum number of known names searched for a "did you mean" suggestion.
 const MOST_GUESSES: usize = 256;
 
-/// Where a device is: its namespace, `None` for heddle's own, and its name there.
+/// Identifies a device: its namespace (`None` for heddle's own) and its name there.
 type Place = (Option<Netns>, String);
 
-/// The objects that were accepted so far.
+/// Indexes the objects accepted so far, and validates each new object against them.
 #[derive(Debug, Clone, Default)]
 pub struct Census {
     /// `None` is a network that was refused: nothing can be said about its ports.
@@ -55,7 +56,7 @@ pub struct Census {
     taken: HashMap<String, Taken>,
 }
 
-/// The owners of addresses, as messages call them.
+/// The owner of each IP and MAC address in a network, as named in messages.
 #[derive(Debug, Clone, Default)]
 struct Taken {
     addresses: HashMap<IpAddr, Arc<str>>,
@@ -81,10 +82,10 @@ impl Census {
     pub fn add_peer(&mut self, peer: &Peer) -> Result<(), Vec<Problem>> {
         let mut problems = self.tunnels.clash_of_peer(peer);
         let taken = if self.ports.contains(&peer.name) {
-            Some(format!("a name other than port `{}` has", peer.name))
+            Some(format!("a name not used by port `{}`", peer.name))
         } else {
             let user = self.parents.user(&peer.name);
-            user.map(|network| format!("a name other than that of network `{network}`'s parent"))
+            user.map(|network| format!("a name not used by the parent of network `{network}`"))
         };
         problems.extend(taken.map(|expected| conflict("name", &peer.name, expected)));
         if !problems.is_empty() {
@@ -161,10 +162,10 @@ impl Census {
         } else if self.ports.len() >= MOST_OBJECTS {
             problems.push(full("ports"));
         } else if let Some(network) = self.parents.user(&port.name) {
-            let expected = format!("a name other than that of network `{network}`'s parent");
+            let expected = format!("a name not used by the parent of network `{network}`");
             problems.push(conflict("name", &port.name, expected));
         } else if let Some(what) = self.tunnels.named(&port.name) {
-            let expected = format!("a name other than that of {what}");
+            let expected = format!("a name not used by {what}");
             problems.push(conflict("name", &port.name, expected));
         }
         self.check_device(port, &mut problems);
@@ -279,7 +280,7 @@ impl Census {
         if network.driver != Driver::Overlay {
             let path = Path::default().key("network");
             let found = format!("`{}`, whose driver is \"{}\"", network.name, network.driver);
-            let expected = "an overlay network, which other hosts are on";
+            let expected = "an overlay network";
             return vec![Problem::new(Kind::Conflict, path, found, expected, "")];
         }
         let mut problems =
@@ -342,7 +343,7 @@ impl Census {
     fn clash_of_published(&self, service: &Service) -> Option<Problem> {
         let clash = entrances(service).find_map(|entrance| {
             let owner = self.published.get(&entrance)?;
-            Some((entrance, format!("a published port other than {owner} has")))
+            Some((entrance, format!("a published port not used by {owner}")))
         });
         let mut seen = HashSet::new();
         let again = entrances(service).find(|entrance| !seen.insert(*entrance));
@@ -396,9 +397,9 @@ impl Census {
     fn parent_is_port(&self, parent: &Parent) -> Option<Problem> {
         let device = &parent.device;
         let expected = if let Some(port) = self.devices.get(&(None, device.clone())) {
-            format!("a device that is not port `{port}`'s")
+            format!("a device not used by port `{port}`")
         } else if self.ports.contains(device) {
-            format!("a device that is not called like port `{device}`")
+            format!("a device whose name is not used by port `{device}`")
         } else if let Some(what) = self.tunnels.named(device) {
             format!("a device that is not {what}")
         } else {
@@ -413,7 +414,7 @@ impl Census {
         let (netns, name) = &place;
         let expected = if let Some(owner) = self.devices.get(&place) {
             let netns = netns.as_ref().map_or("heddle's namespace".to_owned(), Netns::to_string);
-            format!("a device other than port `{owner}` has in {netns}")
+            format!("a device not used by port `{owner}` in {netns}")
         } else if let Some(network) = self.parents.user(name).filter(|_| netns.is_none()) {
             format!("a device that is not the parent of network `{network}`")
         } else if self.tunnels.is_device(name) && netns.is_none() {
@@ -427,7 +428,7 @@ impl Census {
 
     fn clash_of_mac(&self, network: &str, mac: MacAddr) -> Option<Problem> {
         let owner = self.taken.get(network)?.macs.get(&mac)?;
-        let expected = format!("a MAC address other than {owner} has");
+        let expected = format!("a MAC address not used by {owner}");
         let path = Path::default().key("mac");
         Some(Problem::new(Kind::Conflict, path, mac.to_string(), expected, ""))
     }
@@ -447,7 +448,7 @@ impl Census {
             let expected = if own.insert(address.ip) {
                 self.misplaced(address, network)
             } else {
-                Some(format!("an address that this {what} has once"))
+                Some(format!("each address of this {what} listed once"))
             };
             let Some(expected) = expected else { continue };
             let path = if several { base.index(index) } else { base.clone() };
@@ -468,7 +469,7 @@ impl Census {
         };
         let length = subnet.prefix.prefix_len();
         if address.prefix_len.is_some_and(|given| given != length) {
-            return Some(format!("{ip}/{length}, as the subnet {} has it", subnet.prefix));
+            return Some(format!("{ip}/{length}, to match the subnet {}", subnet.prefix));
         }
         if Some(ip) == subnet.gateway {
             return Some("an address other than the gateway's".to_owned());
@@ -480,7 +481,7 @@ impl Census {
             return Some(format!("an address that is not reserved (for `{}`)", reserved.name));
         }
         let owner = self.taken.get(&network.name)?.addresses.get(&ip)?;
-        Some(format!("an address other than {owner} has"))
+        Some(format!("an address not used by {owner}"))
     }
 }
 

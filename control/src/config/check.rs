@@ -1,4 +1,4 @@
-//! `heddle check`: reads a configuration and says in words what it comes to.
+//! `heddle check`: validates a configuration file and prints a summary of what it would create.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -43,8 +43,10 @@ pub fn check(path: &Path) -> Result<Summary, Report> {
     let plan = Inventory::default().plan_over(&desired, &unseen(), Duration::ZERO);
     let plan = plan.map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        let expected = "networks with room for their ports, and packets that fit the underlay";
-        let advice = "give the network a larger subnet or ip_range, other addresses, or less mtu";
+        let expected =
+            "networks with enough addresses for their ports, and packets that fit the underlay";
+        let advice =
+            "give the network a larger subnet or ip_range, other addresses, or a smaller mtu";
         Report::whole(&file, Kind::Conflict, lines.join("; "), expected, advice)
     })?;
     Ok(Summary { file, config, model: plan.next.model().clone() })
@@ -55,7 +57,7 @@ impl fmt::Display for Summary {
         let Self { file, config, model } = self;
         let (networks, ports) = (config.networks.len(), config.ports.len());
         let (networks, ports) = (counted(networks, "network"), counted(ports, "port"));
-        writeln!(f, "{file} is good: {networks}, {ports}")?;
+        writeln!(f, "{file} is valid: {networks}, {ports}")?;
         show_host(f, &config.host)?;
         model
             .underlay
@@ -85,7 +87,8 @@ impl fmt::Display for Summary {
     }
 }
 
-/// Whom rules and mirrors name without anybody being called so, a sentence each: he may still come, or is misspelt.
+/// One warning for each name in an access rule or mirror that matches no object. The object may be
+/// created later, or the name may be misspelt.
 pub fn strangers(model: &Model) -> Vec<String> {
     let knows = |segment: SegmentId, name: &str| {
         model.resident(segment, &Place::Endpoint(name.to_owned())).is_some()
@@ -99,17 +102,23 @@ pub fn strangers(model: &Model) -> Vec<String> {
     for (segment, whose, acl) in networks.chain(endpoints) {
         let names: BTreeSet<&str> = acl.iter().flatten().flat_map(Rule::names).collect();
         sentences.extend(names.into_iter().filter(|name| !knows(segment, name)).map(|name| {
-            format!("nobody is called `{name}`: access rules of {whose} that name it are met by nobody yet")
+            format!(
+                "nothing is named `{name}`: access rules of {whose} that refer to it match nothing \
+                 yet"
+            )
         }));
     }
     for endpoint in model.endpoints.values() {
         let (name, Some(mirror)) = (&endpoint.spec.name, &endpoint.spec.mirror) else { continue };
         let port = &mirror.port;
         match model.endpoints.get(port) {
-            None => sentences.push(format!("no port is called `{port}`: {name} is not copied yet")),
+            None => {
+                sentences.push(format!("no port is named `{port}`: {name} is not mirrored yet"));
+            }
             Some(probe) if probe.spec.mirror.is_some() => {
-                sentences
-                    .push(format!("`{port}` is copied itself, so it gets no copies of {name}"));
+                sentences.push(format!(
+                    "`{port}` is itself mirrored, so it receives no mirrored packets of {name}"
+                ));
             }
             Some(_) => {}
         }
@@ -125,7 +134,7 @@ fn counted(count: usize, what: &str) -> String {
 fn show_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
     let name = host.name.as_deref().unwrap_or("(the kernel's host name)");
     let workers = match &host.workers {
-        Workers::Auto => "as many as there are cores for them".to_owned(),
+        Workers::Auto => "auto (chosen from the available cores)".to_owned(),
         Workers::Cores(cores) => format!("on cores {}", joined(cores)),
     };
     writeln!(f, "host {name}")?;
@@ -148,11 +157,11 @@ fn unseen() -> Link {
     Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() }
 }
 
-/// What heddle does on the host for endpoints that reach what is outside.
+/// Prints what egress NAT sets up on the host.
 fn show_way_out(f: &mut fmt::Formatter<'_>, outside: &Outside) -> fmt::Result {
     let Outside { device, subnets, .. } = outside;
-    writeln!(f, "\nway out by the device {device} ({}), as this host", joined(subnets))?;
-    writeln!(f, "  masquerading by the nftables table inet {device}; IP forwarding is turned on")
+    writeln!(f, "\negress NAT through device {device} ({})", joined(subnets))?;
+    writeln!(f, "  masquerading with nftables table inet {device}; IP forwarding will be enabled")
 }
 
 /// What leads to other hosts, and what they have.
@@ -166,7 +175,7 @@ fn show_underlay(
     write!(f, "\nunderlay {}, ", spec.device)?;
     match underlay.address {
         address if address.is_unspecified() => write!(f, "with the device's address, ")?,
-        address => write!(f, "as {address}, ")?,
+        address => write!(f, "address {address}, ")?,
     }
     match spec.mtu {
         Some(mtu) => write!(f, "mtu {mtu}")?,
@@ -176,9 +185,9 @@ fn show_underlay(
         // A kernel that cuts trains of datagrams writes them anyway.
         (true, _) | (_, Transport::Udp) => "",
         (false, Transport::AfXdp) => " without checksums",
-        (false, Transport::Auto) => ", without checksums if by af_xdp",
+        (false, Transport::Auto) => ", without checksums when using af_xdp",
     };
-    writeln!(f, ", driven by {}, VXLAN on port {}{checksum}", spec.io, spec.vxlan_port)?;
+    writeln!(f, ", io {}, VXLAN on port {}{checksum}", spec.io, spec.vxlan_port)?;
     let mut remotes: HashMap<_, usize> = HashMap::new();
     for remote in model.remotes.values() {
         *remotes.entry(remote.peer).or_default() += 1;
@@ -202,7 +211,7 @@ fn show_parent(
     uplink: &Uplink,
     networks: &HashMap<SegmentId, &str>,
 ) -> fmt::Result {
-    writeln!(f, "\nparent {}, mtu {}, driven by {}", uplink.device, uplink.mtu, uplink.io)?;
+    writeln!(f, "\nparent {}, mtu {}, io {}", uplink.device, uplink.mtu, uplink.io)?;
     let mut tagged = Vec::new();
     for (segment, tagging) in uplink.trunk.segments() {
         let name = networks.get(&segment).copied().unwrap_or("trunk only");
@@ -221,7 +230,7 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &model::Network) -> fmt::Re
     let network = &network.spec;
     let mut traits = vec![format!("mtu {}", network.mtu)];
     let flags = [
-        (network.internal, "internal: no way out"),
+        (network.internal, "internal: no external access"),
         (network.isolated, "isolated: endpoints reach only the gateway"),
         (!network.anti_spoof, "endpoints may send from any address"),
     ];
@@ -231,7 +240,9 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &model::Network) -> fmt::Re
         traits.insert(0, format!("vni {vni}{allocated}"));
         traits.extend(overlay.encrypted.then(|| "encrypted between hosts".to_owned()));
         let unknown = overlay.unknown_neighbor == UnknownNeighbor::Drop;
-        traits.extend(unknown.then(|| "requests for unknown neighbours are dropped".to_owned()));
+        traits.extend(
+            unknown.then(|| "ARP/ND requests for unknown neighbours are dropped".to_owned()),
+        );
     }
     writeln!(f, "network {} ({}), {}", network.name, place(network), traits.join("; "))?;
     if network.subnets.is_empty() {
@@ -247,11 +258,11 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &model::Network) -> fmt::Re
     }
     for reserved in &network.reserved {
         let routes = network.next_hops().any(|next_hop| next_hop == reserved.address);
-        let routes = if routes { ", where default routes go" } else { "" };
+        let routes = if routes { " (default route)" } else { "" };
         writeln!(f, "  reserved {} for {}{routes}", reserved.address, reserved.name)?;
     }
     let (ageing, limit) = (network.ageing, network.mac_limit);
-    writeln!(f, "  learns   up to {limit} addresses per port, kept for {ageing}")
+    writeln!(f, "  learns   up to {limit} MAC addresses per port, ageing time {ageing}")
 }
 
 /// What carries a network's frames, and how they look there.
@@ -259,7 +270,7 @@ fn place(network: &Network) -> String {
     let Some(Parent { device, io, lan }) = &network.parent else {
         return network.driver.to_string();
     };
-    let driven = if *io == Io::Auto { String::new() } else { format!(" by {io}") };
+    let driven = if *io == Io::Auto { String::new() } else { format!(" using {io}") };
     match lan {
         Lan::Untagged => format!("{}, untagged on {device}{driven}", network.driver),
         Lan::Vlan(vid) => format!("vlan {vid} of {device}{driven}"),
@@ -276,20 +287,20 @@ fn show_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result
     spec.device.name().map_or(Ok(()), |name| write!(f, " {name}"))?;
     spec.device.netns().map_or(Ok(()), |netns| write!(f, " in {netns}"))?;
     let io = spec.device.io().filter(|io| *io != Io::Auto);
-    io.map_or(Ok(()), |io| write!(f, " by {io}"))?;
+    io.map_or(Ok(()), |io| write!(f, " using {io}"))?;
     write!(f, ", mac {}", endpoint.mac)?;
     for net in &endpoint.addresses {
         let automatic = !spec.addresses.iter().any(|asked| asked.ip == IpNet::addr(net));
         write!(f, ", {net}{}", if automatic { " (automatic)" } else { "" })?;
     }
     if !spec.aliases.is_empty() {
-        write!(f, ", also called {}", joined(&spec.aliases))?;
+        write!(f, ", aliases {}", joined(&spec.aliases))?;
     }
     if let Some(acl) = &spec.acl {
         write!(f, ", {}", counted(acl.len(), "access rule"))?;
     }
-    spec.mirror.as_ref().map_or(Ok(()), |mirror| write!(f, ", copied to {}", mirror.port))?;
-    spec.dscp.map_or(Ok(()), |dscp| write!(f, ", marked {dscp}"))?;
+    spec.mirror.as_ref().map_or(Ok(()), |mirror| write!(f, ", mirrored to {}", mirror.port))?;
+    spec.dscp.map_or(Ok(()), |dscp| write!(f, ", dscp {dscp}"))?;
     writeln!(f, "{}", spec.limits)
 }
 
@@ -300,7 +311,7 @@ fn show_service(f: &mut fmt::Formatter<'_>, service: &model::Service) -> fmt::Re
         (joined(&service.vips), if spec.is_allocated() { " (automatic)" } else { "" });
     let place = match spec.mode {
         Mode::Vip => format!("at {vips}{automatic}"),
-        Mode::Dnsrr => "by its backends' addresses".to_owned(),
+        Mode::Dnsrr => "with DNS round robin".to_owned(),
     };
     writeln!(f, "  service  {} {place}, {ports}, {backends}", spec.name)
 }

@@ -1,4 +1,4 @@
-//! The `[cluster]` table: where this host talks with others of its cluster, and where it finds them.
+//! The `[cluster]` table: the listen address for cluster traffic and the managers to join through.
 
 use std::net::SocketAddr;
 
@@ -41,6 +41,9 @@ fn listen(node: &Node) -> Result<SocketAddr, Mismatch> {
             values::of_host(address.ip())?;
             Ok(address)
         }
-        Seed::Name(..) => Err(Mismatch::value(expected, "other hosts are told the address")),
+        Seed::Name(..) => Err(Mismatch::value(
+            expected,
+            "use an IP address, not a name: it is advertised to other hosts",
+        )),
     }
 }

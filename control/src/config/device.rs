@@ -1,4 +1,4 @@
-//! What a port is made of: a device, where it is, and how it is driven.
+//! A port's device: its kind (TAP, veth, existing, ...), network namespace and I/O backend.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -201,7 +201,7 @@ fn tap(fields: &mut Fields<'_>) -> Option<Device> {
 }
 
 fn handover(fields: &mut Fields<'_>) -> Option<Device> {
-    let expected = "the name that the device has until an engine takes it";
+    let expected = "the device's name before the container engine moves it";
     let name = fields.required("device", expected, values::device);
     let (netns, io) = (fields.optional("netns", netns), fields.optional("io", Io::read));
     Some(Device::Handover { name: name?, netns, io })
@@ -215,7 +215,7 @@ fn veth(fields: &mut Fields<'_>) -> Option<Device> {
 }
 
 fn existing(fields: &mut Fields<'_>) -> Option<Device> {
-    let name = fields.required("device", "the name of a device that there is", values::device);
+    let name = fields.required("device", "the name of an existing device", values::device);
     let netns = fields.optional("netns", netns);
     let io = fields.optional("io", Io::read).unwrap_or_default();
     Some(Device::Existing { netns, name: name?, io })
@@ -223,7 +223,7 @@ fn existing(fields: &mut Fields<'_>) -> Option<Device> {
 
 /// Refuses what only a kernel's device has.
 fn without_device(fields: &mut Fields<'_>, device: Device) -> Option<Device> {
-    let beside = format!("beside kind = \"{}\"", device.kind());
+    let beside = format!("with kind = \"{}\"", device.kind());
     for key in ["netns", "device"].into_iter().filter(|key| fields.has(key)).collect::<Vec<_>>() {
         fields.refuse(key, &beside, "for kind = \"tap\", \"veth\" or \"device\"");
     }
@@ -233,7 +233,7 @@ fn without_device(fields: &mut Fields<'_>, device: Device) -> Option<Device> {
 
 fn refuse_io(fields: &mut Fields<'_>, kind: &str) {
     if fields.has("io") {
-        let beside = format!("beside kind = \"{kind}\"");
+        let beside = format!("with kind = \"{kind}\"");
         fields.refuse("io", &beside, "for kind = \"veth\" or \"device\"");
     }
 }

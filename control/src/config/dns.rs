@@ -1,4 +1,4 @@
-//! How names are resolved in a network: its `dns` table.
+//! A network's `dns` table: upstream resolvers and the listener at 127.0.0.11.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::report::{Kind, Problem};
 use super::schema;
 use super::values::{self, Mismatch};
 
-/// Upstreams that are asked at once.
+/// Maximum number of upstream resolvers.
 const MOST_UPSTREAMS: usize = 8;
 
 /// How names are resolved that a network does not have itself, and where.
@@ -36,7 +36,7 @@ impl Dns {
         let is_system = fields.optional("upstreams", system).unwrap_or(true);
         let upstreams = if is_system { Vec::new() } else { fields.list("upstreams", upstream) };
         if !is_system && is_internal {
-            fields.refuse("upstreams", "beside internal = true", "where there is a way out");
+            fields.refuse("upstreams", "with internal = true", "on networks with external access");
         }
         if upstreams.len() > MOST_UPSTREAMS {
             let (path, expected) = (fields.path("upstreams"), format!("at most {MOST_UPSTREAMS}"));

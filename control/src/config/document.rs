@@ -1,7 +1,7 @@
-//! A document as a tree of values that know where they stand: what TOML and JSON have in common.
+//! A tree of values with source positions, built from TOML or JSON.
 //!
-//! The configuration file and the API's bodies become the same tree, so that one reader checks
-//! both. Only the file has positions; a node from JSON stands nowhere.
+//! The configuration file and API request bodies become the same tree, so one reader validates
+//! both. Only nodes from the file have positions.
 
 use std::fmt;
 use std::ops::Range;

@@ -1,4 +1,4 @@
-//! How an endpoint's packets are marked: `dscp`.
+//! A port's `dscp` key: DSCP marking of its outgoing packets, by name or number.
 
 use std::fmt;
 

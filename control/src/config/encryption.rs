@@ -1,4 +1,4 @@
-//! The `[encryption]` table: how this host comes to keys with its peers, and how long it uses them.
+//! The `[encryption]` table: key exchange port, cipher, UDP encapsulation and SA rekeying limits.
 
 use std::time::Duration;
 
@@ -11,9 +11,10 @@ use super::units::{Interval, Size};
 use super::values::{self, Mismatch};
 use crate::keys::{PORT, Policy};
 
-/// Keys are not renewed more often: each time costs both hosts a handshake.
+/// Minimum key lifetime: each rekeying costs both hosts a handshake.
 const SHORTEST: Duration = Duration::from_secs(1);
-/// What was recorded is safe from who steals keys later only once they are gone.
+/// Maximum key lifetime: recorded traffic is safe from a later key theft only once the keys are
+/// discarded.
 const LONGEST: Duration = Duration::from_secs(30 * 86_400);
 
 /// How hosts agree on keys.
@@ -71,7 +72,7 @@ fn udp_encap(fields: &mut Fields<'_>, underlay: Option<&Underlay>) -> Option<boo
 }
 
 fn time(node: &Node) -> Result<Duration, Mismatch> {
-    let time: Interval = values::parsed("a time such as \"12h\"")(node)?;
+    let time: Interval = values::parsed("a duration such as \"12h\"")(node)?;
     let good = (SHORTEST..=LONGEST).contains(&time.duration());
     good.then(|| time.duration()).ok_or_else(|| Mismatch::value("from \"1s\" to \"30d\"", ""))
 }

@@ -1,4 +1,4 @@
-//! Reads the members of one table, and notes everything that is wrong with them.
+//! Reads the keys of one table and collects every error instead of stopping at the first.
 
 use super::document::{Entry, Node, Path, Value};
 use super::report::{Kind, MOST_PROBLEMS, Problem};
@@ -213,8 +213,8 @@ fn stranger(schema: &'static Schema, path: Path, key: &str) -> Problem {
     let title = schema.title;
     let found: String = key.chars().take(60).collect();
     if schema.later.contains(&key) {
-        let advice = format!("remove `{found}`, or use a version of heddle that knows it");
-        let expected = format!("only keys that this version knows in {title}");
+        let advice = format!("remove `{found}`, or use a version of heddle that supports it");
+        let expected = format!("only keys that this version supports in {title}");
         return Problem::new(Kind::NotSupported, path, format!("`{found}`"), expected, advice)
             .of_key();
     }

@@ -1,4 +1,4 @@
-//! How a service finds out which of its backends work: its `health` table.
+//! A service's `health` table: health checks of its backends.
 
 use std::ops::RangeInclusive;
 
@@ -12,7 +12,7 @@ use super::values::{self, Mismatch};
 
 /// Less would be asked more often than it can answer, or never come to an end.
 const INTERVALS: RangeInclusive<Interval> = Interval::from_millis(100)..=Interval::from_secs(3600);
-/// A longer request line is refused by many.
+/// Many servers reject a longer request line.
 const LONGEST_PATH: usize = 1024;
 
 /// When a backend counts as up, and when as down.
@@ -58,7 +58,7 @@ impl Health {
         let word = fields.required("check", "one of tcp, udp, http", values::choice(words, &[]));
         let path = fields.optional("path", path);
         if path.is_some() && word.is_some_and(|word| word != Word::Http) {
-            fields.refuse("path", "beside another check", "with check = \"http\"");
+            fields.refuse("path", "with another type of check", "with check = \"http\"");
         }
         let seconds = Interval::from_secs;
         let interval = fields.optional("interval", interval).unwrap_or(seconds(2));
@@ -116,7 +116,7 @@ fn path(node: &Node) -> Result<String, Mismatch> {
     let path: String = values::parsed("a path such as \"/health\"")(node)?;
     let good = path.starts_with('/') && path.len() <= LONGEST_PATH;
     let plain = path.bytes().all(|byte| byte.is_ascii_graphic());
-    let advice = "it begins with `/`, and has neither spaces nor letters that are not ASCII";
+    let advice = "start it with `/` and use only printable ASCII characters without spaces";
     (good && plain)
         .then_some(path)
         .ok_or_else(|| Mismatch::value("a path such as \"/health\"", advice))

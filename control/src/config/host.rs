@@ -1,4 +1,4 @@
-//! The `[host]` table: what concerns the process as a whole.
+//! The `[host]` table: process-wide settings.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -97,7 +97,9 @@ fn metrics(node: &Node) -> Result<Option<SocketAddr>, Mismatch> {
     match &node.value {
         Value::Text(text) if text == "off" => Ok(None),
         _ => match values::parsed::<SocketAddr>(expected)(node)? {
-            address if address.port() == 0 => Err(Mismatch::value(expected, "name the port")),
+            address if address.port() == 0 => {
+                Err(Mismatch::value(expected, "specify a non-zero port"))
+            }
             address => Ok(Some(address)),
         },
     }
@@ -117,14 +119,16 @@ fn workers(node: &Node) -> Result<Workers, Mismatch> {
     match &node.value {
         Value::Text(text) if text == "auto" => Ok(Workers::Auto),
         Value::Text(_) => Err(bad("")),
-        Value::List(items) if items.is_empty() => Err(bad("name at least one core")),
-        Value::List(items) if items.len() > MOST_WORKERS => Err(bad("255 workers are the most")),
+        Value::List(items) if items.is_empty() => Err(bad("list at least one core")),
+        Value::List(items) if items.len() > MOST_WORKERS => {
+            Err(bad("at most 255 workers are supported"))
+        }
         Value::List(items) => {
             let mut cores = Vec::with_capacity(items.len());
             for item in items {
                 let core = core(item).ok_or_else(|| bad("a core is a number from 0 to 65535"))?;
                 if cores.contains(&core) {
-                    return Err(bad(&format!("name core {core} once")));
+                    return Err(bad(&format!("list core {core} only once")));
                 }
                 cores.push(core);
             }

@@ -1,4 +1,4 @@
-//! How much an endpoint may send and get: its `limits` table.
+//! A port's `limits` table: rate limits and storm control.
 
 use std::fmt;
 
@@ -34,11 +34,11 @@ pub struct Rates {
     pub burst: Option<Size>,
 }
 
-/// A hundredth of a second's may pass at once, where nothing else is said.
+/// The default burst is the rate divided by this: 10 ms of traffic.
 const BURST: u64 = 100;
-/// Bytes that may pass at once in any case: two super-packets.
+/// Lower bound of the default burst in bytes: two GSO packets.
 const LEAST_BURST: u64 = 2 << 16;
-/// The same of packets.
+/// Lower bound of the burst in packets.
 const LEAST_PACKETS: u64 = 64;
 
 /// One rate of a list.
@@ -83,7 +83,7 @@ impl Rates {
                 Rate::Packets(rate) => rates.packets.replace(rate).map(|rate| rate.to_string()),
             };
             if let Some(other) = twice {
-                let expected = format!("one rate of each kind, and {other} is another");
+                let expected = format!("one rate of each kind; {other} is already set");
                 fields.problem(Problem::new(Kind::Conflict, path, "a second one", expected, ""));
             }
         }
@@ -144,9 +144,9 @@ impl fmt::Display for Rates {
 impl fmt::Display for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(storm) = self.storm {
-            write!(f, ", storms limited to {storm}")?;
+            write!(f, ", storm control at {storm}")?;
         }
-        for (what, rates) in [("sends", self.egress), ("gets", self.ingress)] {
+        for (what, rates) in [("sends", self.egress), ("receives", self.ingress)] {
             if rates.is_some() {
                 write!(f, ", {what} at most {rates}")?;
             }
@@ -169,10 +169,10 @@ fn rate(node: &Node) -> Result<Rate, Mismatch> {
         Rate::Bits(rate) => rate.0 >= LEAST_BITS,
         Rate::Packets(rate) => rate.0 > 0,
     };
-    least.then_some(rate).ok_or_else(|| Mismatch::value("a rate from 8kbps or 1pps on", ""))
+    least.then_some(rate).ok_or_else(|| Mismatch::value("a rate of at least 8kbps or 1pps", ""))
 }
 
-/// With less a single packet would take seconds.
+/// Minimum rate in bits per second. Below it, a single packet would take seconds.
 const LEAST_BITS: u64 = 8_000;
 
 fn burst(node: &Node) -> Result<Size, Mismatch> {

@@ -1,4 +1,4 @@
-//! Where copies of an endpoint's packets go: `mirror_to`.
+//! A port's `mirror_to` key: port mirroring, with an optional filter and snap length.
 
 use pipelines::filter::Filter;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ pub struct Mirror {
     pub snaplen: Option<u32>,
 }
 
-/// A copy shows its Ethernet header at least.
+/// A mirrored packet includes at least its Ethernet header.
 const LEAST: u64 = 14;
 
 impl Mirror {
@@ -39,7 +39,8 @@ impl Mirror {
             return Some(Self { port, filter, words, snaplen: None });
         }
         let mut fields = port.table("mirror_to", &schema::MIRROR)?;
-        let port = fields.required("port", "the name of the port that gets copies", values::name);
+        let port =
+            fields.required("port", "the name of the mirror's destination port", values::name);
         let filter = fields.optional("filter", filter).unwrap_or_default();
         let snaplen = fields.optional("snaplen", snaplen);
         Some(Self { port: port?, filter: filter.0, words: filter.1, snaplen })
@@ -59,7 +60,7 @@ impl Mirror {
 }
 
 fn filter(node: &Node) -> Result<(Filter, String), Mismatch> {
-    let expected = "a filter as `heddle capture` has them, such as \"tcp l4 port 80\"";
+    let expected = "a `heddle capture` filter such as \"tcp l4 port 80\"";
     let Found::Text(text) = &node.value else { return Err(Mismatch::kind(expected)) };
     // Copies are of one port, so none can be asked for.
     let filter = parse_filter(&[text], &Model::default());
@@ -70,5 +71,5 @@ fn filter(node: &Node) -> Result<(Filter, String), Mismatch> {
 fn snaplen(node: &Node) -> Result<u32, Mismatch> {
     let size: Size = values::parsed("a size such as \"128B\"")(node)?;
     let size = u32::try_from(size.0).ok().filter(|size| u64::from(*size) >= LEAST);
-    size.ok_or_else(|| Mismatch::value("a size from 14B on", ""))
+    size.ok_or_else(|| Mismatch::value("a size of at least 14B", ""))
 }

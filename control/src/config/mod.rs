@@ -1,9 +1,8 @@
-//! The configuration: a TOML file, checked as a whole, with all its defaults filled in.
+//! The configuration: a TOML file, validated as a whole, with all defaults filled in.
 //!
-//! Reading goes from low to high. The text becomes a tree that knows where each value stands;
-//! the tree becomes typed objects, each checked for itself; a [`Census`] checks them beside each
-//! other. What is wrong is collected on the way, so that one run reports all of it. The API's
-//! JSON bodies take the same way.
+//! The text is parsed into a tree with source positions; the tree is read into typed objects, each
+//! validated alone; a [`Census`] then validates them against each other. Errors are collected along
+//! the way, so one run reports all of them. The API's JSON bodies take the same path.
 
 mod acl;
 mod census;
@@ -84,11 +83,11 @@ use document::{Node, Value};
 use fields::Fields;
 use report::MOST_PROBLEMS;
 
-/// A larger file is not read.
+/// Maximum size of a configuration file.
 pub const MOST_BYTES: usize = 16 << 20;
-/// How long a file must have been left alone before it counts.
+/// How long a file must have been unmodified before its content is used.
 const QUIET: Duration = Duration::from_millis(20);
-/// How often it is read at most.
+/// How many times a file that keeps changing is read.
 const MOST_READS: usize = 8;
 
 /// A checked configuration: every reference resolves and every default is filled in.
@@ -127,7 +126,7 @@ impl Config {
     pub fn load(path: &FilePath) -> Result<Self, Report> {
         let name = path.display().to_string();
         let text = read_text(path, QUIET).map_err(|error| {
-            let advice = "name a readable file with --config";
+            let advice = "specify a readable file with --config";
             let found = error.to_string();
             Report::whole(&name, Kind::Unreadable, found, "a TOML file in UTF-8", advice)
         })?;
@@ -268,10 +267,10 @@ fn read_text(path: &FilePath, quiet: Duration) -> std::io::Result<String> {
         }
     }
     if bytes.len() > MOST_BYTES {
-        return Err(Error::new(ErrorKind::FileTooLarge, "the file has more than 16 MiB"));
+        return Err(Error::new(ErrorKind::FileTooLarge, "the file is larger than 16 MiB"));
     }
     if bytes.is_empty() {
-        let text = "an empty file, perhaps of somebody who could not write it; a comment would do";
+        let text = "an empty file (a failed write?); for an empty configuration, add a comment";
         return Err(Error::new(ErrorKind::UnexpectedEof, text));
     }
     String::from_utf8(bytes).map_err(|error| {

@@ -1,4 +1,4 @@
-//! A network: a `[[network]]` table or the API's body of the same shape.
+//! A network: a `[[network]]` table or an API body with the same keys.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -24,9 +24,9 @@ use super::values::{self, Mismatch};
 const IPV6_MTU: u16 = 1280;
 /// What is expected where no driver is named.
 const DRIVERS: &str = "driver = \"bridge\", \"vlan\" or \"overlay\"";
-/// Subnets that one network may have.
+/// Maximum number of subnets in a network.
 const MOST_SUBNETS: usize = 16;
-/// Learned addresses that one port may have at most.
+/// Upper bound of `mac_limit`, the number of learned addresses per port.
 const MOST_MACS: u32 = 1_000_000;
 /// The range of IEEE 802.1Q-2018, 8.8.3, whose lower end is 10 s, with a lower end for tests.
 const AGEING: std::ops::RangeInclusive<Interval> =
@@ -240,7 +240,7 @@ fn check_mtu(fields: &mut Fields<'_>, network: &Network) {
 fn rules(fields: &mut Fields<'_>, parent: Option<&Parent>) -> Option<Vec<Rule>> {
     let rules = acl::read(fields, false);
     if rules.is_some() && parent.is_some_and(Parent::is_trunk) {
-        fields.refuse("acl", "beside `trunk`", "where the network is one, and for endpoints");
+        fields.refuse("acl", "with `trunk`", "on endpoints and on networks without `trunk`");
     }
     rules
 }
@@ -250,7 +250,7 @@ fn anti_spoof(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     let is_trunk = parent.is_some_and(Parent::is_trunk);
     let wanted = fields.optional("anti_spoof", values::boolean);
     if is_trunk && wanted == Some(true) {
-        let expected = "anti_spoof = false: what is behind a trunk has addresses of its own";
+        let expected = "anti_spoof = false: hosts behind a trunk use their own addresses";
         let path = fields.path("anti_spoof");
         fields.problem(Problem::new(Kind::Conflict, path, "true", expected, ""));
     }
@@ -261,8 +261,8 @@ fn anti_spoof(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
 fn snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
     let wanted = fields.optional("multicast_snooping", values::boolean);
     if parent.is_some() && wanted == Some(true) {
-        let expected = "multicast_snooping = false beside `parent`: whoever listens out there is \
-                        known to the switches out there";
+        let expected = "multicast_snooping = false with `parent`: the external switches track \
+            their own multicast listeners";
         let path = fields.path("multicast_snooping");
         fields.problem(Problem::new(Kind::Conflict, path, "true", expected, ""));
     }
@@ -271,8 +271,8 @@ fn snooping(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
 
 fn check_trunk(fields: &mut Fields<'_>, network: &Network) {
     let Some(subnet) = network.subnets.first().filter(|_| network.is_trunk()) else { return };
-    let expected = "no subnets beside `trunk`: it carries the frames of several networks";
-    let advice = "give them to a network that has the VLAN alone, with `vlan`";
+    let expected = "no subnets with `trunk`: it carries the frames of several networks";
+    let advice = "move them to a single-VLAN network (`vlan`)";
     let path = fields.path("subnets");
     let found = subnet.prefix.to_string();
     fields.problem(Problem::new(Kind::Conflict, path, found, expected, advice));
@@ -316,11 +316,11 @@ fn gateways(fields: &mut Fields<'_>, subnets: &mut [Subnet], key: &'static str, 
             Some(subnet) if named.insert(subnet.prefix) => subnet.gateway = Some(address),
             Some(subnet) => fields.problem(wrong(
                 format!("one gateway in {}", subnet.prefix),
-                "name one gateway for each subnet",
+                "specify one gateway per subnet",
             )),
             None => fields.problem(wrong(
                 format!("a host address in one of this network's {family} subnets"),
-                "a subnet's first address, and in v4 its last, is no host's",
+                "a subnet's first address, and in IPv4 its last, is not a host address",
             )),
         }
     }
@@ -356,7 +356,7 @@ fn reserved(fields: &mut Fields<'_>, subnets: &[Subnet]) -> Vec<Reserved> {
                 "an address other than the gateway's"
             }
             Some(_) if name == "router6" && address.is_ipv4() => {
-                "an IPv6 address: what is called `router6` takes the default route of IPv6"
+                "an IPv6 address: `router6` is the next hop of the IPv6 default route"
             }
             Some(_) if !addresses.insert(address) => "an address that is reserved once",
             Some(_) => {

@@ -1,4 +1,5 @@
-//! The `[outside]` table: how endpoints reach what is outside of heddle's networks.
+//! The `[outside]` table: egress NAT through the host's kernel, and the internal network and port
+//! that carry it.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! What an overlay network has that others have not: its number, and how much of the underlay's
-//! MTU is left for it.
+//! Keys specific to overlay networks (VNI, encryption), and the overlay MTU calculation.
 
 use std::fmt;
 
@@ -42,7 +41,7 @@ impl Overlay {
         if driver != Driver::Overlay {
             for key in ["vni", "unknown_neighbor", "encrypted"] {
                 if fields.has(key) {
-                    let beside = format!("beside driver = \"{driver}\"");
+                    let beside = format!("with driver = \"{driver}\"");
                     fields.refuse(key, &beside, "for driver = \"overlay\"");
                 }
             }

@@ -1,11 +1,11 @@
-//! What a network is plugged into: a device of this host, and which of its frames are the
-//! network's.
+//! A network's parent: the host device that it is attached to, and which VLANs of it belong to the
+//! network.
 //!
-//! In the words of IEEE 802.1Q-2018, a parent is a bridge port. It is a member of every VLAN that a
-//! network takes from it. One VLAN at most is in its untagged set, and is what its PVID names: that
-//! of the `bridge` network with this parent and of `native`, which are the same one. Frames of all
-//! others are tagged. A frame that comes in tagged with the native VLAN belongs to it as well; one
-//! that comes in for a VLAN which no network takes is filtered (ingress filtering, 8.6.2).
+//! In IEEE 802.1Q-2018 terms, a parent is a bridge port and a member of every VLAN that a network
+//! uses on it. At most one VLAN is in its untagged set and is its PVID: the `bridge` network on
+//! this parent and the `native` VLAN, which are the same. All other VLANs are tagged. An incoming
+//! frame tagged with the native VLAN also belongs to it; a frame for a VLAN that no network uses is
+//! dropped (ingress filtering, 8.6.2).
 
 use std::collections::BTreeSet;
 
@@ -57,12 +57,12 @@ impl Parent {
             Driver::Overlay => return nowhere(fields),
             Driver::Bridge => (fields.optional("parent", values::device), untagged(fields)),
             Driver::Vlan => {
-                let expected = "the device whose VLAN it is";
+                let expected = "the device that carries the VLAN";
                 (fields.required("parent", expected, values::device), vlans(fields))
             }
         };
         if !fields.has("parent") && fields.has("io") {
-            fields.refuse("io", "without a parent", "beside `parent`, which is driven so");
+            fields.refuse("io", "without a parent", "with `parent`, whose I/O backend it selects");
         }
         let io = fields.optional("io", Io::read).unwrap_or_default();
         Some(Self { device: device?, io, lan: lan? })
@@ -94,8 +94,8 @@ impl Parent {
 fn nowhere(fields: &mut Fields<'_>) -> Option<Parent> {
     for key in ["parent", "vlan", "trunk", "native", "io"] {
         if fields.has(key) {
-            let whereto = "for drivers that plug a network into a device";
-            fields.refuse(key, "beside driver = \"overlay\"", whereto);
+            let whereto = "for drivers that attach a network to a parent device";
+            fields.refuse(key, "with driver = \"overlay\"", whereto);
         }
     }
     None
@@ -104,7 +104,7 @@ fn nowhere(fields: &mut Fields<'_>) -> Option<Parent> {
 fn untagged(fields: &mut Fields<'_>) -> Option<Lan> {
     for key in ["vlan", "trunk", "native"] {
         if fields.has(key) {
-            fields.refuse(key, "beside driver = \"bridge\"", "for driver = \"vlan\"");
+            fields.refuse(key, "with driver = \"bridge\"", "for driver = \"vlan\"");
         }
     }
     Some(Lan::Untagged)
@@ -117,12 +117,12 @@ fn vlans(fields: &mut Fields<'_>) -> Option<Lan> {
             None
         }
         (true, true) => {
-            fields.refuse("trunk", "beside `vlan`", "for networks of several VLANs");
+            fields.refuse("trunk", "with `vlan`", "for networks of several VLANs");
             None
         }
         (true, false) => {
             if fields.has("native") {
-                fields.refuse("native", "beside `vlan`", "beside `trunk`");
+                fields.refuse("native", "with `vlan`", "with `trunk`");
             }
             fields.optional("vlan", vid).map(Lan::Vlan)
         }

@@ -1,4 +1,4 @@
-//! What the networks so far take from each parent, and whether one more fits beside them.
+//! Validation of networks that share a parent device: conflicting VLANs and I/O backends.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use super::stations::Stations;
 #[derive(Debug, Clone, Default)]
 pub(super) struct Parents(BTreeMap<String, Taken>);
 
-/// The names of the networks that take something.
+/// Which networks use one parent, and for what.
 #[derive(Debug, Clone, Default)]
 struct Taken {
     /// Any of them.
@@ -48,7 +48,7 @@ impl Parents {
         if let Some((other, network)) = &taken.io
             && ![Io::Auto, *other].contains(&io)
         {
-            let expected = format!("`{other}`, as network `{network}` drives {device}");
+            let expected = format!("`{other}`, which network `{network}` sets for {device}");
             return Some(conflict("io", format!("`{io}`"), expected));
         }
         let stations = taken.stations.clash(network, parent, taken.by_af_xdp());
@@ -125,33 +125,34 @@ impl Taken {
     /// What a network of frames without a VLAN should have instead.
     fn clash_of_untagged(&self, device: &str) -> Option<String> {
         if let Some(network) = &self.untagged {
-            let taken = format!("whose untagged frames are network `{network}`'s");
+            let taken = format!("whose untagged frames belong to network `{network}`");
             return Some(format!("a parent other than {device}, {taken}"));
         }
         let (native, trunk) = self.native.as_ref()?;
         let network = self.vlans.get(native)?;
-        let taken = format!("whose native VLAN {native} (by `{trunk}`) is network `{network}`'s");
+        let taken =
+            format!("whose native VLAN {native} (set by `{trunk}`) belongs to network `{network}`");
         Some(format!("a parent other than {device}, {taken}"))
     }
 
     /// What a network of one VLAN should have instead.
     fn clash_of_vlan(&self, vid: Vid, device: &str) -> Option<String> {
         if let Some(network) = self.vlans.get(&vid) {
-            return Some(format!("a VLAN of {device} that is not network `{network}`'s"));
+            return Some(format!("a VLAN of {device} not used by network `{network}`"));
         }
         let (native, trunk) = self.native.as_ref()?;
         let network = self.untagged.as_ref().filter(|_| *native == vid)?;
-        let taken = format!("which is network `{network}`'s");
-        Some(format!("a VLAN of {device} other than the native one (by `{trunk}`), {taken}"))
+        let taken = format!("which belongs to network `{network}`");
+        Some(format!("a VLAN of {device} other than the native one (set by `{trunk}`), {taken}"))
     }
 
     /// What a trunk with a native VLAN should have instead.
     fn clash_of_native(&self, vid: Vid, device: &str) -> Option<String> {
         if let Some((native, trunk)) = self.native.as_ref().filter(|(native, _)| *native != vid) {
-            return Some(format!("{native}, the native VLAN of {device} by network `{trunk}`"));
+            return Some(format!("{native}, the native VLAN of {device} set by network `{trunk}`"));
         }
         let (untagged, tagged) = (self.untagged.as_ref()?, self.vlans.get(&vid)?);
-        let taken = format!("since the untagged frames of {device} are network `{untagged}`'s");
-        Some(format!("a VLAN that is not network `{tagged}`'s, {taken}"))
+        let taken = format!("since the untagged frames of {device} belong to network `{untagged}`");
+        Some(format!("a VLAN not used by network `{tagged}`, {taken}"))
     }
 }

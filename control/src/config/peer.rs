@@ -1,4 +1,4 @@
-//! A peer: a `[[peer]]` table, another host whose endpoints are on networks of this one.
+//! A peer: a `[[peer]]` table, another host that shares overlay networks with this one.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -28,14 +28,14 @@ pub struct Peer {
     pub fingerprint: Option<Fingerprint>,
 }
 
-/// The SHA-256 of a host's certificate in DER.
+/// The SHA-256 hash of a host's DER-encoded certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct Fingerprint(pub [u8; 32]);
 
 /// A text that is no fingerprint.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is not `sha256:` and 64 digits in hex")]
+#[error("`{0}` is not `sha256:` followed by 64 hex digits")]
 pub struct BadFingerprint(pub String);
 
 impl Peer {
@@ -49,7 +49,7 @@ impl Peer {
             fields.missing("address", "its address on the underlay");
         }
         let [address, other] = underlay::both(&mut fields);
-        let expected = "a fingerprint such as \"sha256:\" and 64 digits in hex";
+        let expected = "a fingerprint: \"sha256:\" followed by 64 hex digits";
         let fingerprint = fields.optional("fingerprint", values::parsed(expected));
         let sound = fields.problems() == before;
         Some(Self { name: name?, address: address?, other, fingerprint }).filter(|_| sound)

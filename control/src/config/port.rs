@@ -1,4 +1,4 @@
-//! A port: a `[[port]]` table, or an endpoint that the API is asked for.
+//! A port: a `[[port]]` table, or an endpoint in an API request.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! What is published of the configuration's tables: a JSON schema, for editors and other programs, and a manual page.
+//! Generates the configuration's JSON schema, for editors and other tools, and its man page.
 
 use roff::{Roff, bold, roman};
 use serde_json::{Value, json};
@@ -24,11 +24,11 @@ pub(crate) fn manual_page() -> String {
     page.control("SH", ["NAME"]).text([roman("heddle.toml - the configuration of heddle")]);
     page.control("SH", ["DESCRIPTION"]);
     page.text([
-        roman("A file in TOML, by default /etc/heddle/heddle.toml. "),
+        roman("A TOML file, by default /etc/heddle/heddle.toml. "),
         bold("heddle check"),
-        roman(" says what it comes to, or everything that is wrong with it. Unknown keys are errors. "),
+        roman(" prints a summary of it, or all of its errors. Unknown keys are errors. "),
         bold("heddle reload"),
-        roman(" takes up a changed file without losing a packet."),
+        roman(" applies a changed file without packet loss."),
     ]);
     for key in ROOT.keys {
         let Some(table) = key.takes.table() else { continue };
@@ -53,9 +53,9 @@ fn describe(page: &mut Roff, table: &Schema) {
 
 fn sentences(key: &Key) -> String {
     let Key { takes, default, meaning, is_needed, .. } = key;
-    let needed = if *is_needed { " It has to be there." } else { "" };
+    let needed = if *is_needed { " Required." } else { "" };
     let default = default.map_or(String::new(), |default| format!(" Default: {default}."));
-    format!("{meaning} It takes {takes}.{needed}{default}")
+    format!("{meaning} Value: {takes}.{needed}{default}")
 }
 
 impl Shape {

@@ -45,7 +45,7 @@ impl Remote {
         let addresses = port::addresses(&mut fields);
         let mac = fields.optional("mac", values::mac);
         if addresses.is_empty() && mac.is_none() && fields.problems() == before {
-            fields.missing("address", "an address, or else a `mac`, by which it is known");
+            fields.missing("address", "an address or a `mac` that identifies the remote");
         }
         let sound = fields.problems() == before;
         Some(Self { network: network?, peer: peer?, name, aliases, addresses, mac })
@@ -57,7 +57,7 @@ impl Remote {
         let remote = Self::read(node, path.clone(), problems)?;
         if remote.name.is_none() {
             let mut fields = Fields::open(node, path, &schema::REMOTE, problems)?;
-            fields.missing("name", "a name, by which it is found again");
+            fields.missing("name", "a name that identifies the remote");
             return None;
         }
         Some(remote)

@@ -1,5 +1,5 @@
-//! What is wrong with a configuration, said so that a person can mend it: where, what was
-//! found, what was expected, what to do.
+//! Configuration errors, printed like compiler diagnostics: the location, what was found, what was
+//! expected and what to do.
 
 use std::fmt;
 
@@ -10,30 +10,30 @@ use super::document::{Node, Path};
 
 /// More problems than this are counted, not shown.
 const SHOWN: usize = 50;
-/// After so many the reader stops, so that a file of nothing else stays cheap.
+/// The reader stops after this many errors, which bounds the cost of a file full of them.
 pub(super) const MOST_PROBLEMS: usize = 1_000;
 /// Columns of a source line that are shown, around the offence.
 const WINDOW: usize = 100;
 
-/// The sort of a problem.
+/// The category of a configuration error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Kind {
     /// The file can't be read.
     Unreadable,
-    /// The text is not TOML or JSON.
+    /// The text is not valid TOML or JSON.
     Syntax,
-    /// No version of heddle knows the key.
+    /// The key is unknown.
     UnknownKey,
-    /// A key or value that a later version of heddle will know.
+    /// A key or value reserved for a later version of heddle.
     NotSupported,
-    /// A key that must be there is not.
+    /// A required key is missing.
     MissingKey,
-    /// A value of another type: an integer for a string, say.
+    /// A value of the wrong type, such as an integer instead of a string.
     WrongType,
-    /// A value out of its range, or a text that does not read as what it should be.
+    /// A value that is out of range or malformed.
     BadValue,
-    /// A value that is good alone and clashes with another.
+    /// A valid value that conflicts with another.
     Conflict,
 }
 
@@ -52,40 +52,40 @@ impl Kind {
     }
 }
 
-/// One thing that is wrong.
+/// One error in a configuration file or request body.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 pub struct Problem {
-    /// The sort of problem.
+    /// The category of the error.
     pub kind: Kind,
     /// The dotted path of the key, indices counted from zero: `network[1].subnets[0]`.
     #[serde(serialize_with = "as_text")]
     #[schemars(with = "String")]
     pub key: Path,
-    /// What stands there.
+    /// What was found.
     pub found: String,
-    /// What should.
+    /// What was expected.
     pub expected: String,
-    /// What to do about it; empty if that is plain from the rest.
+    /// How to fix it; empty if there is nothing to add.
     pub advice: String,
-    /// Where in the file; `None` for what does not come from a file.
+    /// The location in the file, if the input came from a file.
     pub place: Option<Place>,
     /// Whether the key itself offends, rather than its value.
     #[serde(skip)]
     pub(super) at_key: bool,
 }
 
-/// A place in a text.
+/// A location in a source file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, schemars::JsonSchema)]
 pub struct Place {
-    /// Counted from 1.
+    /// The line number, counted from 1.
     pub line: usize,
-    /// In characters, counted from 1.
+    /// The column in characters, counted from 1.
     pub column: usize,
-    /// The line, or the part of a long one that is around the offence.
+    /// The line, or the part of a long line around the error.
     pub excerpt: String,
-    /// Where in the excerpt the offence begins, in characters from 0.
+    /// The start of the error in the excerpt, in characters from 0.
     pub offset: usize,
-    /// Characters of the offence, at least 1.
+    /// The length of the error in characters, at least 1.
     pub width: usize,
 }
 

@@ -1,4 +1,4 @@
-//! A manual security association: a `[[sa]]` table, for peers that agree on no keys by themselves.
+//! A static IPsec security association: a `[[sa]]` table, for peers that do not negotiate keys.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -58,7 +58,7 @@ impl Sa {
         let peer = fields.required("peer", "the name of a `[[peer]]`", values::name);
         let ways = &[("in", Direction::In), ("out", Direction::Out)];
         let direction = fields.required("direction", "in or out", values::choice(ways, &[]));
-        let spi = fields.required("spi", "the receiver's index, such as \"0x1001\"", spi);
+        let spi = fields.required("spi", "the receiver's SPI, such as \"0x1001\"", spi);
         let cipher = fields.optional("cipher", values::cipher);
         let key_file =
             fields.required("key_file", "a file with key and salt, in hex", values::path);
@@ -67,8 +67,8 @@ impl Sa {
         let esn = fields.optional("esn", values::boolean).unwrap_or(true);
         let window = fields.optional("window", window).unwrap_or(esp::DEFAULT_SIZE);
         if esn && window == 0 {
-            let expected =
-                "at least 32, or `esn = false`: a window finds the half that is not sent";
+            let expected = "at least 32, or `esn = false`: ESN needs a replay window to infer the \
+                high 32 bits";
             let path = fields.path("window");
             fields.problem(Problem::new(Kind::Conflict, path, "0", expected, ""));
         }
@@ -113,7 +113,7 @@ fn window(node: &Node) -> Result<u32, Mismatch> {
 
 /// An index, as people write it in hex or as a number.
 fn spi(node: &Node) -> Result<Spi, Mismatch> {
-    let expected = "an index from 0x100 to 0xffffffff, such as \"0x1001\"";
+    let expected = "an SPI from 0x100 to 0xffffffff, such as \"0x1001\"";
     let number = match &node.value {
         Value::Text(text) => {
             let digits = text.strip_prefix("0x").filter(|digits| !digits.starts_with('+'));
@@ -122,6 +122,6 @@ fn spi(node: &Node) -> Result<Spi, Mismatch> {
         Value::Integer(number, _) => number.and_then(|number| u32::try_from(number).ok()),
         _ => return Err(Mismatch::kind(expected)),
     };
-    let advice = "what is below 0x100 is reserved";
+    let advice = "SPIs below 0x100 are reserved";
     number.and_then(Spi::new).ok_or_else(|| Mismatch::value(expected, advice))
 }

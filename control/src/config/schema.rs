@@ -1,5 +1,5 @@
-//! The tables of the configuration: the keys of this version, what each takes and is for, and those that a later version
-//! will know. The published JSON schema and `heddle.toml(5)` say the same.
+//! Every configuration key with its type, default and description, plus the keys reserved for later
+//! versions. The JSON schema and `heddle.toml(5)` are generated from these tables.
 
 use super::shape::{
     ADDRESS, ADDRESS_ON_LINK, AFFINITY, AUTO, CIPHER, CODEPOINT, DEVICE, FILTER, FINGERPRINT,
@@ -24,44 +24,49 @@ const NAMES: Shape = Shape::Several(&NAME);
 pub(super) const ROOT: Schema = Schema {
     title: "the top level",
     keys: &[
-        Key::new("host", Shape::Table(&HOST), "The process's own settings."),
+        Key::new("host", Shape::Table(&HOST), "Settings of the heddle process."),
         Key::new(
             "underlay",
             Shape::Table(&UNDERLAY),
-            "How other hosts reach this one. Overlay networks and published ports need it.",
+            "The device and address through which other hosts reach this one. Required for overlay \
+             networks and published ports.",
         ),
         Key::new(
             "outside",
             Shape::Table(&OUTSIDE),
-            "How endpoints of networks that are not internal reach what is outside.",
+            "Egress NAT: how endpoints of non-internal networks reach external hosts.",
         ),
-        Key::new("peer", Shape::Tables(&PEER), "Other hosts, where no cluster says who they are."),
-        Key::new("network", Shape::Tables(&NETWORK), "The networks."),
-        Key::new("port", Shape::Tables(&PORT), "Endpoints: who is on the networks, on this host."),
+        Key::new(
+            "peer",
+            Shape::Tables(&PEER),
+            "Statically configured hosts, for use without a cluster.",
+        ),
+        Key::new("network", Shape::Tables(&NETWORK), "Bridge, VLAN and overlay networks."),
+        Key::new("port", Shape::Tables(&PORT), "Endpoints on this host."),
         Key::new(
             "remote",
             Shape::Tables(&REMOTE),
-            "Endpoints of overlay networks on other hosts, where no cluster says where they are.",
+            "Statically configured overlay endpoints on other hosts, for use without a cluster.",
         ),
         Key::new(
             "service",
             Shape::Tables(&SERVICE),
-            "What clients reach at an address or name of its own, whoever answers.",
+            "Load-balanced services, reached at a virtual IP address or by name.",
         ),
         Key::new(
             "sa",
             Shape::Tables(&SA),
-            "Security associations whose keys are given by hand, for peers that agree on none.",
+            "Static IPsec security associations (SAs), for peers that do not negotiate keys.",
         ),
         Key::new(
             "encryption",
             Shape::Table(&ENCRYPTION),
-            "How hosts agree on the keys of encrypted networks.",
+            "Key exchange and rekeying for encrypted networks.",
         ),
         Key::new(
             "cluster",
             Shape::Table(&CLUSTER),
-            "Where this host and others of its cluster find each other.",
+            "Cluster listen address and manager addresses.",
         ),
     ],
     later: &["dns"],
@@ -73,56 +78,57 @@ pub(super) const HOST: Schema = Schema {
         Key::new(
             "name",
             NAME,
-            "What other hosts call this one. Without it, that is the kernel's host name.",
+            "This host's name as other hosts see it. Defaults to the kernel's host name.",
         ),
         Key::new(
             "workers",
             Shape::Either(&[AUTO, Shape::List(&Shape::Integer(0, 65_535))]),
-            "The threads that move packets: as many as heddle chooses, or one pinned to each of these cores.",
+            "Packet worker threads: chosen automatically, or one pinned to each listed core.",
         )
         .or("\"auto\""),
         Key::new(
             "state",
             PATH,
-            "The directory of what must survive a restart: allocations, and objects made at run time.",
+            "Directory for persistent state: allocations and objects created at run time.",
         )
         .or("\"/var/lib/heddle\""),
-        Key::new("api", PATH, "The API's Unix socket.").or("\"/run/heddle/heddle.sock\""),
+        Key::new("api", PATH, "Path of the API's Unix socket.").or("\"/run/heddle/heddle.sock\""),
         Key::new(
             "viewers",
             NAMES,
-            "Users who may look at what there is by the API, as members of the group `heddle-view` may.",
+            "Users with read-only API access, like members of the group `heddle-view`.",
         )
         .or("[]"),
         Key::new(
             "metrics",
             Shape::Either(&[Shape::Words(&["off"]), SOCKET]),
-            "Where Prometheus finds metrics.",
+            "Listen address for Prometheus metrics.",
         )
         .or("\"127.0.0.1:9477\""),
         Key::new(
             "memory",
             SIZE,
-            "The budget for packets and learned addresses, 64MiB at least.",
+            "Memory budget for packet buffers and learned MAC addresses, at least 64MiB.",
         )
         .or("\"512MiB\""),
         Key::new(
             "netns",
             NAME,
-            "The name of heddle's own namespace, where it keeps its ends of veths. Each heddle needs another one.",
+            "Name of the private network namespace that holds heddle's ends of veth pairs. Must \
+             differ between heddle instances on a host.",
         )
         .or("\"heddle\""),
         Key::new(
             "docker",
             PATH,
-            "The socket by which Docker Engine finds heddle as a network driver, \
-             /run/docker/plugins/heddle.sock. Without it, there is none.",
+            "Socket of the Docker network driver plug-in, normally \
+             /run/docker/plugins/heddle.sock. If unset, the plug-in is disabled.",
         ),
         Key::new(
             "swarm",
             PATH,
-            "The socket of a Docker Engine that manages a swarm, /run/docker.sock, whose services with a label \
-             `heddle.port` heddle is to serve.",
+            "Socket of a Docker Engine that is a swarm manager, normally /run/docker.sock. heddle \
+             serves the swarm services that have the label `heddle.port`.",
         ),
     ],
     later: &[],
@@ -134,57 +140,56 @@ pub(super) const UNDERLAY: Schema = Schema {
         Key::new(
             "device",
             DEVICE,
-            "The device that leads to other hosts. It is no network's parent and no port.",
+            "Device that reaches the other hosts. It cannot also be a port or a network's parent.",
         )
         .needed(),
         Key::new(
             "address",
             Shape::Several(&ADDRESS),
-            "This host's own address there, by default the device's: the first of the peers' IP version. In a list, \
-             the second is of the other version, for published ports.",
+            "This host's underlay address. Defaults to the device's first address of the peers' IP \
+             version. A second address in a list must be of the other IP version and is used for \
+             published ports.",
         ),
         Key::new(
             "advertise",
             ADDRESS,
-            "What other hosts of the cluster are told instead, behind NAT. It is of the same IP version.",
+            "Address advertised to other cluster hosts when this host is behind NAT. Must be of \
+             the same IP version as `address`.",
         ),
         Key::new(
             "io",
             Shape::Words(&["auto", "af_xdp", "udp"]),
-            "How packets are given to the device and taken from it: in heddle's own memory, or by UDP sockets.",
+            "I/O backend of the underlay device: AF_XDP or UDP sockets.",
         )
         .or("\"auto\""),
-        Key::new(
-            "vxlan_port",
-            PORT_NUMBER,
-            "The UDP port of VXLAN, here and on all peers.",
-        )
-        .or("4789"),
+        Key::new("vxlan_port", PORT_NUMBER, "VXLAN UDP port, the same on this host and all peers.")
+            .or("4789"),
         Key::new(
             "mtu",
             Shape::Either(&[AUTO, Shape::Integer(68, 65_535)]),
-            "The largest outer packet in bytes, with its IP header. By itself it is the device's MTU, or less if the \
-             way to a peer carries less.",
+            "Maximum outer packet size in bytes, including the IP header. With auto, it is the \
+             device's MTU, or the path MTU to a peer if that is smaller.",
         )
         .or("\"auto\""),
         Key::new(
             "udp_checksum",
             Shape::Boolean,
-            "Whether outer UDP checksums are computed over IPv4 by AF_XDP. Over IPv6, and by UDP sockets, they \
-             always are.",
+            "Compute outer UDP checksums over IPv4 with AF_XDP. They are always computed over IPv6 \
+             and with UDP sockets.",
         )
         .or("false"),
         Key::new(
             "masquerade",
             Shape::Boolean,
-            "Whether endpoints reach what is outside by this device without the host's kernel, where AF_XDP drives \
-             it.",
+            "Perform egress NAT directly on this device, bypassing the host's kernel. Applies only \
+             with AF_XDP.",
         )
         .or("false"),
         Key::new(
             "direct_return",
             Shape::Boolean,
-            "Whether answers to clients of published ports leave by this device, whichever host the client came to.",
+            "Direct server return: replies to clients of published ports leave through this \
+             device, whichever host received the request.",
         )
         .or("false"),
     ],
@@ -197,19 +202,21 @@ pub(super) const OUTSIDE: Schema = Schema {
         Key::new(
             "masquerade",
             Shape::Boolean,
-            "Whether endpoints reach what is outside, as this host.",
+            "Let endpoints reach external hosts, with SNAT to this host's address.",
         )
         .or("true"),
         Key::new(
             "device",
             DEVICE,
-            "What the device is called by which they do, and its table of nftables. Each heddle needs another one.",
+            "Name of the egress device and of its nftables table. Must differ between heddle \
+             instances on a host.",
         )
         .or("\"heddle-out\""),
         Key::new(
             "subnets",
             Shape::Several(&PREFIX),
-            "What lies between heddle and the host's kernel: one subnet for each IP version that leads out.",
+            "Transfer subnets between heddle and the host's kernel: one for each IP version that \
+             has egress.",
         )
         .or("[\"169.254.104.0/30\", \"fd68:6564:646c:65::/126\"]"),
     ],
@@ -222,21 +229,21 @@ pub(super) const ENCRYPTION: Schema = Schema {
         Key::new(
             "port",
             PORT_NUMBER,
-            "The TCP port on which hosts agree on keys, here and on all peers.",
+            "TCP port for key exchange, the same on this host and all peers.",
         )
         .or("7947"),
-        Key::new("cipher", CIPHER, "What protects the packets that this host sends.")
+        Key::new("cipher", CIPHER, "Cipher for the packets that this host sends.")
             .or("\"aes-128-gcm\""),
         Key::new(
             "rotate",
             Shape::Table(&ROTATE),
-            "When keys are renewed. If that fails, they end after twice as much.",
+            "Rekeying limits. If rekeying fails, keys expire at twice these limits.",
         ),
         Key::new(
             "udp_encap",
             Shape::Words(&["auto", "always", "never"]),
-            "Whether ESP is in UDP, port 4500. By itself it is not where both hosts have underlay.io = \"af_xdp\", \
-             unless nothing comes back.",
+            "Encapsulate ESP in UDP, port 4500. With auto, raw ESP is used if both hosts have \
+             underlay.io = \"af_xdp\", unless no replies arrive.",
         )
         .or("\"auto\""),
     ],
@@ -249,12 +256,13 @@ pub(super) const CLUSTER: Schema = Schema {
         Key::new(
             "listen",
             SOCKET,
-            "Where this host talks with others of its cluster. By default it is the underlay's address, port 7946.",
+            "Listen address for cluster traffic. Defaults to the underlay address, port 7946.",
         ),
         Key::new(
             "join",
             Shape::Several(&HOST_AND_PORT),
-            "Managers, by which this host joins, and which it asks where it does not find the others any more.",
+            "Managers to contact when this host joins, and when it can no longer reach the other \
+             members.",
         )
         .or("[]"),
     ],
@@ -264,17 +272,17 @@ pub(super) const CLUSTER: Schema = Schema {
 pub(super) const ROTATE: Schema = Schema {
     title: "rotate",
     keys: &[
-        Key::new("time", TIME, "At this age at the latest, from 1s to 30d.").or("\"12h\""),
+        Key::new("time", TIME, "Maximum key age, from 1s to 30d.").or("\"12h\""),
         Key::new(
             "packets",
             Shape::Either(&[AUTO, Shape::Integer(1, 1 << 40)]),
-            "After so many packets by one key. By itself it is as many as are safe.",
+            "Maximum number of packets per key. With auto, the highest safe number.",
         )
         .or("\"auto\""),
         Key::new(
             "bytes",
             Shape::Either(&[AUTO, SIZE]),
-            "After so much by one key, 1MiB at least. By itself it is as much as is safe.",
+            "Maximum amount of data per key, at least 1MiB. With auto, the highest safe amount.",
         )
         .or("\"auto\""),
     ],
@@ -284,18 +292,24 @@ pub(super) const ROTATE: Schema = Schema {
 pub(crate) const PEER: Schema = Schema {
     title: "[[peer]]",
     keys: &[
-        Key::new("name", NAME, "What the other host is called. No port or parent is called so.")
-            .needed(),
+        Key::new(
+            "name",
+            NAME,
+            "Name of the peer. Must differ from the names of all ports and parent devices.",
+        )
+        .needed(),
         Key::new(
             "address",
             Shape::Several(&ADDRESS),
-            "Where it takes and sends VXLAN. In a list, the second is its address of the other IP version.",
+            "The peer's VXLAN tunnel address. A second address in a list is its address of the \
+             other IP version.",
         )
         .needed(),
         Key::new(
             "fingerprint",
             FINGERPRINT,
-            "What its certificate is known by: `heddle show keys` prints it there. Encrypted networks need it.",
+            "Fingerprint of the peer's certificate, as `heddle show keys` prints it on the peer. \
+             Required for encrypted networks.",
         ),
     ],
     later: &[],
@@ -304,49 +318,52 @@ pub(crate) const PEER: Schema = Schema {
 pub(super) const SA: Schema = Schema {
     title: "[[sa]]",
     keys: &[
-        Key::new("peer", NAME, "The name of the other host.").needed(),
+        Key::new("peer", NAME, "Name of the peer.").needed(),
         Key::new(
             "direction",
             Shape::Words(&["in", "out"]),
-            "Whether it is for packets that come from there, or that go there.",
+            "Whether the SA protects packets from the peer (in) or to it (out).",
         )
         .needed(),
         Key::new(
             "spi",
             Shape::Either(&[SPI, Shape::Integer(0x100, 0xffff_ffff)]),
-            "The association's index, the same on both hosts; below 0x80000000 for what comes in.",
+            "Security parameter index (SPI), the same on both hosts. An inbound SPI must be below \
+             0x80000000.",
         )
         .needed(),
-        Key::new("cipher", CIPHER, "What protects its packets.").or("\"aes-128-gcm\""),
+        Key::new("cipher", CIPHER, "Cipher of the SA.").or("\"aes-128-gcm\""),
         Key::new(
             "key_file",
             PATH,
-            "A file that its owner alone may read: key and 4 bytes of salt, in hex.",
+            "File that holds the key and a 4-byte salt, in hex. It must be readable only by its \
+             owner.",
         )
         .needed(),
         Key::new(
             "mode",
             Shape::Words(&["transport", "tunnel"]),
-            "By tunnel, the outer IP header is encrypted too, behind a copy. What comes in may be either.",
+            "ESP mode. Tunnel mode also encrypts the outer IP header and prepends a copy of it. \
+             Inbound packets may use either mode.",
         )
         .or("\"transport\""),
         Key::new(
             "esn",
             Shape::Boolean,
-            "Whether sequence numbers have 64 bits, the same on both hosts.",
+            "Use 64-bit extended sequence numbers (ESN). Must be the same on both hosts.",
         )
         .or("true"),
         Key::new(
             "window",
             Shape::Integer(0, 65_536),
-            "How late a packet may come, in packets: 32 at least, or with esn = false also 0, which lets copies \
-             through.",
+            "Anti-replay window in packets, at least 32. With esn = false, 0 disables replay \
+             protection.",
         )
         .or("1024"),
         Key::new(
             "udp_encap",
             Shape::Boolean,
-            "Whether ESP is in UDP, port 4500. By default it is, unless underlay.io = \"af_xdp\".",
+            "Encapsulate ESP in UDP, port 4500. Defaults to true unless underlay.io = \"af_xdp\".",
         ),
     ],
     later: &[],
@@ -355,21 +372,21 @@ pub(super) const SA: Schema = Schema {
 pub(crate) const REMOTE: Schema = Schema {
     title: "[[remote]]",
     keys: &[
-        Key::new("network", NAME, "The name of its network, an overlay.").needed(),
-        Key::new("peer", NAME, "The name of the peer that it is on.").needed(),
-        Key::new("name", NAME, "What it is called there."),
-        Key::new("aliases", NAMES, "Further names.").or("[]"),
+        Key::new("network", NAME, "Name of the remote's overlay network.").needed(),
+        Key::new("peer", NAME, "Name of the peer that hosts the remote.").needed(),
+        Key::new("name", NAME, "The endpoint's name on its own host."),
+        Key::new("aliases", NAMES, "Additional DNS names.").or("[]"),
         Key::new(
             "address",
             Shape::Several(&ADDRESS_ON_LINK),
-            "Its addresses, in the order in which it has them there.",
+            "The remote's IP addresses, in the same order as on its own host.",
         )
         .or("[]"),
         Key::new(
             "mac",
             MAC,
-            "Its station's address. By default it is the one that its own host gives it; it is needed where there is \
-             no `address`.",
+            "MAC address. Defaults to the one that the remote's own host derives. Required if \
+             there is no `address`.",
         ),
     ],
     later: &[],
@@ -378,110 +395,124 @@ pub(crate) const REMOTE: Schema = Schema {
 pub(crate) const NETWORK: Schema = Schema {
     title: "[[network]]",
     keys: &[
-        Key::new("name", NAME, "What the network is called.").needed(),
+        Key::new("name", NAME, "Name of the network.").needed(),
         Key::new(
             "driver",
             Shape::Words(&["bridge", "vlan", "overlay"]),
-            "What carries its frames. bridge: the ports of this host, and with a parent also its untagged frames; \
-             vlan: VLANs of a parent; overlay: several hosts, by VXLAN.",
+            "Network type. bridge: the ports of this host, plus the untagged frames of the parent \
+             if there is one; vlan: VLANs of a parent device; overlay: spans hosts over VXLAN.",
         )
         .needed(),
-        Key::new("parent", DEVICE, "The device of this host that it is plugged into."),
-        Key::new("io", IO, "How the parent is driven. Its networks may not contradict each other.")
-            .or("\"auto\""),
+        Key::new("parent", DEVICE, "Host device that the network is attached to."),
+        Key::new(
+            "io",
+            IO,
+            "I/O backend of the parent device. Networks that share a parent must not set different \
+             backends.",
+        )
+        .or("\"auto\""),
         Key::new(
             "vlan",
             Shape::Integer(1, 4094),
-            "The one VLAN that a vlan network is. Endpoints get it untagged.",
+            "VLAN ID of a single-VLAN network. Endpoints receive its frames untagged.",
         ),
         Key::new(
             "trunk",
             Shape::Several(&Shape::Integer(1, 4094)),
-            "Or several, which endpoints get tagged.",
+            "VLAN IDs of a trunk network, instead of `vlan`. Endpoints receive their frames \
+             tagged.",
         ),
         Key::new(
             "native",
             Shape::Integer(1, 4094),
-            "The VLAN of a trunk that endpoints and the parent have untagged.",
+            "Native VLAN of a trunk: untagged on the endpoints and on the parent.",
         ),
-        Key::new("subnets", Shape::Several(&PREFIX), "Its subnets; a trunk has none.").or("[]"),
+        Key::new("subnets", Shape::Several(&PREFIX), "Subnets of the network. A trunk has none.")
+            .or("[]"),
         Key::new(
             "gateway",
             Shape::Several(&ADDRESS),
-            "heddle's own IPv4 address in each subnet. By default it is the first one, and with a parent there is \
-             none.",
+            "heddle's IPv4 gateway address in each subnet. Defaults to the first host address, or \
+             to none if the network has a parent.",
         ),
-        Key::new("gateway6", Shape::Several(&ADDRESS), "The same of IPv6."),
+        Key::new("gateway6", Shape::Several(&ADDRESS), "Like `gateway`, for IPv6 subnets."),
         Key::new(
             "ip_range",
             Shape::Several(&PREFIX),
-            "Where automatic addresses come from, a part of each subnet. By default that is all of it.",
+            "Part of each subnet from which addresses are allocated. Defaults to the whole subnet.",
         ),
         Key::new(
             "reserved",
             Shape::Members(&ADDRESS),
-            "Addresses that nobody is given, by what they are for. Default routes go to those called `router` and \
-             `router6`, or else to the gateway.",
+            "Named addresses that are never allocated. Default routes use the ones named `router` \
+             and `router6`, or else the gateway.",
         )
         .or("{}"),
         Key::new(
             "internal",
             Shape::Boolean,
-            "Whether endpoints get no default route, and don't reach what is outside.",
+            "Give endpoints no default route and no external access.",
         )
         .or("false"),
         Key::new(
             "isolated",
             Shape::Boolean,
-            "Whether endpoints reach the gateway and what is outside, but not each other.",
+            "Let endpoints reach the gateway and external hosts, but not each other.",
         )
         .or("false"),
         Key::new(
             "anti_spoof",
             Shape::Boolean,
-            "Whether endpoints may send from their own MAC and IP addresses only. On a trunk it is false.",
+            "Let endpoints send only from their own MAC and IP addresses. Always false on a trunk.",
         )
         .or("true"),
         Key::new(
             "mtu",
             Shape::Either(&[AUTO, Shape::Integer(68, 65_535)]),
-            "The largest packet in bytes. By itself it is 1500, or what the underlay leaves to an overlay.",
+            "Maximum packet size in bytes. With auto, it is 1500, or for an overlay the underlay \
+             MTU minus the encapsulation overhead.",
         )
         .or("\"auto\""),
-        Key::new("ageing", TIME, "How long a learned address is kept that is not heard.")
-            .or("\"300s\""),
-        Key::new("mac_limit", Shape::Integer(1, 1_000_000), "Learned addresses of one port.")
-            .or("1024"),
+        Key::new("ageing", TIME, "Ageing time of learned MAC addresses.").or("\"300s\""),
+        Key::new(
+            "mac_limit",
+            Shape::Integer(1, 1_000_000),
+            "Maximum number of learned MAC addresses per port.",
+        )
+        .or("1024"),
         Key::new(
             "multicast_snooping",
             Shape::Boolean,
-            "Whether multicast reaches only those who have asked for it. With a parent it is false.",
+            "IGMP/MLD snooping: forward multicast only to ports that have joined the group. Always \
+             false with a parent.",
         )
         .or("true"),
         Key::new(
             "vni",
             Shape::Integer(1, 0x00ff_ffff),
-            "The number of an overlay, the same on every host. By default it is allocated.",
+            "VXLAN network identifier (VNI) of an overlay, the same on every host. Allocated \
+             automatically by default.",
         ),
         Key::new(
             "unknown_neighbor",
             Shape::Words(&["flood", "drop"]),
-            "What becomes of ARP requests and solicitations in an overlay, for addresses that nobody is known to \
-             have.",
+            "How an overlay handles ARP requests and neighbour solicitations for unknown \
+             addresses.",
         )
         .or("\"flood\""),
         Key::new(
             "encrypted",
             Shape::Boolean,
-            "Whether what of an overlay passes between hosts is encrypted. Peers need a `fingerprint` for it.",
+            "Encrypt an overlay's traffic between hosts. Peers need a `fingerprint`.",
         )
         .or("false"),
-        Key::new("dns", Shape::Table(&DNS), "How names are resolved."),
+        Key::new("dns", Shape::Table(&DNS), "DNS settings."),
         Key::new(
             "acl",
             Shape::Several(&RULE),
-            "Access rules for all of its endpoints, 10000 at most, of which the first one counts that a flow meets. They \
-             are asked where an endpoint's own rules say nothing. If there are rules and none is met, the flow is denied.",
+            "Access rules for all endpoints of the network, at most 10000; the first match wins. \
+             They apply if none of the endpoint's own rules matches. If there are rules and none \
+             matches, the flow is denied.",
         ),
     ],
     later: &[],
@@ -493,14 +524,14 @@ pub(super) const DNS: Schema = Schema {
         Key::new(
             "upstreams",
             Shape::Either(&[Shape::Words(&["system"]), Shape::Several(&SOCKET)]),
-            "Whom heddle asks for names that are not the network's: those of the host's own /etc/resolv.conf, or \
-             these, 8 at most.",
+            "Upstream resolvers for names outside the network: those in the host's \
+             /etc/resolv.conf (system), or up to 8 addresses.",
         )
         .or("\"system\""),
         Key::new(
             "loopback",
             Shape::Boolean,
-            "Whether heddle answers at 127.0.0.11 in the network's containers.",
+            "Serve DNS at 127.0.0.11 inside the network's containers.",
         )
         .or("true"),
     ],
@@ -510,67 +541,71 @@ pub(super) const DNS: Schema = Schema {
 pub(crate) const PORT: Schema = Schema {
     title: "[[port]]",
     keys: &[
-        Key::new("network", NAME, "The name of its network.").needed(),
-        Key::new("name", NAME, "What the endpoint is called, in all networks.").needed(),
+        Key::new("network", NAME, "Name of the network that it belongs to.").needed(),
+        Key::new("name", NAME, "Name of the endpoint, unique across all networks.").needed(),
         Key::new(
             "kind",
             Shape::Words(&["tap", "handover", "veth", "device", "memory", "pcap"]),
-            "What its device is. tap: heddle makes one; handover: it makes one for a container engine to take; veth: \
-             it makes a pair, and keeps one end; device: it is there already, and stays as it is; memory and pcap \
-             are for tests and `heddle replay`.",
+            "Device type. tap: heddle creates a TAP device; handover: heddle creates a device for \
+             a container engine to move; veth: heddle creates a veth pair and keeps one end; \
+             device: an existing device, left unchanged; memory and pcap: for tests and `heddle \
+             replay`.",
         )
         .needed(),
         Key::new(
             "io",
             IO,
-            "How a veth or device is driven. A handover is a TAP without it, and one end of a veth with it.",
+            "I/O backend of a veth or existing device. A handover port is a veth if this is set, \
+             and a TAP device otherwise.",
         )
         .or("\"auto\""),
         Key::new(
             "netns",
             NETNS,
-            "The namespace that a TAP, or one end of a veth, is moved to, which both need. Where a device is, by \
-             default heddle's own.",
+            "Network namespace that the TAP device or veth end is moved to; required for both. For \
+             an existing device, the namespace that it is in, by default the one heddle runs in.",
         ),
         Key::new(
             "device",
             DEVICE,
-            "The device's name there. One that is there already, or for an engine, has to be named.",
+            "Name of the device in that namespace. Required for the kinds device and handover.",
         )
         .or("\"eth0\""),
         Key::new(
             "address",
             Shape::Several(&ADDRESS_ON_LINK),
-            "Its addresses. Of each IP version of which none is named, one is allocated. A handover that names some has no \
-             others.",
+            "The endpoint's IP addresses. One is allocated for each IP version that is not listed, \
+             except on a handover port that lists any address.",
         )
         .or("[]"),
         Key::new(
             "reuse",
             Shape::Boolean,
-            "Whether it takes these while they rest, too: for who keeps account of addresses himself. Of a handover, \
-             it is true.",
+            "Assign the listed addresses even while they are quarantined after release; for \
+             callers with their own IPAM. Defaults to true for a handover port.",
         )
         .or("false"),
-        Key::new("mac", MAC, "Its station's address. By default it is made from the IP address."),
-        Key::new("aliases", NAMES, "Further names.").or("[]"),
-        Key::new("limits", Shape::Table(&LIMITS), "How much it may send and get."),
+        Key::new("mac", MAC, "MAC address. By default it is derived from the IP address."),
+        Key::new("aliases", NAMES, "Additional DNS names.").or("[]"),
+        Key::new("limits", Shape::Table(&LIMITS), "Rate limits."),
         Key::new(
             "acl",
             Shape::Several(&RULE),
-            "With whom it may talk, and who with it: access rules, 10000 at most, that say who is at the other end. The \
-             first one counts that a flow meets, and then those of its network.",
+            "Access rules of the endpoint, at most 10000, each naming only the other end of a \
+             flow. The first match wins; the network's rules are checked next.",
         ),
         Key::new(
             "dscp",
             Shape::Either(&[Shape::Words(&["trust"]), CODEPOINT, Shape::Integer(0, 63)]),
-            "How what it sends is marked for routers, also between hosts. By default its own marks are trusted.",
+            "DSCP set on the endpoint's outgoing packets, also between hosts. By default the \
+             endpoint's own marks are trusted.",
         )
         .or("\"trust\""),
         Key::new(
             "mirror_to",
             Shape::Either(&[NAME, Shape::Table(&MIRROR)]),
-            "The port that gets copies of all that it sends and gets. That one must not be copied itself.",
+            "Mirror all packets that the endpoint sends and receives to this port, which must not \
+             itself be mirrored.",
         ),
     ],
     later: &[],
@@ -582,22 +617,30 @@ pub(super) const LIMITS: Schema = Schema {
         Key::new(
             "rate",
             Shape::Several(&RATE),
-            "What it may send, and as much what it may get: in bits, in packets, or both. What exceeds it waits, and is \
-             dropped if it would wait long.",
+            "Rate limit for each direction, in bits per second, packets per second or both. Excess \
+             packets are queued, and dropped if the delay would be long.",
         ),
         Key::new(
             "burst",
             SIZE,
-            "What may pass at once after a pause. By default it is a hundredth of a second's, and 128KiB at least.",
+            "Burst size. Defaults to 10ms of traffic at the rate limit, and at least 128KiB.",
         ),
         Key::new(
             "storm",
             PACKET_RATE,
-            "Broadcast, multicast and unknown unicast that it sends, together. In overlays it is 50000pps by default, \
-             elsewhere there is no limit.",
+            "Storm control: combined limit on the broadcast, multicast and unknown unicast packets \
+             that the endpoint sends. Defaults to 50000pps in overlays and to no limit elsewhere.",
         ),
-        Key::new("egress", Shape::Table(&RATES), "The same for what it sends alone."),
-        Key::new("ingress", Shape::Table(&RATES), "The same for what it gets alone."),
+        Key::new(
+            "egress",
+            Shape::Table(&RATES),
+            "Overrides `rate` and `burst` for packets that the endpoint sends.",
+        ),
+        Key::new(
+            "ingress",
+            Shape::Table(&RATES),
+            "Overrides `rate` and `burst` for packets that the endpoint receives.",
+        ),
     ],
     later: &[],
 };
@@ -606,8 +649,12 @@ pub(super) const LIMITS: Schema = Schema {
 pub(super) const RATES: Schema = Schema {
     title: "egress and ingress",
     keys: &[
-        Key::new("rate", Shape::Several(&RATE), "In bits, in packets, or both."),
-        Key::new("burst", SIZE, "What may pass at once after a pause."),
+        Key::new(
+            "rate",
+            Shape::Several(&RATE),
+            "Rate limit in bits per second, packets per second or both.",
+        ),
+        Key::new("burst", SIZE, "Burst size."),
     ],
     later: &[],
 };
@@ -615,13 +662,19 @@ pub(super) const RATES: Schema = Schema {
 pub(super) const MIRROR: Schema = Schema {
     title: "mirror_to",
     keys: &[
-        Key::new("port", NAME, "The port that gets copies.").needed(),
+        Key::new("port", NAME, "Destination port of the mirror.").needed(),
         Key::new(
             "filter",
             FILTER,
-            "Which packets are copied: all conditions must hold, as with `heddle capture`. By default all are.",
+            "Mirror only packets that match all conditions, written as for `heddle capture`. By \
+             default all packets are mirrored.",
         ),
-        Key::new("snaplen", SIZE, "The longest copy, 14B at least. By default copies are whole."),
+        Key::new(
+            "snaplen",
+            SIZE,
+            "Maximum length of a mirrored packet, at least 14B. By default packets are not \
+             truncated.",
+        ),
     ],
     later: &[],
 };
@@ -629,54 +682,53 @@ pub(super) const MIRROR: Schema = Schema {
 pub(crate) const SERVICE: Schema = Schema {
     title: "[[service]]",
     keys: &[
-        Key::new("name", NAME, "What the service is called.").needed(),
-        Key::new("network", NAME, "The name of its network.").needed(),
+        Key::new("name", NAME, "Name of the service.").needed(),
+        Key::new("network", NAME, "Name of the network that it belongs to.").needed(),
         Key::new(
             "mode",
             Shape::Words(&["vip", "dnsrr"]),
-            "What its name stands for: virtual IP addresses, or the addresses of all backends.",
+            "What the service's name resolves to: its virtual IP addresses (vip), or the addresses \
+             of all backends (dnsrr).",
         )
         .or("\"vip\""),
         Key::new(
             "vip",
             Shape::Several(&ADDRESS),
-            "Its virtual IP addresses. By default they are allocated, but overlays need them here.",
+            "Virtual IP addresses. Allocated automatically by default, but required on overlay \
+             networks.",
         )
         .or("[]"),
-        Key::new("ports", Shape::Tables(&SERVICE_PORT), "What it listens to, at least one.")
+        Key::new("ports", Shape::Tables(&SERVICE_PORT), "Ports of the service, at least one.")
             .needed(),
-        Key::new("backends", Shape::Tables(&BACKEND), "Who answers, 1000 at most.").or("[]"),
-        Key::new("drain", TIME, "How long a draining backend keeps its connections.")
-            .or("\"30s\""),
+        Key::new("backends", Shape::Tables(&BACKEND), "Backends of the service, at most 1000.")
+            .or("[]"),
+        Key::new("drain", TIME, "How long a draining backend keeps its connections.").or("\"30s\""),
         Key::new(
             "health",
             Shape::Table(&HEALTH),
-            "How backends are asked whether they work. Without it, all count as up.",
+            "Health check of the backends. Without it, all backends are considered up.",
         ),
         Key::new(
             "balance",
             Shape::Words(&["maglev", "least_connections", "local_first"]),
-            "Which backend a new connection gets. maglev: the one that follows from the addresses and ports \
-             of the client and of what it asks; least_connections: the one with the fewest; local_first: as by maglev, \
-             of those on this host if there are any.",
+            "Load-balancing algorithm for new connections. maglev: consistent hash of the source \
+             and destination addresses and ports; least_connections: the backend with the fewest \
+             connections; local_first: maglev among the backends on this host, if there are any.",
         )
         .or("\"maglev\""),
         Key::new(
             "affinity",
             Shape::Either(&[Shape::Words(&["none"]), AFFINITY]),
-            "Whether a client's next connection goes where its last one went, and for how long; 3h if that is not \
-             said.",
+            "Session affinity: send a client's new connections to the backend that it last used, \
+             for the given duration (3h if omitted).",
         )
         .or("\"none\""),
-        Key::new(
-            "idle",
-            Shape::Table(&IDLE),
-            "How long connections are known without a packet, from 4s to 60h.",
-        ),
+        Key::new("idle", Shape::Table(&IDLE), "Conntrack idle timeouts, from 4s to 60h."),
         Key::new(
             "masquerade",
             Shape::Boolean,
-            "Whether backends see the gateway in place of clients from outside.",
+            "SNAT external clients, so that backends see the gateway's address instead of the \
+             client's.",
         )
         .or("false"),
     ],
@@ -690,8 +742,8 @@ pub(super) const IN_SERVICE: [(&str, &Schema); 4] =
 pub(super) const IDLE: Schema = Schema {
     title: "idle",
     keys: &[
-        Key::new("tcp", TIME, "Open ones of TCP; 2h11m by default."),
-        Key::new("udp", TIME, "Flows of UDP; 30s by default."),
+        Key::new("tcp", TIME, "Idle timeout of established TCP connections; 2h11m by default."),
+        Key::new("udp", TIME, "Idle timeout of UDP flows; 30s by default."),
     ],
     later: &[],
 };
@@ -699,19 +751,24 @@ pub(super) const IDLE: Schema = Schema {
 pub(super) const SERVICE_PORT: Schema = Schema {
     title: "ports",
     keys: &[
-        Key::new("target", PORT_NUMBER, "The port; a backend's too, unless that has another one.")
-            .needed(),
+        Key::new(
+            "target",
+            PORT_NUMBER,
+            "Port of the service, and of each backend that does not specify its own.",
+        )
+        .needed(),
         Key::new("protocol", Shape::Words(&["tcp", "udp", "sctp"]), "The transport protocol.")
             .or("\"tcp\""),
         Key::new(
             "published",
             Shape::Either(&[AUTO, PORT_NUMBER]),
-            "The port of hosts' own addresses that leads there from outside, below 61440, or one that heddle chooses.",
+            "Port on the hosts' own addresses at which external clients reach the service. Must be \
+             below 61440; with auto, heddle chooses one.",
         ),
         Key::new(
             "mode",
             Shape::Words(&["ingress", "host"]),
-            "Whether all hosts have the published port, or only those with a backend.",
+            "Publish the port on all hosts (ingress), or only on hosts with a backend (host).",
         )
         .or("\"ingress\""),
     ],
@@ -724,19 +781,30 @@ pub(super) const HEALTH: Schema = Schema {
         Key::new(
             "check",
             Shape::Words(&["tcp", "udp", "http"]),
-            "What a backend is asked: to accept a connection, not to refuse a datagram, or to answer a request with \
-             a status of 2xx or 3xx.",
+            "Type of check. tcp: the backend accepts a connection; udp: it does not refuse a \
+             datagram; http: it responds with status 2xx or 3xx.",
         )
         .needed(),
-        Key::new("interval", TIME, "From one question to the next, from 100ms to 1h.")
-            .or("\"2s\""),
-        Key::new("timeout", TIME, "How long an answer may take.").or("\"1s\""),
-        Key::new("rise", Shape::Integer(1, 100), "Good answers in a row after which it is up.")
-            .or("2"),
-        Key::new("fall", Shape::Integer(1, 100), "Bad answers in a row after which it is down.")
-            .or("3"),
-        Key::new("path", URL_PATH, "What is requested by HTTP.").or("\"/\""),
-        Key::new("port", PORT_NUMBER, "The port that is asked, if it is not the one that serves."),
+        Key::new("interval", TIME, "Time between checks, from 100ms to 1h.").or("\"2s\""),
+        Key::new("timeout", TIME, "Timeout of one check.").or("\"1s\""),
+        Key::new(
+            "rise",
+            Shape::Integer(1, 100),
+            "Consecutive successful checks after which a backend is up.",
+        )
+        .or("2"),
+        Key::new(
+            "fall",
+            Shape::Integer(1, 100),
+            "Consecutive failed checks after which a backend is down.",
+        )
+        .or("3"),
+        Key::new("path", URL_PATH, "Request path of an http check.").or("\"/\""),
+        Key::new(
+            "port",
+            PORT_NUMBER,
+            "Port to check, if it differs from the port that the backend serves.",
+        ),
     ],
     later: &[],
 };
@@ -744,18 +812,27 @@ pub(super) const HEALTH: Schema = Schema {
 pub(super) const BACKEND: Schema = Schema {
     title: "backends",
     keys: &[
-        Key::new("endpoint", NAME, "The name of an endpoint, on any host; or else its `address`."),
-        Key::new("address", SOCKET, "An address of the network, perhaps with another port."),
+        Key::new(
+            "endpoint",
+            NAME,
+            "Name of an endpoint on any host. Use either this or `address`.",
+        ),
+        Key::new(
+            "address",
+            SOCKET,
+            "An address in the network, with an optional port that overrides `target`.",
+        ),
         Key::new(
             "weight",
             Shape::Integer(0, 1000),
-            "Its share beside others'. One of 0 gets no new connections.",
+            "Relative weight. A backend with weight 0 gets no new connections.",
         )
         .or("1"),
         Key::new(
             "state",
             Shape::Words(&["active", "draining", "down"]),
-            "Whether it serves, only serves the connections that it has, or does nothing.",
+            "Administrative state. active: serves all connections; draining: serves only its \
+             existing connections; down: serves none.",
         )
         .or("\"active\""),
     ],

@@ -1,5 +1,5 @@
-//! A service: a `[[service]]` table or the API's body of the same shape. It is reached at virtual IP addresses
-//! of a network, or by its name alone, and answered by backends.
+//! A load-balanced service: a `[[service]]` table or an API body with the same keys. Clients reach
+//! its backends through virtual IP addresses or by DNS round robin.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -20,7 +20,7 @@ use super::sharing::Sharing;
 use super::units::Interval;
 use super::values;
 
-/// Backends of one service at most.
+/// Maximum number of backends of a service.
 const MOST_BACKENDS: usize = 1000;
 
 /// What clients in a network reach at an address that no endpoint has, or by a name that stands for several.
@@ -104,7 +104,7 @@ pub enum State {
 const STATES: &[(&str, State)] =
     &[("active", State::Active), ("draining", State::Draining), ("down", State::Down)];
 
-/// Where a backend is.
+/// Identifies a backend: an endpoint name or an address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Place {
     /// At an endpoint of this name, here or on another host.
@@ -113,9 +113,9 @@ pub enum Place {
     Address(IpAddr, Option<u16>),
 }
 
-/// A text that is no place of a backend.
+/// A text that is not a valid backend address.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is neither an address nor one with a port")]
+#[error("`{0}` is not an IP address with an optional port")]
 pub struct BadPlace(String);
 
 impl Place {
@@ -149,7 +149,7 @@ impl Service {
         let mode = fields.optional("mode", values::choice(modes, &[])).unwrap_or_default();
         let vips: Vec<_> = fields.list("vip", values::address);
         if mode == Mode::Dnsrr && fields.has("vip") {
-            fields.refuse("vip", "beside mode = \"dnsrr\"", "where the name stands for it");
+            fields.refuse("vip", "with mode = \"dnsrr\"", "with mode = \"vip\"");
         }
         let ports = fields.tables("ports", &schema::SERVICE_PORT, |port| {
             let protocol = port.optional("protocol", values::choice(PROTOCOLS, &[]));
@@ -158,7 +158,7 @@ impl Service {
             Some(Listener { port, protocol: protocol.unwrap_or(protocol::TCP), published })
         });
         if ports.is_empty() && fields.problems() == before {
-            fields.missing("ports", "what it listens to, such as [{ target = 80 }]");
+            fields.missing("ports", "the service's ports, such as [{ target = 80 }]");
         }
         let backends = fields.tables("backends", &schema::BACKEND, Backend::read);
         if backends.len() > MOST_BACKENDS {
@@ -208,7 +208,7 @@ impl Service {
             matches!(backend.place, Place::Address(_, Some(own)) if sctp.and_then(other) != Some(own))
         };
         if let Some(backend) = self.backends.iter().find(moved).filter(|_| sctp.is_some()) {
-            let expected = "the service's own port, which sctp can't change";
+            let expected = "the service's own port: sctp ports can't be translated";
             problems.push(conflict("backends", backend.place.to_string(), expected));
         }
         let named = || format!("`{}`", network.name);
@@ -229,7 +229,8 @@ impl Service {
         if let Some(port) = self.ports.iter().find(is_chosen).filter(|_| network.overlay.is_some())
         {
             // The same.
-            let expected = "a published port by number, the same on every host of the overlay network, or mode = \"host\"";
+            let expected = "an explicit published port, the same on every host of the overlay \
+                network, or mode = \"host\"";
             problems.push(conflict("ports", format!("\"auto\" for {port}"), expected));
         }
         for &vip in &self.vips {
@@ -289,7 +290,7 @@ impl Backend {
         let state = fields.optional("state", values::choice(STATES, &[])).unwrap_or_default();
         let place = match (endpoint, address) {
             (Some(_), Some(_)) => {
-                fields.refuse("address", "beside `endpoint`", "where no endpoint is named");
+                fields.refuse("address", "with `endpoint`", "without `endpoint`");
                 return None;
             }
             (Some(endpoint), None) => Place::Endpoint(endpoint),
@@ -338,13 +339,14 @@ impl Published {
         let is_local = port.optional("mode", values::choice(modes, &[]));
         let published = port.optional("published", values::auto(values::port));
         if published.is_none() && is_local.is_some() {
-            port.refuse("mode", "without `published`", "beside that");
+            port.refuse("mode", "without `published`", "with `published`");
         }
         if published.is_some() && protocol == Some(protocol::SCTP) {
             port.refuse("published", "with protocol = \"sctp\"", "with tcp and udp");
         }
         if let Some(own) = published.flatten().filter(|own| PORTS.contains(own)) {
-            let whereto = format!("below {}: the way out has the others", PORTS.start());
+            let whereto =
+                format!("below {}: higher ports are reserved for egress NAT", PORTS.start());
             port.refuse("published", &format!("= {own}"), &whereto);
         }
         Some(Self { port: published?, is_local: is_local.unwrap_or(false) })

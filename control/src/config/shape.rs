@@ -1,6 +1,7 @@
-//! What keys of the configuration take, as data: messages, the published JSON schema and the manual page are made of it.
+//! The value types of configuration keys, as data for error messages, the JSON schema and the man
+//! page.
 //!
-//! Readers check values themselves, in more detail. Tests hold both to each other.
+//! The readers validate values separately and in more detail. Tests check that the two agree.
 
 use std::fmt;
 
@@ -54,16 +55,16 @@ pub(super) const NAME: Shape = Shape::Text(&Text {
     pattern: "^[0-9A-Za-z][0-9A-Za-z_.-]{0,62}$",
 });
 pub(super) const DEVICE: Shape =
-    Shape::Text(&Text { title: "a device's name", example: "eth0", pattern: "^[^ /:%]{1,15}$" });
+    Shape::Text(&Text { title: "a device name", example: "eth0", pattern: "^[^ /:%]{1,15}$" });
 pub(super) const PATH: Shape =
     Shape::Text(&Text { title: "an absolute path", example: "/run/x", pattern: "^/" });
 pub(super) const NETNS: Shape = Shape::Text(&Text {
-    title: "a namespace's name, or its absolute path",
+    title: "a network namespace name or absolute path",
     example: "web-1",
     pattern: "^(/.*|[^ /]+)$",
 });
 pub(super) const TIME: Shape = Shape::Text(&Text {
-    title: "a time",
+    title: "a duration",
     example: "30s",
     pattern: "^([0-9]+(d|h|m|s|ms|us|ns))+$",
 });
@@ -88,12 +89,12 @@ pub(super) const RULE: Shape = Shape::Text(&Text {
     pattern: "^ *(allow|deny)( +[0-9A-Za-z_.:/-]+)* *$",
 });
 pub(super) const CODEPOINT: Shape = Shape::Text(&Text {
-    title: "a codepoint's name",
+    title: "a DSCP name",
     example: "af41",
     pattern: "^(be|le|ef|va|cs[0-7]|af[1-4][1-3])$",
 });
 pub(super) const FILTER: Shape = Shape::Text(&Text {
-    title: "a filter of packets",
+    title: "a packet filter",
     example: "tcp l4 port 80",
     pattern: "^[0-9A-Za-z:. ]*$",
 });
@@ -103,7 +104,7 @@ pub(super) const ADDRESS: Shape = Shape::Text(&Text {
     pattern: "^[0-9A-Fa-f.:]+$",
 });
 pub(super) const ADDRESS_ON_LINK: Shape = Shape::Text(&Text {
-    title: "an IP address, with or without the length of its subnet's prefix",
+    title: "an IP address with an optional prefix length",
     example: "10.0.9.65/24",
     pattern: "^[0-9A-Fa-f.:]+(/[0-9]{1,3})?$",
 });
@@ -113,12 +114,12 @@ pub(super) const PREFIX: Shape = Shape::Text(&Text {
     pattern: "^[0-9A-Fa-f.:]+/[0-9]{1,3}$",
 });
 pub(super) const SOCKET: Shape = Shape::Text(&Text {
-    title: "an IP address, perhaps with a port",
+    title: "an IP address with an optional port",
     example: "192.0.2.11:53",
     pattern: "^([0-9A-Fa-f.:]+|\\[[0-9A-Fa-f.:%]+\\](:[0-9]+)?)$",
 });
 pub(super) const HOST_AND_PORT: Shape = Shape::Text(&Text {
-    title: "a host's name or IP address, perhaps with a port",
+    title: "a host name or IP address with an optional port",
     example: "manager.example:7946",
     pattern: "^[^ /]+$",
 });
@@ -128,19 +129,19 @@ pub(super) const MAC: Shape = Shape::Text(&Text {
     pattern: "^[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){5}$",
 });
 pub(super) const FINGERPRINT: Shape = Shape::Text(&Text {
-    title: "`sha256:` and 64 digits in hex",
+    title: "`sha256:` followed by 64 hex digits",
     example: "sha256:000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f",
     pattern: "^sha256:[0-9A-Fa-f]{64}$",
 });
 pub(super) const SPI: Shape =
-    Shape::Text(&Text { title: "an index in hex", example: "0x1001", pattern: "^0x[0-9A-Fa-f]+$" });
+    Shape::Text(&Text { title: "an SPI in hex", example: "0x1001", pattern: "^0x[0-9A-Fa-f]+$" });
 pub(super) const AFFINITY: Shape = Shape::Text(&Text {
-    title: "`client_ip`, perhaps with a time",
+    title: "`client_ip` with an optional duration",
     example: "client_ip 3h",
     pattern: "^client_ip( ([0-9]+(d|h|m|s|ms|us|ns))+)?$",
 });
 pub(super) const URL_PATH: Shape =
-    Shape::Text(&Text { title: "a path of HTTP", example: "/health", pattern: "^/[!-~]*$" });
+    Shape::Text(&Text { title: "an HTTP path", example: "/health", pattern: "^/[!-~]*$" });
 pub(super) const AUTO: Shape = Shape::Words(&["auto"]);
 pub(super) const CIPHER: Shape = Shape::Words(&["aes-128-gcm", "aes-256-gcm", "chacha20-poly1305"]);
 pub(super) const PORT_NUMBER: Shape = Shape::Integer(1, 65_535);
@@ -222,7 +223,7 @@ impl fmt::Display for Shape {
                 f.write_str(&words.join(", "))
             }
             Self::Text(Text { title, example, .. }) => write!(f, "{title}, such as {example:?}"),
-            Self::Several(one) => write!(f, "{one}, or a list of such"),
+            Self::Several(one) => write!(f, "{one}, or a list of these"),
             Self::List(one) => write!(f, "a list, each {one}"),
             Self::Either(all) => {
                 let all: Vec<String> = all.iter().map(ToString::to_string).collect();

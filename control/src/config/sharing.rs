@@ -1,5 +1,5 @@
-//! How a service shares connections out among its backends, and how long it knows them: its `balance`,
-//! `affinity`, `idle` and `masquerade`.
+//! A service's load-balancing policy: the algorithm (`balance`), session affinity (`affinity`),
+//! conntrack timeouts (`idle`) and SNAT (`masquerade`).
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -17,7 +17,7 @@ use super::values::{self, Mismatch};
 /// How long connections are known: what the table of connections can say.
 const TIMES: RangeInclusive<Interval> = Interval::from_secs(4)..=Interval::from_secs(60 * 3600);
 
-/// How connections are shared out and known.
+/// How a service distributes and tracks connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sharing {
     /// Which backend a new one gets.
@@ -99,7 +99,7 @@ impl Balance {
 
 /// A text that is no affinity.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is no affinity such as \"client_ip 3h\"")]
+#[error("`{0}` is not an affinity such as \"client_ip 3h\"")]
 pub struct BadAffinity(String);
 
 impl FromStr for Affinity {

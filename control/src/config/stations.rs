@@ -1,5 +1,5 @@
-//! The stations behind a parent, which AF_XDP has to know: its program takes what is for them, and
-//! leaves the rest to the host.
+//! Validation of the MAC addresses on a parent that uses AF_XDP. The XDP program redirects only
+//! frames for known MAC addresses and leaves the rest to the host.
 
 use dataplane::device::xdp::MOST_STATIONS;
 
@@ -9,11 +9,11 @@ use super::network::Network;
 use super::parent::Parent;
 use super::report::{Kind, Problem};
 
-const ADVICE: &str = "AF_XDP leaves the host what is not for stations that heddle knows, at most \
-                      4096 of them: packet sockets take any";
+const ADVICE: &str = "AF_XDP receives only frames for known MAC addresses (at most 4096) and \
+    leaves the rest to the host; af_packet has no such limit";
 const _: () = assert!(MOST_STATIONS == 4096);
 
-/// The stations of the networks that have one parent.
+/// Counts the MAC addresses of the networks that share one parent.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Stations {
     /// heddle's own in each network, and those of ports.
@@ -33,11 +33,11 @@ impl Stations {
     ) -> Option<Problem> {
         let device = &parent.device;
         let reason = if !network.anti_spoof {
-            "any station may be behind this network".to_owned()
+            "any MAC address may appear on this network".to_owned()
         } else if let Some(open) = &self.open {
-            format!("any station may be behind network `{open}`")
+            format!("any MAC address may appear on network `{open}`")
         } else if self.known >= MOST_STATIONS {
-            format!("{device} has {} stations", self.known + 1)
+            format!("{device} has {} MAC addresses", self.known + 1)
         } else {
             return None;
         };
@@ -47,7 +47,7 @@ impl Stations {
         }
         let (driver, driven) = (driver?, Io::AfXdp);
         let expected =
-            format!("known stations, since network `{driver}` drives {device} by {driven}");
+            format!("known MAC addresses only, since network `{driver}` uses {driven} on {device}");
         let key = match network.anti_spoof {
             true => "parent",
             false if parent.is_trunk() => "trunk",
@@ -61,9 +61,9 @@ impl Stations {
         if self.known < MOST_STATIONS {
             return None;
         }
-        let found = format!("`{}`, with one station more", network.name);
+        let found = format!("`{}`, with one more MAC address", network.name);
         let expected =
-            format!("at most {MOST_STATIONS} stations of {device}, driven by {}", Io::AfXdp);
+            format!("at most {MOST_STATIONS} MAC addresses on {device}, which uses {}", Io::AfXdp);
         Some(conflict("network", found, expected))
     }
 

@@ -1,4 +1,4 @@
-//! A subnet: which of its addresses are hosts' and which is the gateway's.
+//! A subnet: its host addresses, gateway and allocation range.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,5 +1,4 @@
-//! The underlay, the peers and the numbers of overlay networks so far, and whether one more fits
-//! beside them.
+//! Validation of the underlay, peers, static SAs and VNIs against each other.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -50,9 +49,13 @@ impl Tunnels {
     /// Whether ports can be published; else what is missing.
     pub(super) fn publishes(&self) -> Result<(), String> {
         match &self.underlay {
-            None => Err("none without an [underlay], by whose address clients come".to_owned()),
+            None => {
+                Err("no published port without an [underlay], whose address clients connect to"
+                    .to_owned())
+            }
             Some(Some(underlay)) if underlay.io == Transport::Udp => {
-                Err("none with underlay.io = \"udp\": published ports need \"af_xdp\"".to_owned())
+                Err("no published port with underlay.io = \"udp\": published ports need \"af_xdp\""
+                    .to_owned())
             }
             Some(_) => Ok(()),
         }
@@ -82,14 +85,12 @@ impl Tunnels {
         let mut problems = Vec::new();
         if self.underlay.is_none() {
             let found = format!("\"{}\" without [underlay]", Driver::Overlay);
-            let (expected, advice) = (
-                "an [underlay] for it",
-                "add [underlay] with the `device` that leads to the peers",
-            );
+            let (expected, advice) =
+                ("an [underlay] for it", "add [underlay] with the `device` that reaches the peers");
             problems.push(conflict("driver", found, expected, advice));
         }
         if let Some((vni, owner)) = overlay.vni.and_then(|vni| Some((vni, self.vnis.get(&vni)?))) {
-            let expected = format!("a number other than network `{owner}` has");
+            let expected = format!("a VNI not used by network `{owner}`");
             problems.push(conflict("vni", vni.to_string(), expected, ""));
         }
         problems.extend(self.clash_of_mtu(network));
@@ -112,7 +113,7 @@ impl Tunnels {
                 "a peer with a fingerprint, or with `[[sa]]` tables for both directions: network `{}` is encrypted",
                 network.name
             );
-            let advice = "add the `fingerprint` that `heddle show keys` prints there";
+            let advice = "add the `fingerprint` that `heddle show keys` prints on that peer";
             conflict("peer", found, expected, advice)
         })
     }
@@ -126,18 +127,18 @@ impl Tunnels {
         };
         if let Some((_, peer, _)) = self.sas.iter().find(same) {
             let expected =
-                format!("an index that no other `[[sa]]` has: one of peer `{peer}` does");
+                format!("an SPI not used by another `[[sa]]`: one for peer `{peer}` uses it");
             problems.push(conflict("spi", sa.spi.to_string(), expected, ""));
         }
         if sa.direction == Direction::In && sa.spi.to_u32() >= FIRST_FOREIGN_SPI {
             let expected =
-                "an index below 0x80000000 for what comes in: others are left to the host";
+                "an inbound SPI below 0x80000000: higher ones are left to the host's IPsec";
             problems.push(conflict("spi", sa.spi.to_string(), expected.to_owned(), ""));
         }
         let by_sockets = self.underlay.iter().flatten().any(|u| u.io != Transport::AfXdp);
         if by_sockets && sa.udp_encap == Some(false) {
             let expected =
-                "true, unless the underlay's io is \"af_xdp\": sockets send no other ESP";
+                "true, unless the underlay's io is \"af_xdp\": UDP sockets can't send raw ESP";
             problems.push(conflict("udp_encap", "false".to_owned(), expected.to_owned(), ""));
         }
         problems
@@ -155,8 +156,13 @@ impl Tunnels {
         let overlay = network.overlay?;
         let most = overlay_mtu(outer, v6, overlay.encrypted).map_or(0, |mtu| mtu.bytes());
         (!overlay.derives_mtu && network.mtu.bytes() > most).then(|| {
-            let expected = format!("at most {most}, which the underlay's mtu of {outer} leaves");
-            conflict("mtu", network.mtu.to_string(), expected, "write mtu = \"auto\" for the most")
+            let expected = format!("at most {most}, the limit for an underlay mtu of {outer}");
+            conflict(
+                "mtu",
+                network.mtu.to_string(),
+                expected,
+                "write mtu = \"auto\" for the maximum",
+            )
         })
     }
 
@@ -170,30 +176,31 @@ impl Tunnels {
             let expected = format!("at most {MOST_OBJECTS} peers");
             problems.push(conflict("name", "one more", expected, ""));
         } else if self.is_device(name) {
-            let expected = "a name other than that of the underlay's device";
+            let expected = "a name not used by the underlay's device";
             problems.push(conflict("name", format!("`{name}`"), expected, ""));
         }
         let found = |expected: String| conflict("address", peer.address.to_string(), expected, "");
         let own = self.underlay.iter().flatten();
         let mut own = own.flat_map(|underlay| underlay.address.into_iter().chain(underlay.other));
         if self.underlay.is_none() {
-            let advice = "add [underlay] with the `device` that leads to the peers";
+            let advice = "add [underlay] with the `device` that reaches the peers";
             let found = format!("`{name}` without [underlay]");
-            problems.push(conflict("name", found, "an [underlay] by which it is reached", advice));
+            problems.push(conflict("name", found, "an [underlay] to reach it through", advice));
         } else if own.any(|own| peer.addresses().any(|address| address == own)) {
             problems
                 .push(found("an address other than this host's own on the underlay".to_owned()));
         } else if let Some(owner) = peer.addresses().find_map(|own| self.addresses.get(&own)) {
-            problems.push(found(format!("an address other than peer `{owner}` has")));
+            problems.push(found(format!("an address not used by peer `{owner}`")));
         } else if let Some((other, whose)) =
             self.family().filter(|(other, _)| other.is_ipv4() != peer.address.is_ipv4())
         {
-            problems.push(found(format!("an {} address, as {whose} has", underlay::family(other))));
+            problems
+                .push(found(format!("an {} address, to match {whose}", underlay::family(other))));
         }
         let known =
             peer.fingerprint.and_then(|known| Some((known, self.fingerprints.get(&known)?)));
         if let Some((fingerprint, owner)) = known {
-            let expected = format!("a fingerprint other than peer `{owner}` has");
+            let expected = format!("a fingerprint not used by peer `{owner}`");
             problems.push(conflict("fingerprint", fingerprint.to_string(), expected, ""));
         }
         problems

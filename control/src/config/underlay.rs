@@ -1,4 +1,4 @@
-//! The `[underlay]` table: how other hosts reach this one.
+//! The `[underlay]` table: the device, address and I/O backend that carry VXLAN between hosts.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -63,8 +63,7 @@ impl Underlay {
     pub(super) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Option<Self> {
         let before = problems.len();
         let mut fields = Fields::open(node, path, &schema::UNDERLAY, problems)?;
-        let device =
-            fields.required("device", "the device that leads to the peers", values::device);
+        let device = fields.required("device", "the device that reaches the peers", values::device);
         let [address, other] = both(&mut fields);
         let underlay = Self {
             device: device.unwrap_or_default(),
@@ -122,7 +121,7 @@ pub(super) fn both(fields: &mut Fields<'_>) -> [Option<IpAddr>; 2] {
 fn advertise(fields: &mut Fields<'_>, address: Option<IpAddr>) -> Option<IpAddr> {
     let advertise = fields.optional("advertise", values::unicast)?;
     if let Some(address) = address.filter(|own| own.is_ipv4() != advertise.is_ipv4()) {
-        let expected = format!("an {} address, as `address` is", family(address));
+        let expected = format!("an {} address, to match `address`", family(address));
         let (path, found) = (fields.path("advertise"), advertise.to_string());
         fields.problem(Problem::new(Kind::Conflict, path, found, expected, ""));
     }

@@ -1,7 +1,7 @@
-//! Values with a unit, as people write them: `"30s"`, `"64KiB"`, `"1Gbps"`, `"1000pps"`.
+//! Values with a unit: `"30s"`, `"64KiB"`, `"1Gbps"`, `"1000pps"`.
 //!
-//! Each type reads what it prints: `value.to_string().parse()` is the value again. Numbers are
-//! whole; a fraction is written in the next smaller unit.
+//! Each type round-trips through `to_string` and `parse`. Numbers are integers; a fraction is
+//! written in the next smaller unit.
 
 use std::fmt;
 use std::str::FromStr;

@@ -1,4 +1,4 @@
-//! Readers of single values: what a key may hold, and how a wrong value is described.
+//! Parsers for single configuration values, and the errors that they report.
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -189,7 +189,7 @@ pub(super) fn mtu(node: &Node) -> Result<Mtu, Mismatch> {
 pub(super) fn mac(node: &Node) -> Result<MacAddr, Mismatch> {
     let mac: MacAddr = parsed("a MAC address such as \"02:42:0a:00:09:41\"")(node)?;
     if mac.is_group() || mac.is_zero() {
-        let advice = "group addresses (an odd first octet) and zero name no station";
+        let advice = "multicast (odd first octet) and all-zero MAC addresses are not allowed";
         return Err(Mismatch::value("a unicast MAC address", advice));
     }
     Ok(mac)
@@ -208,7 +208,7 @@ pub(super) fn choice<T: Copy>(
             return Ok(*value);
         }
         if later.contains(&text) {
-            let advice = "use a version of heddle that knows it";
+            let advice = "use a version of heddle that supports it";
             return Err(Mismatch::not_supported(expected, advice));
         }
         let nearest = schema::nearest(text, words.into_iter());

@@ -1,10 +1,10 @@
-//! Addresses of endpoints and services: who has which, and which rest.
+//! IP address management (IPAM): leases of endpoint and service addresses.
 //!
-//! A state machine without I/O: `now` is an argument, and each operation returns the
-//! [`Record`]s that make it durable. Automatic addresses are taken next-fit, so that an address
-//! comes round again as late as possible; one that is given up rests for a while, since neighbours
-//! and connections still know it by its old owner. What is kept grows with the addresses that
-//! are held or rest, never with the size of a subnet.
+//! A state machine without I/O: `now` is an argument, and each operation returns the [`Record`]s
+//! that make it durable. Allocation is next-fit, so an address is reused as late as possible. A
+//! released address is quarantined for a while, because neighbour caches and connections still
+//! refer to its old owner. Memory grows with the number of leased or quarantined addresses, never
+//! with the size of a subnet.
 
 mod pool;
 #[cfg(test)]
@@ -23,7 +23,7 @@ use crate::config;
 use crate::shared::Map;
 use pool::Pool;
 
-/// How long a released address rests, unless it is said otherwise.
+/// The default time for which a released address is not reused.
 pub const REST: Duration = Duration::from_secs(60);
 
 /// An address family.
@@ -85,8 +85,8 @@ pub enum Error {
     },
     /// No address is left.
     #[error(
-        "no address is left in {pool} of the network `{network}`: {held} are held and {resting} \
-         rest before they are used again"
+        "no address is left in {pool} of the network `{network}`: {held} are in use and {resting} \
+         are quarantined before reuse"
     )]
     Exhausted {
         /// The network's name.
@@ -108,7 +108,7 @@ pub enum Error {
     },
     /// The gateway's, a reserved, the network's or the broadcast address, or one that another host
     /// has given.
-    #[error("{address} in the network `{network}` is not for endpoints")]
+    #[error("{address} in the network `{network}` is reserved or in use on another host")]
     NotForEndpoints {
         /// The network's name.
         network: String,
@@ -126,7 +126,10 @@ pub enum Error {
         owner: String,
     },
     /// Another endpoint had it a moment ago.
-    #[error("{address} in the network `{network}` was `{owner}`'s and rests for {left:?} more")]
+    #[error(
+        "{address} in the network `{network}` was released by `{owner}` and is quarantined for \
+         another {left:?}"
+    )]
     Resting {
         /// The network's name.
         network: String,
@@ -161,7 +164,7 @@ pub struct Ipam {
     yielded: Arc<BTreeSet<(String, IpAddr)>>,
 }
 
-/// Neighbouring addresses: the first and the last one.
+/// A contiguous range of addresses: the first and the last.
 pub type Slice = (IpAddr, IpAddr);
 
 /// A network's pools and leases. After a restart there are leases before there are pools.

@@ -1,4 +1,4 @@
-//! One subnet's addresses, and the next-fit search through them.
+//! The address pool of one subnet, with next-fit allocation.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

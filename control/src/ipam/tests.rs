@@ -1,4 +1,4 @@
-//! Examples, and a property test against a model that keeps every address of a small subnet.
+//! IPAM tests: examples, and a property test against a reference model of a small subnet.
 
 use std::collections::{BTreeMap, HashSet};
 

@@ -1,4 +1,4 @@
-//! What was asked for: the file's objects and those made at run time, put together.
+//! The desired state: the objects of the configuration file merged with those created at run time.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -57,19 +57,19 @@ impl Stored {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Skipped {
     /// The file has a network of this name, and owns it.
-    #[error("the network `{0}` made at run time gives way to that of the configuration file")]
+    #[error("the network `{0}` created at run time is overridden by the configuration file")]
     NetworkOwnedByFile(String),
     /// The file has a port of this name, and owns it.
-    #[error("the endpoint `{0}` made at run time gives way to that of the configuration file")]
+    #[error("the endpoint `{0}` created at run time is overridden by the configuration file")]
     EndpointOwnedByFile(String),
     /// The file has a peer of this name, and owns it.
-    #[error("the peer `{0}` made at run time gives way to that of the configuration file")]
+    #[error("the peer `{0}` created at run time is overridden by the configuration file")]
     PeerOwnedByFile(String),
     /// The file has a service of this name, and owns it.
-    #[error("the service `{0}` made at run time gives way to that of the configuration file")]
+    #[error("the service `{0}` created at run time is overridden by the configuration file")]
     ServiceOwnedByFile(String),
     /// It does not fit the other objects any more.
-    #[error("`{name}`, made at run time, is left out: {problem}")]
+    #[error("`{name}`, created at run time, is skipped: {problem}")]
     Clash {
         /// The object's name; empty if it has none.
         name: String,
@@ -77,7 +77,7 @@ pub enum Skipped {
         problem: Box<Problem>,
     },
     /// There is no address or number for it any more.
-    #[error("`{}`, made at run time, is left out: {reason}", object.name())]
+    #[error("`{}`, created at run time, is skipped: {reason}", object.name())]
     Unplaced {
         /// As it is stored.
         object: Stored,

@@ -1,4 +1,4 @@
-//! What changes between two models.
+//! The ordered list of changes between two models.
 
 use std::sync::Arc;
 

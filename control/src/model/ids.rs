@@ -1,9 +1,8 @@
-//! Numbers for networks and endpoints: rows in the tables that workers read.
+//! Allocation of segment and port IDs, which index the tables that workers read.
 //!
-//! A number that is given up may still be in a worker's hands, as the port of a frame or the
-//! segment of a learned address. It is `retire`d when its object goes, and `release`d once every
-//! worker has reported a generation of tables in which it does not occur; only then can it be
-//! allocated again. What is between the two is in nobody's hands.
+//! A worker may still hold a freed ID, as the port of a frame or the segment of a learned address.
+//! An ID is therefore `retire`d when its object is removed, and `release`d once every worker has
+//! reported a table generation without it. In between it has no owner and can't be allocated.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
@@ -18,7 +17,9 @@ use super::register::{Kept, Owner, Owners, Register};
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Error {
     /// Every number is in use or waits for its grace period.
-    #[error("all {total} {what} are taken, {retired} of them waiting for workers to let go")]
+    #[error(
+        "all {total} {what} IDs are taken, {retired} of them waiting for workers to release them"
+    )]
     Exhausted {
         /// What the numbers are of.
         what: &'static str,
@@ -28,7 +29,7 @@ pub enum Error {
         retired: usize,
     },
     /// A number that is not in use was retired.
-    #[error("{what} number {id} is not in use")]
+    #[error("{what} ID {id} is not in use")]
     NotInUse {
         /// What the numbers are of.
         what: &'static str,
@@ -36,7 +37,7 @@ pub enum Error {
         id: u16,
     },
     /// A number that is not retired was released.
-    #[error("{what} number {id} is not retired")]
+    #[error("{what} ID {id} is not retired")]
     NotRetired {
         /// What the numbers are of.
         what: &'static str,
@@ -45,7 +46,7 @@ pub enum Error {
     },
 }
 
-/// Numbers of one kind. The lowest free one is given first, so that tables stay short.
+/// IDs of one kind. The lowest free ID is allocated first, so that tables stay short.
 #[derive(Debug, Clone)]
 struct Numbers {
     what: &'static str,

@@ -1,4 +1,5 @@
-//! What there is, with the allocators behind it, and the plan that leads to the next state.
+//! The current model with its allocators, and the full planner that computes the next state from
+//! the desired one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;

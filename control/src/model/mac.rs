@@ -1,4 +1,4 @@
-//! MAC addresses for those who did not ask for one.
+//! Default MAC addresses of endpoints and gateways, derived from an IP address or a name.
 
 use std::net::IpAddr;
 

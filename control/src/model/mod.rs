@@ -1,9 +1,9 @@
-//! The desired state: what networks, endpoints, services and uplinks there are, whom they belong to, and the
-//! numbers and addresses that they were given.
+//! The control plane's model: networks, endpoints, services and uplinks, with their origin and
+//! their allocated IDs and addresses.
 //!
-//! [`Desired`] is what was asked for, by the file and over the API. An [`Inventory`] holds what
-//! that came to: it plans the next one from a new wish without changing itself, so that nothing
-//! has happened before the plan is stored and published.
+//! [`Desired`] is what the configuration file and the API request. An [`Inventory`] holds the
+//! result. It plans the next inventory without modifying itself, so nothing takes effect until the
+//! plan is stored and published.
 
 mod desired;
 mod diff;

@@ -1,4 +1,4 @@
-//! Other hosts: the underlay, the peers that it leads to, and the endpoints that they have.
+//! Planning for overlay networks: the underlay, peers, remote endpoints, VNI allocation and MTUs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -84,8 +84,8 @@ pub struct Remote {
     pub mac: MacAddr,
 }
 
-/// What a remote is known by: it stays the same one when it moves to another peer, or changes its
-/// IP addresses.
+/// A segment and a MAC address. It identifies a remote even if that moves to another peer or
+/// changes its IP addresses.
 pub type Station = (SegmentId, MacAddr);
 
 /// The number of an overlay network, which must be stored before it counts; `None` if it has none

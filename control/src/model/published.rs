@@ -1,4 +1,5 @@
-//! Published ports that heddle chooses: a service keeps its own for as long as it asks for one.
+//! Automatic allocation of published ports. A service keeps its port for as long as it requests
+//! one.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -12,10 +13,10 @@ use crate::shared::Map;
 /// Where they are chosen from: hosts don't give these to connections of their own.
 const RANGE: RangeInclusive<u16> = 30_000..=32_767;
 
-/// What a port is chosen for: a service's name, a protocol, and the service's own port.
+/// Identifies a service's listener: the service's name, the protocol and the service's own port.
 pub type Listening = (String, u8, u16);
 
-/// The published port that was chosen, by what for.
+/// The published port allocated to each listener.
 pub(super) type Chosen = Map<Listening, u16>;
 
 /// A port that was chosen, which must be stored before it counts; `None` if it is given up.

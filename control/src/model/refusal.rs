@@ -1,4 +1,4 @@
-//! What can't be had, and why.
+//! Errors of planning: why the desired state can't be realised.
 
 use std::net::IpAddr;
 
@@ -30,7 +30,8 @@ pub enum PlanError {
     },
     /// A service asks for a published port that was chosen for another one.
     #[error(
-        "service `{service}`: heddle has published {port} for service `{owner}`: take another port"
+        "service `{service}`: port {port} is already published for service `{owner}`; choose \
+         another port"
     )]
     Published {
         /// The service's name.
@@ -41,13 +42,16 @@ pub enum PlanError {
         owner: String,
     },
     /// No published port is left for a service.
-    #[error("service `{service}`: no port from 30000 to 32767 is free: publish one by its number")]
+    #[error(
+        "service `{service}`: no port from 30000 to 32767 is free; set the published port \
+         explicitly"
+    )]
     NoPort {
         /// The service's name.
         service: String,
     },
     /// An endpoint asks for the MAC address of its network's gateway.
-    #[error("endpoint `{endpoint}`: {mac} is the gateway's in the network `{network}`")]
+    #[error("endpoint `{endpoint}`: {mac} is the gateway's MAC address in the network `{network}`")]
     GatewayMac {
         /// The endpoint's name.
         endpoint: String,
@@ -57,7 +61,7 @@ pub enum PlanError {
         mac: MacAddr,
     },
     /// An endpoint asks for the MAC address that another one was given.
-    #[error("endpoint `{endpoint}`: {mac} is that of `{owner}` in the network `{network}`")]
+    #[error("endpoint `{endpoint}`: {mac} is already used by `{owner}` in the network `{network}`")]
     TakenMac {
         /// The endpoint's name.
         endpoint: String,
@@ -69,10 +73,7 @@ pub enum PlanError {
         owner: String,
     },
     /// The underlay has no address, and neither has its device.
-    #[error(
-        "[underlay]: {device} has no {family:?} address: give it one, or name the host's own with \
-         `address`"
-    )]
+    #[error("[underlay]: {device} has no {family:?} address: assign one, or set `address`")]
     NoUnderlayAddress {
         /// The underlay's device.
         device: String,
@@ -89,7 +90,7 @@ pub enum PlanError {
     },
     /// The packets of an overlay network do not fit the underlay.
     #[error(
-        "network `{network}`: an mtu of {mtu} does not fit: an underlay of {underlay} leaves {most}"
+        "network `{network}`: mtu {mtu} is too large: an underlay mtu of {underlay} allows {most}"
     )]
     Mtu {
         /// The network's name.
@@ -102,7 +103,10 @@ pub enum PlanError {
         underlay: Mtu,
     },
     /// An endpoint of this host has the address of one on another host.
-    #[error("remote {remote}: {address} in the network `{network}` is `{owner}`'s on this host")]
+    #[error(
+        "remote {remote}: {address} in the network `{network}` is already used by `{owner}` on \
+         this host"
+    )]
     RemoteAddress {
         /// What the remote is called.
         remote: String,

@@ -1,5 +1,5 @@
-//! The numbers of all objects for the process that takes over from this one: there the same objects have the same
-//! numbers, of which tables in shared memory are full.
+//! The ID assignments passed to the new process in a hot restart. Objects must keep their IDs,
+//! because tables in shared memory refer to them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +12,7 @@ use super::{Ids, Inventory, Model};
 /// Numbers by their owners, as [`Owner`] calls these.
 pub(super) type Owners = BTreeMap<String, u16>;
 
-/// All numbers that were given, and to whom.
+/// All allocated IDs and their owners.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Register {
     pub(super) segments: Kept,
@@ -21,7 +21,7 @@ pub struct Register {
     pub(super) generations: BTreeMap<u16, u16>,
 }
 
-/// Those of one kind.
+/// The allocator state for one kind of ID.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Kept {
     /// The lowest number that was never given.

@@ -1,8 +1,8 @@
-//! Services: where they are, the virtual IP addresses that they are given, and how their backends stand.
+//! Planning for services: virtual IP addresses and backend status (draining, failing).
 //!
-//! An address comes from the same place as those of endpoints, and is the service's for as long as that
-//! lives. Those of another host's service are that host's to give, as those of remotes are. Since when a backend drains
-//! is kept as long as it does.
+//! Virtual IP addresses come from the same IPAM pools as endpoint addresses and last as long as the
+//! service. Another host's service gets its addresses from that host, as remotes do. The start time
+//! of a drain is stored until the drain ends.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -38,7 +38,7 @@ pub struct Service {
     pub standings: Vec<Standing>,
 }
 
-/// What has become of a backend since it was told what to do.
+/// A backend's run-time status: drain progress and health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Standing {
     /// Since when it drains, if it does, since the Unix epoch.
@@ -49,7 +49,7 @@ pub struct Standing {
     pub is_failing: bool,
 }
 
-/// Which connections a backend has.
+/// Which connections a backend may serve.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Share {
     /// Its own and new ones.

@@ -1,10 +1,9 @@
-//! Steps: one object that comes, goes or is replaced, planned without a look at the others.
+//! Incremental planning: adding, removing or replacing one object without visiting the others.
 //!
-//! A plan of the whole looks at everything that there is, in time that grows with it. Nearly all
-//! changes at run time are of one endpoint, remote or peer, and of those a step finds out what
-//! depends on them by indexes. Where one object more or less could mean something for others, a step
-//! leaves it to the plan of the whole; where it doesn't, both come to the same, which a property
-//! test holds.
+//! A full plan takes time proportional to the number of objects. Nearly all run-time changes affect
+//! one endpoint, remote or peer, so a step finds its dependents through indexes. If the change
+//! could affect other objects, the step falls back to a full plan. Otherwise both give the same
+//! result, which a property test checks.
 
 use std::net::IpAddr;
 use std::sync::Arc;

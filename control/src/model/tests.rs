@@ -1,4 +1,4 @@
-//! Plans: what is kept, what changes, and what is refused.
+//! Tests of planning: what a plan keeps, changes and rejects.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;

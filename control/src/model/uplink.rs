@@ -1,8 +1,8 @@
-//! Uplinks: the devices that networks are plugged into, each with the segments that it carries.
+//! Uplinks: the parent devices of networks, each with the segments that it carries.
 //!
-//! A VLAN of a parent is one segment, whichever networks take it: an access network and a trunk
-//! network of the same VLAN are the same broadcast domain. What is untagged on the parent is one
-//! segment too, and it is the native VLAN's.
+//! A VLAN of a parent is one segment, whichever networks use it: an access network and a trunk
+//! network with the same VLAN are one broadcast domain. The parent's untagged frames are also one
+//! segment, that of the native VLAN.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -75,7 +75,7 @@ pub(super) fn kept(trunk: &Trunk, tagging: Tagging) -> Option<SegmentId> {
     }
 }
 
-/// What the networks of one parent want of it together.
+/// The combined requirements of the networks on one parent.
 #[derive(Debug)]
 pub(super) struct Wish<'d> {
     /// The last of these networks.
@@ -96,7 +96,7 @@ enum Ageing {
     Trunk(Interval),
 }
 
-/// What is wanted of each parent.
+/// The requirements for each parent, by device name.
 pub(super) fn wishes(desired: &Desired) -> BTreeMap<&str, Wish<'_>> {
     let mut wishes = BTreeMap::new();
     for (_, network) in &desired.networks {

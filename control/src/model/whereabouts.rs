@@ -1,5 +1,5 @@
-//! Who is behind an address or a name: what services need to find their backends, however many endpoints
-//! there are.
+//! An index of endpoints by IP address and name, so that services find their backends without
+//! scanning all endpoints.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use super::{Endpoint, Model, Remote, Station, fnv1a};
 use crate::config::service::Place;
 use crate::shared::Map;
 
-/// The stations of addresses, and of names on other hosts.
+/// Maps IP addresses, and the names of remotes, to MAC addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Whereabouts {
     addresses: Map<(SegmentId, IpAddr), MacAddr>,
@@ -19,7 +19,7 @@ pub struct Whereabouts {
     names: Map<(SegmentId, u64, MacAddr), ()>,
 }
 
-/// An endpoint of a network, here or on another host.
+/// An endpoint of a network, on this host or another.
 #[derive(Debug, Clone, Copy)]
 pub struct Resident<'m> {
     /// Its station's address.

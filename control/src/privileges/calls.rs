@@ -1,4 +1,4 @@
-//! The system calls of each duty, as a filter of the kernel's (seccomp(2)).
+//! The seccomp(2) filters: the system calls allowed in each sandbox profile.
 
 use std::collections::BTreeMap;
 use std::env::consts::ARCH;
@@ -17,7 +17,7 @@ use super::Duty;
 
 type Rules = BTreeMap<i64, Vec<SeccompRule>>;
 
-/// Memory, time, waiting for others, and the end of a thread or process.
+/// Memory, time, synchronisation, and thread or process exit.
 const LIFE: &[c_long] = &[
     libc::SYS_brk,
     libc::SYS_munmap,
@@ -51,7 +51,7 @@ const LIFE: &[c_long] = &[
     libc::SYS_exit_group,
 ];
 
-/// What can be done with files that are open.
+/// I/O on file descriptors that are already open.
 const BYTES: &[c_long] = &[
     libc::SYS_read,
     libc::SYS_readv,
@@ -166,7 +166,7 @@ const SYS_RENAMEAT: c_long = 38;
 #[cfg(not(target_arch = "aarch64"))]
 const SYS_RENAMEAT: c_long = libc::SYS_renameat;
 
-/// Of prctl(2): to be called something, and to be left less.
+/// Allowed prctl(2) operations: naming the thread and dropping privileges.
 const OPERATIONS: &[i32] = &[
     libc::PR_GET_NAME,
     libc::PR_SET_NAME,

@@ -1,18 +1,19 @@
-//! What heddle may ask the kernel for: less than root, and each thread no more than it needs.
+//! Process hardening and per-thread sandboxing: capabilities, seccomp filters and memory locking.
 //!
 //! | thread | capabilities | system calls |
 //! |---|---|---|
-//! | control, `porter`, and who enters a namespace for them | `CONTROL` | all |
-//! | workers, `host` | to be scheduled before others | what moves bytes between files that are open |
+//! | control, `porter`, and their threads that enter a namespace | `CONTROL` | all |
+//! | workers, `host` | raised scheduling priority | I/O on open file descriptors |
 //! | `names`, `proxy`, `pulse` | none | the same, and sockets |
-//! | `keys` | ports below 1024 | the same |
+//! | `keys` | binding ports below 1024 | the same |
 //! | `cluster` | the same | the same, and files and threads |
 //!
-//! All of them may lock memory, since all of it is locked. Threads share that memory, so this is no wall between them: it
-//! narrows what a mistake in a parser of strangers' bytes can be used for. Who asks for more ends heddle, which says so:
-//! containers keep their devices for the next one.
+//! Every thread may lock memory, because all memory is locked. Threads share that memory, so this
+//! does not isolate them from each other; it limits what a bug in a parser of untrusted input can
+//! be exploited for. A forbidden system call terminates heddle with a message; containers keep
+//! their devices for the next process.
 //!
-//! The control thread has no filter, since the next version of heddle would inherit it.
+//! The control thread has no filter, because the next heddle would inherit it in a hot restart.
 
 mod calls;
 mod porter;
@@ -32,7 +33,7 @@ use rustix::thread::{
 
 pub(crate) use porter::Porter;
 
-/// What a thread is there for.
+/// What a sandboxed thread is allowed to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Duty {
     /// To move bytes between files that are open.
@@ -60,29 +61,29 @@ const CONTROL: CapabilitySet = CapabilitySet::NET_ADMIN
 /// What is given up, and what is so where the kernel refuses that.
 type Step = (&'static str, fn() -> io::Result<()>);
 
-/// Gives up for the whole process what no part of it needs, and keeps its memory to itself: it has keys. To be called
-/// while there are no other threads. What the kernel refuses is warned of, once.
+/// Drops the privileges that no thread needs and protects the process's memory, which holds keys.
+/// Call it before any other thread starts. Steps that the kernel rejects are logged in one warning.
 pub fn give_up() {
     let steps: [Step; 5] = [
-        ("its memory may be read by debuggers and lie in core dumps", hide),
-        ("keys may come to lie in swap", lock_memory),
-        ("it may gain privileges by programs", || Ok(set_no_new_privs(true)?)),
-        ("it has capabilities that it does not need", || keep(CONTROL)),
-        ("its threads may make any system call", try_filter),
+        ("can't disable core dumps and debugger access", hide),
+        ("can't lock memory, so keys may be swapped out", lock_memory),
+        ("can't set no_new_privs", || Ok(set_no_new_privs(true)?)),
+        ("can't drop unneeded capabilities", || keep(CONTROL)),
+        ("can't install seccomp filters", try_filter),
     ];
     let refused = steps
         .into_iter()
         .filter_map(|(sentence, step)| step().err().map(|error| format!("{sentence} ({error})")));
     let refused: Vec<String> = refused.collect();
     if !refused.is_empty() {
-        tracing::warn!("heddle is less protected here than it could be: {}", refused.join("; "));
+        tracing::warn!("process hardening is incomplete: {}", refused.join("; "));
     }
 }
 
 /// Leaves the calling thread what its duty takes. That the kernel refuses it was said at the start.
 pub(crate) fn confine(duty: Duty) {
     if let Err(error) = keep(duty.capabilities()).and_then(|()| calls::filter(duty)) {
-        tracing::debug!(?duty, %error, "a thread may do more than it needs");
+        tracing::debug!(?duty, %error, "can't sandbox this thread");
     }
 }
 
@@ -143,7 +144,7 @@ fn may(capability: CapabilitySet) -> io::Result<bool> {
 /// Whether threads can be filtered, tried on one that ends at once.
 fn try_filter() -> io::Result<()> {
     let tried = thread::Builder::new().spawn(|| calls::filter(Duty::Packets))?.join();
-    tried.unwrap_or_else(|_| Err(io::Error::other("the thread that tried it has failed")))
+    tried.unwrap_or_else(|_| Err(io::Error::other("the seccomp probe thread panicked")))
 }
 
 #[cfg(test)]

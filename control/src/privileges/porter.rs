@@ -1,4 +1,5 @@
-//! A thread that keeps control's rights, and does for another one what that may not do any more.
+//! A privileged helper thread: it keeps the control thread's privileges and runs closures for a
+//! sandboxed thread.
 
 use std::io;
 use std::sync::mpsc::{Sender, channel};
@@ -6,7 +7,7 @@ use std::thread::{Builder, JoinHandle};
 
 type Errand = Box<dyn FnOnce() + Send>;
 
-/// The running thread. Dropping it ends it.
+/// The running helper thread. Dropping it stops the thread.
 pub(crate) struct Porter {
     errands: Option<Sender<Errand>>,
     thread: Option<JoinHandle<()>>,
@@ -26,7 +27,7 @@ impl Porter {
         &self,
         errand: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let ended = || io::Error::other("the porter has ended");
+        let ended = || io::Error::other("the privileged helper thread has exited");
         let (done, outcome) = channel();
         let errand = Box::new(move || _ = done.send(errand()));
         let errands = self.errands.as_ref().ok_or_else(ended)?;

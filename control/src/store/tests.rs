@@ -1,4 +1,4 @@
-//! Durability is tried with a process that is killed while it writes.
+//! Tests of the state file, including durability when the writing process is killed.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};

@@ -1,4 +1,4 @@
-//! Where hosts of a cluster find each other.
+//! Tests of the `[cluster]` table.
 
 use super::refused::refused;
 use super::*;

@@ -1,4 +1,4 @@
-//! Whom a network's heddle asks for names.
+//! Tests of a network's `dns` table.
 
 use super::refused::refused;
 use super::*;

@@ -1,4 +1,4 @@
-//! How keys are agreed on and renewed.
+//! Tests of the `[encryption]` table and peer fingerprints.
 
 use std::time::Duration;
 
@@ -67,5 +67,5 @@ fn two_peers_are_not_one_host() {
     let text =
         ["[underlay]\ndevice = \"eth0\"\n", &peer("b", "192.0.2.1"), &peer("c", "192.0.2.2")];
     let problem = refused(&text.concat(), 10, 15, "peer[1].fingerprint", Kind::Conflict);
-    assert_eq!(problem.expected, "a fingerprint other than peer `b` has");
+    assert_eq!(problem.expected, "a fingerprint not used by peer `b`");
 }

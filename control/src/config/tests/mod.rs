@@ -1,4 +1,4 @@
-//! The configuration as people write it: what is read, what is refused, and in which words.
+//! Tests of configuration parsing, defaults and the output of `heddle check`.
 
 mod cluster;
 mod dns;
@@ -261,13 +261,14 @@ fn check_explains_what_there_would_be() {
     let words = check(&path).unwrap().to_string();
     for line in [
         "6 networks, 5 ports",
-        "underlay eth0, as 192.0.2.11, mtu 1400, driven by udp, VXLAN on port 8472",
+        "underlay eth0, address 192.0.2.11, mtu 1400, io udp, VXLAN on port 8472",
         "peer     host-b at 192.0.2.12, 2 remotes",
-        "network far (overlay), vni 5000; mtu 1350; requests for unknown neighbours are dropped",
-        "network web (bridge), mtu 9000; internal: no way out; isolated",
+        "network far (overlay), vni 5000; mtu 1350; ARP/ND requests for unknown neighbours are \
+         dropped",
+        "network web (bridge), mtu 9000; internal: no external access; isolated",
         "subnet   10.0.9.0/24, gateway 10.0.9.254, automatic addresses from 10.0.9.64/26",
         "reserved 10.0.9.9 for router",
-        "learns   up to 7 addresses per port, kept for 2m",
+        "learns   up to 7 MAC addresses per port, ageing time 2m",
         "port     web-1, tap net0 in web-1, mac 02:42:0a:00:09:41, 10.0.9.65/24, fd00:9::65/64",
         "no subnets",
     ] {
@@ -276,7 +277,7 @@ fn check_explains_what_there_would_be() {
     for (io, checksums) in [
         ("udp", "\n"),
         ("af_xdp", " without checksums\n"),
-        ("auto", ", without checksums if by af_xdp\n"),
+        ("auto", ", without checksums when using af_xdp\n"),
     ] {
         let text = FULL.replace("udp_checksum = true", "").replace("\"udp\"", &format!("\"{io}\""));
         std::fs::write(&path, text).unwrap();

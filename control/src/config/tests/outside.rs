@@ -1,4 +1,4 @@
-//! Port kinds, and networks that are plugged into the world outside.
+//! Tests of port kinds and of networks with a parent device.
 
 use dataplane::wire::vlan::Vid;
 
@@ -148,17 +148,21 @@ fn networks_of_one_parent_share_it_without_contradiction() {
     };
     let again = house.replace("house", "again");
     let words = clash(&[&house, &again], "parent");
-    assert_eq!(words, "a parent other than eth1, whose untagged frames are network `house`'s");
+    assert_eq!(words, "a parent other than eth1, whose untagged frames belong to network `house`");
     let words = clash(&[&ten, &ten.replace("\"ten\"", "\"more\"")], "vlan");
-    assert_eq!(words, "a VLAN of eth1 that is not network `ten`'s");
+    assert_eq!(words, "a VLAN of eth1 not used by network `ten`");
     let words = clash(&[&trunk, &same.replace("native = 1", "native = 2")], "native");
-    assert_eq!(words, "1, the native VLAN of eth1 by network `trunk`");
+    assert_eq!(words, "1, the native VLAN of eth1 set by network `trunk`");
     // Two networks would be the native VLAN, whichever comes last.
-    assert!(clash(&[&trunk, &one, &house], "parent").contains("(by `trunk`) is network `one`'s"));
     assert!(
-        clash(&[&trunk, &house, &one], "vlan").contains("(by `trunk`), which is network `house`'s")
+        clash(&[&trunk, &one, &house], "parent")
+            .contains("(set by `trunk`) belongs to network `one`")
     );
-    assert!(clash(&[&house, &one, &trunk], "native").contains("`one`'s, since the untagged"));
+    assert!(
+        clash(&[&trunk, &house, &one], "vlan")
+            .contains("(set by `trunk`), which belongs to network `house`")
+    );
+    assert!(clash(&[&house, &one, &trunk], "native").contains("`one`, since the untagged"));
 }
 
 #[test]
@@ -169,7 +173,7 @@ fn who_says_how_a_parent_is_driven_agrees() {
     let auto = network(1, "auto") + &network(2, "af_xdp") + &network(3, "auto");
     parse(&(auto.clone() + &network(4, "af_xdp"))).unwrap();
     let words = expected(&(auto + &network(4, "af_packet")), "network[3].io");
-    assert_eq!(words, "`af_xdp`, as network `n2` drives eth1");
+    assert_eq!(words, "`af_xdp`, which network `n2` sets for eth1");
     let text = network(1, "udp");
     refused(&text, 6, 6, "network[0].io", Kind::BadValue);
 }
@@ -183,12 +187,12 @@ fn a_device_has_one_use() {
     let words = expected(&(lan.clone() + &port("p", "device = \"eth1\"")), "port[0].device");
     assert_eq!(words, "a device that is not the parent of network `lan`");
     let words = expected(&(lan.clone() + &port("eth1", "device = \"eth9\"")), "port[0].name");
-    assert_eq!(words, "a name other than that of network `lan`'s parent");
+    assert_eq!(words, "a name not used by the parent of network `lan`");
     // In another namespace it is another device.
     parse(&(lan.clone() + &port("p", "device = \"eth1\"\nnetns = \"n\""))).unwrap();
     let twice = port("p", "device = \"a\"") + &port("q", "device = \"a\"");
     let words = expected(&(lan.clone() + &twice), "port[1].device");
-    assert_eq!(words, "a device other than port `p` has in heddle's namespace");
+    assert_eq!(words, "a device not used by port `p` in heddle's namespace");
     let mixed = port("p", "device = \"a\"\nnetns = \"n\"")
         + &port("q", "device = \"a\"\nnetns = \"n\"").replace("\"device\"", "\"veth\"");
     assert_eq!(problems(&(lan.clone() + &mixed)).len(), 1);
@@ -198,7 +202,9 @@ fn a_device_has_one_use() {
     let config = parse(&(lan + &port("p", "device = \"eth2\""))).unwrap();
     census.add_network(&config.networks[0]).unwrap();
     census.add_port(&config.ports[0]).unwrap();
-    for (device, expected) in [("eth2", "not port `p`'s"), ("p", "not called like port `p`")] {
+    for (device, expected) in
+        [("eth2", "a device not used by port `p`"), ("p", "name is not used by port `p`")]
+    {
         let body = serde_json::json!({ "name": "n", "driver": "bridge", "parent": device });
         let problems = census.add_network(&Network::from_json(body).unwrap()).unwrap_err();
         assert!(problems[0].expected.contains(expected), "{problems:?}");
@@ -212,18 +218,18 @@ fn check_says_how_frames_look_outside() {
     std::fs::write(&path, FULL).unwrap();
     let words = check(&path).unwrap().to_string();
     for line in [
-        "parent eth1, mtu 1500, driven by af_packet\n  untagged vlan 1, trunk only\n  \
+        "parent eth1, mtu 1500, io af_packet\n  untagged vlan 1, trunk only\n  \
          tagged   vlan 10, lan10\n  tagged   vlan 20, trunk only\n",
-        "parent eth2, mtu 1500, driven by auto\n  untagged house\n",
-        "network lan10 (vlan 10 of eth1 by af_packet), mtu 1500",
+        "parent eth2, mtu 1500, io auto\n  untagged house\n",
+        "network lan10 (vlan 10 of eth1 using af_packet), mtu 1500",
         "subnet   192.168.10.0/24, no gateway",
-        "reserved 192.168.10.1 for router, where default routes go",
+        "reserved 192.168.10.1 for router (default route)",
         "network all (trunk of eth1: vlans 10, 20, native 1), mtu 1500",
         "network house (bridge, untagged on eth2), mtu 1500",
         "subnet   192.168.57.0/24, gateway 192.168.57.11, automatic addresses from 192.168.57.64/28",
-        "port     db, veth eth0 in db by af_xdp, mac 02:42:c0:a8:0a:02, 192.168.10.2/24 (automatic)",
+        "port     db, veth eth0 in db using af_xdp, mac 02:42:c0:a8:0a:02, 192.168.10.2/24 (automatic)",
         "port     vm, device vm0, mac 06:",
-        "port     router, device wan in /run/netns/router by af_packet, mac 06:",
+        "port     router, device wan in /run/netns/router using af_packet, mac 06:",
     ] {
         assert!(words.contains(line), "{line}\nis not in\n{words}");
     }
@@ -238,13 +244,13 @@ fn af_xdp_knows_the_stations_of_its_parent() {
     parse(&(xdp.clone() + &plugged("more", "vlan", "vlan = 11"))).unwrap();
     parse(&(trunk.clone() + &open)).unwrap();
     parse(&(xdp.replace("af_xdp", "af_packet") + &trunk + &open)).unwrap();
-    let driven = "known stations, since network `xdp` drives eth1 by af_xdp";
+    let driven = "known MAC addresses only, since network `xdp` uses af_xdp on eth1";
     assert_eq!(expected(&(xdp.clone() + &trunk), "network[1].trunk"), driven);
     assert_eq!(expected(&(xdp.clone() + &open), "network[1].anti_spoof"), driven);
     let behind = |text: &str, key: &str| {
         let words = expected(text, key);
         words
-            .strip_prefix("`af_packet` or `auto`, since any station may be behind ")
+            .strip_prefix("`af_packet` or `auto`, since any MAC address may appear on ")
             .map(str::to_owned)
     };
     let network = |name: &str| Some(format!("network `{name}`"));
@@ -254,7 +260,8 @@ fn af_xdp_knows_the_stations_of_its_parent() {
         let text = alone + "io = \"af_xdp\"\n";
         assert_eq!(behind(&text, "network[0].io").as_deref(), Some("this network"));
         let advice = &parse(&text).unwrap_err().problems[0].advice;
-        assert!(advice.ends_with("at most 4096 of them: packet sockets take any"), "{advice}");
+        let end = "(at most 4096) and leaves the rest to the host; af_packet has no such limit";
+        assert!(advice.ends_with(end), "{advice}");
     }
 }
 
@@ -278,7 +285,7 @@ fn af_xdp_knows_so_many_stations_and_no_more() {
     parse(&by("af_packet", 4095)).unwrap();
     parse(&by("auto", 4095)).unwrap();
     let words = expected(&by("af_xdp", 4095), "port[4094].network");
-    assert_eq!(words, "at most 4096 stations of eth1, driven by af_xdp");
+    assert_eq!(words, "at most 4096 MAC addresses on eth1, which uses af_xdp");
     // Objects that are made at run time come in any order.
     let full = |io: &str, count| {
         let config = parse(&by(io, count)).unwrap();
@@ -291,11 +298,11 @@ fn af_xdp_knows_so_many_stations_and_no_more() {
     full("auto", 4093).add_network(&late).unwrap();
     let problem = full("auto", 4094).add_network(&late).unwrap_err().remove(0);
     assert_eq!(problem.key.to_string(), "io");
-    assert!(problem.expected.ends_with("eth1 has 4097 stations"), "{problem}");
+    assert!(problem.expected.ends_with("eth1 has 4097 MAC addresses"), "{problem}");
     let quiet = parse(&network(3, "")).unwrap().networks.remove(0);
     let problem = full("af_xdp", 4094).add_network(&quiet).unwrap_err().remove(0);
     assert_eq!(
         (problem.key.to_string(), &*problem.found),
-        ("parent".to_owned(), "eth1 has 4097 stations")
+        ("parent".to_owned(), "eth1 has 4097 MAC addresses")
     );
 }

@@ -1,4 +1,4 @@
-//! Overlay networks, and what leads to other hosts.
+//! Tests of overlay networks, the underlay, peers, remotes and static SAs.
 
 use super::refused::{problems, refused};
 use super::*;
@@ -183,7 +183,7 @@ fn an_overlay_has_no_parent_and_others_no_vni() {
 fn numbers_are_pinned_once() {
     let text = overlay("", "vni = 7", REMOTE)
         + "\n[[network]]\nname = \"x\"\ndriver = \"overlay\"\nvni = 7";
-    assert_eq!(expected(&text, 29, 7, "network[1].vni"), "a number other than network `web` has");
+    assert_eq!(expected(&text, 29, 7, "network[1].vni"), "a VNI not used by network `web`");
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn a_given_mtu_fits_a_given_underlay() {
 #[test]
 fn peers_fit_the_underlay_and_each_other() {
     let alone = "[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"";
-    assert_eq!(expected(alone, 2, 8, "peer[0].name"), "an [underlay] by which it is reached");
+    assert_eq!(expected(alone, 2, 8, "peer[0].name"), "an [underlay] to reach it through");
     let peer = |name: &str, address: &str| {
         let table = format!("[[peer]]\nname = \"{name}\"\naddress = \"{address}\"");
         overlay("address = \"192.0.2.11\"", "", &format!("{REMOTE}\n{table}"))
@@ -211,11 +211,11 @@ fn peers_fit_the_underlay_and_each_other() {
     assert_eq!(name("b"), "a name that no other peer has");
     assert!(name("eth0").contains("the underlay's device"));
     let address = |address: &str| expected(&peer("d", address), 28, 11, "peer[2].address");
-    assert_eq!(address("192.0.2.12"), "an address other than peer `b` has");
+    assert_eq!(address("192.0.2.12"), "an address not used by peer `b`");
     assert!(address("192.0.2.11").contains("this host's own"));
-    assert_eq!(address("2001:db8::1"), "an IPv4 address, as [underlay] has");
+    assert_eq!(address("2001:db8::1"), "an IPv4 address, to match [underlay]");
     let other = with("[[peer]]\nname = \"d\"\naddress = \"2001:db8::1\"");
-    assert_eq!(expected(&other, 28, 11, "peer[2].address"), "an IPv4 address, as peer `b` has");
+    assert_eq!(expected(&other, 28, 11, "peer[2].address"), "an IPv4 address, to match peer `b`");
     let underlay = |lines: &str| {
         overlay(&format!("address = \"2001:db8::1\"\n{lines}"), "", REMOTE)
             .replace("192.0.2.", "2001:db8::")
@@ -250,22 +250,22 @@ fn remotes_fit_their_network() {
     assert!(address("10.0.8.70").contains("an address in a subnet of `web`"));
     assert!(address("10.0.9.1").contains("the gateway's"));
     assert!(address("10.0.9.9").contains("reserved"));
-    assert_eq!(address("10.0.9.2"), "an address other than port `p` has");
+    assert_eq!(address("10.0.9.2"), "an address not used by port `p`");
     address("10.0.9.255");
     address("10.0.9.70/25");
     assert_eq!(
         wrong("mac = \"02:00:00:00:00:02\"", 7, "mac"),
-        "a MAC address other than port `p` has"
+        "a MAC address not used by port `p`"
     );
     assert!(wrong("mac = \"02:42:0a:00:09:01\"", 7, "mac").contains("the gateway's"));
     assert_eq!(wrong("address = [\"10.0.9.7\", \"10.0.9.7\"]", 24, "address[1]"), {
-        "an address that this remote has once"
+        "each address of this remote listed once"
     });
     refused(&overlay("", "", ""), 22, 1, "remote[0].address", Kind::MissingKey);
     let second =
         |lines: &str| with(&format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\n{lines}"));
     let words = expected(&second(REMOTE), 29, 11, "remote[1].address");
-    assert_eq!(words, "an address other than remote 10.0.9.70 on `b` has");
+    assert_eq!(words, "an address not used by remote 10.0.9.70 on `b`");
     // What the first has by default.
     expected(&second("mac = \"02:42:0a:00:09:46\""), 29, 7, "remote[1].mac");
     let default = "address = \"10.0.9.3\"\n[[remote]]\nnetwork = \"web\"\npeer = \"b\"\n\

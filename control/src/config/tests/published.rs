@@ -1,4 +1,4 @@
-//! The published schema and the readers know the same keys and values.
+//! Tests that the JSON schema and the readers accept the same keys and values.
 
 use std::fs;
 

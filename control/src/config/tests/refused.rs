@@ -1,4 +1,4 @@
-//! Mistakes, one by one: where each is said to be, and in which words.
+//! Tests of invalid configurations: the location and wording of each error.
 
 use std::io::Write;
 use std::os::fd::AsRawFd;

@@ -1,4 +1,4 @@
-//! Nothing that is read makes the reader panic.
+//! Property tests: no input makes the configuration reader panic.
 
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Services: what is read, and what does not fit a network.
+//! Tests of `[[service]]` tables and their conflicts with a network.
 
 use dataplane::wire::protocol;
 
@@ -153,7 +153,7 @@ fn published_ports_lead_out_by_the_underlay_and_are_of_one_service() {
     };
     is_refused(&text.replace("[underlay]\ndevice = \"eth0\"\n", ""), "[underlay]");
     is_refused(&text.replace("\"eth0\"", "\"eth0\"\nio = \"udp\""), "af_xdp");
-    is_refused(&format!("{text}{}", published("b", port)), "service `a` has");
+    is_refused(&format!("{text}{}", published("b", port)), "not used by service `a`");
     let other =
         published("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
     assert!(

@@ -1,4 +1,4 @@
-//! The way out.
+//! Tests of the `[outside]` table (egress NAT).
 
 use super::*;
 

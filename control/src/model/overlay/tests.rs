@@ -1,4 +1,4 @@
-//! Plans with other hosts in them.
+//! Tests of plans with an underlay, peers and remotes.
 
 use std::time::Duration;
 
@@ -349,7 +349,7 @@ fn a_held_address_is_not_a_remotes() {
     let [error] = &errors[..] else { panic!("{errors:?}") };
     assert_eq!(
         error.to_string(),
-        "remote 10.0.9.2 on `b`: 10.0.9.2 in the network `web` is `p`'s on this host"
+        "remote 10.0.9.2 on `b`: 10.0.9.2 in the network `web` is already used by `p` on this host"
     );
 }
 

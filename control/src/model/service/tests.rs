@@ -1,4 +1,4 @@
-//! Backends that drain, beside a model that remembers when each began.
+//! Tests of backend draining against a reference model.
 
 use proptest::prelude::*;
 use serde_json::json;

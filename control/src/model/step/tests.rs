@@ -1,4 +1,4 @@
-//! Steps beside plans of the whole.
+//! Tests that incremental plans agree with full plans.
 
 use std::collections::BTreeMap;
 
