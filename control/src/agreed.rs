@@ -1,4 +1,5 @@
-//! Security associations by keys that were agreed on with a peer.
+//! A peer's negotiated ESP security associations (SAs): executes the install and remove commands of
+//! key exchange and SA rekeying.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +12,7 @@ use crate::associations::wrap;
 use crate::keys::{Command, Direction, PeerId, Sa, Usage};
 use crate::ways::{End, Secret};
 
-/// Those with one peer, each with what it was made of.
+/// The negotiated SAs with one peer, each with its parameters.
 #[derive(Debug, Clone)]
 pub struct Agreed {
     peer: PeerId,

@@ -1,5 +1,5 @@
-//! Security associations by keys that are given for a peer. They go on for as long as nothing of
-//! them changes: their counts and windows are theirs alone.
+//! A peer's static ESP security associations (SAs), built from configured keys. An unchanged SA
+//! survives a reload with its sequence number and replay window.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::keys::{Material, Sa};
 use crate::manual::Manual;
 use crate::ways::{End, Secret};
 
-/// The associations with one peer.
+/// The static SAs with one peer.
 #[derive(Debug, Clone, Default)]
 pub struct Associations {
     /// Those by which packets come, with what they were made of.

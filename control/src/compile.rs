@@ -1,8 +1,8 @@
-//! From the model to the tables that workers read: pure, so that the same model always gives the
-//! same rows.
+//! Compiles the model into the forwarding tables that workers read. Pure: the same model always
+//! gives the same rows.
 //!
-//! [`compile_all`] makes everything from nothing and is the oracle; [`apply`] does the same in
-//! proportion to what changes, and shares all other pages with the tables before.
+//! [`compile_all`] builds everything from scratch and is the test oracle; [`apply`] is incremental,
+//! costs in proportion to the change, and shares all other pages with the previous tables.
 
 mod backends;
 mod outside;
@@ -30,7 +30,7 @@ pub use snooping::apply as listen;
 /// Packets a second that the host stack takes from one network, and refusals to clients outside of its services; a
 /// tenth of it at once.
 pub(crate) const HOST_STACK_LIMIT: u64 = 4000;
-/// Questions for names a second that it takes beside them: these cost it little.
+/// DNS queries per second that the host stack accepts in addition: they are cheap for it.
 pub(crate) const NAMES_LIMIT: u64 = 100_000;
 
 /// The tables of a whole model, whose peers are reached by `ways`. `seed` is to be random: see
@@ -112,8 +112,8 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, ways: &Ways) ->
     tables
 }
 
-/// Tables of a model that is in force as `live`, of which walks change nothing: they share with those only what no walk
-/// writes to. `ways` are a [`rehearsal`](Ways::rehearsal).
+/// Tables for a dry run of the model that is in force as `live`. They share with `live` only what
+/// the pipeline never writes. `ways` must be a [`rehearsal`](Ways::rehearsal).
 pub fn rehearse(live: &Tables, model: &Model, ways: &Ways, seed: u64) -> Tables {
     let mut tables = compile_all(model, ways, seed);
     (tables.groups, tables.crowding) = (live.groups.clone(), Arc::clone(&live.crowding));

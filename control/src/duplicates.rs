@@ -1,7 +1,8 @@
-//! MAC addresses that were seen in two places: what workers noted, by name, and the warnings for people.
+//! Duplicate and flapping MAC addresses: collects the workers' events on the control thread,
+//! resolves ports to names, and logs warnings.
 //!
-//! However many addresses there are, a thousand rows are kept, and ten warnings a minute are given: one
-//! a minute of an address at most.
+//! At most 1,024 rows are kept. Warnings are limited to ten per minute, and one per minute for each
+//! address.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -12,13 +13,13 @@ use pipelines::fdb::Key;
 
 use crate::model::Model;
 
-/// Rows that are kept at most.
+/// Limit on rows.
 const ROWS: usize = 1024;
-/// Seconds after the last sighting in which a row is kept.
+/// Seconds that a row is kept after its last event.
 const KEPT: u32 = 600;
-/// Seconds between two warnings of one address.
+/// Seconds between two warnings about one address.
 const AGAIN: u32 = 60;
-/// Warnings in that time, of all addresses.
+/// Warnings per interval, for all addresses together.
 const WARNINGS: u32 = 10;
 
 /// The addresses that were seen in two places of late.
@@ -49,7 +50,7 @@ pub struct Row {
     pub last: Tick,
 }
 
-/// Where an address can be, by name.
+/// The named port at which a MAC address is seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
     /// At an endpoint of this host.
@@ -173,7 +174,7 @@ impl Warnings {
             let addresses = self.withheld;
             tracing::warn!(
                 addresses,
-                "further sightings of addresses: see `heddle show duplicates`"
+                "more duplicate MAC warnings suppressed: see `heddle show duplicates`"
             );
         }
         (self.since, self.count, self.withheld) = (now, 0, 0);
@@ -187,8 +188,8 @@ impl Row {
         let mac = self.key.mac();
         match (&self.outcome, belongs) {
             (Outcome::Damped(_), Some(at)) => format!(
-                "MAC {mac} (network `{network}`) moves to and fro, lately to {seen_at}: it is held at {at} \
-                 for {} s, and what comes from elsewhere is dropped",
+                "MAC {mac} (network `{network}`) is flapping, last seen at {seen_at}: it is held \
+                 at {at} for {} s, and its frames from other ports are dropped",
                 pipelines::fdb::HOLD
             ),
             (Outcome::Moved, _) => format!("MAC {mac} (network `{network}`) moved to {seen_at}"),
@@ -220,7 +221,7 @@ impl std::fmt::Display for Place {
             Self::Uplink(name) => write!(f, "uplink `{name}`"),
             Self::Peer(name) => write!(f, "peer `{name}`"),
             Self::Gateway => write!(f, "the gateway"),
-            Self::Gone => write!(f, "a port that is no more"),
+            Self::Gone => write!(f, "a removed port"),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Manual security associations (`[[sa]]`) with their keys: for peers that agree on none.
+//! Loads and validates the key files of static security associations (`[[sa]]`), for peers without
+//! key exchange.
 
 use std::fmt;
 use std::io::{self, Read};
@@ -14,7 +15,7 @@ use crate::config::{Config, Direction, Sa};
 /// Length of a salt in bytes (RFC 4106, 4; RFC 7634, 2).
 const SALT: usize = 4;
 
-/// A `[[sa]]` with its key.
+/// A `[[sa]]` table with its key.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Manual {
     /// What the file says.
@@ -29,7 +30,7 @@ pub struct Manual {
 #[derive(Debug, Error)]
 pub enum Error {
     /// There is no such file, or it can't be read.
-    #[error("the key file {}: {source}", path.display())]
+    #[error("cannot read the key file {}: {source}", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -37,8 +38,8 @@ pub enum Error {
         source: io::Error,
     },
     /// Others than its owner may read or change it.
-    #[error("the key file {} is open to others (mode {mode:03o}): `chmod 600` it, and use another \
-             key if somebody may have seen this one", path.display())]
+    #[error("the key file {} is accessible to other users (mode {mode:03o}): `chmod 600` it, \
+             and use another key if this one may have been read", path.display())]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -46,7 +47,8 @@ pub enum Error {
         mode: u32,
     },
     /// It has something else.
-    #[error("the key file {} has no key of {cipher}: expected {digits} digits in hex, key and salt",
+    #[error("the key file {} has no valid {cipher} key: expected {digits} hex digits \
+             (key, then salt)",
             path.display())]
     Malformed {
         /// The file.
@@ -66,7 +68,7 @@ pub enum Error {
     /// Each worker seals with an association of its own.
     #[error(
         "peer `{peer}` has {found} outgoing `[[sa]]`, and {workers} workers need one each: \
-             write more, or set host.workers"
+             add more, or set host.workers"
     )]
     TooFew {
         /// Whose packets these are.
@@ -105,7 +107,7 @@ impl Manual {
         if !all.is_empty() {
             tracing::warn!(
                 count = all.len(),
-                "keys of [[sa]] tables never change by themselves: they are for trying things out"
+                "static [[sa]] keys are never rotated: use them for testing only"
             );
         }
         Ok(all)

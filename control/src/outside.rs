@@ -1,8 +1,8 @@
-//! What the host does for the way out: it forwards what comes from heddle's device, as its own, by one table of
-//! nftables. All of it is announced in the log.
+//! Host setup for egress NAT: enables IP forwarding and installs one nftables table that
+//! masquerades (SNAT) traffic from heddle's egress device. Every change is logged.
 //!
-//! The table is called like the device, and belongs to whoever has that: of two heddles in one network namespace, the
-//! second one touches neither.
+//! The table is named after the device and belongs to the device's owner: a second heddle in the
+//! same network namespace touches neither.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -21,7 +21,7 @@ const SETTINGS: &str = "/proc/sys/net";
 /// never as one of those that endpoints have on the underlay.
 const PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
-/// What the host does at the moment.
+/// The egress NAT rules currently installed on the host.
 #[derive(Debug, Default)]
 pub struct Host {
     rules: Option<Rules>,
@@ -67,16 +67,16 @@ impl Host {
     pub fn renew(&mut self) {
         if let Some(Rules { table, sources }) = &self.rules {
             match Netlink::masquerade(table, sources, &PORTS) {
-                Ok(()) => tracing::info!(
-                    table,
-                    ?sources,
-                    "the way out: nftables table made, by which the host masquerades"
-                ),
-                Err(error) => tracing::warn!(%error, "there is no way out until the next reload"),
+                Ok(()) => {
+                    tracing::info!(table, ?sources, "egress NAT: nftables masquerade table created")
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "egress NAT is unavailable until the next reload")
+                }
             }
             for source in sources {
                 if let Err(error) = forward(source.is_ipv6()) {
-                    tracing::warn!(%error, %source, "the host does not forward what goes outside");
+                    tracing::warn!(%error, %source, "egress NAT: cannot enable IP forwarding");
                 }
             }
         }
@@ -101,7 +101,7 @@ pub fn clear(device: &Site) {
 fn remove(table: &str) {
     match Netlink::remove_table(table) {
         Ok(()) => tracing::info!(table, "nftables table removed"),
-        Err(error) => tracing::warn!(table, %error, "an nftables table is left behind"),
+        Err(error) => tracing::warn!(table, %error, "cannot remove the nftables table"),
     }
 }
 
@@ -130,12 +130,7 @@ fn set(setting: &str, from: &str, to: &str) -> io::Result<()> {
     let path = format!("{SETTINGS}/{setting}");
     if fs::read_to_string(&path)?.trim() == from {
         fs::write(&path, to)?;
-        tracing::info!(
-            setting = format!("net/{setting}"),
-            from,
-            to,
-            "the way out: setting changed"
-        );
+        tracing::info!(setting = format!("net/{setting}"), from, to, "egress NAT: sysctl changed");
     }
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! The running switch: the inventory of what is desired, the data plane that carries it out, and
-//! the one way in which the one follows the other.
+//! The running switch, owned by the daemon on the control thread: holds the desired state and the
+//! data plane, and applies planned changes to devices and tables in a safe order.
 
 mod backends;
 mod cores;
@@ -85,7 +85,7 @@ pub enum SwitchError {
     #[error("{}", list(.0))]
     Plan(Vec<PlanError>),
     /// The system gives no random numbers.
-    #[error("no random numbers: {0}")]
+    #[error("cannot get random numbers: {0}")]
     Random(rustix::io::Errno),
 }
 
@@ -228,7 +228,7 @@ impl Switch {
         self.attend_way_out();
         self.plane.names().follow(named, self.inventory.model());
         if let Err(error) = self.inventory.release(&retired) {
-            tracing::error!(%error, "a number was given back twice");
+            tracing::error!(%error, "an identifier was released twice");
         }
         if !services.is_empty() {
             self.attend_backends(&services)?;
@@ -399,7 +399,7 @@ impl Switch {
         self.way_out.close();
         self.scout.close();
         if let Err(error) = self.plane.backstage_mut().remove() {
-            tracing::warn!(%error, "heddle's own namespace is left behind");
+            tracing::warn!(%error, "cannot remove heddle's private namespace");
         }
         Ok(())
     }
@@ -547,7 +547,7 @@ fn look_at(device: &str) -> Link {
     match look() {
         Ok(link) => link.unwrap_or_else(Link::unseen),
         Err(error) => {
-            tracing::warn!(device, %error, "nothing is known of the underlay's device");
+            tracing::warn!(device, %error, "cannot query the underlay device");
             Link::unseen()
         }
     }

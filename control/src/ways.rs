@@ -1,5 +1,5 @@
-//! How outer packets get to peers, as it is found out at run time: facts of which the model knows
-//! nothing, and on which peers' rows depend.
+//! Run-time state per peer that is not in the model but goes into its table rows: next hops, path
+//! MTU and security associations. The switch updates it and the table compiler reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,7 +18,8 @@ use crate::keys::{Command, Direction, Material, PeerId, Sa, Usage};
 use crate::manual::Manual;
 use crate::model::Model;
 
-/// The ways to all peers. By default sockets find them, and complete checksums.
+/// Next hops, path MTUs and SAs of all peers. By default, kernel sockets route and complete
+/// checksums.
 #[derive(Debug, Clone, Default)]
 pub struct Ways {
     /// Next hops by peer, where heddle writes outer packets from their Ethernet header on.
@@ -40,10 +41,11 @@ pub struct Ways {
 /// First initialisation vectors with their keys, by peer and by the receiver's index.
 pub type Vectors = BTreeMap<(PortId, Spi), (Material, u64)>;
 
-/// More packets than a worker seals in the few seconds after which another process that does not answer is ended.
+/// Sequence numbers skipped after an aborted hot restart: more packets than a worker encrypts in
+/// the few seconds before an unresponsive process is killed.
 const LEFT_OUT: u64 = 1 << 28;
 
-/// One end of a security association.
+/// This host's end of a security association.
 #[derive(Debug, Clone)]
 pub enum End {
     /// That by which packets come.
@@ -300,7 +302,7 @@ impl Ways {
     }
 }
 
-/// A key that nobody opens anything with.
+/// An all-zero key, for dry runs.
 fn nobodys(cipher: Cipher) -> Option<Key> {
     Key::new(cipher, &vec![0; cipher.key_length()], [0; 4]).ok()
 }

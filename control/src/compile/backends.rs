@@ -1,4 +1,5 @@
-//! The backends of a service: where they are, and which connections they get.
+//! Resolves a service's backends to addresses and effective weights, allowing for draining and
+//! local-first balancing.
 
 use pipelines::connections::Socket;
 use pipelines::service::Backend;

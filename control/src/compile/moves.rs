@@ -1,4 +1,4 @@
-//! Endpoints that move between hosts, thousands of times: no row is stale.
+//! Property test: endpoints move between hosts thousands of times and leave no stale row.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! The way out: the port behind which the host is, and the underlay's.
+//! Compiles the two egress NAT paths: through the host's kernel, and directly through the underlay
+//! port.
 
 use std::sync::Arc;
 
@@ -22,7 +23,8 @@ pub(super) fn put(tables: &mut Tables, model: &Model, ways: &Ways) {
     turn(tables, direct);
 }
 
-/// The tables after hosts outside are reached by other ways of the underlay's port; `None` if they are not.
+/// The tables with the current direct egress routes of the underlay port; `None` if they are
+/// unchanged.
 pub fn lead_out(tables: &Tables, model: &Model, ways: &Ways) -> Option<Tables> {
     let direct = direct(tables, model, ways);
     if tables.direct.as_deref() == direct.as_ref() {

@@ -1,4 +1,5 @@
-//! Overlay networks: the underlay, the peers, and who is where.
+//! Compiles the overlay tables: the underlay, peers' VXLAN tunnels, and the MAC and neighbour
+//! entries of endpoints.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
@@ -18,8 +19,8 @@ use crate::config::overlay_mtu;
 use crate::model::{Endpoint, Model, Network, Peer, Remote, Station, Underlay};
 use crate::ways::Ways;
 
-/// Broadcasts, multicasts and frames for unknown stations that are taken from one peer, a second; and
-/// from an endpoint of an overlay that has no limit of its own, since each is copied for every peer.
+/// Broadcast, unknown-unicast and multicast (BUM) frames per second accepted from one peer, and
+/// from an overlay endpoint without a limit of its own, since each is replicated to every peer.
 pub(super) const MOST_GROUP_FRAMES: u64 = 50_000;
 
 /// The underlay's row, and those of all peers, in which it is.
@@ -178,7 +179,7 @@ pub(super) fn put_back_neighbors(
     }
 }
 
-/// Whoever has addresses in a network, on this host or on another.
+/// The MAC and IP addresses of a local or remote endpoint in one network.
 pub(super) struct Resident {
     segment: SegmentId,
     mac: MacAddr,

@@ -1,4 +1,5 @@
-//! What endpoints may say, and to whom: rules with the addresses of whom they name.
+//! Compiles access control lists (ACLs) and DSCP marking, resolving the names in rules to
+//! addresses.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -122,7 +123,7 @@ fn of_network(model: &Model, network: &Network, rule: &Rule) -> policy::Rule {
     }
 }
 
-/// The addresses of somebody; none while nobody is called so.
+/// The addresses that a rule's source or destination stands for; none while the name is unknown.
 fn whereabouts(model: &Model, network: &Network, who: &Who) -> Ranges {
     let whole = |net: &IpNet| IpNet::from(net.addr());
     let nets: Vec<IpNet> = match who {

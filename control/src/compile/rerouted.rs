@@ -1,4 +1,4 @@
-//! Ways to peers that are found out, and become others, under the running switch.
+//! Tests of peers' rows as next hops are resolved and change at run time.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Keys that come and go under the running switch.
+//! Tests of the tables as static security associations are added and removed at run time.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

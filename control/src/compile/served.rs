@@ -1,4 +1,4 @@
-//! Services whose backends come, move and go.
+//! Tests of service tables as backends are added, moved and removed.
 
 use std::time::Duration;
 

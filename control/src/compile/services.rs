@@ -1,4 +1,5 @@
-//! Services: who answers at the virtual IP addresses of a network.
+//! Compiles services into load-balancing tables: virtual IP addresses, published ports and their
+//! backends.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,7 +1,7 @@
-//! Who gets which multicast group, in networks that are snooped.
+//! Compiles multicast forwarding state for networks with IGMP and MLD snooping.
 //!
-//! A port that comes is open: it gets every group. What is known of listeners is no part of the model:
-//! it is put into the tables as it changes.
+//! A new port is open: it receives every group. Membership is not part of the model; it is written
+//! to the tables as it changes.
 
 use std::sync::Arc;
 
@@ -14,8 +14,7 @@ use pipelines::tables::{Segment, Tables};
 use crate::model::Network;
 use crate::snoop::News;
 
-/// What heddle hears of listeners behind one port in one network, in messages a second; a tenth of it
-/// at once.
+/// IGMP and MLD messages per second accepted from one port in one network, with a burst of a tenth.
 const MOST_MESSAGES: u64 = 500;
 
 /// The limit of what is heard of the listeners behind one port, so that none is heard at the cost of
@@ -66,7 +65,10 @@ pub fn apply(tables: &Tables, news: &News) -> Tables {
     for (&(segment, group), ports) in gone.into_iter().chain(wanted) {
         let group = Neighbor { segment, address: group.into() };
         if !tables.groups.set(group, ports) {
-            tracing::warn!(group = %std::net::IpAddr::from(group.address), "no room for one more multicast group");
+            tracing::warn!(
+                group = %std::net::IpAddr::from(group.address),
+                "multicast group table is full"
+            );
         }
     }
     tables

@@ -1,4 +1,4 @@
-//! The two ways to the same rows, and what rows look like.
+//! Tests that incremental and full compilation agree, and of the rows they produce.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;

@@ -1,3 +1,5 @@
+//! Tests of duplicate MAC address rows and warnings.
+
 use std::time::Duration;
 
 use dataplane::ids::MacAddr;
@@ -46,10 +48,10 @@ fn what_was_seen_is_told_by_name() {
         "MAC 02:00:00:00:00:01 of endpoint `a` (network `web`) was seen at endpoint `b`: dropped",
         "MAC 02:00:00:00:00:02, which no endpoint of network `web` has, was seen at endpoint `b`: \
          dropped",
-        "MAC 02:00:00:00:00:03 (network `web`) moves to and fro, lately to endpoint `b`: it is held \
-         at endpoint `a` for 30 s, and what comes from elsewhere is dropped",
+        "MAC 02:00:00:00:00:03 (network `web`) is flapping, last seen at endpoint `b`: it is held \
+         at endpoint `a` for 30 s, and its frames from other ports are dropped",
         "MAC 02:00:00:00:00:04 of the gateway (network `web`) was seen at endpoint `b`: dropped",
-        "MAC 02:00:00:00:00:05 (network `web`) moved to a port that is no more",
+        "MAC 02:00:00:00:00:05 (network `web`) moved to a removed port",
     ];
     assert_eq!(sentences(&duplicates), expected);
     assert_eq!(duplicates.warnings.count, 4, "a move alone is no reason to warn");

@@ -1,7 +1,8 @@
-//! Which backends of services work: what each is asked, and what that comes to.
+//! Health checks of service backends: targets, results, and the channel that takes results to the
+//! control thread.
 //!
-//! Backends of this host are asked by heddle's own host stack, from the gateway's address. Those of other hosts
-//! are asked there.
+//! The host stack probes local backends from the gateway address. Remote backends are probed by
+//! their own hosts.
 
 mod pulse;
 
@@ -31,7 +32,7 @@ pub struct Target {
     pub rule: Health,
 }
 
-/// What became of the last question, and of all so far.
+/// A backend's health, and the outcome of its latest check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     /// Whether it counts as up.
@@ -40,7 +41,7 @@ pub struct Finding {
     pub ailment: Option<Ailment>,
 }
 
-/// What is wrong with a backend.
+/// Why a health check failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Ailment {
     /// Nobody listens there.
@@ -60,7 +61,7 @@ pub enum Ailment {
     Status(u16),
 }
 
-/// The way of findings from the host stack to control: of each backend the latest.
+/// Passes the latest result for each backend from the host stack to the control thread.
 #[derive(Debug, Clone, Default)]
 pub struct Findings {
     latest: Arc<Mutex<BTreeMap<(String, Place), Finding>>>,

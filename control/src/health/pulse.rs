@@ -1,10 +1,10 @@
-//! When a backend is asked, and how many answers it takes to believe that it is up or down.
+//! Health check schedule and rise/fall thresholds of one backend. A state machine without I/O.
 
 use std::time::Duration;
 
 use crate::config::Health;
 
-/// The health of one backend, without I/O.
+/// The health state and check schedule of one backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pulse {
     interval: Duration,

@@ -1,5 +1,5 @@
-//! Next hops of hosts outside: all that the host's routes lead to by one device, where that takes no more than a
-//! station. What does is left to the host's kernel.
+//! Mirrors the host's routes (FIB) to external hosts through one device, where forwarding needs
+//! only a next-hop MAC address. All other routes are left to the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,26 +13,27 @@ use dataplane::device::netlink::{Error, Netlink};
 use pipelines::hops::{Hops, Prefixes};
 use thiserror::Error as ThisError;
 
-/// Routes that are followed at most.
+/// Limit on mirrored routes.
 const MOST_ROUTES: usize = 4096;
-/// Hosts on the link that are, beside gateways: the kernel has to ask for them now and then.
+/// Limit on mirrored on-link hosts, apart from gateways: the kernel has to refresh each
+/// periodically.
 const MOST_NEIGHBORS: usize = 512;
 
-/// Who is reached by the device, or why nobody is without the kernel.
+/// Next hops of external hosts through the device, or why the kernel has to route.
 pub type Beyond = Result<Arc<Hops>, Detour>;
 
-/// Why the host's kernel has to find the ways.
+/// Why routing to external hosts falls back to the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ThisError)]
 pub enum Detour {
     /// Packets are told apart by more than where they go.
-    #[error("rules choose among the host's routing tables")]
+    #[error("the host uses policy routing rules")]
     Rules,
     /// More than a walk can look for.
     #[error("the host has {0} routes, more than {MOST_ROUTES}")]
     Routes(usize),
 }
 
-/// Follows them.
+/// Tracks the routes and neighbours that lead to external hosts.
 #[derive(Debug, Default)]
 pub(super) struct Scope {
     /// What was said last.

@@ -1,4 +1,4 @@
-//! Follows next hops in a namespace.
+//! Monitors a namespace's routes and neighbours over netlink and keeps next hops current.
 
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -11,10 +11,11 @@ use dataplane::ids::PortId;
 use super::beyond::Scope;
 use super::{Beyond, Hops, Way};
 
-/// How long what is said of hosts outside stays, at least: it takes a look at all routes.
+/// Minimum interval between refreshes of external routes: each dumps all routes.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Next hops of peers by a device of the namespace in which it was opened, wherever it is used.
+/// Tracks peers' next hops through a device of the namespace in which it was opened, from any
+/// thread.
 ///
 /// Peers that are set before the first [`Follower::tend`] keep what an earlier heddle had kept for
 /// them. When it is dropped, neighbours stay kept, for the next one; [`Follower::close`] gives them

@@ -1,4 +1,5 @@
-//! What must be asked of the kernel.
+//! The route, link and neighbour operations that next-hop resolution needs, as a trait so that
+//! tests can mock netlink.
 
 use std::net::IpAddr;
 

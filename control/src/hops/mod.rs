@@ -1,12 +1,12 @@
-//! Next hops of peers, for an underlay that heddle drives itself: which MAC addresses outer packets
-//! get, as the host's routes and neighbours say.
+//! Next-hop resolution for an underlay on AF_XDP: finds the MAC addresses for outer headers from
+//! the host's routing and neighbour tables. Runs on the control thread.
 //!
-//! [`Hops`] is what is known, without I/O: it is told of peers and of news, and asks a [`Kernel`]
-//! when it is tended. [`Follower`] has it ask the one of the host. A peer costs one question when it
-//! comes and one for each change that concerns its route; of neighbours, which few gateways can be
-//! for thousands of peers, each is asked for once. Nothing is taken from the text of news: they only
-//! say what to look at again, so that what is known is what the kernel says last. `beyond` finds the next hops of
-//! everybody else, where endpoints leave by the same device.
+//! [`Hops`] is the state, without I/O: it takes peers and netlink events, and queries a [`Kernel`]
+//! on each tick. [`Follower`] connects it to the host's kernel. A peer costs one route lookup when
+//! it is added and one per change that affects its route. Each neighbour is looked up once, though
+//! a few gateways may serve thousands of peers. Events only mark what to look up again; their
+//! contents are not used, so the state always matches the kernel's latest answer. `beyond` resolves
+//! external hosts, for endpoint traffic that leaves by the same device.
 
 mod beyond;
 mod follower;
@@ -29,7 +29,7 @@ pub use follower::Follower;
 pub use kernel::Kernel;
 pub use way::{Hop, NoWay, Way};
 
-/// The next hops of peers by one device.
+/// Resolves the next hops of peers through one device.
 #[derive(Debug)]
 pub struct Hops {
     device: String,
@@ -47,7 +47,7 @@ pub struct Hops {
     judge: BTreeSet<PortId>,
 }
 
-/// What is to be asked for at the next opportunity.
+/// What to query from the kernel on the next tick.
 #[derive(Debug, Default)]
 struct Ask {
     /// All devices, and whatever is left of an earlier heddle behind this one.

@@ -1,4 +1,4 @@
-//! What is told of a peer: its next hops, or why there is none.
+//! The result of next-hop resolution for a peer: its next hops, or why it is unreachable.
 
 use std::net::IpAddr;
 
@@ -10,8 +10,7 @@ use thiserror::Error as ThisError;
 
 use super::{Device, Hops, Peer};
 
-/// The next hops of a peer, of which there is one at least, in the order of the gateways' addresses;
-/// or why there is none.
+/// A peer's next hops (at least one, ordered by gateway address), or why it has none.
 pub type Way = Result<Vec<Hop>, NoWay>;
 
 /// Between which stations outer packets go.
@@ -23,7 +22,7 @@ pub struct Hop {
     pub destination_mac: MacAddr,
 }
 
-/// Why a peer can't be reached by the underlay's device.
+/// Why a peer is unreachable through the underlay device.
 #[derive(Debug, Clone, PartialEq, Eq, ThisError)]
 pub enum NoWay {
     /// It is not there.
@@ -33,19 +32,19 @@ pub enum NoWay {
     #[error("{0}")]
     Nowhere(Nowhere),
     /// Routes lead out by others.
-    #[error("its route leads by another device, {0}")]
+    #[error("the route uses another device, {0}")]
     OtherDevice(String),
     /// The device is down, or has no carrier.
-    #[error("its route leads by {0}, which is down")]
+    #[error("the route uses device {0}, which is down")]
     Down(String),
     /// Next hops take it with something else in front.
-    #[error("its route encapsulates packets, which heddle does not")]
+    #[error("the route uses encapsulation, which heddle does not support")]
     Encapsulated,
     /// A neighbour was asked for and has not answered yet.
-    #[error("{0} has not answered yet")]
+    #[error("next hop {0} is not resolved yet")]
     Pending(IpAddr),
     /// A neighbour does not answer.
-    #[error("{0} does not answer")]
+    #[error("next hop {0} does not answer")]
     Silent(IpAddr),
     /// The kernel does not say.
     #[error("{0}")]
@@ -120,7 +119,7 @@ impl Hops {
     fn names(&self, hops: &[NextHop]) -> String {
         let name = |hop: &NextHop| match self.links.get(&hop.device) {
             Some(device) => device.name.clone(),
-            None => format!("number {}", hop.device),
+            None => format!("ifindex {}", hop.device),
         };
         let mut names: Vec<_> = hops.iter().map(name).collect();
         names.sort_unstable();

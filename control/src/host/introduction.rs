@@ -1,9 +1,9 @@
-//! The frame by which a stack learns the station of a sender, so that its answer is not held up by
-//! a question first.
+//! Synthetic ARP replies and neighbour advertisements that prime smoltcp's neighbour cache with a
+//! sender's MAC address.
 //!
-//! A stack that does not know a neighbour's station asks for it, and forgets what it wanted to
-//! send. The sender's frame holds both its addresses, and admission has checked them where that
-//! is configured; what it says counts as much as an ARP reply would.
+//! Without an entry, smoltcp sends a solicitation and discards the pending reply. The sender's
+//! frame carries both its addresses, and anti-spoofing has checked them where it is enabled, so it
+//! is as trustworthy as an ARP reply.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -14,10 +14,10 @@ use smoltcp::wire::{
     Icmpv6Packet, Icmpv6Repr, IpProtocol, Ipv6Packet, Ipv6Repr, NdiscNeighborFlags, NdiscRepr,
 };
 
-/// Longer than either kind of introduction: Ethernet, IPv6, and an advertisement with its option.
+/// Size of the larger frame: Ethernet, IPv6, and an advertisement with its option.
 const LONGEST: usize = 14 + 40 + 32;
 
-/// A frame, made up here, in which a sender says where it is.
+/// A synthetic frame that announces a sender's MAC address.
 pub(super) struct Introduction {
     bytes: [u8; LONGEST],
     len: usize,

@@ -1,5 +1,5 @@
-//! What listeners to multicast say, and other heddles, on its way to control; and what control says to them,
-//! on its way out.
+//! Passes IGMP and MLD messages and peers' convergence probes from the host thread to the control
+//! thread, and queues the frames that the control thread sends.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,12 +19,12 @@ use tokio::sync::Notify;
 use super::phy::Way;
 use crate::snoop::Outgoing;
 
-/// Messages that may wait for control.
+/// Messages that may be queued for the control thread.
 const HEARD: usize = 1024;
-/// Frames that may wait for worker 0: enough for questions to 2,000 peers in eight networks.
+/// Frames that may be queued for worker 0: enough for queries to 2,000 peers in eight networks.
 const WAITING: usize = 65_536;
 
-/// A message of somebody behind a port.
+/// An IGMP or MLD message received on a port.
 #[derive(Debug)]
 pub struct Said {
     /// The host stack's port in the network.
@@ -35,7 +35,7 @@ pub struct Said {
     pub heard: Heard,
 }
 
-/// A greeting of another heddle.
+/// A convergence probe received from a peer.
 #[derive(Debug)]
 pub struct Greeted {
     /// The host stack's port in the network.
@@ -48,28 +48,28 @@ pub struct Greeted {
     pub came: Instant,
 }
 
-/// What hears messages for control.
+/// Parses punted control messages and queues them for the control thread.
 #[derive(Debug)]
 pub(super) struct Ear {
     said: Telling<Said>,
     greeted: Telling<Greeted>,
 }
 
-/// The way of one kind of them.
+/// The host thread's end of the ring for one kind of message.
 #[derive(Debug)]
 struct Telling<T> {
     ring: Producer<T>,
     news: Arc<Notify>,
 }
 
-/// Control's end of it.
+/// The control thread's end of that ring.
 #[derive(Debug)]
 pub(super) struct Hearing<T> {
     ring: Consumer<T>,
     news: Arc<Notify>,
 }
 
-/// An ear and what it is heard by.
+/// Creates the host thread's end and the control thread's two receivers.
 pub(super) fn ear() -> (Ear, Hearing<Said>, Hearing<Greeted>) {
     let ((said, listeners), (greeted, greetings)) = (way(), way());
     (Ear { said, greeted }, listeners, greetings)

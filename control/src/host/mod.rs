@@ -1,22 +1,22 @@
-//! heddle's own host stack: what the walk can't answer in place, on a thread of its own.
+//! The host stack: heddle's own TCP/IP stack (smoltcp), the slow path for packets that workers
+//! cannot answer in place. It has its own thread.
 //!
-//! On each network heddle is a host at the gateway's addresses. Workers answer ARP, neighbour
-//! discovery and echo themselves; the rest comes here over one bounded ring per worker, is given
-//! to a TCP/IP stack per network, and what that sends goes back over one ring to worker 0, which
-//! walks it as coming from the host stack's port in the network. The stack puts fragments together and
-//! answers echo, refuses TCP connections, and says that UDP ports are unreachable. Its only sockets ask
-//! backends of services whether they work, and take connections that ask for names; what is asked goes to
-//! [`crate::names`].
+//! On each network heddle is a host at the gateway addresses. Workers answer ARP, neighbour
+//! discovery and echo themselves. They punt the rest over one bounded ring per worker to a TCP/IP
+//! stack per network. Its output goes over one ring to worker 0, which processes it as received on
+//! the host stack's port in that network. The stack reassembles fragments, answers echo, resets TCP
+//! connections and reports UDP ports as unreachable. Its only sockets are for backend health checks
+//! and DNS over TCP; DNS queries go to [`crate::names`].
 //!
 //! | state | writer | reader |
 //! |---|---|---|
 //! | punt rings, one per worker | that worker | the host thread |
-//! | the ring back, to worker 0 | the host thread | worker 0 |
-//! | what listeners to multicast say ([`crate::snoop`]), and greetings of other heddles | the host thread | control |
+//! | the return ring to worker 0 | the host thread | worker 0 |
+//! | IGMP and MLD messages ([`crate::snoop`]), convergence probes | the host thread | control |
 //! | [`Counters`] of a network | the host thread | control |
 //!
-//! Nothing waits for this thread: a full punt ring is a counted drop, and while it is slow or
-//! gone, workers forward as before.
+//! No worker waits for this thread: a full punt ring is a counted drop, and forwarding continues
+//! while the thread is slow or gone.
 
 mod introduction;
 mod listeners;
@@ -60,10 +60,10 @@ use stack::{Command, Stack};
 
 /// Packets that may wait on each worker's ring to the host stack.
 const PUNTED: usize = 1024;
-/// How long control waits for the thread to let go of a network.
+/// How long the control thread waits for the host thread to leave a network.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// What heddle is on a network.
+/// The host stack's addresses and MTU on one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Site {
     /// Its station's address.
@@ -132,8 +132,8 @@ impl Wiring {
     }
 }
 
-/// The host stack without its thread, beside one worker's engine that is driven by hand too. The
-/// same packets at the same times always have the same answers.
+/// The host stack without its thread, stepped by the caller alongside one worker's engine.
+/// Deterministic: the same packets at the same times give the same replies.
 pub(crate) struct ByHand(Stack);
 
 impl ByHand {
@@ -219,7 +219,7 @@ impl Host {
         self.counters.remove(&port);
         self.tell(Command::Leave(port, done));
         if gone.recv_timeout(PATIENCE) == Err(RecvTimeoutError::Timeout) {
-            tracing::error!(%port, "the host stack has not left a network within {PATIENCE:?}");
+            tracing::error!(%port, "host stack did not leave the network within {PATIENCE:?}");
         }
     }
 

@@ -1,4 +1,5 @@
-//! heddle as a host on one network: what it accepts, and the TCP/IP stack that answers.
+//! The host stack's state for one network: filters and rate-limits punted frames, then feeds them
+//! to a smoltcp interface. Runs on the host thread.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -31,10 +32,10 @@ pub use probes::Watch;
 pub(super) use questions::PORT as NAMES;
 use questions::Streams;
 
-/// How long the missing fragments of a datagram are waited for. They come from next door, and
-/// only a few datagrams can wait at once.
+/// Fragment reassembly timeout. It is short because senders are on-link and only a few datagrams
+/// can be pending.
 const REASSEMBLY: Duration = Duration::from_secs(2);
-/// Steps of sending at once; a datagram of 64 KiB in fragments for an MTU of 1500 takes 46.
+/// Egress polls per step; a 64 KiB datagram fragmented for an MTU of 1500 takes 46.
 const SENDING: usize = 64;
 
 /// heddle on one network.

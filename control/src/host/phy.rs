@@ -1,4 +1,5 @@
-//! The device under a network's TCP/IP stack: one received frame, and the ring to worker 0.
+//! The smoltcp device under each network's TCP/IP stack: receives one punted frame at a time and
+//! transmits on the ring to worker 0.
 
 use dataplane::drops;
 use dataplane::engine::Errand;
@@ -11,7 +12,7 @@ use smoltcp::time::Instant;
 use super::Counters;
 use crate::names::desk::{Desk, Letter};
 
-/// The way out, shared by all networks.
+/// The host stack's output, shared by all networks: buffer pool, ring to worker 0 and DNS channel.
 pub(super) struct Way {
     pub(super) pool: Pool,
     ring: Producer<Errand>,

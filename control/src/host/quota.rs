@@ -1,4 +1,5 @@
-//! How much of each kind of packet the host stack takes from one network.
+//! Per-network rate limits on packets for the host stack, one per traffic class (control-plane
+//! policing).
 
 use dataplane::time::Nanos;
 use pipelines::storm::Storm;

@@ -1,4 +1,5 @@
-//! What may reach a TCP/IP stack: whole headers, and a source that can be answered.
+//! The host stack's ingress filter: classifies a frame, and admits it only with complete headers
+//! and an on-link unicast source.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,7 +12,7 @@ use super::Site;
 use super::network::NAMES;
 use super::quota::Class;
 
-/// Who sent a frame, and what it asks for.
+/// A frame's sender, traffic class and destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Visitor {
     /// The sender's station.

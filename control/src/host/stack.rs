@@ -1,4 +1,5 @@
-//! The host thread: packets from the workers' rings to the networks, and what these send.
+//! The host thread's event loop: dispatches punted packets to the per-network stacks, runs their
+//! timers, and executes commands from the control thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What heddle itself knows to answer: names, addresses and services of a client's own networks.
+//! Authoritative DNS responses (A, AAAA, SRV, PTR) for the names in a client's own networks.
 
 use std::net::IpAddr;
 
@@ -43,7 +43,7 @@ pub fn answer(
     }
 }
 
-/// That there is no such name (RFC 2308, 2.1).
+/// An NXDOMAIN response (RFC 2308, 2.1).
 pub(super) fn missing(name: &Name) -> Response {
     let authorities = vec![authority(name.base_name())];
     Response { code: ResponseCode::NXDomain, authorities, ..Response::own() }

@@ -1,4 +1,5 @@
-//! What upstreams have said, for as long as it holds.
+//! The DNS cache: upstream responses, positive and negative, kept until their TTL expires or the
+//! size limit evicts them.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
@@ -10,17 +11,17 @@ use hickory_proto::rr::{DNSClass, LowerName, RData, Record, RecordType};
 
 use super::message::{Request, Response};
 
-/// Bytes of all answers together, as they came.
+/// Size limit of the cache, in bytes.
 const MOST_BYTES: usize = 8 << 20;
-/// Records of one that is kept at most: each question for it takes time in proportion.
+/// Larger responses are not cached: each hit takes time in proportion to the records.
 const MOST_RECORDS: usize = 256;
 /// What a record costs in memory beside its bytes.
 const RECORD: usize = 512;
 /// What one costs beside its bytes.
 const OVERHEAD: usize = 512;
-/// Seconds for which an answer is kept at most.
+/// Longest time that a response is cached, in seconds.
 const LONGEST: u32 = 3600;
-/// The same for one that there is nothing (RFC 2308, 5 advises against more than hours).
+/// The same for a negative response (RFC 2308, 5 advises against more than hours).
 const LONGEST_NOTHING: u32 = 300;
 
 /// What was asked, and whom.

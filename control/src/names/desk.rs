@@ -1,4 +1,5 @@
-//! Where heddle's own host stack gives questions that come to gateways, and takes the answers.
+//! The pair of rings between the host stack and the DNS thread: carries queries that arrive at
+//! gateway addresses, and their responses.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,10 +11,10 @@ use rtrb::{Consumer, RingBuffer};
 
 use super::message::Carrier;
 
-/// Questions, and answers, that may wait.
+/// Capacity of the query ring and of the response ring.
 const WAITING: usize = 1024;
 
-/// Who asked at a gateway, and how the answer gets there.
+/// A client that queried a gateway address, and the return path to it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Visitor {
     /// The host stack's port in its network.
@@ -26,7 +27,7 @@ pub struct Visitor {
     pub route: Route,
 }
 
-/// How a question came to a gateway.
+/// How a query reached the gateway, and thus how its response returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
     /// In a datagram.
@@ -52,7 +53,7 @@ impl Route {
     }
 }
 
-/// What is asked, or answered.
+/// A DNS query or response, with its client.
 #[derive(Debug)]
 pub struct Letter {
     /// Who asked.
@@ -61,7 +62,7 @@ pub struct Letter {
     pub message: Vec<u8>,
 }
 
-/// The host stack's end of it.
+/// The host stack's end of the channel.
 pub struct Desk {
     /// To the thread that answers.
     pub questions: Way<Letter>,
@@ -69,7 +70,7 @@ pub struct Desk {
     pub answers: Consumer<Letter>,
 }
 
-/// The other end.
+/// The DNS thread's end of the channel.
 pub struct Office {
     pub(crate) questions: Consumer<Letter>,
     pub(crate) answers: Way<Letter>,

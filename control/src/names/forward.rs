@@ -1,5 +1,5 @@
-//! Questions that others have to answer: which are under way, and what comes of them. A state machine without
-//! sockets.
+//! DNS forwarding to upstream resolvers: in-flight queries, deduplication, retransmission, timeouts
+//! and per-client limits. A state machine without sockets, driven by the DNS thread.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
@@ -12,13 +12,13 @@ use super::answer::Random;
 use super::cache::{Cache, Key};
 use super::message::{DATAGRAM, Request, Response};
 
-/// How long the answer to a datagram is waited for, before it is sent again.
+/// Wait for a UDP response before the query is sent again.
 const AGAIN: Duration = Duration::from_secs(1);
-/// How long a client waits at most: most ask again after five seconds.
+/// Longest wait for upstreams: most clients retry after five seconds.
 const PATIENCE: Duration = Duration::from_secs(4);
-/// Questions of one client that may be under way.
+/// In-flight queries allowed per client.
 pub(super) const MOST_OF_CLIENT: usize = 256;
-/// Clients that wait, for each question that may be under way.
+/// Limit on waiting clients, as a multiple of the limit on in-flight queries.
 const MOST_WAITING: usize = 4;
 
 /// Questions that are under way for clients `C`, each with what it takes to answer them, `W`.
@@ -36,7 +36,7 @@ pub struct Forwarder<C, W> {
     last: u64,
 }
 
-/// One question, asked of all upstreams at once.
+/// One query, sent to all upstreams at once.
 #[derive(Debug)]
 struct Flight<C, W> {
     key: Key,
@@ -48,7 +48,7 @@ struct Flight<C, W> {
     due: Duration,
 }
 
-/// How an upstream is asked.
+/// Transaction id and EDNS setting of a query to one upstream.
 #[derive(Debug, Clone, Copy)]
 struct Manner {
     /// The identification by which it answers.
@@ -57,7 +57,7 @@ struct Manner {
     has_edns: bool,
 }
 
-/// What becomes of a question.
+/// The result of submitting a client's query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Asked<W> {
     /// The answer is known.
@@ -70,7 +70,7 @@ pub enum Asked<W> {
     Crowded(W),
 }
 
-/// What becomes of a question with something that an upstream sent, or didn't.
+/// The effect of an upstream's response or failure on a query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Heard<W> {
     /// It is no answer to this question: the right one may still come.
@@ -85,7 +85,7 @@ pub enum Heard<W> {
     Over(Vec<W>, Response),
 }
 
-/// What is due.
+/// An expired timer of an in-flight query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Due<W> {
     /// The question of this number is to be sent again.

@@ -1,4 +1,5 @@
-//! Containers in which heddle answers at 127.0.0.11: the namespaces that its ports are in.
+//! DNS listeners at 127.0.0.11, one per container namespace that has a heddle port. The DNS thread
+//! opens and closes them as containers come and go.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
@@ -17,13 +18,13 @@ use crate::privileges::Porter;
 
 /// Where Docker's resolver is, too.
 const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
-/// How often containers are looked for.
+/// How often namespaces are scanned.
 const AGAIN: Duration = Duration::from_millis(250);
-/// How much more time is for other things than for that.
+/// The pause after a scan is at least this multiple of the scan's duration.
 const SHARE: u32 = 100;
-/// How long one is left alone in which the address can't be had.
+/// Wait before retrying a namespace in which binding failed.
 const LATER: Duration = Duration::from_secs(2);
-/// Namespaces that are entered before others have their turn.
+/// Namespaces entered per scan, so that queries are not starved.
 const AT_ONCE: usize = 32;
 
 /// Connections that may wait until they are taken.
@@ -31,7 +32,7 @@ const BACKLOG: i32 = 1024;
 /// Bytes of questions that may wait in one container, as the kernel counts them.
 const BUFFER: usize = 1 << 20;
 
-/// The containers that there should be, and those that are served.
+/// The namespaces that should have a DNS listener, and those that have one.
 #[derive(Default)]
 pub(super) struct Homes {
     /// The endpoints in each namespace, by its name or path, with their networks.
@@ -42,7 +43,7 @@ pub(super) struct Homes {
     due: Duration,
 }
 
-/// A served container.
+/// The DNS sockets in one container's namespace.
 pub(super) struct Home {
     /// Takes and answers datagrams.
     pub(super) datagrams: UdpSocket,
@@ -107,7 +108,11 @@ impl Homes {
                         new.push(number);
                     }
                     Err(error) => {
-                        tracing::debug!(netns = place, %error, "no names at 127.0.0.11");
+                        tracing::debug!(
+                            netns = place,
+                            %error,
+                            "cannot listen for DNS queries at 127.0.0.11"
+                        );
                         self.refused.insert(id, now);
                     }
                 }

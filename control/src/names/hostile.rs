@@ -1,4 +1,5 @@
-//! Clients and upstreams who may send anything.
+//! Fuzz entry point for DNS: treats arbitrary bytes as a client's query and as an upstream's
+//! response.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};

@@ -1,21 +1,21 @@
-//! Messages in a stream, each behind its length (RFC 1035, 4.2.2).
+//! DNS over TCP: length-prefixed message framing (RFC 1035, 4.2.2) and a non-blocking connection.
 
 use std::io::{self, ErrorKind, Read, Write};
 
 use mio::net::TcpStream;
 
-/// Bytes that are read at a time.
+/// Bytes per read.
 const PIECE: usize = 4096;
-/// Pieces that are read before others have their turn.
+/// Reads before other sockets are polled.
 const PIECES: usize = 16;
-/// Bytes that may wait for who does not read them.
+/// Bytes buffered for a peer that does not read.
 const MOST_WAITING: usize = 256 << 10;
 
-/// Bytes that came, on their way to be messages.
+/// Splits received bytes into length-prefixed messages.
 #[derive(Debug, Default)]
 pub struct Inbox(Vec<u8>);
 
-/// A TCP connection that carries messages.
+/// A TCP connection that carries DNS messages.
 #[derive(Debug)]
 pub(super) struct Line {
     stream: TcpStream,

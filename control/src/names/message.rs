@@ -1,11 +1,11 @@
-//! Messages of clients: what they ask, and answers that they can take.
+//! Parses client DNS queries and encodes responses, with EDNS size limits and truncation.
 
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record, RecordType};
 
 /// The largest datagram that gets through everywhere (dnsflagday.net/2020): no path has a smaller MTU than IPv6's.
 pub(super) const DATAGRAM: u16 = 1232;
-/// What every client takes (RFC 1035, 4.2.1).
+/// The response size that every client accepts (RFC 1035, 4.2.1).
 const LEAST: u16 = 512;
 /// A message's header (RFC 1035, 4.1.1).
 const HEADER: usize = 12;
@@ -13,7 +13,7 @@ const HEADER: usize = 12;
 /// A record with the shortest name and no data (RFC 1035, 4.1.3).
 const LEAST_RECORD: usize = 11;
 
-/// How a question came.
+/// The transport on which a query arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Carrier {
     /// In a datagram; the answer may have so many bytes at most.
@@ -47,7 +47,7 @@ pub struct Response {
     pub additionals: Vec<Record>,
 }
 
-/// What is no question that could be answered.
+/// Why a message is not a query that can be processed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unread {
     /// It gets no answer: two who answer each other's answers never end.

@@ -1,19 +1,21 @@
-//! Names: heddle answers DNS at the gateways of its networks, and at 127.0.0.11 in containers.
+//! The embedded DNS server, which listens at each network's gateway addresses and at 127.0.0.11 in
+//! containers.
 //!
-//! Clients learn the names of their own networks: endpoints, their aliases, services, and the backends of these.
-//! Other names are asked of upstreams, unless the network is internal. All of it happens on a thread of its own:
+//! Clients resolve the names of their own networks: endpoints, aliases, services and service
+//! backends. Other queries are forwarded to upstream resolvers and cached, unless the network is
+//! internal. The server has its own thread:
 //!
 //! | state | writer | reader |
 //! |---|---|---|
-//! | questions at gateways, a ring | the host thread | the names thread |
-//! | their answers, a ring | the names thread | the host thread |
-//! | what the model has come to, a channel | control | the names thread |
-//! | [`Counters`] | the names thread | control |
+//! | ring of queries received at gateways | the host thread | the DNS thread |
+//! | ring of their responses | the DNS thread | the host thread |
+//! | channel of model changes | control | the DNS thread |
+//! | [`Counters`] | the DNS thread | control |
 //!
-//! Nothing waits for the thread: a question that finds the ring full is a counted drop.
+//! No other thread waits for it: a query that finds the ring full is a counted drop.
 //!
-//! [`Zones`] is the index of names, [`answer()`] what heddle knows by itself, [`Forwarder`] what others are asked; none
-//! of them has a socket or a clock.
+//! [`Zones`] is the name index, [`answer()`] builds authoritative responses, and [`Forwarder`]
+//! tracks upstream queries. None of them has a socket or a clock.
 
 mod answer;
 mod cache;
@@ -106,7 +108,7 @@ enum Command {
     Stop,
 }
 
-/// The running thread, as control sees it. Dropping it ends the thread.
+/// The control thread's handle on the DNS thread. Dropping it stops the thread.
 pub struct Names {
     commands: Sender<Command>,
     bell: Arc<Bell>,

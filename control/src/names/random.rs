@@ -1,8 +1,8 @@
-//! Numbers that nobody can guess, from the kernel.
+//! Buffered `getrandom` output, for DNS transaction ids and for shuffling records.
 
 use rustix::rand::{GetRandomFlags, getrandom};
 
-/// Random numbers, taken from the kernel many at a time.
+/// Random numbers, fetched from the kernel in batches.
 pub(super) struct Numbers {
     bytes: [u8; 512],
     used: usize,

@@ -1,4 +1,4 @@
-//! The host's own upstreams, as `/etc/resolv.conf` names them.
+//! The host's upstream DNS resolvers, read from `/etc/resolv.conf` and reloaded when it changes.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -7,16 +7,16 @@ use std::time::{Duration, SystemTime};
 
 use crate::privileges::Porter;
 
-/// Where they are.
+/// Path of the host's resolver configuration.
 const FILE: &str = "/etc/resolv.conf";
-/// As many as other resolvers read (resolv.conf(5)).
+/// Name servers used, as in other resolvers (resolv.conf(5)).
 const MOST: usize = 3;
-/// How often the file is looked at.
+/// How often the file is checked for changes.
 const AGAIN: Duration = Duration::from_secs(2);
-/// A longer file is none.
+/// Size limit of the file.
 const MOST_BYTES: u64 = 64 << 10;
 
-/// The host's upstreams, which may change.
+/// The host's upstream resolvers, reloaded when the file changes.
 #[derive(Debug, Default)]
 pub(super) struct System {
     upstreams: Arc<[SocketAddr]>,
@@ -38,7 +38,7 @@ impl System {
     }
 }
 
-/// What the file says by now, and when that was written, unless that was `before` too.
+/// The file's name servers and modification time, unless that time equals `before`.
 fn look(
     path: &Path,
     before: Option<SystemTime>,

@@ -1,4 +1,5 @@
-//! The thread that answers: its sockets, and the way of each question.
+//! The DNS thread's event loop: reads queries from containers and gateways, answers or forwards
+//! them, and delivers the responses.
 
 use std::collections::HashMap;
 use std::io;
@@ -26,13 +27,13 @@ use super::zone::Zones;
 use super::{Command, Counters, WAKER};
 use crate::privileges::Porter;
 
-/// Datagrams of one container, and letters of gateways, that are taken before others have their turn.
+/// Messages taken from one container, or from the gateways, before other sources are polled.
 const TURN: usize = 64;
-/// Connections of all containers, and of one.
+/// Limits on TCP connections: in total, and per container.
 const MOST_LINES: (usize, usize) = (512, 32);
-/// How long a connection may be silent (RFC 7766, 6.2.3 has seconds).
+/// Idle timeout of a connection (RFC 7766, 6.2.3 suggests seconds).
 const SILENCE: Duration = Duration::from_secs(10);
-/// Questions under way at most, if there are files enough.
+/// Limit on in-flight queries, if the descriptor limit allows as many.
 const MOST_FLIGHTS: usize = 4096;
 
 /// What lives on the thread.
@@ -73,14 +74,14 @@ impl Client {
     }
 }
 
-/// Who asks, as far as limits are concerned: an address in a network, or a container.
+/// A client, for per-client limits: an address in a network, or a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Asker {
     Address(SegmentId, IpAddr),
     Home(usize),
 }
 
-/// Who waits for an answer.
+/// A client's query that awaits an upstream response.
 #[derive(Debug)]
 pub(super) struct Waiting {
     request: Request,
@@ -220,7 +221,10 @@ impl Server {
         let listener = Kind::Listener.token(number);
         let registered = registered.and(registry.register(&mut home.listener, listener, readable));
         if let Err(error) = registered {
-            tracing::warn!(%error, "a container is left without names");
+            tracing::warn!(
+                %error,
+                "cannot poll a container's DNS sockets; its queries will not be answered"
+            );
         }
     }
 
@@ -494,5 +498,5 @@ impl Kind {
     }
 }
 
-/// What a socket of an upstream said.
+/// Messages read from an upstream socket, and whether it is TCP.
 pub(super) type Said = io::Result<(Vec<Vec<u8>>, bool)>;

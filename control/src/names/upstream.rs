@@ -1,4 +1,5 @@
-//! Sockets to upstreams: one for each question and upstream, so that nobody can guess the port.
+//! Sockets to upstream DNS resolvers: one per query and upstream, so that the source port is
+//! unpredictable.
 
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
@@ -10,7 +11,7 @@ use mio::{Interest, Registry, Token};
 use super::line::Line;
 use super::server::Said;
 
-/// A question and one of its upstreams, by their numbers.
+/// A query's number and the index of one of its upstreams.
 type Place = (u64, usize);
 
 /// All sockets, by number.

@@ -1,4 +1,5 @@
-//! What names stand for in each network: an index of the model, which follows its changes.
+//! The DNS name index: maps names to endpoints and services in each network, and addresses back to
+//! names. The DNS thread updates it incrementally from model changes.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -32,7 +33,7 @@ struct Zone {
     vips: HashMap<IpAddr, Arc<Service>>,
 }
 
-/// Who has a name.
+/// The object that a name belongs to.
 #[derive(Debug, Clone)]
 enum Holder {
     Service(Arc<Service>),
@@ -40,7 +41,7 @@ enum Holder {
     Remote(Arc<Remote>),
 }
 
-/// What a name was found to be.
+/// The result of a name lookup.
 pub struct Found<'z> {
     model: &'z Model,
     holders: &'z [Holder],
@@ -48,7 +49,7 @@ pub struct Found<'z> {
     is_tasks: bool,
 }
 
-/// Where a service is to be had: what an SRV record says (RFC 2782).
+/// One target of a service: the contents of an SRV record (RFC 2782).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
     /// The name of its host; `None` is the service itself.

@@ -1,4 +1,5 @@
-//! What becomes of a port's device under a running heddle, and what is done then.
+//! Periodic port reconciliation on the control thread: detects devices and namespaces that appear,
+//! change or disappear, and reopens or releases the port.
 
 use std::os::fd::AsFd;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use super::port::{Device, Owner, Port, left_on, open_or_own};
 use super::wish::Wish;
 use super::{Plane, device, handover};
 
-/// How long a device that can't be had is left alone.
+/// Wait before retrying a device that could not be opened.
 pub(super) const AGAIN: Duration = Duration::from_secs(2);
 
 impl Port {
@@ -47,7 +48,7 @@ impl Port {
                 self.raise(plane);
                 self.resume(device::wait_until_running);
                 self.resume(device::forget_neighbors);
-                tracing::info!(port = self.name(), "its device is there");
+                tracing::info!(port = self.name(), "device is available");
             }
             // The same again is no news.
             Some(reason) if before.as_deref() != Some(reason) => {
@@ -80,7 +81,7 @@ impl Port {
     /// Binds sockets to the queues that the device has now. Its program stays attached meanwhile:
     /// detaching resets the link of many cards, and the host would reset published connections.
     fn rebind(&mut self, plane: &Plane) -> Result<(), WorkerError> {
-        const REASON: &str = "its device has other queues";
+        const REASON: &str = "the queue count of its device has changed";
         let Some(Drive::Xdp { .. }) = self.driven() else { return self.lose(plane, REASON) };
         self.retire(plane)?;
         tracing::info!(port = self.name(), "{REASON}");

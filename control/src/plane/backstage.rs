@@ -1,5 +1,6 @@
-//! heddle's own namespace, where the host's stack neither answers for heddle's ends of veths nor
-//! filters them, and what AF_XDP needs beside its sockets.
+//! heddle's private network namespace, which keeps the host's stack from answering for or filtering
+//! heddle's veth ends. Also holds what AF_XDP ports share (UMEM, BPF pins, fill ring budget) and
+//! the netlink link monitors.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
@@ -19,7 +20,8 @@ use thiserror::Error;
 use super::bindings::Bindings;
 use super::fill::{Budget, Grant};
 
-/// What ports share that are driven by sockets. All of it is made when it is first needed.
+/// The private namespace and other resources shared by socket-backed ports, each created on first
+/// use.
 pub struct Backstage {
     name: String,
     ledger: Arc<Ledger>,
@@ -34,7 +36,7 @@ pub struct Backstage {
     host: RefCell<Option<Monitor>>,
 }
 
-/// What was heard of devices since it was last asked, by where they are.
+/// Netlink link events since the last poll, by namespace.
 #[derive(Debug)]
 pub(super) struct Hearsay {
     /// In heddle's own namespace.
@@ -45,14 +47,14 @@ pub(super) struct Hearsay {
     pub elsewhere: News,
 }
 
-/// Why it can't be had.
+/// Why a shared resource cannot be created.
 #[derive(Debug, Error)]
 pub enum BackstageError {
     /// No namespace.
     #[error(transparent)]
     Netns(#[from] netns::Error),
     /// IPv6 stays on there.
-    #[error("heddle's own namespace can't do without IPv6: {0}")]
+    #[error("cannot disable IPv6 in heddle's private namespace: {0}")]
     Sysctl(io::Error),
     /// The packet memory can't be registered.
     #[error(transparent)]
@@ -213,7 +215,7 @@ impl Backstage {
     }
 }
 
-/// Keeps the near ends of this namespace from speaking for themselves (RFC 4861, RFC 3810).
+/// Disables IPv6 in this namespace, so that the near ends send no ND or MLD (RFC 4861, RFC 3810).
 fn silence() -> io::Result<()> {
     fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "1")
 }

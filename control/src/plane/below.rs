@@ -1,5 +1,5 @@
-//! What is counted below a port that is driven by AF_XDP: by its XDP program, and by the kernel at
-//! its sockets.
+//! A port's AF_XDP statistics: the counters of its XDP program, and the kernel's counters for its
+//! sockets.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::drive::Drive;
 use super::port::{Device, Port};
 use super::wish::Wish;
 
-/// What happened at the AF_XDP sockets of a port, those that are closed included.
+/// Statistics of a port's AF_XDP sockets, including closed ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Sockets {
     /// Times that the kernel found no frame for what arrives.
@@ -52,7 +52,8 @@ impl Port {
     pub fn program(&self) -> Option<xdp::Counters> {
         let of_device = |part: &Drive| {
             let Drive::Xdp { program: Some((program, _)), .. } = part else { return None };
-            let warn = |error: &_| tracing::warn!(port = self.name(), %error, "not counted");
+            let warn =
+                |error: &_| tracing::warn!(port = self.name(), %error, "cannot read XDP counters");
             program.counters().inspect_err(warn).ok()
         };
         self.driven()?.parts().iter().filter_map(of_device).reduce(|sum, one| xdp::Counters {

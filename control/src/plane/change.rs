@@ -1,4 +1,4 @@
-//! A port of which something else is wished than before.
+//! Applies a changed spec to a port: reconfigures its device in place, or reopens it.
 
 use std::path::Path;
 
@@ -31,7 +31,7 @@ impl Port {
             if matches!(self.device, Device::Waiting { .. }) {
                 return self.try_again(plane);
             }
-            self.lose(plane, "it is to be driven otherwise")?;
+            self.lose(plane, "reopening the device with new I/O settings")?;
             return self.serve(plane);
         }
         self.take_in_esp(plane)?;
@@ -66,7 +66,7 @@ impl Port {
             Wish::Existing { .. } | Wish::Memory => Ok(()),
         };
         if let Err(error) = changed {
-            tracing::warn!(port = self.name(), %error, "device not changed");
+            tracing::warn!(port = self.name(), %error, "cannot reconfigure the device");
         }
     }
 }

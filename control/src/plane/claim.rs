@@ -1,4 +1,5 @@
-//! What of a device's frames is heddle's.
+//! Which of a device's frames belong to heddle rather than the host, and the XDP match rules that
+//! redirect them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,7 +17,7 @@ use crate::config::{FIRST_FOREIGN_SPI, Io, Transport};
 const OUR_SPIS: SpiPrefix = SpiPrefix::new(0, 1).unwrap();
 const _: () = assert!(FIRST_FOREIGN_SPI == 1 << 31);
 
-/// What is heddle's of a device's frames, and how it was asked to be driven.
+/// Which of a device's frames are heddle's, and the configured I/O mode.
 #[derive(Clone, Copy)]
 pub(super) enum Claim<'a> {
     /// All: the device is heddle's alone.
@@ -27,7 +28,7 @@ pub(super) enum Claim<'a> {
     Tunnels(Transport, &'a Tunnels),
 }
 
-/// The stations behind heddle's ports of a shared device; `None` if any may come up there.
+/// The MAC addresses behind heddle's ports on a shared device; `None` if any address may appear.
 pub(super) type Stations = Option<BTreeSet<MacAddr>>;
 
 /// This host's end of the tunnels to all peers.
@@ -49,11 +50,11 @@ pub(super) struct Tunnels {
     pub(super) masquerades: bool,
 }
 
-/// Why tunnels have no end here.
+/// Why the tunnels have no local address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(super) enum Missing {
     /// No address is given, and the device has none.
-    #[error("its device has no address yet, and none is given")]
+    #[error("its device has no address yet, and none is configured")]
     Any,
     /// The address is not the host's.
     #[error("this host has no address {0} at the moment")]

@@ -1,4 +1,4 @@
-//! What ports have counted under the heddle before this one: no counter begins anew with a new version.
+//! Carries port counters across a hot restart, so that an upgrade resets none of them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use pipelines::drops::explanations;
 
 use super::{Plane, Ports};
 
-/// By port, and by the name of each counter. Those that are zero are left out.
+/// Counter values by port and counter name. Zero values are omitted.
 pub(crate) type Counted = BTreeMap<u16, BTreeMap<String, u64>>;
 
 impl Plane {

@@ -1,5 +1,5 @@
-//! The device of an endpoint, as its container sees it: named and addressed there, found again
-//! after a restart, and removed.
+//! Configures an endpoint's device inside its container (name, MAC, MTU, addresses, routes), finds
+//! it again after a restart, and removes it.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use super::drive::DriveError;
 
-/// Where a device that heddle has made is, and how it is known there.
+/// The namespace, name and alias of a device that heddle created.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Site {
     /// The name or path of its namespace.
@@ -77,7 +77,7 @@ pub enum DeviceError {
         name: String,
     },
     /// The device vanished while it was set up.
-    #[error("the device `{0}` vanished while it was set up")]
+    #[error("the device `{0}` disappeared during setup")]
     Vanished(String),
 }
 
@@ -85,8 +85,8 @@ pub enum DeviceError {
 /// some when eight streams burst.
 const QUEUE_LENGTH: u32 = 4096;
 
-/// How long the kernel is given to act on a carrier; it takes a millisecond, unless the machine is
-/// very busy or the device was set down by somebody else.
+/// Wait for the kernel to act on a carrier change. It takes a millisecond, unless the machine is
+/// very busy or the device was set down externally.
 const RUNS: Duration = Duration::from_millis(100);
 
 /// Changes a device that is in use to what it is to be now.

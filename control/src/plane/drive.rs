@@ -1,4 +1,5 @@
-//! How a device that is there is driven: by AF_XDP, or by sockets of the network stack.
+//! Chooses and opens the I/O backend of a kernel device: AF_XDP, packet sockets (AF_PACKET) or UDP
+//! sockets.
 
 mod bind;
 mod error;
@@ -35,7 +36,7 @@ use super::backstage::Backstage;
 use super::claim::{Claim, Tunnels};
 use super::esp;
 
-/// A device that is to be driven.
+/// A device whose I/O backend is to be opened.
 #[derive(Clone, Copy)]
 pub(super) struct Task<'a> {
     /// What all devices share.
@@ -105,7 +106,7 @@ fn choice(task: &Task<'_>) -> Result<(By, Why), DriveError> {
     choose(&task.claim, task.link, || Ok(task.netns.run(has_zero_copy)??))
 }
 
-/// By what a device can be driven.
+/// The kinds of I/O backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum By {
     Xdp,

@@ -1,5 +1,5 @@
-//! Sockets for ESP in UDP, beside those that the underlay has for VXLAN: opened with the first encrypted
-//! network, without touching the others, and kept until the underlay is opened anew.
+//! The underlay's sockets for ESP in UDP. They are opened with the first encrypted network, without
+//! disturbing the VXLAN sockets, and kept until the underlay is reopened.
 
 use std::fmt;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl fmt::Display for Sockets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Unwanted | Self::Open => Ok(()),
-            Self::Refused { reason, .. } => write!(f, ", encrypted networks wait: {reason}"),
+            Self::Refused { reason, .. } => write!(f, ", encrypted networks unavailable: {reason}"),
         }
     }
 }
@@ -73,7 +73,10 @@ impl Port {
                 let reason = error.to_string();
                 // The same again is no news.
                 if !matches!(esp, Sockets::Refused { reason: before, .. } if *before == reason) {
-                    tracing::warn!(%error, "encrypted networks wait for their sockets");
+                    tracing::warn!(
+                        %error,
+                        "cannot open ESP sockets; encrypted networks are unavailable"
+                    );
                 }
                 *esp = Sockets::Refused { reason, tried: Instant::now() };
                 return Ok(());

@@ -1,12 +1,12 @@
-//! How many frames AF_XDP queues may keep for arrivals: three quarters of what workers
-//! have of small ones, by all of them.
+//! The AF_XDP fill ring budget: all queues together may hold three quarters of the workers' small
+//! frames.
 
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Frames that a queue gets at most: 4 MiB.
+/// Most frames for one queue: 4 MiB.
 const MOST: usize = 1024;
-/// And at least.
+/// Fewest frames for one queue.
 const LEAST: usize = 8;
 
 /// What there is to be shared out.
@@ -17,6 +17,7 @@ pub(super) struct Budget {
     given: Arc<Mutex<Given>>,
 }
 
+/// Totals of frames and queues that have been granted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Given {
     frames: usize,

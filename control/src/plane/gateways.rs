@@ -1,4 +1,5 @@
-//! heddle itself on each network: the host stack's port there, and what it is.
+//! Attaches the host stack's port (the gateway) to each network, and exposes the host stack's
+//! messages and counters to the switch.
 
 use std::sync::Arc;
 

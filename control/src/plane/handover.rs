@@ -1,6 +1,7 @@
-//! Devices that somebody else puts into a container: made in the namespace that heddle was started in, and then moved, renamed,
-//! addressed and set up by a container engine. heddle finds them again by their alias, and serves TAPs by their queues,
-//! wherever they are.
+//! Devices managed by a container engine (`kind = "handover"`; unrelated to hot restart). heddle
+//! creates them in the namespace it was started in; the engine moves, renames, addresses and brings
+//! them up. heddle finds them again by alias, and serves TAPs through their open queues in any
+//! namespace.
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -87,7 +88,7 @@ pub(super) fn clear(taken_to: Option<&Path>, alias: &str) -> Result<(), DeviceEr
     netns.run(|| Ok(Netlink::open()?.delete(link.index)?))?
 }
 
-/// The namespace and the name that the device has now.
+/// The device's current namespace and name.
 pub(super) fn whereabouts(taken_to: Option<&Path>, alias: &str) -> Option<(PathBuf, String)> {
     let Found { netns, link } = find(taken_to, alias).ok()??;
     Some((netns.path().to_owned(), link.name))

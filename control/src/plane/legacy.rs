@@ -1,5 +1,6 @@
-//! What a data plane leaves to that of the next heddle while both run: tables in shared memory, and the queues of ports.
-//! See [`crate::upgrade`].
+//! Hot restart: the state that the old process's data plane hands to the new one while both run,
+//! namely the shared-memory tables (MAC, conntrack, ACL flows) and the ports' queues. See
+//! [`crate::upgrade`].
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,7 +30,7 @@ use super::wish::Wish;
 use super::{Plane, Ports};
 use crate::upgrade::{File, Files};
 
-/// All that a data plane leaves.
+/// The state that a data plane hands over at a hot restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Legacy {
     /// When the workers' time began, by the system's monotonic clock.
@@ -51,7 +52,7 @@ pub struct Legacy {
     refused: Vec<String>,
 }
 
-/// A port as it is served.
+/// The handoff state of one port.
 #[derive(Debug, Serialize, Deserialize)]
 struct Given {
     name: String,
@@ -89,11 +90,12 @@ impl Legacy {
     /// Packet memory, if there is any that this heddle can go on with. Otherwise what the kernel has of it can't be had
     /// either.
     pub(super) fn packets(&mut self, files: &mut Files, wanted: Geometry) -> Option<Packets> {
-        let left = self.packets.take().ok_or_else(|| "it was not left".to_owned());
+        let left =
+            self.packets.take().ok_or_else(|| "the old process did not hand it over".to_owned());
         match left.and_then(|left| Packets::take_over(&left, files, wanted)) {
             Ok(packets) => Some(packets),
             Err(error) => {
-                self.refused.push(format!("packet memory begins anew: {error}"));
+                self.refused.push(format!("packet memory is reallocated: {error}"));
                 for port in self.ports.values_mut() {
                     port.xdp_queues.clear();
                     port.queues.retain(|queue| queue.parameters.is_empty());
@@ -112,14 +114,14 @@ impl Legacy {
     }
 }
 
-/// Why nothing is left.
+/// Why the handoff state cannot be built.
 #[derive(Debug, Error)]
 pub enum LegacyError {
     /// A worker is gone.
     #[error(transparent)]
     Worker(#[from] WorkerError),
     /// No descriptor is left.
-    #[error("no descriptor for a copy of a port's queue: {0}")]
+    #[error("cannot duplicate the descriptor of a port's queue: {0}")]
     Descriptor(#[from] io::Error),
 }
 
@@ -286,7 +288,7 @@ impl Plane {
     }
 }
 
-/// Times that workers are asked to finish.
+/// Limit on the rounds in which workers drain their pending work.
 const ROUNDS: usize = 67;
 
 impl Given {
@@ -308,7 +310,7 @@ impl Given {
     }
 }
 
-/// What is left of it in the next heddle, until the one before has ended.
+/// The handoff state as the new process holds it, until the old one exits.
 #[derive(Debug, Default)]
 pub(super) struct Heritage {
     ports: RefCell<BTreeMap<PortId, Inherited>>,
@@ -350,7 +352,7 @@ impl Inherited {
     /// That it is not gone on with, for people.
     fn anew(&self) -> String {
         let Given { name, driven, .. } = &self.given;
-        format!("port `{name}` ({driven}) is opened anew: what comes meanwhile is lost")
+        format!("port `{name}` ({driven}) is reopened: packets are lost meanwhile")
     }
 
     /// Whether its sockets are those of AF_XDP.
@@ -427,20 +429,18 @@ impl Start {
         });
         match learned {
             Ok(table) => fdb = Arc::new(table),
-            Err(error) => heritage.refused.push(format!("learned addresses begin anew: {error}")),
+            Err(error) => heritage.refused.push(format!("the MAC table is reset: {error}")),
         }
         match map(files.take(legacy.connections), connections::LAYOUT) {
             Ok(lines) => connections = Arc::new(connections::Table::taken_over(lines)),
             Err(error) => {
-                heritage.refused.push(format!("connections to services begin anew: {error}"));
+                heritage.refused.push(format!("the conntrack table is reset: {error}"));
             }
         }
         match map(files.take(legacy.flows), connections::LAYOUT) {
             Ok(lines) => flows = Arc::new(connections::Table::taken_over(lines)),
             Err(error) => {
-                heritage
-                    .refused
-                    .push(format!("access rules are asked anew for all flows: {error}"));
+                heritage.refused.push(format!("the ACL flow table is reset: {error}"));
             }
         }
         for (port, mut given) in legacy.ports {
@@ -465,7 +465,7 @@ impl Start {
 }
 
 fn map(file: Option<OwnedFd>, layout: Layout) -> Result<SharedLines, String> {
-    let file = file.ok_or("its memory did not come")?;
+    let file = file.ok_or("its memory descriptor was not received")?;
     SharedLines::map(file, layout).map_err(|error: SharedError| error.to_string())
 }
 

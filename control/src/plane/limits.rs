@@ -1,4 +1,4 @@
-//! Limits of endpoints, in the queues of their ports.
+//! Applies an endpoint's egress and ingress bandwidth limits to its port's queues.
 
 use std::sync::Arc;
 

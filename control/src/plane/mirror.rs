@@ -1,4 +1,4 @@
-//! Copies of endpoints' packets, made by the queues of their ports.
+//! Port mirroring: tells the workers which endpoints' packets to copy, and to which port.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{Plane, Ports, Switch};
 use crate::config;
 use crate::model::{Endpoint, Model};
 
-/// Where copies of a port's packets go.
+/// Where a port's packets are mirrored to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Aim {
     to: Egress,

@@ -1,5 +1,5 @@
-//! The data plane as control holds it: packet memory, workers, published tables, and the devices
-//! of all endpoints.
+//! The control thread's handle on the data plane: packet memory, workers, published tables, and the
+//! devices of all ports.
 
 mod attend;
 mod backstage;
@@ -92,7 +92,7 @@ pub enum PlaneError {
     #[error(transparent)]
     Arena(#[from] ArenaError),
     /// No memory for learned addresses.
-    #[error("memory for learned addresses: {0}")]
+    #[error("cannot allocate the MAC table: {0}")]
     Fdb(#[from] SharedError),
     /// A table of a size that can't be.
     #[error(transparent)]
@@ -107,7 +107,7 @@ pub enum PlaneError {
     #[error("the host stack can't start: {0}")]
     Host(std::io::Error),
     /// A worker has not taken up tables in time.
-    #[error("a worker has not taken up generation {0} within {GRACE:?}")]
+    #[error("a worker did not switch to table generation {0} within {GRACE:?}")]
     Stuck(Generation),
 }
 
@@ -144,9 +144,9 @@ const FDB_PART: usize = 32;
 const CONNECTION_PART: usize = 1024;
 /// Port numbers that there can be.
 const PORTS: usize = 1 << 16;
-/// Errands that may wait for one worker from one other.
+/// Messages that may be queued from one worker to another.
 const ERRANDS: usize = BATCH;
-/// A worker takes up new tables with its next batch; longer than this it is stuck.
+/// A worker switches to new tables with its next batch; after this long it counts as stuck.
 const GRACE: Duration = Duration::from_secs(5);
 
 impl Plane {

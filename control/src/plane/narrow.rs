@@ -1,11 +1,11 @@
-//! Devices that are too small for what is behind them.
+//! Detects and describes a device whose MTU is too small for its networks.
 
 use std::fmt;
 
 use dataplane::ids::Mtu;
 
-/// A device whose MTU is less than that of a network which uses it. heddle does not change it: it
-/// is the host's.
+/// A device whose MTU is smaller than that of a network which uses it. heddle does not change the
+/// MTU, since the device is the host's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Narrow {
     /// The device's MTU, in bytes.
@@ -29,7 +29,7 @@ impl fmt::Display for Narrow {
         match overlays {
             None => write!(
                 f,
-                "its MTU is {device}, its network's is {networks}: larger packets are lost"
+                "its MTU is {device}, its network's is {networks}: larger packets are dropped"
             ),
             Some(names) => write!(
                 f,
@@ -55,6 +55,6 @@ mod tests {
             "its MTU is 1400, and packets of the networks web db need 1500: larger ones are refused"
         );
         let narrow = Narrow::check(1499, Mtu::ETHERNET).unwrap().to_string();
-        assert_eq!(narrow, "its MTU is 1499, its network's is 1500: larger packets are lost");
+        assert_eq!(narrow, "its MTU is 1499, its network's is 1500: larger packets are dropped");
     }
 }

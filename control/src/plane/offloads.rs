@@ -43,7 +43,7 @@ impl TurnedOff {
             tracing::info!(
                 device,
                 off,
-                "turn that off at its other end, or its VLAN tags are lost"
+                "turn these offloads off at the veth's peer, or its VLAN tags are lost"
             );
         }
         if adopted {
@@ -82,7 +82,7 @@ impl TurnedOff {
             return;
         };
         if let Err(error) = ethtool::switch(&link.name, &self.features, true) {
-            tracing::warn!(device = link.name, %error, "receive offloads stay off");
+            tracing::warn!(device = link.name, %error, "cannot restore receive offloads");
         }
     }
 }

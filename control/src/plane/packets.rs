@@ -1,4 +1,5 @@
-//! Packet memory: made at the start, or taken over from the heddle before this one with all that the kernel has of it.
+//! Packet memory: allocated at startup, or taken over at a hot restart together with its UMEM
+//! registration and the frames that the kernel holds.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -12,7 +13,7 @@ use super::PlaneError;
 use super::backstage::Backstage;
 use crate::upgrade::{File, Files};
 
-/// The memory, before workers have their parts.
+/// Packet memory, before its pools are given to the workers.
 pub(super) struct Packets {
     /// By owner.
     pub(super) pools: Vec<Pool>,
@@ -22,7 +23,7 @@ pub(super) struct Packets {
     pub(super) umem: Option<Umem>,
 }
 
-/// The same as it is left.
+/// Packet memory as it is handed over at a hot restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Given {
     geometry: Geometry,
@@ -57,12 +58,14 @@ impl Packets {
     ) -> Result<Self, String> {
         let Given { geometry, arena, ledger, umem } = *left;
         if geometry != wanted {
-            return Err(format!("it has {geometry:?}, and {wanted:?} is wanted"));
+            return Err(format!("the old process has {geometry:?}, this one needs {wanted:?}"));
         }
-        let mut take = |file| files.take(file).ok_or_else(|| "its memory did not come".to_owned());
+        let mut take = |file| {
+            files.take(file).ok_or_else(|| "its memory descriptor was not received".to_owned())
+        };
         let pools = Arena::take_over(take(arena)?, geometry).map_err(|error| error.to_string())?;
         let arena = pools.first().map(|pool| Arc::clone(pool.arena()));
-        let arena = arena.ok_or("it has no owners")?;
+        let arena = arena.ok_or("the arena has no pools")?;
         let ledger = Ledger::take_over(arena, take(ledger)?).map_err(|error| error.to_string())?;
         let ledger = Arc::new(ledger);
         let umem = umem.map(|(anchor, layout)| {

@@ -1,4 +1,5 @@
-//! One port, of an endpoint or to the outside: the device that it has, and how that is served.
+//! One port (endpoint, uplink or underlay): opens its device, attaches the queues to the workers,
+//! and releases them.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -148,13 +149,13 @@ pub(super) enum PortError {
         left: Option<Left>,
     },
     /// The heddle before this one has not left it.
-    #[error("the heddle before this one has its device until it ends")]
+    #[error("the old process holds the device until it exits")]
     Held,
     /// No worker.
     #[error(transparent)]
     Worker(#[from] WorkerError),
     /// No descriptor left.
-    #[error("no descriptor for the carrier: {0}")]
+    #[error("cannot duplicate the TAP descriptor for carrier control: {0}")]
     Descriptor(#[from] std::io::Error),
     /// No address.
     #[error(transparent)]
@@ -261,13 +262,21 @@ impl Port {
     fn end_unheld(&self, plane: &Plane) {
         let swept = plane.backstage().pins().map(|pins| pins.sweep());
         if let Ok(Err(error)) = swept {
-            tracing::warn!(port = self.name(), %error, "something is left on its device");
+            tracing::warn!(
+                port = self.name(),
+                %error,
+                "cannot remove the XDP program from the device"
+            );
         }
     }
 
     fn end(&self, left: Left) {
         if let Err(error) = left.remove() {
-            tracing::warn!(port = self.name(), %error, "something is left on its device");
+            tracing::warn!(
+                port = self.name(),
+                %error,
+                "cannot remove the XDP program from the device"
+            );
         }
     }
 
@@ -469,7 +478,11 @@ impl Port {
         let done =
             Netns::open(path).map_err(DeviceError::from).and_then(|netns| work(&netns, &name));
         if let Err(error) = done {
-            tracing::warn!(port = self.name(), %error, "traffic may wait for a second");
+            tracing::warn!(
+                port = self.name(),
+                %error,
+                "cannot refresh the adopted device; traffic may stall for a second"
+            );
         }
     }
 
@@ -501,7 +514,11 @@ impl Port {
             Err(_) => drive.abandon(),
         };
         if let Err(error) = stopped {
-            tracing::warn!(port = self.name(), %error, "something is left on its device");
+            tracing::warn!(
+                port = self.name(),
+                %error,
+                "cannot remove the XDP program from the device"
+            );
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The ports of all endpoints and uplinks.
+//! The set of all ports (endpoints, uplinks, underlay): derives each port's spec from the model,
+//! and adds, changes and removes ports for the switch.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -218,11 +219,11 @@ impl Ports {
             self.reserved = Reserved::default();
         }
         port.retire(plane)?;
-        port.release(plane, "it is no more");
+        port.release(plane, "the port was removed");
         if let Wish::Handover(taken_to, wanted, _) = &port.wish
             && let Err(error) = handover::clear(taken_to.as_deref(), &wanted.alias)
         {
-            tracing::warn!(port = port.name(), %error, "device not removed");
+            tracing::warn!(port = port.name(), %error, "cannot remove the device");
         }
         if let Some(site) = port.wish.site() {
             self.clear(site);
@@ -234,7 +235,7 @@ impl Ports {
     pub fn clear(&mut self, site: Site) {
         if let Err(error) = site.clear() {
             let (netns, name) = (site.netns.display(), &site.name);
-            tracing::warn!(%netns, name, %error, "device not removed");
+            tracing::warn!(%netns, name, %error, "cannot remove the device");
             self.orphans.push(site);
         }
     }
@@ -313,7 +314,7 @@ impl Ports {
 fn are_free() -> bool {
     let taken = programs::in_the_way(PORTS);
     if let Some(reason) = &taken {
-        tracing::warn!(reason, "endpoints are not known outside by the underlay's address");
+        tracing::warn!(reason, "direct SNAT to the underlay address is disabled");
     }
     taken.is_none()
 }
@@ -329,7 +330,7 @@ pub fn site(instance: &str, endpoint: &Endpoint) -> Option<Site> {
     Some(Site { netns: path(netns), name: name.clone(), alias })
 }
 
-/// What the port of an endpoint is to be made of.
+/// The port spec of an endpoint.
 fn wish(instance: &str, endpoint: &Endpoint, network: &Network) -> Wish {
     let wanted = |name: &str| wanted(instance, name, endpoint, network);
     let made = site(instance, endpoint).map(|site| (site.netns, wanted(&site.name)));
@@ -355,6 +356,7 @@ fn parent(uplink: &Uplink, model: &Model) -> Wish {
     Wish::Parent { name, io: uplink.io, stations, mtu: uplink.mtu }
 }
 
+/// The port spec of the underlay.
 fn way(underlay: &Underlay, model: &Model) -> Wish {
     let overlays = || model.networks.values().filter(|network| network.vni.is_some());
     let vnis = overlays().filter_map(|network| network.vni).collect();

@@ -1,5 +1,6 @@
-//! Programs of this host at published ports: heddle listens there, and passes on what they say by the way out's device,
-//! by which the workers bring it to a backend. None of that is done by workers.
+//! Userland TCP and UDP proxy for local processes that connect to a published port. It relays
+//! through the egress device, from where workers deliver to a backend. It has its own thread;
+//! workers do none of the relaying.
 
 use std::collections::HashMap;
 use std::io;
@@ -19,19 +20,19 @@ use tokio::time::{sleep, timeout};
 
 use crate::privileges::{Duty, confine};
 
-/// Clients that one socket passes on at a time. More connections wait, more datagrams are lost.
+/// Concurrent clients per socket. Further connections wait; further datagrams are dropped.
 const MOST: usize = 1024;
-/// How long a backend may take to answer a new connection.
+/// Timeout for connecting to a backend.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// From one question whether the other end is still there to the next, so that the connection stays known.
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// How long a client is known by datagrams that it does not send or get (RFC 4787, 4.3).
+/// Idle timeout of a UDP client (RFC 4787, 4.3).
 const IDLE: Duration = Duration::from_secs(300);
 /// Bytes that are on their way in each direction of a connection.
 const BUFFER: usize = 16 << 10;
-/// Datagrams of one client that wait.
+/// Datagrams queued per client.
 const WAITING: usize = 16;
-/// After an error of the system that is likely to come again, such as too many open files.
+/// Wait after an error that is likely to recur, such as too many open files.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The thread that does it, as long as there is anything to do.
@@ -89,7 +90,7 @@ impl Proxy {
                 Transport::Udp => pass_datagrams(socket, to[0]).await,
             };
             if let Err(error) = served {
-                tracing::error!(%error, ?to, "programs of this host can't reach a published port");
+                tracing::error!(%error, ?to, "local processes cannot reach a published port");
             }
         });
         Served { task: task.abort_handle(), closed }
@@ -163,7 +164,7 @@ async fn pass_datagrams(socket: OwnedFd, to: SocketAddr) -> io::Result<()> {
     }
 }
 
-/// Passes on a client's datagrams and the answers, until there are none for a while or nobody listens.
+/// Relays a client's datagrams and the replies, until the idle timeout or a socket error.
 async fn converse(
     socket: Arc<UdpSocket>,
     client: SocketAddr,

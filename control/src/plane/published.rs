@@ -1,6 +1,7 @@
-//! Published ports come to an underlay by AF_XDP alone. Where UDP sockets lead it, that takes their place with the first such
-//! port, and gives it back after the last one. AF_XDP also gives way to UDP sockets while the route to a peer leaves by
-//! another device, unless it was asked for.
+//! Switches the underlay between UDP sockets and AF_XDP. Published ports require AF_XDP, so it
+//! replaces UDP sockets from the first published port until the last is removed. Unless AF_XDP was
+//! configured explicitly, the underlay also falls back to UDP sockets while the route to a peer
+//! uses another device.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -13,10 +14,10 @@ use super::claim::Claim;
 use super::drive::{self, Drive, DriveError, Opened, Task, Why};
 use super::port::{Device, Port};
 
-/// The longest time until AF_XDP is tried again: with some hardware each try interrupts the link.
+/// Longest backoff before AF_XDP is tried again: on some hardware each attempt resets the link.
 const MOST: Duration = Duration::from_secs(60);
 
-/// Why AF_XDP can't be had, and published ports wait.
+/// Why AF_XDP, and with it published ports, is unavailable.
 #[derive(Debug)]
 pub struct Refused {
     reason: String,
@@ -28,7 +29,7 @@ pub struct Refused {
 /// What `show ports` says of it behind how the device is driven.
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, ", published ports wait: {}", self.reason)
+        write!(f, ", published ports unavailable: {}", self.reason)
     }
 }
 
@@ -145,7 +146,7 @@ impl Port {
         let (reason, tried) = (error.to_string(), Instant::now());
         // The same again is no news.
         if refused.as_ref().is_none_or(|before| before.reason != reason) {
-            tracing::warn!(%error, "published ports wait for AF_XDP");
+            tracing::warn!(%error, "published ports are unavailable until AF_XDP can be used");
         }
         let pause = refused.as_ref().map_or(AGAIN, |before| MOST.min(before.pause * 2));
         *refused = Some(Refused { reason, tried, pause });

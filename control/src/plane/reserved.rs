@@ -1,5 +1,5 @@
-//! Ports of the host that are published: heddle listens there itself, for programs of the host, which keeps them off
-//! the ports. Those that a program has are left to it.
+//! Binds the host's sockets at published ports, which keeps local processes from binding them and
+//! accepts local clients for the proxy. A port that a process already has is left to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -17,15 +17,15 @@ use serde::{Deserialize, Serialize};
 use super::proxy::{Proxy, Served};
 use crate::programs;
 
-/// A port of a transport protocol.
+/// A transport protocol and port number.
 pub(super) type Door = (Transport, u16);
-/// Where a socket is.
+/// A transport protocol and the address that a socket is bound to.
 type Place = (Transport, SocketAddr);
 
 /// Connections of programs that wait until they are taken.
 const BACKLOG: i32 = 1024;
 
-/// What is to be published.
+/// The ports to publish, and the addresses to bind them at.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Doors {
     /// The host's addresses that clients outside come to.
@@ -34,7 +34,7 @@ pub(super) struct Doors {
     pub(super) ports: BTreeMap<Door, Vec<IpAddr>>,
 }
 
-/// What is published, and what of it programs of the host leave to heddle.
+/// The sockets held at published ports, and the ports that local processes have instead.
 #[derive(Debug, Default)]
 pub(super) struct Reserved {
     wanted: Doors,
@@ -56,7 +56,7 @@ pub(super) struct Reservation {
     is_served: bool,
 }
 
-/// A socket at a published port, which has it until it is dropped.
+/// A socket that reserves a published port until it is dropped.
 #[derive(Debug)]
 struct Held {
     /// Where what it hears goes; nowhere if programs are refused.
@@ -112,7 +112,7 @@ impl Reserved {
         let deaf = self.held.values_mut().filter_map(|held| held.deaf.take());
         for socket in deaf {
             if let Err(error) = sockopt::hear(socket) {
-                tracing::error!(%error, "programs of this host can't reach a published port");
+                tracing::error!(%error, "local processes cannot reach a published port");
             }
         }
     }
@@ -198,7 +198,12 @@ fn number(transport: Transport) -> u8 {
 fn name_of((transport, at): Place) -> String {
     let program = programs::owner(number(transport), at.port())
         .unwrap_or_else(|| "another program".to_owned());
-    tracing::warn!(%at, ?transport, program, "a program of this host has a published port, and keeps it");
+    tracing::warn!(
+        %at,
+        ?transport,
+        program,
+        "published port is already in use by a local process, which keeps it"
+    );
     program
 }
 

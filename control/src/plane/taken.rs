@@ -1,4 +1,4 @@
-//! Ports whose queues come from the heddle before this one, which has served them until now.
+//! Hot restart: serves a port from the queues that the old process handed over.
 
 use std::os::fd::OwnedFd;
 
@@ -64,8 +64,12 @@ impl Port {
             return self.try_again(plane);
         }
         if let Err(error) = self.take_program(plane) {
-            tracing::warn!(port = self.name(), %error, "it is opened anew");
-            self.lose(plane, "it can't go on as it was")?;
+            tracing::warn!(
+                port = self.name(),
+                %error,
+                "cannot adopt the XDP program; reopening the port"
+            );
+            self.lose(plane, "its XDP program could not be adopted after the upgrade")?;
             return self.try_again(plane);
         }
         if heritage.has_changed(self.id()) {

@@ -1,5 +1,5 @@
-//! TAPs: made in heddle's namespace, moved into the container's, named and addressed there, and
-//! adopted again after a restart.
+//! TAP devices: created in heddle's namespace, moved into the container's, named and addressed
+//! there, and adopted after a restart.
 
 use std::os::fd::{AsFd, OwnedFd};
 
@@ -17,7 +17,7 @@ pub(super) struct Opened {
     pub(super) adopted: bool,
 }
 
-/// Begins the name of a device on its way into a container.
+/// Prefix of a device's temporary name, before it is moved into a container.
 const PASSING: &str = "hdl";
 
 /// Opens `queues` queues of the device in `netns`: of the one that is there from an earlier run, or

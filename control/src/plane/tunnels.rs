@@ -1,4 +1,5 @@
-//! The tunnels to peers: ports without a device, which lead through the underlay's.
+//! Attaches and detaches peers' tunnel ports, which have no device and transmit through the
+//! underlay port.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Veths: one end in the container, named and addressed there, the other in heddle's own
-//! namespace, where sockets drive it.
+//! Veth pairs: the far end is named and addressed in the container, and the near end is served by
+//! sockets in heddle's private namespace.
 
 use dataplane::device::ethtool;
 use dataplane::device::netlink::{Link, Netlink};

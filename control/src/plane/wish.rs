@@ -1,4 +1,7 @@
-//! What a port is to be made of.
+//! A port's desired state: the kind of device and its I/O settings.
+//!
+//! The `Debug` output is compared across versions at a hot restart to detect changed ports, so the
+//! variant, struct and field names in it should stay as they are.
 
 use std::path::PathBuf;
 
@@ -10,10 +13,10 @@ use super::device::{Site, Wanted};
 use super::narrow::Narrow;
 use crate::config::{Io, Transport};
 
-/// The namespace that heddle is in.
+/// Path of the calling thread's network namespace.
 const HERE: &str = "/proc/thread-self/ns/net";
 
-/// What a port is to be made of.
+/// The desired device and I/O settings of a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Wish {
     /// A TAP in this namespace.

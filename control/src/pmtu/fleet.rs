@@ -1,4 +1,5 @@
-//! The paths to all peers together, still without I/O: whose turn it is, whose news are whose.
+//! Schedules the path MTU searches of all peers and dispatches received ICMP messages to them. No
+//! I/O; the prober drives it.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::net::IpAddr;
@@ -11,12 +12,12 @@ use super::search::{About, Limits, Search};
 use super::status::{Ignored, Status};
 use super::{Changed, Options};
 
-/// Confirmations of all peers together, in a second: with more peers each has fewer.
+/// Confirmation probes per second, for all peers together: with more peers, each gets fewer.
 const CONFIRMATIONS: u32 = 1000;
 /// From the first probe to one peer to that of the next, when many come at once.
 const SPACING: Duration = Duration::from_millis(1);
 
-/// The paths to all peers.
+/// The searches of all peers, ordered by deadline.
 #[derive(Debug)]
 pub(super) struct Fleet {
     options: Options,

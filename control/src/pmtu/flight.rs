@@ -1,4 +1,4 @@
-//! Probes under way to a host, and what their answers tell of the round trip.
+//! In-flight path MTU probes to one peer, and the round-trip time estimate from their replies.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use super::search::Timing;
 use super::status::Counts;
 
-/// Probes whose answers are waited for: those of a trial, and some that are late.
+/// Unanswered probes that are tracked: those of a trial, and some late ones.
 pub(super) const UNDER_WAY: usize = 64;
 
 /// A probe that is to be sent.
@@ -20,7 +20,7 @@ pub struct Probe {
     pub token: u64,
 }
 
-/// The probes under way.
+/// The unanswered probes to one peer.
 #[derive(Debug, Default)]
 pub(super) struct Flight {
     pub(super) sent: VecDeque<Sent>,

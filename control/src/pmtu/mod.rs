@@ -1,10 +1,9 @@
-//! The path MTU to each peer: probed, and shown.
+//! Path MTU discovery (PMTUD) to each peer, by ICMP echo probes.
 //!
-//! A [`Prober`] keeps a [`Search`] for each peer. It sends probes and takes what comes back on the
-//! control thread: for each peer one packet of the path's size every 1.5 seconds while all is well,
-//! and its answer, and at most 1,000 of them each second for all peers together; of 2,000 peers,
-//! each has one every 2 seconds. A path that carries less all of a sudden, without a word, is known
-//! 3 times 250 ms later.
+//! A [`Prober`] keeps a [`Search`] per peer and runs on the control thread. In steady state it
+//! sends each peer one probe of the path MTU every 1.5 seconds, and at most 1,000 per second in
+//! total: with 2,000 peers, each is probed every 2 seconds. A path whose MTU drops without an ICMP
+//! error (a black hole) is detected 3 times 250 ms later.
 
 mod fleet;
 mod flight;
@@ -37,7 +36,7 @@ pub struct Options {
     pub timing: Timing,
 }
 
-/// A path of which something else is known now.
+/// A change in a path's MTU or discovery state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Changed {
     /// The peer, by its port.

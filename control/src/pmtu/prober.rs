@@ -1,4 +1,5 @@
-//! Probes on the wire: the socket and the clock.
+//! The I/O side of path MTU discovery: the raw ICMP socket and timers, on the control thread's
+//! tokio runtime.
 
 use std::cell::RefCell;
 use std::io;
@@ -17,8 +18,7 @@ use tokio::time::{Instant as At, sleep_until};
 use super::fleet::Fleet;
 use super::{Changed, Ignored, Options, Status};
 
-/// Messages, and peers that have their turn, that are looked at before others on the thread have
-/// theirs.
+/// Messages, and due peers, processed before yielding to other tasks on the thread.
 const TURN: usize = 64;
 
 /// Finds out the path MTU to each peer, and goes on doing so.

@@ -1,21 +1,21 @@
-//! The path MTU to one host, as a state machine without I/O: packetization layer path MTU discovery
-//! for datagrams (RFC 8899) with echo requests as probes, which any host answers, and with ICMP
-//! errors as hints.
+//! Path MTU search for one peer, a state machine without I/O: datagram packetization layer path MTU
+//! discovery (DPLPMTUD, RFC 8899). Probes are echo requests, which any host answers; ICMP errors
+//! are hints.
 //!
-//! A *trial* sends some sizes at once, in up to three rounds. What is answered passes; what is lost
-//! three times fails, if something smaller was answered meanwhile: otherwise the host is away.
+//! A *trial* sends several sizes at once, in up to three rounds. An answered size passes. A size
+//! lost three times fails if a smaller one was answered meanwhile; otherwise the peer is considered
+//! down.
 //!
-//! With `T` for the time that an answer is waited for (RFC 8899's PROBE_TIMER, from the round-trip
-//! time) and `C` for the time between confirmations, no more is reported than the path carries for
-//! longer than `C` + 4 `T` or 8 `T`, whichever is more, if not all of a trial's smaller probes are
-//! lost too. Of a host that has never answered it is `C` + 3 `T` and the longest `T`, from when it
-//! does.
+//! Let `T` be the probe timeout (RFC 8899's PROBE_TIMER, from the round-trip time) and `C` the
+//! confirmation interval. The reported MTU exceeds the real one for at most the larger of `C` + 4
+//! `T` and 8 `T`, unless all smaller probes of a trial are lost too. For a peer that has never
+//! answered, the bound is `C` + 3 `T` plus the longest `T`, from when it starts to answer.
 //!
-//! Deviations from RFC 8899: the first value reported is the most that the device takes and not
-//! the base (5.2), since nearly every path carries it and what is inside would be told to shrink; `T` may be
-//! below a second (5.1.1), since round trips are known; confirmation (5.1.1) goes on all the time,
-//! since nothing else tells of datagrams that were lost; a size of which loss was the only
-//! evidence is tried once more before a search ends.
+//! Deviations from RFC 8899: the first reported value is the device MTU and not the base (5.2),
+//! since nearly every path carries it and inner senders would be told to shrink their packets; `T`
+//! may be below a second (5.1.1), since round-trip times are known; confirmation (5.1.1) never
+//! stops, since nothing else reports lost datagrams; a size that failed only by loss is tried once
+//! more before a search ends.
 
 use std::time::{Duration, Instant};
 
@@ -48,7 +48,7 @@ pub struct Timing {
     pub most: Duration,
 }
 
-/// What an ICMP error was about.
+/// The packet that an ICMP error quotes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum About {
     /// The probe of this number.
@@ -59,7 +59,7 @@ pub enum About {
 
 /// Sizes of a wide trial besides the least, the base, and what is reported.
 const WIDE: usize = 8;
-/// How long errors about datagrams only hasten probes, after one that was wrong.
+/// After a false ICMP error about a datagram, such errors only trigger early probes for this long.
 const DISTRUST: Duration = Duration::from_secs(60);
 
 /// The search for one host's path MTU.

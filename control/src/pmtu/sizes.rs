@@ -1,6 +1,6 @@
-//! Which sizes are tried (RFC 8899, 5.3.2 leaves it open): first those that paths usually have,
-//! then equal parts of what is left, down to the byte. Losses cost time and packets don't, so
-//! several sizes are tried at once.
+//! Choice of probe sizes (left open by RFC 8899, 5.3.2): common MTUs first, then equal divisions of
+//! the remaining range, down to one byte. A loss costs a timeout and a packet costs little, so
+//! several sizes are probed at once.
 
 /// MTUs that are common, in bytes: plateaus of RFC 1191, 7.1, Ethernet with and without jumbo
 /// frames, what tunnels leave of both, and those of cloud providers.
@@ -9,7 +9,7 @@ const COMMON: [u16; 22] = [
     8500, 8896, 8950, 8951, 9000, 9001,
 ];
 
-/// Sizes that are tried at once.
+/// Sizes probed at once.
 const AT_ONCE: usize = 8;
 
 /// Sizes to find out the largest that passes: `low` does, `high` does not. Both ends of what is

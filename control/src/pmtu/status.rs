@@ -1,28 +1,28 @@
-//! What `show peers` tells of a path.
+//! Path MTU state and counters, as `show peers` and the API report them.
 
 use serde::{Deserialize, Serialize};
 
-/// What is known of the path to a host.
+/// State of path MTU discovery for one peer.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// Nothing yet: the first probes are under way.
+    /// No result yet: the first probes are in flight.
     #[default]
     Base,
-    /// What is reported passes; whether more does is being tried.
+    /// The reported MTU is confirmed; larger sizes are being probed.
     Searching,
-    /// What is reported passes, and no more does.
+    /// The reported MTU is confirmed and is the largest size that passes.
     Complete,
-    /// The host answers, but not even the base passes.
+    /// The peer answers, but even probes of the base MTU are lost.
     Error,
-    /// The host answers no echo request. What is reported is what the device takes, what routers
-    /// have said, or what was known before.
+    /// The peer does not answer echo requests. The reported MTU is the device's, one from an ICMP
+    /// error, or the last known value.
     Unanswered,
 }
 
-/// What was sent to a host and heard about it.
+/// Probe and ICMP error counters for one peer.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
@@ -31,39 +31,39 @@ pub struct Counts {
     pub sent: u64,
     /// Probes answered.
     pub answered: u64,
-    /// Probes lost: too big for the path, most of them.
+    /// Probes lost, mostly because they exceeded the path MTU.
     pub lost: u64,
-    /// Errors that said that a packet was too big, and were believed.
+    /// ICMP "packet too big" errors that were accepted.
     pub too_big: u64,
-    /// Such errors that were not: the size can't be, or is of nothing that was sent.
+    /// ICMP "packet too big" errors that were rejected: implausible MTU, or no matching packet.
     pub unbelieved: u64,
-    /// Errors that said that a packet was not delivered for another reason.
+    /// Other ICMP "destination unreachable" errors.
     pub unreachable: u64,
 }
 
-/// A path as it is now.
+/// Current path MTU status of one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Status {
     /// The path MTU in bytes, IP header included.
     pub mtu: u16,
-    /// What is known of it.
+    /// State of the discovery.
     pub state: State,
-    /// How long ago that much was last confirmed, in milliseconds.
+    /// Time since the MTU was last confirmed, in milliseconds.
     pub confirmed_ms: Option<u64>,
     /// The smoothed round-trip time, in microseconds.
     pub round_trip_us: Option<u64>,
-    /// What was sent and heard.
+    /// Probe and ICMP error counters.
     #[serde(flatten)]
     pub counts: Counts,
 }
 
-/// What came to the host and is about no path.
+/// Received ICMP messages that belong to no path.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ignored {
-    /// Echo replies to others than us, of another size than was asked for, or too late.
+    /// Echo replies for another process, of the wrong size, or too late.
     pub replies: u64,
     /// Errors about packets that were not sent from here to a peer.
     pub quotes: u64,
-    /// Packets that were cut short or damaged, or of another kind.
+    /// Packets that were truncated, corrupt, or of another type.
     pub damaged: u64,
 }

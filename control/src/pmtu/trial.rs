@@ -1,4 +1,4 @@
-//! One trial of a search: some sizes at once, in rounds.
+//! One trial of a path MTU search: a set of sizes probed together, in rounds.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! What is due when: one moment for each thing that has one.
+//! The snooper's timer queue: at most one deadline per network, port and group membership.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ impl Timer {
     }
 }
 
-/// What is due, by time.
+/// Timers, ordered by deadline.
 #[derive(Debug, Default)]
 pub(super) struct Agenda {
     by_time: BTreeSet<(Duration, Timer)>,

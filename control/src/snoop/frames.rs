@@ -1,4 +1,4 @@
-//! The frames that heddle asks for listeners with, and speaks for them.
+//! Builds the IGMP and MLD query and report frames that the snooper sends.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use zerocopy::IntoBytes;
 
 use super::QUERY_INTERVAL;
 
-/// The source of heddle's own messages of MLD, where that of IGMP is 0.0.0.0: a router beside it has
-/// the lower one, and goes on asking.
+/// Source address of heddle's MLD messages (IGMP uses 0.0.0.0). A real router has a lower address,
+/// so it stays the querier.
 pub(super) const OURS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff, 0xffff, 0xff00);
 
 /// The sources of a query that stands for a router behind this host: an address that is nobody's
@@ -22,7 +22,7 @@ pub(super) const OURS: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff,
 const ROUTER_V4: Ipv4Addr = Ipv4Addr::new(192, 0, 0, 8);
 const ROUTER_V6: Ipv6Addr = Ipv6Addr::new(0xfe80, 0, 0, 0, 0xffff, 0xffff, 0xffff, 0xff01);
 
-/// For whom a question is asked.
+/// On whose behalf a query is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum As {
     /// A switch.

@@ -1,17 +1,17 @@
-//! Who listens to which multicast group, in networks of this host and of overlays: IGMP and MLD
-//! snooping (RFC 4541), still without I/O.
+//! IGMP and MLD snooping (RFC 4541): multicast group membership per port, in local and overlay
+//! networks. A state machine without I/O, driven by the control thread.
 //!
-//! A [`Snooper`] is told which ports networks have and what listeners behind them say, and says in
-//! turn what is to be sent and what is new for the tables ([`News`]). In every network heddle asks
-//! for listeners itself (RFC 3376, 8; RFC 3810, 9) and never lets a port miss what it may want: one
-//! that has come, or is served anew, gets every group until it was asked and had time to answer. Only
-//! a path between hosts that was cut for longer than groups are kept shows nothing of that here: what
-//! the other host wants is known again with its next report, 135 seconds after the cut at the latest.
-//! To other hosts it speaks for its listeners (RFC 4605): what they say reaches no other port.
+//! A [`Snooper`] takes each network's ports and the messages received on them, and returns frames
+//! to send and table updates ([`News`]). heddle is a querier in every network (RFC 3376, 8; RFC
+//! 3810, 9), and errs towards flooding: a new or reopened port receives every group until it has
+//! been queried and had time to report. The one exception is a path between hosts that was down for
+//! longer than the membership interval: that is not detected here, and the peer's groups are
+//! relearned from its next report, at most 135 seconds after the outage. Towards peers heddle is an
+//! IGMP/MLD proxy (RFC 4605): listeners' reports reach no other port.
 //!
-//! Sources are not told apart, and groups of the link are not snooped. A query from 0.0.0.0, or from
-//! heddle's own address of MLD, is a switch's; behind any other querier there are routers, and the port
-//! gets every group (RFC 4541, 2.1.1).
+//! Source filters are ignored, and link-scoped groups are not snooped. A query from 0.0.0.0 or from
+//! heddle's own MLD address comes from a switch; any other querier marks a router port, which
+//! receives every group (RFC 4541, 2.1.1).
 
 mod agenda;
 mod frames;
@@ -47,11 +47,11 @@ const OTHER_QUERIER: Duration = Duration::from_secs(2 * 125 + 5);
 const LAST_MEMBER: Duration = Duration::from_secs(1);
 /// How much longer an answer may be on its way.
 const TRANSIT: Duration = Duration::from_millis(500);
-/// From one report of changes to the next, so that listeners who come and go behind one port don't
-/// keep all other hosts busy.
+/// Minimum interval between state-change reports, so that membership churn on one port does not
+/// load all peers.
 const REPORTS: Duration = Duration::from_millis(100);
 
-/// Groups that listeners behind one port may have. One with more gets every group.
+/// Groups tracked per port. A port with more receives every group.
 pub const MOST_OF_PORT: usize = 256;
 /// Groups of one network. All networks together have [`MOST_LISTS`](pipelines::groups::MOST_LISTS).
 pub const MOST_OF_NETWORK: usize = 4096;
@@ -72,7 +72,7 @@ pub struct Snooper {
     underlay: Option<u32>,
 }
 
-/// A network that is snooped.
+/// The ports of a network with snooping.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Site {
     /// heddle's own port there.
@@ -81,7 +81,7 @@ pub struct Site {
     pub ports: BTreeMap<PortId, Behind>,
 }
 
-/// What is behind a port.
+/// Whether a port leads to an endpoint or to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Behind {
     /// An endpoint of this host.
@@ -90,7 +90,7 @@ pub enum Behind {
     Peer,
 }
 
-/// What the tables don't know yet.
+/// Membership changes that are not in the tables yet.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct News {
     /// Who wants a group, in the order of their numbers.
@@ -125,7 +125,7 @@ pub struct Row {
     pub why: Why,
 }
 
-/// Why a port gets a group, or every group.
+/// Why a port receives a group, or every group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Why {
     /// Somebody behind it listens.

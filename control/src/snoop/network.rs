@@ -1,4 +1,4 @@
-//! One network: its ports, the groups that are wanted there, and what other hosts are told of them.
+//! Snooping state of one network: its ports, group membership, queries, and proxy reports to peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

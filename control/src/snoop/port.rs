@@ -1,4 +1,4 @@
-//! One port of a network: what is known of the listeners behind it.
+//! Snooping state of one port: startup queries, router port detection and group overflow.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,8 +9,8 @@ use pipelines::storm::Storm;
 
 use super::{Behind, LAST_MEMBER, ROBUSTNESS, TRANSIT, Why};
 
-/// Questions for single groups that a port is asked, a second; a tenth of it at once. Who has more
-/// groups left than that is believed.
+/// Group-specific queries per second and port, with a burst of a tenth. Leaves beyond that rate are
+/// accepted without a query.
 const MOST_QUESTIONS: u64 = 2560;
 
 /// A port, and the groups that listeners behind it have.

@@ -1,4 +1,4 @@
-//! Listeners that come and go, by a clock that the tests turn.
+//! Tests of multicast joins, leaves and expiry, on a simulated clock.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Backends of services: who of this host is asked whether it works, and what follows from the answers and from those that
-//! other hosts have got.
+//! Service backend health: chooses the local backends to check, and takes backends out of service
+//! or back in according to local results and peers' reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::health::{Finding, Findings, Target};
 use crate::host::Watch;
 use crate::model::{Change, Model, Service};
 
-/// What is known of the health of backends.
+/// The known health of service backends.
 #[derive(Debug, Default)]
 pub(super) struct Examined {
     /// What comes of questions.

@@ -1,5 +1,5 @@
-//! Listeners to multicast: what is heard of them goes to the snooper, and what that says into the
-//! tables and onto the networks.
+//! Connects IGMP and MLD snooping to the switch: feeds received messages to the snooper, publishes
+//! its table updates, and sends its frames.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use crate::model::Model;
 use crate::plane::Ports;
 use crate::snoop::{Behind, Site, Snooper};
 
-/// Messages that are taken up before others on the thread have their turn.
+/// Messages processed before yielding to other tasks on the thread.
 const TURN: usize = 256;
 
 impl Switch {

@@ -1,4 +1,5 @@
-//! Who has how many connections: backends, for services that go by it, and clients.
+//! Periodic conntrack accounting: connections per backend for least-connections balancing, and
+//! limits on connections per client and ACL flows per port.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -12,10 +13,12 @@ use super::{Switch, SwitchError};
 use crate::config::Balance;
 use crate::plane::Port;
 
-/// Of all connections that there can be, one client has no more than this part, and one port of all flows.
+/// One client may hold at most this fraction of the conntrack table, and one port of the flow
+/// table.
 const PART: usize = 4;
 
-/// What was counted last. The table is large: it is read only when it can have something new to say.
+/// Results of the last count. The table is large, so it is scanned only when the result can have
+/// changed.
 #[derive(Default)]
 pub(super) struct Loads {
     /// Whether backends had any connections, and how many had been begun by then.
@@ -25,7 +28,7 @@ pub(super) struct Loads {
     ports: Crowd,
 }
 
-/// Who has the most connections of a table.
+/// The largest number of entries that one client or port had in a table.
 #[derive(Default)]
 struct Crowd {
     /// How many that are.
@@ -107,7 +110,7 @@ impl Switch {
         if let Some(clients) = clients {
             for client in clients.iter().filter(|client| tables.admits(**client)) {
                 let address = std::net::IpAddr::from(client.address);
-                tracing::warn!(%address, "a client has too many connections, and gets no more");
+                tracing::warn!(%address, "client has too many connections; new ones are refused");
             }
             next.crowding = Arc::new(clients);
         }
@@ -116,7 +119,7 @@ impl Switch {
                 let name = self.ports.port(*port).map(Port::name);
                 tracing::warn!(
                     port = name,
-                    "access rules allow a port too many flows, and forget new ones"
+                    "port has too many ACL flows; new ones are not tracked"
                 );
             }
             next.talkative = Arc::new(ports);

@@ -1,4 +1,5 @@
-//! Peers that are reached otherwise than before, though nothing else changes.
+//! Republishes the tables when a peer's next hops, path MTU or security associations change without
+//! a change to the model. SA rekeying reaches the workers here.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +27,7 @@ impl Switch {
         if before == Some(mtu) {
             return Ok(());
         }
-        tracing::info!(peer = name, mtu, "the path carries that much");
+        tracing::info!(peer = name, mtu, "path MTU changed");
         let rerouted = Rerouted::Peers(BTreeSet::from([peer]));
         self.reroute(&rerouted)
     }

@@ -1,4 +1,5 @@
-//! Finds the ways to peers while heddle writes outer packets itself.
+//! Keeps the next hops of peers and external hosts current while heddle writes outer Ethernet
+//! headers itself, and logs changes in peer reachability.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,7 +14,7 @@ use crate::model::{Model, Peer, Underlay};
 use crate::plane::{Port, Ports};
 use crate::ways::{Rerouted, Ways};
 
-/// Follows next hops by the underlay's device, if there is a need to.
+/// Tracks next hops through the underlay device, while they are needed.
 #[derive(Default)]
 pub(super) struct Scout {
     following: Option<(Ends, Follower)>,
@@ -41,7 +42,7 @@ impl Scout {
         let begun = self.begin(underlay, model);
         let news = begun.and_then(|begun| Ok((begun, self.news()?)));
         let (begun, news) = news.unwrap_or_else(|error| {
-            tracing::warn!(%error, "nothing is known of next hops");
+            tracing::warn!(%error, "cannot resolve next hops");
             (false, Vec::new())
         });
         news.iter().for_each(|(peer, way)| self.record(*peer, way));
@@ -49,7 +50,7 @@ impl Scout {
             return leave_to_sockets(ways);
         }
         if let Err(error) = self.look_beyond(underlay, ports, ways) {
-            tracing::warn!(%error, "nothing new is known of hosts outside");
+            tracing::warn!(%error, "cannot refresh routes to external hosts");
         }
         let anew = begun || ways.are_of_sockets();
         if anew {
@@ -106,7 +107,7 @@ impl Scout {
         (self.known, self.detours) = Default::default();
         let closed = self.following.take().map(|(_, follower)| follower.close());
         if let Some(Err(error)) = closed {
-            tracing::warn!(%error, "next hops are still asked for");
+            tracing::warn!(%error, "cannot release the neighbour entries of next hops");
         }
     }
 
@@ -145,10 +146,10 @@ impl Scout {
                 Ok(_) if ways.beyond().is_some() => {}
                 Ok(_) => {
                     let device = &underlay.spec.device;
-                    tracing::info!(device, "hosts outside are reached without the host's kernel");
+                    tracing::info!(device, "traffic to external hosts bypasses the kernel");
                 }
                 Err(reason) => {
-                    tracing::warn!(%reason, "hosts outside are left to the host's kernel")
+                    tracing::warn!(%reason, "traffic to external hosts falls back to the kernel")
                 }
             }
             ways.look_beyond(beyond.ok());
@@ -167,11 +168,16 @@ fn leave_to_sockets(ways: &mut Ways) -> Rerouted {
     if ways.leave_to_sockets() { Rerouted::All } else { Rerouted::Peers(BTreeSet::new()) }
 }
 
+/// Logs whether a peer is reachable.
 fn tell(model: &Model, peer: PortId, way: &Way) {
     let named = model.peers.values().find(|other| other.id == peer);
-    let Some(peer) = named.map(|peer| &peer.spec.name) else { return };
+    let Some(spec) = named.map(|peer| &peer.spec) else { return };
+    let (peer, address) = (&spec.name, spec.address);
     match way {
-        Ok(hops) => tracing::info!(peer, hops = hops.len(), "there is a way"),
-        Err(reason) => tracing::warn!(peer, %reason, "there is no way"),
+        Ok(hops) => tracing::info!(peer, hops = hops.len(), "peer {peer} is reachable"),
+        Err(NoWay::Nowhere(netlink::route::Nowhere::NoRoute)) => {
+            tracing::warn!(peer, "peer {peer} is unreachable: no route to {address}");
+        }
+        Err(reason) => tracing::warn!(peer, %address, "peer {peer} is unreachable: {reason}"),
     }
 }

@@ -1,4 +1,4 @@
-//! Finds out what the paths to peers carry.
+//! Starts and stops the path MTU prober as the underlay changes, and gives it the peers.
 
 use std::net::IpAddr;
 use std::rc::Rc;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::model::{Model, Underlay};
 use crate::pmtu::{Options, Prober, Timing};
 
-/// Sounds the paths from the underlay's address, if there is one.
+/// Holds the path MTU prober while the underlay has an address.
 #[derive(Default)]
 pub(super) struct Sounder {
     sounding: Option<(Ends, Rc<Prober>)>,
@@ -52,7 +52,7 @@ impl Sounder {
         let random = || super::random().unwrap_or_default();
         let prober = Prober::open(options, random);
         let prober = prober.inspect_err(|error| {
-            tracing::warn!(%error, "nothing is known of path MTUs");
+            tracing::warn!(%error, "cannot start path MTU discovery");
         });
         self.sounding = prober.ok().map(|prober| (ends, Rc::new(prober)));
     }

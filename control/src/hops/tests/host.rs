@@ -1,4 +1,4 @@
-//! With the kernel's own routes and neighbours, in namespaces.
+//! Tests of next-hop resolution against the kernel's routes and neighbours, in namespaces.
 
 use std::net::UdpSocket;
 use std::process::Command;
@@ -190,7 +190,7 @@ fn ways_are_those_of_the_hosts_routes() {
     lan.host("link set eth2 up");
     lan.host("link set eth1 up");
     lan.host("route add 198.51.100.0/24 dev eth1");
-    lan.expect_none(3, "its route leads by another device, eth1");
+    lan.expect_none(3, "the route uses another device, eth1");
     // Which goes, and with it the better route, of which the kernel says nothing.
     lan.host("route add default via 192.0.2.2");
     lan.host("link set eth1 down");
@@ -226,7 +226,7 @@ fn neighbours_that_fall_silent_or_change_are_noticed_without_any_traffic() {
     lan.expect_by(1, &[2, 3]);
     lan.routers("link set r2 down");
     lan.expect_by(1, &[3]);
-    lan.expect_none(2, "192.0.2.2 does not answer");
+    lan.expect_none(2, "next hop 192.0.2.2 does not answer");
     lan.routers("link set r2 address 02:00:00:00:01:43");
     lan.routers("link set r2 up");
     lan.expect_by(2, &[0x43]);
@@ -257,7 +257,7 @@ fn a_device_without_carrier_or_none_at_all_is_no_way() {
     lan.set(1, "192.0.2.2");
     lan.expect_by(1, &[2]);
     lan.routers("link set wire down");
-    lan.expect_none(1, "its route leads by eth0, which is down");
+    lan.expect_none(1, "the route uses device eth0, which is down");
     lan.routers("link set wire up");
     lan.expect_by(1, &[2]);
     lan.host("link set eth0 down");

@@ -1,3 +1,5 @@
+//! Tests of next-hop resolution against a mock kernel.
+
 mod host;
 mod random;
 
@@ -184,9 +186,9 @@ fn where_there_is_no_way_it_is_said_why() {
     let expected = [
         "there is no route",
         "its route is a blackhole",
-        "its route leads by another device, eth1",
-        "192.0.2.9 does not answer",
-        "192.0.2.5 has not answered yet",
+        "the route uses another device, eth1",
+        "next hop 192.0.2.9 does not answer",
+        "next hop 192.0.2.5 is not resolved yet",
     ];
     assert_eq!(told, (1..).zip(expected.map(str::to_owned)).collect::<Vec<_>>());
     // It is asked again, which is no news.

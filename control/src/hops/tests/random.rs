@@ -1,5 +1,5 @@
-//! Whatever happens, in whatever order and with whatever interruptions: what was told adds up to
-//! what somebody is told who begins now.
+//! Property test: after any sequence of events and interruptions, the incremental results equal
+//! those of a fresh resolver.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -1,4 +1,5 @@
-//! Questions to backends of services ([`crate::health`]), by the network's own TCP/IP stack.
+//! Runs TCP, UDP and HTTP health checks ([`crate::health`]) against service backends, through the
+//! network's TCP/IP stack on the host thread.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -20,17 +21,18 @@ use crate::compile::HOST_STACK_LIMIT;
 use crate::config::Check;
 use crate::health::{Ailment, Finding, Findings, Pulse, Target};
 
-/// Questions that are open at a time, while more wait for their turn; and connections that are still to end.
+/// Limit on concurrent probes, and separately on connections that are closing. Further probes wait.
 const MOST: usize = 128;
-/// How long a backend may take to end a connection after its answer.
+/// Time that a backend has to close the connection after its response.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// How many ports questions come from, the first of [`PORTS`]. They are a prime number, so that a backend hears from each
-/// before one comes again, however many are asked in turn: it may still know of the connection before.
+/// Number of probe source ports, taken from the start of [`PORTS`]. It is prime, so that a backend
+/// sees every port before one repeats, however many backends are probed in turn: it may still have
+/// state for the earlier connection.
 const QUESTIONERS: u16 = 4_093;
 /// Bytes of an answer that are of interest: `HTTP/1.1 200`.
 const STATUS_LINE: usize = 12;
 
-/// Which backends of a service are to be asked: all that were before and are none of these are not any more.
+/// The backends of a service to check. Replaces the service's previous set.
 #[derive(Debug)]
 pub struct Watch {
     /// The service's name.
@@ -57,6 +59,7 @@ pub(super) struct Probes {
     port: u16,
 }
 
+/// A backend under health checks, with its state and the last reported result.
 struct Patient {
     service: String,
     target: Target,

@@ -1,5 +1,6 @@
-//! Questions for names ([`crate::names`]) that come to the gateway: datagrams are handed on as they are, and answers
-//! go back the way that they came; connections are sockets of the network's own TCP/IP stack.
+//! DNS queries ([`crate::names`]) to a gateway address. UDP payloads go straight to the DNS thread
+//! and responses return to the sender's MAC address; TCP connections are sockets of the network's
+//! TCP/IP stack.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -23,14 +24,15 @@ use crate::names::{Inbox, framed};
 
 /// Where names are asked for.
 pub(in super::super) const PORT: u16 = 53;
-/// Connections that one network may have. Who makes one more ends the one that was silent for longest.
+/// Connections per network. One more evicts the connection that has been idle longest.
 const MOST: usize = 32;
-/// How long a connection may be silent, and how long one may take to be made.
+/// Idle timeout of a connection.
 const SILENCE: Duration = Duration::from_secs(10);
+/// Time allowed for the TCP handshake.
 const HANDSHAKE: Duration = Duration::from_secs(3);
 /// Bytes that a connection takes in and gives out at a time.
 const BUFFERS: (usize, usize) = (1024, 8192);
-/// A longer question is none.
+/// Size limit of a query.
 const LONGEST: usize = 4096;
 /// The hop limit of answers (RFC 1700).
 const HOPS: u8 = 64;
@@ -184,7 +186,7 @@ impl Streams {
     }
 }
 
-/// Bytes of answers that a client may leave waiting.
+/// Response bytes buffered for a client that does not read.
 const MOST_UNSENT: usize = 256 << 10;
 
 impl Stream {

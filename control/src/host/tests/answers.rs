@@ -1,4 +1,4 @@
-//! What is answered, and how.
+//! Tests of which packets the host stack answers, and how.
 
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::checksum;

@@ -1,4 +1,4 @@
-//! What bounds the host stack: quotas, full rings, networks that go, bytes from strangers.
+//! Tests of the host stack's limits: rate limits, full rings, removed networks, arbitrary bytes.
 
 use std::sync::mpsc::channel;
 

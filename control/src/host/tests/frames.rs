@@ -1,4 +1,4 @@
-//! Frames by another stack.
+//! Test frames, built by an independent network stack.
 
 use etherparse::{
     IpFragOffset, IpHeaders, IpNumber, Ipv4Header, Ipv6FragmentHeader, Ipv6Header, PacketBuilder,

@@ -1,4 +1,5 @@
-//! The host stack over its rings, driven by hand: frames in, answers out, all frames home.
+//! Test harness that steps the host stack without a thread: injects frames, collects replies, and
+//! checks that all buffers are returned.
 
 mod answers;
 mod bounds;

@@ -1,4 +1,4 @@
-//! Questions for names: handed on from the gateway, and answered the way that they came.
+//! Tests of DNS queries to the gateway: delivery to the DNS thread and the response's return path.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! Questions to backends, answered by hand.
+//! Tests of health checks against scripted backends.
 
 use etherparse::{NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
 use pipelines::connections::outside::Outside;

@@ -1,4 +1,4 @@
-//! What heddle answers by itself.
+//! Tests of authoritative DNS responses.
 
 use std::net::Ipv4Addr;
 

@@ -1,4 +1,4 @@
-//! Questions as clients send them, and answers as they read them: by messages on the wire.
+//! Helpers for DNS tests, which send queries and read responses in wire format.
 
 mod answers;
 mod upstreams;

@@ -1,4 +1,4 @@
-//! What upstreams are asked, and what becomes of what they say.
+//! Tests of DNS forwarding and the DNS cache.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

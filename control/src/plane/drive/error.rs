@@ -1,4 +1,4 @@
-//! Why a device can't be driven.
+//! Errors from opening a device's I/O backend.
 
 use dataplane::device::{ethtool, netlink, netns, xdp};
 use dataplane::port::af_packet::socket;
@@ -10,8 +10,8 @@ use thiserror::Error;
 use super::stack::Unsupported;
 use crate::plane::backstage::BackstageError;
 
-/// Why a device can't be driven. The messages give no advice, since that depends on the kind of
-/// port: see [`Claim::advice`](crate::plane::claim::Claim::advice).
+/// Why an I/O backend cannot be opened. The messages give no advice, since that depends on the kind
+/// of port: see [`Claim::advice`](crate::plane::claim::Claim::advice).
 #[derive(Debug, Error)]
 pub enum DriveError {
     /// Its namespace is gone.
@@ -46,8 +46,8 @@ pub enum DriveError {
     Unsupported(#[from] Unsupported),
     /// The program can't know which frames are not the host's.
     #[error(
-        "`{0}` has a trunk network or one with anti_spoof = false, behind which any station may \
-         be, and the host uses it as well: AF_XDP can't tell whose a frame is"
+        "`{0}` has a trunk network or one with anti_spoof = false, which allows any MAC \
+         address, and is shared with the host: AF_XDP cannot separate their frames"
     )]
     AnyStation(String),
     /// A port of kind `device` would need all frames of its lower devices.
@@ -58,7 +58,7 @@ pub enum DriveError {
     Shared(String),
     /// Frames would be in the wrong VLAN.
     #[error(
-        "`{0}` strips VLAN tags and does not allow to turn that off, so AF_XDP cannot see them"
+        "`{0}` strips VLAN tags and does not allow turning that off, so AF_XDP cannot see them"
     )]
     Tags(String),
     /// Bulk TCP would be lost.

@@ -1,4 +1,5 @@
-//! Attaching the XDP program to one device, in the best mode that its driver allows.
+//! XDP attach: loads the program and attaches it to one device, in native (driver) mode if
+//! possible, else in generic (skb) mode where that is allowed.
 
 use dataplane::device::netlink::Link;
 use dataplane::device::xdp::{self, Pins, Program, Rule};

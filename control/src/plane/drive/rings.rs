@@ -1,5 +1,5 @@
-//! Opening a port by AF_XDP: a program on each device that receives its frames, and a socket on
-//! each receive queue.
+//! Opens a port with AF_XDP: an XDP program on each device that receives its frames, and a socket
+//! on each receive queue.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! How a port's device is driven at the moment, and what follows from changes of the device.
+//! The I/O backend that a port's device currently uses: why it was chosen, how it is shown and
+//! stopped, and which device changes require reopening it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use crate::plane::fill::Grant;
 use crate::plane::offloads::TurnedOff;
 use crate::plane::published::Refused;
 
-/// What drives a device.
+/// The I/O backend of a device.
 #[derive(Debug)]
 pub enum Drive {
     /// Packet sockets.
@@ -62,7 +63,7 @@ pub enum Drive {
     },
 }
 
-/// Why a device is driven in its way.
+/// Why a device has its I/O backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Why {
     /// It was asked for.
@@ -277,13 +278,13 @@ impl fmt::Display for Why {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Asked => "",
-            Self::Veth => " (auto: only sockets take super-packets whole from a veth)",
-            Self::Hardware => " (auto: a device with receive queues of its own)",
-            Self::Virtual => " (auto: AF_XDP would copy, and cut super-packets)",
+            Self::Veth => " (auto: only sockets receive GSO packets from a veth unsegmented)",
+            Self::Hardware => " (auto: a device with hardware receive queues)",
+            Self::Virtual => " (auto: AF_XDP would copy, and segment GSO packets)",
             Self::Copies => return write!(f, " (auto: {COPIES})"),
             Self::NoXdp(reason) => return write!(f, " (auto: {reason})"),
-            Self::Published => " (published ports come by it alone)",
-            Self::Stations => " (auto: any station may be behind its networks, or too many are)",
+            Self::Published => " (required for published ports)",
+            Self::Stations => " (auto: its networks allow any MAC address, or have too many)",
         })
     }
 }

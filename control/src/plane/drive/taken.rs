@@ -1,5 +1,5 @@
-//! Sockets that the heddle before this one has opened, and with which this one goes on. The XDP program that feeds them
-//! stays as it is, and is taken up when that heddle has ended: there is one heddle for each at a time.
+//! Hot restart: adopts the old process's sockets. The XDP program that feeds them stays untouched
+//! and is adopted once the old process has exited, since it has one owner at a time.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;

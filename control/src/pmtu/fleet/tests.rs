@@ -1,3 +1,5 @@
+//! Tests of probe scheduling and ICMP dispatch across peers.
+
 use std::net::Ipv4Addr;
 
 use super::*;

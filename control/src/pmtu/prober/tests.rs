@@ -1,4 +1,5 @@
-//! Probes through a router and through a bridge that says nothing, in namespaces. Needs root.
+//! Tests of path MTU probes in namespaces, through a router and a bridge that drops silently. Needs
+//! root.
 
 use std::fs;
 use std::net::UdpSocket;

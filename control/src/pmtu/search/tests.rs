@@ -1,3 +1,5 @@
+//! Tests of the path MTU search over simulated paths.
+
 use std::collections::VecDeque;
 
 use proptest::prelude::*;
