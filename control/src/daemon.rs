@@ -1,9 +1,9 @@
-//! heddle as it runs: the configuration file, what is stored, and the switch that follows both.
+//! The daemon: reconciles the switch with the configuration file and the stored state. API requests
+//! and reloads call it on the control thread.
 //!
-//! Every change goes the same way: what is desired from then on is put together and planned, the
-//! plan's records are stored together with the change that was asked for, and only then is it
-//! carried out and answered. So nothing that was acknowledged is lost by a crash, and what is
-//! refused has changed nothing.
+//! Every change takes the same path: build the desired state, plan it, store the plan's records
+//! together with the requested change, and only then apply it and respond. A crash therefore loses
+//! nothing that was acknowledged, and a rejected request changes nothing.
 
 mod backends;
 mod change;
@@ -74,7 +74,7 @@ pub enum Error {
     #[error("{0}")]
     Config(#[from] Report),
     /// The object is wrong in itself.
-    #[error("this {kind} can't be: {}", list(problems))]
+    #[error("invalid {kind}: {}", list(problems))]
     Invalid {
         /// What was to be made or changed.
         kind: Kind,
@@ -91,10 +91,10 @@ pub enum Error {
     #[error(transparent)]
     Agreement(#[from] StartError),
     /// What this host knows of its cluster can't be taken up.
-    #[error("the cluster: {0}")]
+    #[error("cluster: {0}")]
     Cluster(#[from] crate::cluster::Error),
     /// An object would not fit beside the others.
-    #[error("`{name}` would not fit: {problem}")]
+    #[error("`{name}` conflicts with another object: {problem}")]
     Clash {
         /// The object's name: of what was to be made or changed, or of another one.
         name: String,
@@ -102,7 +102,7 @@ pub enum Error {
         problem: Box<Problem>,
     },
     /// There is one of that name.
-    #[error("there is {kind} `{name}` already, from the {}", place(*origin))]
+    #[error("{kind} `{name}` is already defined by the {}", place(*origin))]
     Exists {
         /// What was to be made.
         kind: Kind,
@@ -112,7 +112,7 @@ pub enum Error {
         origin: Origin,
     },
     /// A program of this host listens to a port that is to be published.
-    #[error("{program} has the port {port} of this host: end it, or publish another port")]
+    #[error("host port {port} is in use by {program}: stop it, or publish another port")]
     Occupied {
         /// The program.
         program: String,
@@ -147,9 +147,7 @@ pub enum Error {
         name: String,
     },
     /// A host of the cluster is a peer for as long as it belongs to that.
-    #[error(
-        "the peer `{0}` belongs to this host's cluster: `heddle cluster rm` takes it out there"
-    )]
+    #[error("the peer `{0}` belongs to this host's cluster: remove it with `heddle cluster rm`")]
     OwnedByCluster(String),
     /// Another host of the cluster has it.
     #[error("the service `{service}` belongs to host `{host}` of this cluster: change it there")]
@@ -161,12 +159,12 @@ pub enum Error {
     },
     /// All hosts of the cluster have it as it was made.
     #[error(
-        "the network `{0}` belongs to this host's cluster, where networks stay as they were made: make another one, or \
-         change its endpoints"
+        "the network `{0}` belongs to this host's cluster, and cluster networks cannot be \
+         modified: create another network, or change its endpoints"
     )]
     SharedNetwork(String),
     /// An object keeps its name.
-    #[error("the {kind} `{name}` can't be renamed to {found}: make another one")]
+    #[error("the {kind} `{name}` can't be renamed to {found}: create a new one")]
     Renamed {
         /// What was to be changed.
         kind: Kind,
@@ -196,20 +194,20 @@ pub enum Error {
     Switch(SwitchError),
 }
 
-/// What taking up a changed configuration came to.
+/// The result of reloading the configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Reloaded {
-    /// Networks, endpoints, peers, remotes and services that came.
+    /// Number of networks, endpoints, peers, remotes and services that were added.
     pub added: usize,
-    /// Those that changed and kept their devices, or what they are known by.
+    /// Number of objects that were modified in place, keeping their devices or identity.
     pub changed: usize,
-    /// Those that went.
+    /// Number of objects that were removed.
     pub removed: usize,
-    /// What was made at run time and is not in force beside the new file, a sentence each.
+    /// One message for each object created at run time that is inactive with the new file.
     pub left_out: Vec<String>,
-    /// Keys of `[host]` whose new values count from the next start.
+    /// Keys of `[host]` whose new values take effect after a restart.
     pub needs_restart: Vec<String>,
-    /// What is not there yet of what the file names, a sentence each.
+    /// One message for each device or name that the file refers to and that does not exist yet.
     #[serde(default)]
     pub waiting: Vec<String>,
 }
@@ -258,7 +256,7 @@ impl Daemon {
         if !switch.plane.is_heir()
             && let Err(error) = remove_strays(switch.instance())
         {
-            tracing::warn!(%error, "devices of an earlier run are left behind");
+            tracing::warn!(%error, "cannot remove stale devices of an earlier run");
         }
         let mut daemon = Self {
             path: path.to_owned(),
@@ -333,12 +331,13 @@ impl Daemon {
         self.follow_sharing();
         self.warn_of_skipped();
         for key in &reloaded.needs_restart {
-            tracing::warn!(key, "the new value counts from the next start");
+            tracing::warn!(key, "the new value takes effect after a restart");
         }
         let Reloaded { added, changed, removed, .. } = reloaded;
         tracing::info!(added, changed, removed, "reloaded");
         let ports = self.switch.ports.iter().filter_map(|(_, port)| {
-            port.reason().map(|reason| format!("{} waits for its device: {reason}", port.name()))
+            port.reason()
+                .map(|reason| format!("{} is waiting for its device: {reason}", port.name()))
         });
         let waiting = ports.chain(strangers(self.switch.inventory.model())).collect();
         Ok(Reloaded { waiting, ..reloaded })

@@ -1,4 +1,4 @@
-//! Changes of single backends of a service, whatever others it has.
+//! Patches to individual backends of a service, applied before the rest of a merge patch.
 
 use serde_json::{Map, Value, json};
 
@@ -41,7 +41,7 @@ fn is_state(change: &Value) -> bool {
     change.as_object().is_some_and(|keys| keys.len() == 1 && keys.contains_key("state"))
 }
 
-/// Where a backend is, as it is written.
+/// The endpoint or address that a backend's JSON refers to.
 fn place(backend: &Value) -> Option<Place> {
     let text = |key: &str| backend.as_object().and_then(|keys: &Map<_, _>| keys.get(key)?.as_str());
     let endpoint = text("endpoint").map(|name| Place::Endpoint(name.to_owned()));

@@ -1,4 +1,5 @@
-//! Networks, endpoints, peers, remotes and services at run time.
+//! Create, inspect, update and remove for networks, endpoints, peers, remotes and services. Called
+//! by the API; uses an incremental plan where possible, and a full plan otherwise.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,7 +17,7 @@ use crate::programs;
 use crate::store::Edit;
 use crate::switch::since_epoch;
 
-/// Objects that are named when what they are on can't be removed.
+/// Maximum number of dependent objects listed in an "in use" error.
 const MOST_NAMED: usize = 5;
 
 impl Daemon {
@@ -87,7 +88,7 @@ impl Daemon {
         }
         self.check_ports(&object)?;
         self.go_on(kind, &name, Some(object))?;
-        tracing::info!(%kind, name, "made");
+        tracing::info!(%kind, name, "created");
         Ok(name)
     }
 
@@ -229,7 +230,7 @@ impl Daemon {
             }
         }
         if let Err(error) = self.enact(plan, begun) {
-            tracing::error!(%error, "endpoints of other hosts are not followed");
+            tracing::error!(%error, "cannot apply changes to remote endpoints");
         }
     }
 
@@ -328,7 +329,7 @@ fn is_of_file(remote: &Remote, name: &str) -> bool {
     remote.origin == Origin::File && remote.spec.name.as_deref() == Some(name)
 }
 
-/// Whether a plan has room for a stored object.
+/// Whether a plan includes a stored object.
 fn is_there(plan: &Plan, kind: Kind, object: &Stored) -> bool {
     let model = plan.next.model();
     match kind {

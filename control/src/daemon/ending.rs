@@ -1,17 +1,17 @@
-//! How a heddle ends, and who wishes it.
+//! Shutdown requests: any part of the daemon can request one, and the main loop waits for it.
 
 use std::cell::Cell;
 
 use tokio::sync::Notify;
 
-/// The wish to end, and whoever waits for it.
+/// A shutdown request that the main loop can wait for.
 #[derive(Debug, Default)]
 pub struct Ending {
     wish: Cell<Option<End>>,
     wished: Notify,
 }
 
-/// How a heddle ends.
+/// Why the daemon exits, which decides what it leaves in place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
     /// Containers keep their devices, for a successor.

@@ -1,4 +1,4 @@
-//! What the host does with devices, and the switch follows.
+//! Reconciles the switch with device changes on the host, including the underlay's address and MTU.
 
 use super::{Daemon, Error};
 use crate::switch::SwitchError;
@@ -17,7 +17,7 @@ impl Daemon {
         match self.plan_again() {
             Err(Error::Switch(error)) => Err(error),
             Err(error) => {
-                tracing::error!(%error, "the underlay's device has changed, and is not followed");
+                tracing::error!(%error, "cannot apply a change of the underlay device");
                 Ok(())
             }
             Ok(()) => Ok(()),

@@ -1,4 +1,5 @@
-//! Keys that are agreed on with those who share an encrypted network with this host.
+//! Connects the daemon to the key exchange thread: tells it which peers share an encrypted network,
+//! reports SA usage for rekeying, and installs the negotiated SAs in the switch.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +10,7 @@ use crate::config::{Direction, Fingerprint, Transport};
 use crate::keys::{Batch, Identity, Peer, PeerId, Policy, Saved, Status, Thread, Wish};
 use crate::switch::SwitchError;
 
-/// Who agrees on keys, and for whom.
+/// The key exchange thread and the peer set that it was last given.
 pub(super) struct Keys {
     fingerprint: Fingerprint,
     thread: Thread,

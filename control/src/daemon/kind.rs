@@ -1,4 +1,5 @@
-//! What can be made at run time, and how each kind of it is found.
+//! The kinds of objects that can be created at run time, with the lookup, validation and JSON form
+//! of each.
 
 use std::fmt;
 use std::sync::Arc;

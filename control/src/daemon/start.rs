@@ -1,4 +1,5 @@
-//! The start: what was stored is taken up again, as far as the configuration file leaves room for it.
+//! Startup: restores stored objects and address leases, except those that conflict with the
+//! configuration file, and removes stale devices.
 
 use std::collections::HashSet;
 
@@ -35,7 +36,11 @@ impl Daemon {
                     if (leases.len(), published.len()) == before {
                         return Err(Error::Plan(errors));
                     }
-                    tracing::error!(error = list(&errors), "not all can be as it was");
+                    tracing::error!(
+                        error = list(&errors),
+                        "releasing stored addresses or published ports that conflict with the \
+                         configuration"
+                    );
                 }
                 planned => {
                     let planned = planned?;

@@ -1,4 +1,5 @@
-//! What this heddle leaves to the next one, and takes over from the one before: see [`crate::upgrade`].
+//! The daemon's part of a hot restart: exports its state in the old process, and imports it in the
+//! new one. The protocol is described in [`crate::upgrade`].
 
 use std::collections::HashMap;
 use std::iter;
@@ -120,10 +121,10 @@ impl Daemon {
         let endpoints = &self.switch.inventory.model().endpoints;
         let is_known = |name: &str| endpoints.contains_key(name);
         if let Err(error) = remove_forgotten(self.switch.instance(), is_known) {
-            tracing::warn!(%error, "devices of an earlier run are left behind");
+            tracing::warn!(%error, "cannot remove stale devices of an earlier run");
         }
         if let Err(error) = self.switch.plane.backstage_mut().sweep() {
-            tracing::warn!(%error, "something of an earlier run is left behind");
+            tracing::warn!(%error, "cannot clean up heddle's private network namespace");
         }
     }
 

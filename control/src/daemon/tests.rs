@@ -1,3 +1,6 @@
+//! Tests of the daemon with in-memory ports: persistence across crashes, ownership, reloads and
+//! rejected changes.
+
 use std::fs;
 
 use dataplane::ids::SegmentId;

@@ -1,4 +1,5 @@
-//! All that one heddle leaves to the next, but for descriptors and secrets: these go beside it.
+//! The state that the old process passes to the new one in a hot restart, as JSON. File descriptors
+//! and key material are sent separately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -19,7 +20,7 @@ use crate::keys::{self, Direction, Material, Sa};
 use crate::model::Register;
 use crate::plane::Legacy;
 
-/// What was left; nothing by default, as at a start without a heddle before.
+/// State received from the old process. The default is empty, as at a cold start.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Estate {
@@ -49,7 +50,7 @@ pub struct Estate {
     pub(crate) services: Vec<Value>,
 }
 
-/// Settings of `[host]` whose new values count from the next start.
+/// Settings of `[host]` that a hot restart preserves: new values need a full restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     state: PathBuf,
@@ -58,7 +59,7 @@ pub struct Settings {
     netns: String,
 }
 
-/// A security association. Its secret is not part of the text.
+/// A security association in the handoff state. Its key material is not serialized.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Association {
     /// The peer's port.
@@ -76,7 +77,7 @@ pub struct Association {
     material: Option<Material>,
 }
 
-/// What another host has said.
+/// The records received from one other host of the cluster.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Said {
     pub(crate) host: HostId,
@@ -90,7 +91,7 @@ pub struct Said {
     pub(crate) is_dead: bool,
 }
 
-/// What it has said of services.
+/// The service records of that host.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Services {
     own: Vec<Service>,

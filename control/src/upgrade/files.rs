@@ -1,14 +1,14 @@
-//! Descriptors that go to another process with a text, in which they stand as numbers.
+//! File descriptors passed to another process with a message that refers to them by index.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use serde::{Deserialize, Serialize};
 
-/// One of them, as the text names it.
+/// The index by which a message refers to a descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct File(usize);
 
-/// All of them.
+/// The descriptors that accompany one message.
 #[derive(Debug, Default)]
 pub struct Files(Vec<Option<OwnedFd>>);
 

@@ -1,4 +1,5 @@
-//! The running heddle's side.
+//! The old process's side of a hot restart: starts the new binary, sends it the state, pauses the
+//! workers, and rolls back on failure. Blocks the control thread until it is done.
 
 use std::env;
 use std::io;
@@ -18,17 +19,17 @@ use crate::keys::Batch;
 use crate::plane::{Plane, monotonic};
 use crate::ways::End;
 
-/// How long the new heddle may take to read its configuration.
+/// Time allowed for the new process to read its configuration.
 const GREETING: Duration = Duration::from_secs(5);
-/// And to make everything ready, with thousands of ports.
+/// Time allowed for the new process to become ready, with thousands of ports.
 const PREPARATION: Duration = Duration::from_secs(18);
-/// And until it forwards, once it is the only one that could.
+/// Time allowed for the new process to start forwarding once the old workers are paused.
 const SWITCH: Duration = Duration::from_secs(2);
-/// And how long it has to live then before it is left alone.
+/// If the new process exits within this time after the switchover, the old one resumes.
 const TRIAL: Duration = Duration::from_millis(100);
-/// From one look whether a process has ended to the next.
+/// Interval between checks for the exit of the new process.
 const LOOK: Duration = Duration::from_millis(2);
-/// By which argument the new heddle knows that it is one.
+/// The argument that tells the new process to take over.
 const FLAG: &str = "--take-over";
 
 /// Has another heddle take over, and answers what came of it. Whatever fails before that one forwards, this one goes on
@@ -47,28 +48,35 @@ pub fn hand_over(
     let began = Instant::now();
     let mut successor = Successor::start(binary)?;
     let version = successor.greeting()?;
-    tracing::info!(version, pid = successor.pid(), "another heddle is to take over");
+    tracing::info!(version, pid = successor.pid(), "hot restart: handing over to the new process");
     let done = take_leave(daemon, agreements, sockets, &mut successor);
     match done {
         Ok((anew, pause)) => {
             let pid = successor.release();
             let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
             let (pause_us, took_ms) = (micros(pause), micros(began.elapsed()) / 1000);
-            tracing::info!(version, pid, pause_us, took_ms, "another heddle has taken over");
+            tracing::info!(
+                version,
+                pid,
+                pause_us,
+                took_ms,
+                "hot restart: the new process has taken over"
+            );
             Ok(Report { version, pid, pause_us, took_ms, anew })
         }
         Err(error) => {
             // It has what this one needs now.
             drop(successor);
             if let Err(error) = daemon.stay() {
-                tracing::error!(%error, "not all goes on: start heddle again");
+                tracing::error!(%error, "hot restart rollback failed: restart heddle");
             }
             Err(error)
         }
     }
 }
 
-/// Leaves everything to the successor. Answers what that begins anew, and how long packets have waited.
+/// Transfers all state to the new process. Returns what it had to reinitialize, and how long
+/// forwarding was paused.
 fn take_leave(
     daemon: &mut Daemon,
     agreements: &mut UnboundedReceiver<Batch>,
@@ -98,10 +106,11 @@ fn take_leave(
     Ok((anew, pause))
 }
 
-/// How far each security association was.
+/// The sequence number state of each security association.
 type Progress = Vec<Vec<u64>>;
 
-/// Has the successor's workers go on where ours end. From here on every microsecond counts.
+/// Pauses this process's workers and starts those of the new one. Packets wait during this call, so
+/// it must be fast.
 fn switch(
     plane: &Plane,
     ends: &[End],
@@ -121,13 +130,13 @@ fn switch(
     }
 }
 
-/// Goes on in the place of a successor that has ended.
+/// Resumes forwarding after the new process has exited.
 fn take_back(plane: &Plane, ends: &[End], progress: &Progress) -> Result<(), Error> {
     ends.iter().zip(progress).for_each(|(end, progress)| end.take_back(progress));
     Ok(plane.resume()?)
 }
 
-/// The new heddle. Dropping it ends it, unless it was [released](Successor::release).
+/// The new process. It is killed on drop, unless it was [released](Successor::release).
 struct Successor {
     child: Child,
     line: Line,

@@ -1,4 +1,5 @@
-//! The new heddle's side.
+//! The new process's side of a hot restart (`--take-over`): receives the state on standard input,
+//! starts forwarding, and waits for the old process to exit.
 
 use std::fmt::Display;
 use std::io;
@@ -14,16 +15,16 @@ use crate::daemon::{self, Daemon};
 use crate::plane::{Plane, monotonic};
 use crate::ways::End;
 
-/// How long the heddle before may be busy with something else.
+/// How long to wait for a message from the old process, which may be busy.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How long it may take to end. What it had for itself is tried again later then.
+/// How long to wait for the old process to exit. Resources that it still holds are retried later.
 const FAREWELL: Duration = Duration::from_secs(5);
 
-/// The heddle that has started this one.
+/// The connection to the old process, which started this one.
 #[derive(Debug)]
 pub struct Predecessor(Line);
 
-/// A heddle that has taken over, and the socket at which its API was served.
+/// The daemon after a completed hot restart, with the listening sockets that it inherited.
 pub struct Succeeded {
     /// It forwards already.
     pub daemon: Daemon,
@@ -77,7 +78,7 @@ impl Predecessor {
         }
         let plane = &daemon.switch().plane;
         let pause = plane.urgently(|| self.begin(plane, &ends, anew))??;
-        tracing::info!(?pause, "taken over: packets have waited for that long");
+        tracing::info!(?pause, "hot restart: taken over from the old process");
         self.settle_in(&mut daemon);
         Ok(Succeeded { daemon, api, docker })
     }
@@ -118,13 +119,11 @@ impl Predecessor {
             daemon.switch_mut().count_on(&counted);
         }
         if !self.0.wait_for_end() {
-            tracing::warn!(
-                "the heddle before this one has not ended within {FAREWELL:?}: it is killed"
-            );
+            tracing::warn!("the old process did not exit within {FAREWELL:?}: killing it");
             self.0.end_other();
         }
         if let Err(error) = daemon.settle_in() {
-            tracing::error!(%error, "not all is as it should be after the take-over");
+            tracing::error!(%error, "cannot complete the cleanup after the hot restart");
         }
     }
 }

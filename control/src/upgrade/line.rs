@@ -1,4 +1,5 @@
-//! The socket between two heddles, by which bytes and descriptors go.
+//! The Unix socket between the old and the new process in a hot restart: length-prefixed messages,
+//! with file descriptors passed by `SCM_RIGHTS`.
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
@@ -18,12 +19,12 @@ use zeroize::Zeroizing;
 
 use super::{Error, Files};
 
-/// Descriptors of one message: the kernel takes 253 (`SCM_MAX_FD`).
+/// Descriptors per `sendmsg` call; the kernel's limit is 253 (`SCM_MAX_FD`).
 const MOST: usize = 250;
-/// Bytes of one parcel at most: of a hundred thousand endpoints it has some ten million.
+/// Maximum message size. The state of 100,000 endpoints takes about 10 MB.
 const LONGEST: u64 = 1 << 30;
 
-/// What the new heddle says.
+/// A message from the new process to the old one.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Word {
@@ -48,7 +49,7 @@ pub(super) enum Word {
     Refuses(String),
 }
 
-/// One end.
+/// One end of the socket.
 #[derive(Debug)]
 pub(super) struct Line(UnixStream);
 

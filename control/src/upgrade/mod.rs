@@ -1,36 +1,39 @@
-//! A new heddle takes over from the running one, and no packet is lost.
+//! Hot restart (`heddle upgrade`): a new process takes over from the running one without packet
+//! loss.
 //!
-//! The running heddle starts the new one, which gets one end of a socket as its standard input:
+//! The old process starts the new one with one end of a socket pair as its standard input:
 //!
 //! ```text
-//! the running one                               the new one
-//!                    ◀──────────────────────    Here: it has read its configuration
-//! closes what one process alone can have:
-//! the state file, the threads of keys and cluster
-//!     Estate ────────────────────────────▶      begins with it; its workers rest
-//!                    ◀──────────────────────    Ready, and what it has to begin anew
-//! its workers finish what they have begun, and rest
-//!     how far each security association is ─▶   its workers begin
-//!                    ◀──────────────────────    Forwards
-//!     what ports have counted ───────────────▶
-//! answers whoever has asked, and ends           opens what the other one had for itself
+//! old process                                  new process
+//!                   ◀───────────────────────   Here: configuration loaded
+//! releases exclusive resources: state file,
+//! key exchange and cluster threads
+//!     handoff state ───────────────────────▶   starts from it, with workers paused
+//!                   ◀───────────────────────   Ready, and what was reinitialized
+//! workers finish their batches and pause
+//!     SA sequence numbers ─────────────────▶   workers start
+//!                   ◀───────────────────────   Forwards
+//!     port counters ───────────────────────▶
+//! responds to the API request and exits        acquires the exclusive resources
 //! ```
 //!
-//! In between packets wait in the queues of devices, which are the same before and after: descriptors of them go along, and
-//! those of tables in shared memory. Numbers of ports and segments stay what they are, since these tables are full of them.
+//! During the pause, packets wait in the device queues. The descriptors of those queues and of the
+//! shared-memory tables are passed on. Port and segment IDs are preserved, because the tables
+//! contain them.
 //!
-//! Whatever fails before *Forwards*, the running heddle ends the new one and goes on; so it does if that one ends by itself
-//! right after. Until then the new one changes nothing that is not its own: no device, no row of a shared table, and no file but what
-//! managers of its cluster say.
+//! On any failure before *Forwards*, the old process kills the new one and resumes. It also resumes
+//! if the new one exits right afterwards. Until then the new process modifies nothing shared: no
+//! device, no row of a shared table, and no file except updates from the cluster's managers.
 //!
-//! | what | version | another one |
+//! | part | versioned by | on a mismatch, the new process |
 //! |---|---|---|
-//! | the conversation | [`PROTOCOL`], an argument of the new process | it refuses, by the name of its own |
-//! | the estate | fields by name: those that the new one does not know are left out, as are whole parts that it does not get | it refuses what it can't read |
-//! | tables in shared memory | a layout in the head of each | begins anew, and says so |
+//! | message sequence | [`PROTOCOL`], passed as an argument | refuses, and reports its own version |
+//! | handoff state | field names; unknown fields and missing parts are skipped | refuses what it cannot parse |
+//! | shared-memory tables | a layout number in each header | reinitializes the table, and reports it |
 //!
-//! No number of a security association is ever used twice: whoever gives its count away has none left
-//! ([`End::give_away`](crate::ways::End::give_away)), and who takes it back leaves out what the other one may have used.
+//! No SA sequence number is ever used twice. The process that hands over a counter can no longer
+//! use it ([`End::give_away`](crate::ways::End::give_away)), and a rollback skips the numbers that
+//! the new process may have used.
 
 mod estate;
 mod files;
@@ -59,7 +62,7 @@ pub use heir::{Predecessor, Succeeded};
 /// The version of the conversation: it is raised when the meaning of what is said changes.
 pub const PROTOCOL: u32 = 1;
 
-/// That the running heddle is to be followed by another one, and who wants to know what comes of it.
+/// A request for a hot restart, with the channel for its result.
 #[derive(Debug)]
 pub struct Wish {
     /// The program; without one it is the file that this one was started from, which may be another by now.
@@ -68,18 +71,18 @@ pub struct Wish {
     pub answer: oneshot::Sender<Result<Report, Error>>,
 }
 
-/// What came of it.
+/// The result of a hot restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Report {
-    /// The new heddle's version.
+    /// Version of the new process.
     pub version: String,
-    /// Its process.
+    /// Process ID of the new process.
     pub pid: u32,
-    /// Microseconds in which no worker took packets, which waited meanwhile.
+    /// How long forwarding was paused, in microseconds. Packets were queued during the pause.
     pub pause_us: u64,
-    /// Milliseconds from the wish to its end.
+    /// Duration of the whole hot restart, in milliseconds.
     pub took_ms: u64,
-    /// What was not taken over but begun anew, as after a restart: a sentence each.
+    /// One message for each piece of state that was reinitialized instead of taken over.
     pub anew: Vec<String>,
 }
 
@@ -87,7 +90,7 @@ pub struct Report {
 #[derive(Debug, Error)]
 pub enum Error {
     /// There is no such program, or it can't be run.
-    #[error("{} can't be started: {source}", path.display())]
+    #[error("cannot start {}: {source}", path.display())]
     Start {
         /// The program.
         path: PathBuf,
@@ -95,22 +98,25 @@ pub enum Error {
         source: io::Error,
     },
     /// It says why not.
-    #[error("the new heddle refuses: {0}")]
+    #[error("the new process refused to take over: {0}")]
     Refused(String),
     /// It ended without a word.
-    #[error("the new heddle has ended before it took over ({0}): the log may say why")]
+    #[error("the new process exited before it took over ({0}): see the log")]
     Ended(ExitStatus),
     /// It has not answered in time.
-    #[error("the new heddle has said nothing for {0:?}")]
+    #[error("the new process did not respond within {0:?}")]
     Silent(Duration),
     /// It is not the program that was started, but one that this has started.
-    #[error("the new heddle is process {0}, a child of what was started: have that `exec` it")]
+    #[error(
+        "the new heddle (pid {0}) is a child of the program that was started: the wrapper must \
+         `exec` it"
+    )]
     Indirect(u32),
     /// It says something else than is expected.
-    #[error("the new heddle does not keep to the protocol")]
+    #[error("unexpected message in the hot restart protocol")]
     Confused,
     /// The conversation broke off.
-    #[error("the conversation with the other heddle broke off: {0}")]
+    #[error("the connection between the old and the new process failed: {0}")]
     Broken(#[from] io::Error),
     /// Ports and tables can't be left to it.
     #[error(transparent)]
@@ -122,13 +128,12 @@ pub enum Error {
     #[error(transparent)]
     Daemon(Box<daemon::Error>),
     /// Nobody has left anything.
-    #[error(
-        "`--take-over` is for a heddle that another one starts: `heddle upgrade` asks for that"
-    )]
+    #[error("`--take-over` is internal to a hot restart: use `heddle upgrade`")]
     Alone,
     /// The running heddle speaks another version.
     #[error(
-        "the running heddle speaks version {0} of the protocol of upgrades, and this one {PROTOCOL}: stop it, and start this one"
+        "the running heddle uses hot restart protocol version {0}, and this one version \
+         {PROTOCOL}: stop it, then start this one"
     )]
     Protocol(u32),
 }
