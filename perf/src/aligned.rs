@@ -1,4 +1,4 @@
-//! Tables for a terminal.
+//! Prints tables with aligned columns on a terminal.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! Headers of frames that are made here, around what they carry.
+//! Builds Ethernet, IP and UDP headers around a payload, for generated frames.
 
 use dataplane::ids::MacAddr;
 use dataplane::wire::vlan::Tag;

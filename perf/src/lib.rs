@@ -1,4 +1,5 @@
-//! heddle's harness: generator, measurement, the search for throughput, and the lab.
+//! heddle's test and benchmark harness: the namespace lab (`heddle lab`), and the packet generator,
+//! throughput search, benchmarks and reports of `heddle perf`.
 #![forbid(unsafe_code)]
 
 mod aligned;

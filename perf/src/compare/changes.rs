@@ -1,4 +1,5 @@
-//! What changes cost traffic, how soon heddle carries it after a start, and its memory.
+//! Benchmarks of the control plane: forwarding stalls during reconfiguration, restart time, and
+//! memory use.
 
 use std::fmt::Write;
 use std::thread;
@@ -18,7 +19,7 @@ use crate::pipeline::measure::on_core;
 /// Frames per second while tables change: one each 10 µs, so that a pause of that length shows.
 const RATE: f64 = 100_000.0;
 
-/// How long each of two configurations is in force.
+/// Time between two configuration reloads.
 const BETWEEN: Duration = Duration::from_millis(50);
 
 /// Endpoints that come and go with each change. They are in memory: devices would be the kernel's work.
@@ -30,8 +31,9 @@ const ENDPOINTS: usize = 50;
 /// If the lab fails or is cancelled.
 pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(format!(
-        "Blocked: frames lost while {ENDPOINTS} endpoints come and go every {} ms, by the rate of {RATE} frames per second. A start is \
-         from the process's beginning until a container has another one's answer, its devices being there.",
+        "Blocked: frames lost while {ENDPOINTS} endpoints are added or removed every {} ms, \
+         divided by the rate of {RATE} frames per second. Start: time from process start to the \
+         first ping reply between two containers whose devices already exist.",
         BETWEEN.as_millis()
     ));
     for _ in 0..lineup.effort.repeats {
@@ -89,7 +91,7 @@ fn starts(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let answered = ping::ping(pair.client, pair.address, 1, 56, lineup.cancel)?.received > 0
         || ping::ping(pair.client, pair.address, 9, 56, lineup.cancel)?.received > 0;
     let milliseconds = started.elapsed().as_secs_f64() * 1e3;
-    let disturbed = (!answered).then(|| "nobody answered".to_owned());
+    let disturbed = (!answered).then(|| "no ping reply".to_owned());
     let reading = Reading {
         disturbed,
         ..Reading::new("time to first answer", "ms", Better::Lower, milliseconds)

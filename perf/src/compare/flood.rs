@@ -1,4 +1,5 @@
-//! The share of their TCP throughput that two containers lose while a third one floods heddle.
+//! Noisy-neighbour benchmark: the share of TCP throughput that two containers lose while a third
+//! floods heddle.
 //!
 //! Generating frames takes CPU time, as any other program could. The baseline is therefore the throughput while the same
 //! frames are sent to the flooding container's loopback device.

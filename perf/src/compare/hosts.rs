@@ -1,4 +1,5 @@
-//! Containers on two hosts: heddle's overlay beside the kernel's VXLAN, on an underlay that segments as a wire does.
+//! Cross-host benchmark: heddle's overlay against kernel VXLAN, with and without ESP, on an
+//! underlay without offloads.
 
 use super::Lineup;
 use super::table::Table;
@@ -11,10 +12,10 @@ use crate::lab::{Error, esp};
 /// What two hosts of the kernel's are called.
 const KERNEL: &str = "kernel VXLAN";
 
-/// The same with ESP around VXLAN.
+/// Subject name of kernel VXLAN inside ESP.
 const SEALED: &str = "kernel VXLAN in ESP";
 
-/// heddle's own network, encrypted.
+/// Subject name of heddle with encryption.
 const OURS_SEALED: &str = "heddle, encrypted";
 
 /// What heddle is to reach beside the kernel's.
@@ -26,8 +27,8 @@ const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.2), ("TCP v4, 8 stream
 /// If the lab fails or is cancelled.
 pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
-        "Two hosts as namespaces, joined by a veth that leaves cutting and sums to the hosts, as a wire would. CPU seconds are \
-         those of both hosts.",
+        "Two hosts as namespaces, joined by a veth with segmentation and checksum offloads \
+         disabled. CPU seconds cover both hosts.",
     );
     let mut contestants = vec![
         (HEDDLE, start(lineup, "ours", By::Heddle, None)?),
@@ -37,7 +38,7 @@ pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), 
     let sealed = start(lineup, "sealed", By::Kernel, None)?;
     match esp::seal(&sealed) {
         Ok(()) => contestants.push((SEALED, sealed)),
-        Err(error) => table.lacks(SEALED, format!("the kernel refuses ESP: {error}")),
+        Err(error) => table.lacks(SEALED, format!("cannot configure kernel ESP: {error}")),
     }
     for work in Work::ALL {
         for _ in 0..lineup.effort.repeats {

@@ -1,4 +1,4 @@
-//! The rate that TCP reaches under an endpoint's `limits`.
+//! Rate limit benchmark: the TCP throughput that an endpoint reaches under its `limits`.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! `heddle perf compare`: the same topology and traffic through heddle and each peer that the machine has, by
-//! turns.
+//! `heddle perf compare` and `heddle perf limits`: run the same topology and traffic through heddle
+//! and through each available baseline, with interleaved repeats.
 
 mod changes;
 mod flood;
@@ -68,7 +68,7 @@ pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Resul
         lineup.begin(&format!("{name} is done"));
     }
     if is_wanted(PIPELINE) {
-        lineup.begin("the pipeline in memory");
+        lineup.begin("in-memory pipeline");
         // On a thread of its own, which it pins.
         let options = lineup.effort.pipeline(lineup.cores[1]);
         let report = thread::scope(|scope| scope.spawn(|| pipeline::run(&options)).join());
@@ -114,7 +114,7 @@ fn missed_target(figure: &Figure) -> Option<String> {
 /// The table of the pipeline alone, which has no peer here.
 const PIPELINE: &str = "pipeline";
 
-/// How much is measured.
+/// The number and duration of measurements.
 #[derive(Clone, Copy, Debug)]
 struct Effort {
     repeats: usize,
@@ -172,7 +172,7 @@ impl Effort {
     }
 }
 
-/// What all tables share.
+/// The lab, options and cores that all benchmarks of a run share.
 struct Lineup<'a> {
     lab: &'a Lab,
     options: &'a Options,

@@ -1,4 +1,4 @@
-//! Small packets between two containers: how many get through without a loss, and how late.
+//! Packet rate benchmark between two containers: zero-loss throughput and latency.
 
 use super::Lineup;
 use super::table::{Reading, Table};
@@ -38,9 +38,9 @@ fn peers() -> Vec<Box<dyn Peer>> {
 pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let [tester, worker] = lineup.cores;
     table.note(format!(
-        "One thread on core {tester} sends and judges frames, {BURST} at a time, by AF_XDP at both containers' devices; who forwards \
-         them has core {worker}, but for the Linux bridge, which works where packets are sent: on the tester's core. \
-         Latencies run from the moment at which a frame was due."
+        "One thread on core {tester} sends and verifies frames in bursts of {BURST}, with AF_XDP \
+         on the containers' devices. The switch runs on core {worker}, except the Linux bridge, \
+         which runs on the tester's core. Latency is measured from a frame's scheduled send time."
     ));
     for (workload, size) in SIZES.into_iter().take(lineup.effort.sizes) {
         let mut contestants = Vec::new();
@@ -71,7 +71,7 @@ pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), 
 const ZERO_LOSS: &str = "zero-loss rate";
 const HALF_PERCENT: &str = "0.5 %-loss rate";
 
-/// Somebody between two containers, with a tester at their devices.
+/// A switch between two containers, with a tester attached to their devices.
 struct Contestant<'a> {
     name: &'static str,
     connection: Box<dyn Connection>,

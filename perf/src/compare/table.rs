@@ -1,4 +1,4 @@
-//! A table in the making: what contestants did by turns.
+//! Collects the interleaved repeats of one benchmark into the figures of a report table.
 
 use crate::document::{Better, Conditions, Cost, Document, Figure, Key, Note, Point, Unavailable};
 

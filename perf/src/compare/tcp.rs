@@ -1,4 +1,5 @@
-//! What containers' own kernels get through: TCP in bulk, connections, round trips.
+//! Benchmarks with the containers' kernel sockets: TCP throughput, connection rate and UDP
+//! round-trip time, directly and through a virtual IP.
 
 use super::table::{Reading, Table};
 use super::{Effort, Lineup};
@@ -19,8 +20,8 @@ const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 0.97), ("TCP v4, 8 strea
 /// If the lab fails or is cancelled. A peer that can't be had is told in the table.
 pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
-        "Sockets of both containers' kernels, each end with threads of its own; nothing is pinned, as users have it, and CPU \
-         seconds are those of the whole machine.",
+        "Kernel sockets in both containers, with separate threads for each end. Nothing is \
+         pinned, as in a default installation. CPU seconds cover the whole machine.",
     );
     let heddle = Heddle { kind: Kind::Tap, pinned: false };
     let peers: [&dyn Peer; 3] = [&heddle, &LinuxBridge, &OpenVSwitch(Interface::System)];
@@ -82,7 +83,7 @@ fn by_turns(
 pub(super) const THROUGHPUT: &str = "throughput";
 const CONNECTIONS: &str = "connections";
 
-/// What two containers do.
+/// The traffic between two containers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Work {
     /// So many streams, over IPv6 or not.

@@ -1,4 +1,4 @@
-//! Bars: who did how much of the same work, with the spread, the target and fixed references.
+//! Bar charts of the HTML report: one bar per subject, with its spread, target and reference.
 
 use maud::{Markup, html};
 
@@ -124,7 +124,7 @@ fn value(figure: &Figure) -> String {
 
 fn direction(better: Better) -> &'static str {
     match better {
-        Better::Lower => "less is better",
-        Better::Higher => "more is better",
+        Better::Lower => "lower is better",
+        Better::Higher => "higher is better",
     }
 }

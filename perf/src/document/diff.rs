@@ -1,16 +1,16 @@
-//! What got better or worse between two documents, beyond the noise.
+//! Compares two reports and lists the changes that exceed the noise (`heddle perf diff`).
 //!
-//! Two runs differ where all repeats of one lie above all of the other. Of five against five, pure
-//! chance does that once in 126 times (the Mann-Whitney U test at U = 0, two-sided: 2 of C(10, 5)
-//! orders, 0.8 %); of eleven against eleven, once in 350,000. Where chance would do it more often than
-//! once in 20 times, as of three against three, nothing is said. Counts that are the same on every run
-//! differ as soon as they are not equal.
+//! A figure has changed if all repeats of one run lie above all repeats of the other: a two-sided
+//! Mann-Whitney U test at U = 0. With five repeats each, that happens by chance once in 126 times
+//! (2 of C(10, 5) orders, 0.8 %); with eleven each, once in 350,000. If the chance exceeds 1 in 20,
+//! as with three each, the figure is not compared. Deterministic counts have changed whenever they
+//! are unequal.
 //!
-//! The test takes repeats for independent. Those of one run share what is particular to it, such as where
-//! its memory lies, so that a small difference may be of the run and not of heddle: run both again.
+//! The test assumes independent repeats. Repeats of one run share effects such as memory layout, so
+//! confirm a small difference by running both again.
 //!
-//! Two runs may be from different days and machines. So where heddle was measured by turns with a peer
-//! in both, what is compared is its ratio to the peer.
+//! The runs may come from different days and machines. Where both interleaved heddle with a
+//! baseline, the ratios to that baseline are compared.
 
 use std::fmt;
 
@@ -79,7 +79,7 @@ pub struct Incomparable {
     pub reason: String,
 }
 
-/// Chance may take one run for another less often than this.
+/// The highest accepted probability of reporting a change that is only noise.
 const CHANCE: f64 = 0.05;
 
 /// Units of what is counted, not measured: one value says all.
@@ -202,7 +202,11 @@ impl fmt::Display for Diff {
             aligned::write(f, headings, self.changes.iter().map(Change::cells))?;
         }
         if self.other_machine {
-            writeln!(f, "The machines differ: so may all that is no ratio to a peer.")?;
+            writeln!(
+                f,
+                "The reports come from different machines: only ratios to a baseline are \
+                 comparable."
+            )?;
         }
         let count =
             |verdict| self.changes.iter().filter(|change| change.verdict == verdict).count();
@@ -210,7 +214,7 @@ impl fmt::Display for Diff {
         let (same, unknown) = (self.unchanged, self.incomparable.len());
         writeln!(
             f,
-            "{worse} worse, {better} better, {same} the same within the noise, {unknown} not compared"
+            "{worse} worse, {better} better, {same} unchanged within noise, {unknown} not compared"
         )
     }
 }

@@ -1,4 +1,4 @@
-//! Documents in files.
+//! Reads and writes reports as `report.json` and `report.html`.
 
 use std::fs;
 use std::io;
@@ -29,7 +29,7 @@ pub enum Error {
         source: serde_json::Error,
     },
     /// Another heddle wrote the report.
-    #[error("{}: a report in the form `{found}`: this heddle reads `{SCHEMA}`", path.display())]
+    #[error("{}: unsupported report format `{found}`: expected `{SCHEMA}`", path.display())]
     Schema {
         /// The file.
         path: PathBuf,

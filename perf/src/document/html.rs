@@ -1,4 +1,4 @@
-//! The document as one page that needs nothing else: no script, no font, no network.
+//! Renders a report as one self-contained HTML page, without scripts, fonts or network access.
 
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
@@ -10,8 +10,9 @@ use super::{Document, Figure, HEDDLE};
 
 const STYLE: &str = include_str!("page.css");
 
-const BARS: &str = "In a bar, the thin line reaches from the lowest to the highest repeat, and the double stroke is \
-     heddle's target.";
+const BARS: &str = "\
+    In bar charts, the thin line spans the lowest to the highest repeat, and the double line marks \
+    heddle's target.";
 
 impl Document {
     /// The whole page.

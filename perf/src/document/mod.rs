@@ -1,8 +1,9 @@
-//! What every measuring command writes: one flat list of figures, each with all its repeats, and
-//! where they come from. Tables, plots and comparisons are made from it.
+//! The report format of all `heddle perf` commands: a flat list of figures with all their repeats,
+//! and the machine they were measured on. Tables, plots and diffs are derived from it.
 //!
-//! A figure is known by its [`Key`]. Subjects that were measured by turns have the same key but for
-//! [`Key::subject`], and as many values: the ratio of two subjects is taken value by value.
+//! A figure is identified by its [`Key`]. Subjects measured with interleaved repeats have keys that
+//! differ only in [`Key::subject`], and the same number of values, so their ratio is taken
+//! pairwise.
 
 mod bars;
 pub mod diff;
@@ -26,7 +27,7 @@ pub use pair::Pair;
 /// The form of a [`Document`]: the number grows when a program that reads it has to change.
 pub const SCHEMA: &str = "heddle-perf/1";
 
-/// Below this share of its core, a thread was disturbed.
+/// A thread that got less than this share of its core counts as disturbed.
 pub const UNDISTURBED: f64 = 0.98;
 
 /// The axis of latency's distribution: [`Point::value`] is 99.9 for what 999 of 1,000 are below.
@@ -35,36 +36,36 @@ pub const PERCENTILE: &str = "percentile";
 /// The subject that all others are compared with.
 pub const HEDDLE: &str = "heddle";
 
-/// The outcome of one run of a command that measures heddle.
+/// The report of one run of a `heddle perf` command.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Document {
-    /// The form of this document: `heddle-perf/1`.
+    /// The format version: `heddle-perf/1`.
     pub schema: String,
     /// The command line, without the path of its program.
     pub command: Vec<String>,
-    /// Where, when, and by which heddle.
+    /// The machine, time and heddle revision of the run.
     pub origin: Origin,
-    /// How long all of it took.
+    /// Duration of the run, in seconds.
     pub seconds: f64,
-    /// In the order in which they are shown.
+    /// The measurements, in display order.
     pub figures: Vec<Figure>,
-    /// Who was to be measured, and can't be here.
+    /// Subjects that could not be measured on this machine.
     pub unavailable: Vec<Unavailable>,
-    /// What is to be known about a table: how it was measured, what shared a core.
+    /// Notes on the tables, such as the method and which threads shared a core.
     #[serde(default)]
     pub notes: Vec<Note>,
 }
 
-/// Where figures come from.
+/// The environment of a run.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Origin {
-    /// Kernel, cores, and the load before.
+    /// Kernel, core count and load average before the run.
     pub machine: Machine,
     /// The processor's name.
     pub processor: String,
-    /// Clocks per second of the time-stamp counter.
+    /// Frequency of the time-stamp counter, in Hz.
     pub clocks_per_second: u64,
     /// The revision of heddle.
     pub commit: String,
@@ -76,25 +77,25 @@ pub struct Origin {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Key {
-    /// The table that it belongs to, as a person would head it: `pipeline`, `tcp`, `small packets`.
+    /// The heading of its table: `pipeline`, `tcp`, `small packets`.
     pub table: String,
-    /// What was done: `bridge-learned-1k, hot, batch 256`.
+    /// The workload: `bridge-learned-1k, hot, batch 256`.
     pub workload: String,
     /// What was measured: `throughput`, `zero-loss rate`, `instructions per packet`.
     pub quantity: String,
-    /// Who was measured: `heddle`, or the name of a peer.
+    /// The system under test: `heddle`, or the name of a baseline.
     pub subject: String,
-    /// Where on a curve it is, if it is part of one.
+    /// Its position on a curve, if it is part of one.
     pub at: Option<Point>,
 }
 
-/// A place on the horizontal axis of a curve.
+/// A position on the horizontal axis of a curve.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Point {
     /// What the axis counts: `MACs`, `percentile`.
     pub axis: String,
-    /// How many.
+    /// The value on that axis.
     pub value: f64,
 }
 
@@ -105,63 +106,62 @@ pub struct Figure {
     /// What it is about.
     #[serde(flatten)]
     pub key: Key,
-    /// In what it is measured: `Gbit/s`, `µs`, `clocks`.
+    /// The unit: `Gbit/s`, `µs`, `clocks` (TSC cycles).
     pub unit: String,
-    /// Which way is better, if one is.
+    /// Whether higher or lower values are better, if either is.
     pub better: Option<Better>,
-    /// Each repeat, in the order in which they were made; at least one.
+    /// The value of each repeat, in order; at least one.
     pub values: Vec<f64>,
-    /// What is to be reached, in the figure's unit. On a peer's figure: which ratio heddle is to
-    /// reach to it.
+    /// The target, in the figure's unit. On a baseline's figure: the target ratio of heddle to it.
     pub target: Option<f64>,
-    /// A fixed figure to be set beside it, and whose it is: never measured by turns, and so no ratio.
+    /// A fixed value for comparison. It was not measured in this run, so no ratio is computed.
     pub reference: Option<Reference>,
-    /// CPU seconds of the whole machine for one unit of work, and what that is: `Gbit`.
+    /// CPU seconds of the whole machine per unit of work, such as `Gbit`.
     pub cpu: Option<Cost>,
-    /// How undisturbed the thread that was measured was.
+    /// Scheduling conditions of the measured thread.
     pub conditions: Option<Conditions>,
-    /// Why the values are no figure to be quoted: what disturbed them.
+    /// What disturbed the measurement. If set, the values should not be quoted.
     pub disturbed: Option<String>,
 }
 
-/// Which way a quantity gets better.
+/// The direction in which a quantity improves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Better {
-    /// Clocks, memory, latency.
+    /// Lower is better: cycles, memory, latency.
     Lower,
-    /// Throughput.
+    /// Higher is better: throughput.
     Higher,
 }
 
-/// Somebody's fixed figure.
+/// A fixed value that was not measured in this run.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Reference {
-    /// Who was measured, and where: `VPP`.
+    /// The source of the value: `committed` for a committed instruction count.
     pub subject: String,
     /// In the figure's unit.
     pub value: f64,
 }
 
-/// What work costs.
+/// The CPU cost of a unit of work.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Cost {
     /// CPU seconds.
     pub seconds: f64,
-    /// For how much: `Gbit`, `million packets`.
+    /// The unit of work: `Gbit`, `million packets`.
     pub per: String,
 }
 
-/// How undisturbed a thread was.
+/// Scheduling conditions of a thread during a measurement.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Conditions {
-    /// CPU time by the time in which it wanted to run.
+    /// CPU time divided by the time in which the thread was runnable.
     pub share: f64,
-    /// The longest time in which it did nothing, in microseconds.
+    /// The longest stall, in microseconds.
     pub longest_gap_us: f64,
 }
 
@@ -171,19 +171,19 @@ pub struct Conditions {
 pub struct Unavailable {
     /// The table in which it is missing.
     pub table: String,
-    /// Who it is.
+    /// The subject's name.
     pub subject: String,
-    /// What it needs and this machine lacks.
+    /// The requirement that this machine does not meet.
     pub reason: String,
 }
 
-/// A sentence for people.
+/// A note on a table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Note {
-    /// The table that it stands under.
+    /// The table that it belongs to.
     pub table: String,
-    /// What it says.
+    /// The text of the note.
     pub text: String,
 }
 

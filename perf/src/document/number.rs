@@ -1,4 +1,4 @@
-//! Numbers of any size, as people read them.
+//! Formats numbers for tables and axis labels.
 
 use crate::lab::spread::Spread;
 

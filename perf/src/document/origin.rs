@@ -1,4 +1,4 @@
-//! Where figures come from, and whether they were disturbed there.
+//! Records the machine and revision of a run, and decides whether a measurement was disturbed.
 
 use std::fmt;
 use std::process::Command;
@@ -43,7 +43,7 @@ impl fmt::Display for Origin {
         let gigahertz = self.clocks_per_second as f64 / 1e9;
         write!(
             f,
-            "heddle {commit} on {processor}, {machine}; clocks at {gigahertz:.3} GHz, {}",
+            "heddle {commit} on {processor}, {machine}; TSC at {gigahertz:.3} GHz, {}",
             self.date()
         )
     }

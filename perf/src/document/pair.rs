@@ -1,4 +1,4 @@
-//! heddle beside a peer.
+//! Pairs each of heddle's figures with a baseline's, and formats the pair as a table row.
 
 use std::fmt;
 
@@ -136,13 +136,13 @@ pub(super) const HEADINGS: [&str; 12] = [
     "quantity",
     "heddle",
     "unit",
-    "peer",
-    "peer's",
+    "baseline",
+    "baseline value",
     "ratio",
     "target",
     "reference",
     "CPU seconds",
-    "share, longest gap",
+    "CPU share, longest stall",
     "note",
 ];
 

@@ -1,4 +1,4 @@
-//! Curves as SVG: cost against size with both axes logarithmic, latency against its percentile.
+//! SVG plots of the HTML report: cost against size on log-log axes, and latency against percentile.
 
 use std::iter;
 

@@ -1,4 +1,4 @@
-//! The document on a terminal.
+//! Renders a report as text for a terminal.
 
 use std::fmt;
 
@@ -35,8 +35,9 @@ fn is_shown(pair: &Pair<'_>) -> bool {
 const SHOWN: [f64; 2] = [50.0, 99.0];
 
 /// What all tables have in common.
-pub(super) const ABOUT: &str = "Figures are medians (lowest-highest). Ratios are heddle's by the peer's, taken pair by \
-     pair. A reference is a fixed figure that was not measured here.";
+pub(super) const ABOUT: &str = "\
+    Values are median (min-max). Ratios are heddle / baseline, computed per repeat. A reference is \
+    a fixed value that was not measured in this run.";
 
 #[cfg(test)]
 mod tests {
@@ -47,8 +48,8 @@ mod tests {
         let text = document().to_string();
         let line = |word: &str| text.lines().find(|line| line.contains(word)).unwrap();
         assert!(text.starts_with("heddle perf compare <script>\nheddle "), "{text}");
-        let (heading, bridge) = (line("peer's"), line("Linux bridge"));
-        assert_eq!(heading.find("peer "), bridge.find("Linux"), "{text}");
+        let (heading, bridge) = (line("baseline value"), line("Linux bridge"));
+        assert_eq!(heading.find("baseline "), bridge.find("Linux"), "{text}");
         assert!(bridge.contains("15.0 (14.0-16.0)") && bridge.contains("≥ 0.97×"), "{text}");
         assert!(bridge.contains("0.062 / 0.067 per Gbit"), "{text}");
         assert!(text.contains("half load, p99 ") && !text.contains("p99.9"), "{text}");

@@ -1,4 +1,5 @@
-//! A tester on its ports, from the first frame to a device that is given back.
+//! A tester together with its ports: opens the devices or the in-memory pipeline, runs plans, and
+//! releases the devices.
 
 use dataplane::device::xdp::Pins;
 use thiserror::Error;

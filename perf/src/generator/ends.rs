@@ -1,4 +1,4 @@
-//! The devices by which generated frames leave and arrive.
+//! Opens the devices on which the generator sends and receives, with AF_XDP or packet sockets.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ const FRAMES: u32 = 4096;
 /// For both ends, their transmit rings, and what is on its way in memory. Jumbo frames are in runs.
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * FRAMES as usize, runs: 512 };
 
-/// What frames are sent by.
+/// The I/O backend for sending.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum By {
     /// AF_XDP: each frame as it is.
@@ -30,7 +30,7 @@ pub enum By {
     PacketSocket,
 }
 
-/// A device and where it is.
+/// A device and its network namespace.
 #[derive(Clone, Copy, Debug)]
 pub struct Place<'a> {
     /// Its namespace.
@@ -39,7 +39,7 @@ pub struct Place<'a> {
     pub device: &'a str,
 }
 
-/// Why a device can't be used.
+/// Why a device cannot be used.
 #[derive(Debug, Error)]
 pub enum EndError {
     /// No packet memory.
@@ -62,7 +62,7 @@ pub enum EndError {
     Claim(#[from] ClaimError),
 }
 
-/// What holds the receiving device.
+/// Holds the receiving device and the UMEM while the tester runs.
 #[derive(Debug)]
 pub struct Ends {
     receiver: Option<(Netns, Claim)>,

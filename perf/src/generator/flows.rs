@@ -1,4 +1,4 @@
-//! Who talks to whom in a generated stream, and in which order.
+//! The flows of a generated stream: their addresses and ports, and the order in which they send.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use dataplane::ids::MacAddr;
 
 use crate::pipeline::traffic::Random;
 
-/// Consecutive stations: number `i` has the first one's addresses plus `i`.
+/// Consecutive hosts: host `i` has the first host's MAC and IP address plus `i`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stations {
     /// The first one's station address.
@@ -68,7 +68,7 @@ pub struct Flows {
 /// The lowest source port, and how many there are from there on.
 const PORTS: (u16, u32) = (1024, 64_512);
 
-/// The addresses of one packet.
+/// The addresses and source port of one packet.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Ends {
     /// Source and destination.
@@ -94,15 +94,15 @@ impl Flows {
     }
 }
 
-/// Choices that are drawn before the first packet and then repeated, so that any distribution
-/// costs a packet the same: a look at the next one.
+/// Random choices that are precomputed and then cycled, so that every distribution has the same
+/// cost per packet.
 #[derive(Clone, Debug)]
 pub(super) struct Draws {
     drawn: Vec<u32>,
     next: usize,
 }
 
-/// Choices before they are repeated, at least.
+/// Minimum number of precomputed choices.
 const DRAWS: usize = 1 << 16;
 
 impl Draws {

@@ -1,4 +1,4 @@
-//! Frames that are right but for what differs from flow to flow and from packet to packet.
+//! Frame templates for the generator. Only the per-flow and per-packet fields are filled in later.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,5 @@
-//! heddle's pipeline without devices: a worker of its own between the tester's two in-memory ports.
+//! Runs heddle's pipeline on a worker thread between two in-memory ports, so that the generator can
+//! measure it without devices.
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -33,7 +34,7 @@ const GEOMETRY: Geometry = Geometry { owners: 2, small: 8 * DEPTH, runs: 64 };
 /// Lines of the learned FDB.
 const FDB_LINES: usize = 1 << 16;
 
-/// A worker that bridges two in-memory ports with the product's walk. Dropping it ends it.
+/// A worker that bridges two in-memory ports with the production pipeline. It stops on drop.
 pub struct Inside {
     _handle: Handle<Switch>,
     _publication: Arc<Publication<Tables>>,

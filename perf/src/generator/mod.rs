@@ -1,8 +1,8 @@
-//! The packet generator and its sink.
+//! The packet generator and sink (`heddle perf gen`).
 //!
-//! A [`Stream`] makes frames without end, each with a [`Stamp`](stamp::Stamp) at its end; a [`Tester`] sends them
-//! by one port, when they are due, and judges what comes back by others. Ports are devices by AF_XDP
-//! ([`ends`]) or the in-memory ports of a pipeline of heddle's own ([`memory`]).
+//! A [`Stream`] produces an endless sequence of frames, each ending in a [`Stamp`](stamp::Stamp). A
+//! [`Tester`] sends them on one port on schedule, and verifies what arrives on the others. Ports
+//! are AF_XDP devices ([`ends`]) or the in-memory ports of a heddle pipeline ([`memory`]).
 
 mod bench;
 pub mod ends;

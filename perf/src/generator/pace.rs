@@ -1,4 +1,4 @@
-//! When generated frames are to leave.
+//! Rate control for the generator: schedules bursts of frames by the time-stamp counter.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ impl Rate {
     }
 }
 
-/// A plan of moments: frames leave in bursts of equal size, and bursts at equal distances.
+/// The send schedule: bursts of equal size at equal intervals.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     start: Instant,
@@ -77,7 +77,7 @@ impl Pace {
     }
 }
 
-/// A duration in clocks of the time-stamp counter.
+/// A duration in cycles of the time-stamp counter.
 pub(super) fn clocks(time: Duration) -> u64 {
     let clocks = time.as_secs_f64() * cpu::tsc_frequency() as f64;
     #[expect(

@@ -1,5 +1,5 @@
-//! The kernel's own generator (networking/pktgen.rst of the kernel's documentation): commands are lines
-//! that are written to files below `/proc/net/pktgen`.
+//! Drives the kernel's packet generator by writing commands to files under `/proc/net/pktgen`
+//! (networking/pktgen.rst in the kernel's documentation).
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -22,10 +22,10 @@ pub const ROOT: &str = "/proc/thread-self/net/pktgen";
 #[derive(Debug, Error)]
 pub enum KernelError {
     /// There is no such generator.
-    #[error("this kernel has no /proc/net/pktgen: its module `pktgen` is not there, or not loaded")]
+    #[error("this kernel has no /proc/net/pktgen: load the module `pktgen`")]
     NotThere,
     /// The generator is not made for this.
-    #[error("the kernel's generator can't do {0}: leave out `--engine kernel`")]
+    #[error("the kernel's pktgen does not support {0}: omit `--engine kernel`")]
     Unable(&'static str),
     /// It refuses a command.
     #[error("{}: `{command}`: {source}", path.display())]
@@ -103,12 +103,12 @@ fn command(path: &Path, line: &str) -> Result<(), KernelError> {
 fn commands(shape: &Shape, rate: Option<f64>, amount: Amount) -> Result<Vec<String>, KernelError> {
     let Shape { flows, transport, sizes, tags, tunnel, .. } = shape;
     let unable = |is: bool, what| if is { Err(KernelError::Unable(what)) } else { Ok(()) };
-    unable(*transport != Transport::Udp, "other protocols than UDP")?;
-    unable(sizes.len() != 1, "frames of several sizes")?;
+    unable(*transport != Transport::Udp, "protocols other than UDP")?;
+    unable(sizes.len() != 1, "multiple frame sizes")?;
     unable(tunnel.is_some(), "tunnels")?;
-    unable(tags.len() > 1, "several VLAN tags")?;
-    unable(matches!(flows.order, Order::Zipf(_)), "flows by Zipf's law")?;
-    unable(flows.sources.address.is_ipv6() && flows.count > 1, "several flows over IPv6")?;
+    unable(tags.len() > 1, "multiple VLAN tags")?;
+    unable(matches!(flows.order, Order::Zipf(_)), "Zipf-distributed flows")?;
+    unable(flows.sources.address.is_ipv6() && flows.count > 1, "multiple IPv6 flows")?;
     let count = if let Amount::Frames(count) = amount { count } else { 0 };
     let mut commands = vec![
         format!("count {count}"),
@@ -200,7 +200,7 @@ mod tests {
         File::create(root.path().join("pgctrl")).unwrap();
         let tcp = Shape { transport: Transport::Tcp, ..shape() };
         assert!(
-            run(root.path(), &tcp).unwrap_err().to_string().contains("other protocols than UDP")
+            run(root.path(), &tcp).unwrap_err().to_string().contains("protocols other than UDP")
         );
     }
 }

@@ -1,4 +1,4 @@
-//! A capture as a source of frames.
+//! Replays a packet capture as the generator's source, with its original timing.
 
 use std::io::Read;
 use std::ops::Range;
@@ -9,7 +9,7 @@ use thiserror::Error;
 
 use super::stamp::Instant;
 
-/// Bytes of frames that are kept in memory, at most: nothing is read while frames are sent.
+/// Maximum total size of the frames. They are loaded into memory so that sending does no file I/O.
 pub const MOST_BYTES: usize = 1 << 30;
 
 /// Why a capture can't be replayed.
@@ -19,10 +19,10 @@ pub enum BadCapture {
     #[error(transparent)]
     Capture(#[from] CaptureError),
     /// It is too long.
-    #[error("more than {} MiB of frames: cut it (`editcap -c`)", MOST_BYTES >> 20)]
+    #[error("the capture exceeds {} MiB: split it (`editcap -c`)", MOST_BYTES >> 20)]
     TooLarge,
     /// No device takes it.
-    #[error("frame {number} has {length} bytes: 65,535 are possible")]
+    #[error("frame {number} has {length} bytes: the maximum is 65,535")]
     Frame {
         /// Its number, counted from one.
         number: usize,
@@ -30,7 +30,7 @@ pub enum BadCapture {
         length: usize,
     },
     /// There is nothing to send.
-    #[error("no frames")]
+    #[error("the capture has no frames")]
     Empty,
 }
 

@@ -1,4 +1,4 @@
-//! A run for people, and as figures.
+//! Formats the result of a generator run as text and as report figures.
 
 use std::fmt;
 
@@ -59,10 +59,7 @@ impl fmt::Display for Run {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { intended, sent, seconds, missed, arrivals, conditions, .. } = self;
         let rate = *sent as f64 / seconds / 1e6;
-        writeln!(
-            f,
-            "sent {sent} of {intended} frames in {seconds:.3} s: {rate:.4} million per second"
-        )?;
+        writeln!(f, "sent {sent} of {intended} frames in {seconds:.3} s: {rate:.4} Mpps")?;
         let lost = self.lost();
         let share = lost as f64 * 100.0 / (*intended).max(1) as f64;
         writeln!(f, "received {}, lost {lost} ({share:.4} %)", arrivals.received)?;
@@ -70,8 +67,8 @@ impl fmt::Display for Run {
             (arrivals.reordered, "reordered"),
             (arrivals.duplicates, "duplicates"),
             (arrivals.corrupt, "corrupt"),
-            (arrivals.foreign, "frames of others"),
-            (*missed, "missed by the tester, which was late"),
+            (arrivals.foreign, "unrelated frames"),
+            (*missed, "missed because the tester fell behind"),
         ];
         for (count, what) in counts.into_iter().filter(|(count, _)| *count > 0) {
             writeln!(f, "  {count} {what}")?;
@@ -84,7 +81,7 @@ impl fmt::Display for Run {
         let gap = conditions.longest_gap_us;
         writeln!(
             f,
-            "the tester had {:.3} of its core, longest gap {gap:.0} µs{mark}",
+            "the tester had {:.3} of its core, longest stall {gap:.0} µs{mark}",
             conditions.share
         )
     }

@@ -1,4 +1,5 @@
-//! What became of generated frames: counted, put in order, checked, timed.
+//! The generator's sink: counts received frames, detects reordering, duplicates and corruption, and
+//! records latency.
 
 use dataplane::memory::Packet;
 use dataplane::offload::Checksum;
@@ -9,7 +10,7 @@ use serde::Serialize;
 
 use super::stamp::{Instant, Stamp};
 
-/// The longest latency that is told apart from longer ones, in clocks: some 15 seconds.
+/// Upper bound of the latency histogram, in cycles: about 15 seconds.
 const LONGEST: u64 = 1 << 35;
 
 /// What arrived.

@@ -1,7 +1,7 @@
-//! What a generated frame says of itself: the last 18 bytes, wherever the frame has been.
+//! The 18-byte trailer of a generated frame: run, flow, sequence number and send time.
 //!
-//! At the end nothing moves it: headers may be added, taken off and changed in front. The smallest
-//! Ethernet frame with a UDP datagram over IPv4 has just this much room, so nothing is padded.
+//! It is at the end so that adding, removing or rewriting headers does not move it. It exactly
+//! fills the payload of a minimum-size UDP/IPv4 Ethernet frame, so no frame is padded.
 
 use dataplane::cpu;
 use dataplane::wire::checksum::Sum;

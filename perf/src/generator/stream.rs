@@ -1,4 +1,4 @@
-//! The frames of a generated stream, without end and always the same for one seed.
+//! Generates the frames of a stream: an endless sequence that is deterministic for a given seed.
 
 use std::net::IpAddr;
 
@@ -15,10 +15,10 @@ use super::stamp::{Instant, Stamp};
 use crate::headers::{at, length};
 use crate::pipeline::traffic::Random;
 
-/// Segments that the kernel cuts a datagram into, at most (`UDP_MAX_SEGMENTS`, `linux/udp.h`).
+/// Maximum number of segments in a UDP GSO packet (`UDP_MAX_SEGMENTS`, `linux/udp.h`).
 const MOST_SEGMENTS: u32 = 64;
 
-/// What a stream consists of.
+/// The description of a stream.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Shape {
     /// Who talks to whom.
@@ -36,12 +36,13 @@ pub struct Shape {
     pub seed: u64,
 }
 
-/// Why a shape can't be made.
+/// Why a stream description is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum BadShape {
     /// There is no room for headers and stamp.
     #[error(
-        "frames of {size} bytes are too short: these headers and what tells frames apart take {least}"
+        "frames of {size} bytes are too short: the headers and the generator's trailer need \
+         {least}"
     )]
     TooShort {
         /// What was asked for.
@@ -59,7 +60,7 @@ pub enum BadShape {
     #[error("no flows")]
     NoFlows,
     /// Source and destination are of different families.
-    #[error("{0} and {1} are of different families")]
+    #[error("{0} and {1} are of different address families")]
     Families(IpAddr, IpAddr),
 }
 

@@ -1,5 +1,5 @@
-//! One thread that sends and receives: no frame waits for another thread to be looked at, and both
-//! ends read one clock.
+//! The generator's send and receive loop. One thread does both, so no frame waits for another
+//! thread and both ends use the same clock.
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ const BATCH: usize = 64;
 /// The tester's frames are of no port.
 const PORT: PortId = PortId(0);
 
-/// How long after the last frame arrivals are waited for (RFC 2544, 23 says two seconds, for devices that
-/// may hold frames so long).
+/// How long to wait for frames after the last arrival. RFC 2544, section 23 specifies two seconds,
+/// for devices that buffer that long.
 const SETTLE: Duration = Duration::from_millis(50);
 
 /// What is sent.
@@ -78,7 +78,7 @@ pub struct Run {
     pub conditions: Conditions,
 }
 
-/// What a tester works with.
+/// The packet memory and ports of a tester.
 pub struct Wiring {
     /// Memory for its frames.
     pub pool: Pool,

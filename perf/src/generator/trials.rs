@@ -1,4 +1,5 @@
-//! The trials of a search for throughput: a plan for each load, and again where the loss was the machine's.
+//! Runs the trials of a throughput search on the generator, and retries those whose loss may be due
+//! to scheduling noise.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
@@ -24,14 +25,14 @@ pub struct Trials<'a> {
     pub conditions: Option<Conditions>,
 }
 
-/// How often a trial is made again whose loss may have been the machine's.
+/// Retries of a trial whose loss may be due to scheduling noise.
 const AGAIN: usize = 3;
 
 /// Frames that come at once after the tester was kept from sending, and that nobody has to bear: half of what a queue of
 /// heddle's holds.
 const BACKLOG: f64 = 512.0;
 
-/// Bursts that are tried, at most.
+/// The largest burst that is tried.
 const MOST_BURST: u64 = 1 << 16;
 
 impl Trials<'_> {
@@ -84,7 +85,7 @@ impl Device for Trials<'_> {
     }
 }
 
-/// Whether a loss may have been the machine's: somebody was kept from working.
+/// Whether a loss may be due to the tester or the worker being descheduled.
 fn is_excused(run: &Run, load: f64) -> bool {
     let backlog = run.conditions.longest_gap_us / 1e6 * load;
     !run.conditions.undisturbed() || backlog > BACKLOG

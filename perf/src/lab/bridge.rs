@@ -1,4 +1,5 @@
-//! The peer for comparisons: containers on the kernel's own bridge, as container engines do it.
+//! Connects containers to a Linux bridge with veth pairs, as container engines do. It is the
+//! baseline on one host, and the underlay between several.
 
 use dataplane::device::netlink::{self, Netlink};
 use ipnet::IpNet;
@@ -72,7 +73,7 @@ pub(super) fn plug(
     Ok(())
 }
 
-/// Has these members of a bridge be on one of their own, and all others on the first.
+/// Moves these members to a second bridge, and all others to the first.
 pub(super) fn part(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
     if netlink.link(OTHER)?.is_none() {
         netlink.add_bridge(OTHER)?;

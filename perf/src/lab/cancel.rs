@@ -1,4 +1,4 @@
-//! The flag that ends a lab early, so that Ctrl-C leaves nothing behind.
+//! The cancellation flag of a lab, which lets Ctrl-C stop it and clean up.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::Error;
 
-/// How long any wait of the lab goes without looking at the flag.
+/// The longest time that any wait in the lab goes without checking the flag.
 pub const LOOK: Duration = Duration::from_millis(50);
 
 /// A wish to end, shared between a signal handler and everything that waits. It is never

@@ -1,4 +1,4 @@
-//! The checks of a scenario in the making, and comparisons by turns.
+//! Runs and records the checks of a scenario, including interleaved comparisons with a baseline.
 
 use std::time::Duration;
 
@@ -103,7 +103,7 @@ impl Checks {
         });
         match both.into_iter().sum::<Result<u64, Error>>() {
             Ok(0) => Ok(Row::plain(check, true, "")),
-            Ok(errors) => Ok(Row::plain(check, false, format!("{errors} wrong checksums"))),
+            Ok(errors) => Ok(Row::plain(check, false, format!("{errors} checksum errors"))),
             Err(error) => failed(check, error),
         }
     }
@@ -203,7 +203,7 @@ impl Series {
     fn note(&self, peer: &Self) -> String {
         match (self.retransmissions(), peer.retransmissions()) {
             (0, 0) => String::new(),
-            (ours, theirs) => format!("{ours} / {theirs} segments sent again"),
+            (ours, theirs) => format!("{ours} / {theirs} retransmissions"),
         }
     }
 }

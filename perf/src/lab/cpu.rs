@@ -1,4 +1,4 @@
-//! CPU accounting around a measurement: what the whole machine and one process spent.
+//! CPU accounting around a measurement, for the whole machine and for one process.
 
 use std::fs;
 use std::time::Duration;

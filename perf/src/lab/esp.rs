@@ -1,4 +1,5 @@
-//! ESP by the kernel (RFC 4303, with AES-GCM as in RFC 4106) around the VXLAN of its hosts.
+//! Configures kernel ESP (RFC 4303, with AES-GCM per RFC 4106) around kernel VXLAN, as the baseline
+//! for encryption.
 
 use std::net::IpAddr;
 use std::process::Command;

@@ -1,5 +1,5 @@
-//! Small packets from one AF_XDP port to another: through heddle's whole pipeline, and through a
-//! forwarder that has none, by veths that are made alike.
+//! The small-packet check of scenario `ports`: AF_XDP to AF_XDP through heddle's pipeline and
+//! through a bare forwarder, on identically configured veths.
 
 use std::path::Path;
 use std::thread;
@@ -15,7 +15,7 @@ use crate::generator::{By, Run};
 use crate::peers::{BareForwarder, Connection, Heddle, Peer, Site, Wire};
 use crate::pipeline::measure;
 
-const CHECK: &str = "64 B packets, af_xdp to af_xdp, beside a bare forwarder";
+const CHECK: &str = "64 B packets, af_xdp to af_xdp, vs. a bare forwarder";
 const REPEATS: usize = 5;
 const TIME: Duration = Duration::from_millis(350);
 
@@ -48,7 +48,7 @@ pub(super) fn compare(lab: &Lab, heddle: &Path, checks: &mut Checks) -> Result<S
     Ok(Standing::new(&fast.containers, vec![ours.switch]))
 }
 
-/// Who is measured.
+/// One of the two systems under test.
 struct Contender<'a> {
     wire: Wire,
     connection: &'a mut dyn Connection,
@@ -92,12 +92,12 @@ fn note(both: [&[Run]; 2]) -> String {
     let kept_up = both.iter().copied().flatten().any(|run| run.lost() * 50 < run.intended);
     let disturbed = both.iter().copied().flatten().any(|run| !run.conditions.undisturbed());
     format!(
-        "offered {:.2} / {:.2} Mpps, share {:.3} / {:.3}{}{}",
+        "offered {:.2} / {:.2} Mpps, CPU share {:.3} / {:.3}{}{}",
         offered[0],
         offered[1],
         shares[0],
         shares[1],
         if disturbed { ", DISTURBED" } else { "" },
-        if kept_up { ", bound by the generator" } else { "" },
+        if kept_up { ", limited by the generator" } else { "" },
     )
 }

@@ -1,8 +1,9 @@
-//! The guard of everything that a lab makes, and containers as network namespaces.
+//! Creates containers as network namespaces, and removes everything a lab created when it is
+//! dropped.
 //!
-//! Names say whose they are: `hdl-PID-START-NUMBER-NAME`, with pid and start time of the
-//! process that made them. So a lab can remove at its start what a killed one left behind, and
-//! never touches what belongs to one that is alive.
+//! Names have the form `hdl-PID-START-NUMBER-NAME`, with the pid and start time of the owning
+//! process. A new lab can therefore remove the leftovers of a killed one without touching a running
+//! one.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,4 @@
-//! Keys for what the hosts of a lab send each other, in files as users have them.
+//! Generates key files and `[[sa]]` tables for static security associations between lab hosts.
 
 use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};

@@ -1,9 +1,9 @@
-//! The lab: hosts and containers as network namespaces of this machine, a heddle in each host,
-//! real traffic by the namespaces' own kernels, and the kernel's bridge beside it to compare.
+//! The lab: hosts and containers as network namespaces on one machine, with a heddle per host, real
+//! kernel traffic, and a Linux bridge as the baseline.
 //!
-//! [`run`] is `heddle lab`. The pieces serve `heddle perf compare` and the end-to-end tests:
-//! [`host`] makes containers and cleans up, [`bridge`] connects them by the kernel, [`switch`]
-//! by heddle, [`traffic`] talks, [`cpu`] says what it cost.
+//! [`run`] implements `heddle lab`. `heddle perf compare` and the end-to-end tests use the parts:
+//! [`host`] creates and removes containers, [`bridge`] and [`switch`] connect them through the
+//! kernel or heddle, [`traffic`] sends traffic, and [`cpu`] measures its cost.
 
 pub mod bridge;
 pub mod cancel;
@@ -57,7 +57,7 @@ pub use report::Report;
 #[derive(Debug, Error)]
 pub enum Error {
     /// Namespaces and devices need root.
-    #[error("the lab makes network namespaces and devices: run it as root")]
+    #[error("the lab creates network namespaces and devices: run it as root")]
     NeedsRoot,
     /// `/proc` can't be read.
     #[error("/proc is not mounted")]
@@ -96,7 +96,7 @@ pub enum Error {
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),
     /// heddle does not say what it is asked.
-    #[error("`heddle show` said: {0}")]
+    #[error("unexpected response from heddle: {0}")]
     Shown(String),
     /// A file of the lab failed.
     #[error("cannot {operation} {}: {source}", path.display())]
@@ -115,7 +115,7 @@ pub enum Error {
     #[error(transparent)]
     Generator(#[from] BenchError),
     /// A search for throughput has found no bounds.
-    #[error("no throughput was found: {0}")]
+    #[error("throughput search failed: {0}")]
     Search(String),
     /// Frames can't be made.
     #[error(transparent)]
@@ -129,7 +129,7 @@ pub enum Error {
         said: String,
     },
     /// A container's device did not come up.
-    #[error("{device} in container {container} lets no packets through after {within:?}")]
+    #[error("device {device} in container {container} is not running after {within:?}")]
     NotRunning {
         /// The container's name.
         container: String,
@@ -139,7 +139,7 @@ pub enum Error {
         within: Duration,
     },
     /// Hosts do not reach each other.
-    #[error("host {host} gets no answer from {address} after {within:?}")]
+    #[error("host {host} got no reply from {address} within {within:?}")]
     Unreachable {
         /// The host's name.
         host: String,
@@ -149,7 +149,7 @@ pub enum Error {
         within: Duration,
     },
     /// heddle ended by itself.
-    #[error("heddle ended with {status}; its log ends with:\n{log}")]
+    #[error("heddle exited with {status}; its log ends with:\n{log}")]
     Ended {
         /// How it ended.
         status: ExitStatus,
@@ -267,7 +267,8 @@ pub fn run(
     Ok(report)
 }
 
-/// What a scenario leaves running: the namespaces go with the lab.
+/// The containers and heddle processes that a scenario leaves running. The namespaces are removed
+/// with the lab.
 #[derive(Debug)]
 pub struct Standing {
     containers: Vec<report::Kept>,

@@ -1,4 +1,4 @@
-//! The networks of a scenario, their addresses, and the configuration that a user would write.
+//! The networks of a scenario: their addresses and their heddle configuration.
 
 use std::fmt::Write;
 use std::net::IpAddr;

@@ -1,9 +1,9 @@
-//! Several hosts on an underlay, with containers on one overlay network: what scenario `overlay`
-//! and the end-to-end tests stand on.
+//! A topology of several hosts on an underlay, with containers on one overlay network. Used by the
+//! multi-host scenarios and the end-to-end tests.
 //!
-//! A host is heddle's, or the kernel's ([`vxlan`]). The hosts are called `host-1`, `host-2`, the
-//! containers `web-1`, `web-2`, wherever they are: members of the network are counted from zero,
-//! over all hosts, and their addresses follow from their number.
+//! A host runs either heddle or kernel VXLAN ([`vxlan`]). Hosts are named `host-1`, `host-2`, and
+//! containers `web-1`, `web-2`. Containers are indexed from zero across all hosts, and their
+//! addresses derive from the index.
 
 mod configuration;
 
@@ -91,7 +91,7 @@ pub enum Encryption {
     Given,
 }
 
-/// Who carries the network on a host.
+/// What implements the overlay on a host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum By {
     /// heddle.

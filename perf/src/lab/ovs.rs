@@ -1,4 +1,5 @@
-//! Open vSwitch with its own database, in a namespace: its userspace datapath, as a peer.
+//! Runs Open vSwitch with its userspace datapath and a private database in a namespace, as a
+//! baseline.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +18,7 @@ use super::process::Identity;
 /// What the Debian package `openvswitch-switch` brings.
 pub const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
 
-/// How long its daemons may take to be there.
+/// Time allowed for its daemons to start.
 const PATIENCE: Duration = Duration::from_secs(10);
 
 /// A bridge of Open vSwitch's, in its userspace datapath. It takes super-packets whole. It ends with

@@ -1,4 +1,4 @@
-//! What `/proc` says about processes: who they are, and what they cost.
+//! Process identity, CPU time and memory use from `/proc`, and a helper that runs a command.
 
 use std::fs;
 use std::path::PathBuf;

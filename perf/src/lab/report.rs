@@ -1,4 +1,4 @@
-//! What a lab found out: rows for people (aligned text) and for programs (serde).
+//! The report of `heddle lab`: one row per check, as aligned text or JSON.
 
 use std::fmt;
 use std::fs;
@@ -39,7 +39,7 @@ pub struct Kept {
     pub netns: String,
 }
 
-/// The machine, as far as it matters to figures.
+/// The properties of the machine that affect measurements.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Machine {
@@ -47,7 +47,7 @@ pub struct Machine {
     pub kernel: String,
     /// Cores that this process may use.
     pub cores: usize,
-    /// The load average of the last minute, before measuring began: others disturb figures.
+    /// The one-minute load average before the run. Other load disturbs measurements.
     pub load: Option<f64>,
 }
 
@@ -185,7 +185,7 @@ impl fmt::Display for Figure {
 
 const COLUMNS: usize = 8;
 const HEADINGS: [&str; COLUMNS] =
-    ["check", "result", "heddle", "peer", "unit", "ratio", "CPU s/Gbit", "note"];
+    ["check", "result", "heddle", "baseline", "unit", "ratio", "CPU s/Gbit", "note"];
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -201,8 +201,8 @@ impl fmt::Display for Report {
         )?;
         writeln!(
             f,
-            "Figures are medians (lowest-highest); ratios are taken pair by pair; a / b is heddle / peer. The \
-             peer is {} where the check names no other.",
+            "Values are median (min-max); ratios are computed per repeat; a / b is heddle / \
+             baseline. Baseline, unless the check names another: {}.",
             self.peer
         )?;
         for Kept { container, netns } in &self.kept {

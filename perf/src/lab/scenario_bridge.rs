@@ -1,5 +1,5 @@
-//! Scenario `bridge`: two networks on one host, two containers on each, and the same traffic
-//! over a Linux bridge beside it, interleaved with heddle's.
+//! Scenario `bridge`: two networks on one host with two containers each. The same traffic runs over
+//! a Linux bridge, interleaved, as the baseline.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -129,13 +129,13 @@ impl Bridge {
         let entry = table.lines().find(|line| line.split(' ').next() == Some(&address));
         let found = entry.and_then(|line| line.split_whitespace().nth(3)).unwrap_or("nothing");
         let note = format!("{address} is at {found}");
-        self.note(Row::plain("ARP finds the neighbour", found == expected, note))
+        self.note(Row::plain("ARP resolves the neighbour", found == expected, note))
     }
 
     /// That TCP delivers every byte right.
     fn contents(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILIES.iter().enumerate() {
-            let check = format!("TCP {name} contents intact, both ways");
+            let check = format!("TCP {name} data intact, both directions");
             let row = self.checks.contents(check, 3, &pair(&self.topology.web, family))?;
             self.note(row)?;
         }
@@ -167,7 +167,7 @@ impl Bridge {
     /// That there is no way from one network into the other.
     fn isolation(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILIES.iter().enumerate() {
-            let check = format!("web and db don't see each other, {name}");
+            let check = format!("web and db are isolated, {name}");
             self.checks.begin(&check);
             let (web, db) = (&self.topology.web[0], &self.topology.db[0]);
             let address = DB.hosts_of(0)[family];
@@ -180,7 +180,7 @@ impl Bridge {
                 Ok(tcp::reaches(pair, ISOLATION_TIME)? || answered > 0)
             };
             let row = match connected(&there).and_then(|one| Ok((one, connected(&back)?))) {
-                Ok((false, false)) => Row::plain(check, true, "no connection, no echo"),
+                Ok((false, false)) => Row::plain(check, true, "no TCP connection, no ping reply"),
                 Ok(_) => Row::plain(check, false, "a packet got through"),
                 Err(error) => failed(check, error)?,
             };

@@ -1,5 +1,6 @@
-//! Scenario `cluster`: five hosts become one network by a token, three of them as managers. What is made on one is used
-//! on all, and clients ask all the time, while hosts die and come back, and the wire between them parts.
+//! Scenario `cluster`: five hosts, three of them managers, join a cluster with a token. Objects
+//! created on one host are used on all, and clients send requests throughout host failures,
+//! restarts and a network partition.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -18,8 +19,8 @@ use super::traffic::ping::until_answered;
 use super::underlay::{self, Underlay, Wire};
 use super::{Error, Options, Standing, network, shown};
 
-/// There are no figures beside a peer's.
-const PEER: &str = "nobody";
+/// This scenario has no baseline.
+const PEER: &str = "none";
 
 const HOSTS: usize = 5;
 const MANAGERS: usize = 3;
@@ -33,13 +34,13 @@ const PORT: u16 = 80;
 /// The API's HTTP status for a request that the managers did not answer.
 const SERVICE_UNAVAILABLE: u16 = 503;
 
-/// Each client asks so often.
+/// Time between the requests of each client.
 const PACE: Duration = Duration::from_millis(10);
-/// How long everything is to go well after a change: longer than a client waits for nothing.
+/// How long no request may fail after a change. Longer than the client timeout.
 const CALM: Duration = Duration::from_millis(1200);
-/// How long it may take until it does.
+/// Time allowed until requests stop failing.
 const SETTLING: Duration = Duration::from_secs(10);
-/// How long anything may take.
+/// Time allowed for any step.
 const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK: Duration = Duration::from_millis(5);
 
@@ -140,7 +141,9 @@ impl<'l> Cluster<'l> {
         while !is_so(self)? {
             self.checks.cancel.check()?;
             if begun.elapsed() > PATIENCE {
-                return Err(Error::Unavailable(format!("{what}: not within {PATIENCE:?}")));
+                return Err(Error::Unavailable(format!(
+                    "timed out after {PATIENCE:?} waiting until {what}"
+                )));
             }
             thread::sleep(LOOK);
         }
@@ -163,7 +166,7 @@ impl<'l> Cluster<'l> {
     }
 
     fn gather(&mut self) -> Result<(), Error> {
-        self.check("five hosts join by a token, three as managers", |this| {
+        self.check("five hosts join with a token, three as managers", |this| {
             this.run(0, &["cluster", "init"])?;
             let manager = Underlay::default().address(0).to_string();
             for host in 1..HOSTS {
@@ -171,8 +174,8 @@ impl<'l> Cluster<'l> {
                 let token = this.run(0, &["cluster", "token", role])?;
                 this.run(host, &["cluster", "join", &token, &manager])?;
             }
-            let took = this.wait("all hosts decide and know each other", Self::is_whole)?;
-            Ok((true, format!("all know each other after {} ms", took.as_millis())))
+            let took = this.wait("all hosts see five members and three voters", Self::is_whole)?;
+            Ok((true, format!("membership converged after {} ms", took.as_millis())))
         })
     }
 
@@ -227,28 +230,28 @@ impl<'l> Cluster<'l> {
     }
 
     fn connect(&mut self) -> Result<(), Error> {
-        self.check("a network made on one host is used on all", |this| {
+        self.check("a network created on one host is usable on all", |this| {
             let keys = ["network", "create", NETWORK, "--driver", "overlay", "--encrypted"];
             this.run(0, &keys)?;
             let mut times = Vec::new();
             for host in 0..HOSTS {
                 let is_known =
                     |this: &Self| Ok(this.run(host, &["network", "ls"])?.contains(NETWORK));
-                this.wait("the host knows it", is_known)?;
+                this.wait("the host lists the network", is_known)?;
                 let new = this.plug(host)?;
                 if new > 0 {
                     times.push(this.reach(0, new)?);
                 }
             }
             let slowest = times.iter().max().map_or(0, Duration::as_millis);
-            Ok((true, format!("first packet at most {slowest} ms after a container was made")))
+            Ok((true, format!("first packet at most {slowest} ms after a container was created")))
         })?;
-        self.check("a container that comes later is reached from another host", |this| {
+        self.check("a container added later is reachable from another host", |this| {
             let new = this.plug(3)?;
             let took = this.reach(4, new)?;
             Ok((true, format!("first packet after {} ms", took.as_millis())))
         })?;
-        self.check("hosts measure that themselves", |this| {
+        self.check("hosts report their convergence time", |this| {
             let shown = |this: &Self, key: &str| -> Result<u64, Error> {
                 let shown =
                     shown::topic(&this.heddle, &network::api(this.lab, &this.hosts[0]), "cluster")?;
@@ -256,11 +259,12 @@ impl<'l> Cluster<'l> {
             };
             // The first host has been there for all but its own.
             let others = this.containers.len() as u64 - 1;
-            this.wait("every container is greeted", |this| Ok(shown(this, "changes")? == others))?;
+            this.wait("every container has been probed", |this| {
+                Ok(shown(this, "changes")? == others)
+            })?;
             let [median, slowest] =
                 [shown(this, "median_us")?, shown(this, "slowest_us")?].map(Duration::from_micros);
-            let note =
-                format!("from creation to a first packet {median:.1?}, at most {slowest:.1?}");
+            let note = format!("creation to first packet: median {median:.1?}, max {slowest:.1?}");
             Ok((shown(this, "unreached")? == 0, note))
         })
     }
@@ -279,7 +283,7 @@ impl<'l> Cluster<'l> {
     }
 
     fn serve(&mut self) -> Result<(), Error> {
-        self.check("a service made on one host answers on all", |this| {
+        self.check("a service created on one host is reachable on all", |this| {
             let mut words =
                 vec!["service", "create", SERVICE, "--network", NETWORK, "--port", "80"];
             words.extend(["--health", "tcp,interval=200ms,timeout=200ms,fall=2"]);
@@ -290,7 +294,7 @@ impl<'l> Cluster<'l> {
             }
             this.run(1, &words)?;
             let has_it = |this: &Self| Ok(this.run(0, &["service", "inspect", SERVICE]).is_ok());
-            this.wait("the first host has it", has_it)?;
+            this.wait("the first host lists the service", has_it)?;
             let crowd = this.clients(&[0, 1, 2, 3, 4])?;
             let took = this.wait("every client is served by all backends", |_| {
                 Ok(crowd.iter().all(|client| client.outcome().served.len() == HOSTS))
@@ -340,7 +344,7 @@ impl<'l> Cluster<'l> {
 
     fn lose_manager(&mut self) -> Result<(), Error> {
         self.check("the first manager is killed", |this| this.cost(|this| this.kill(0)))?;
-        self.check("another network is made without it", |this| {
+        self.check("a network is created while that manager is down", |this| {
             let begun = Instant::now();
             this.run(4, &["network", "create", "other", "--driver", "overlay"])?;
             Ok((true, format!("after {} ms", begun.elapsed().as_millis())))
@@ -349,7 +353,7 @@ impl<'l> Cluster<'l> {
     }
 
     fn revive(&mut self, host: usize) -> Result<(), Error> {
-        self.check("it starts again, and its containers are reached", |this| {
+        self.check("the host restarts, and its containers are reachable", |this| {
             this.launch(host)?;
             let took = this.reach(STEADY[0], host)?;
             Ok((true, format!("after {} ms", took.as_millis())))
@@ -363,19 +367,24 @@ impl<'l> Cluster<'l> {
 
     fn part(&mut self) -> Result<(), Error> {
         let [manager, worker] = MINORITY;
-        self.check("the wire parts: a manager and a worker on one side", |this| {
+        self.check("network partition: a manager and a worker are isolated", |this| {
             let cost = this.cost(|this| this.wire.part(&MINORITY))?;
             this.reach(manager, worker)?;
             this.reach(0, 1)?;
             Ok(cost)
         })?;
-        self.check("a container starts on that side, and is reached there", |this| {
-            let new = this.plug(worker)?;
-            let took = this.reach(manager, new)?;
-            Ok((true, format!("first packet after {} ms", took.as_millis())))
-        })?;
-        self.check("that manager decides nothing, and says so", |this| {
-            this.wait("its status shows no majority", |this| this.lacks_majority(manager))?;
+        self.check(
+            "a container starts in the minority partition, and is reachable there",
+            |this| {
+                let new = this.plug(worker)?;
+                let took = this.reach(manager, new)?;
+                Ok((true, format!("first packet after {} ms", took.as_millis())))
+            },
+        )?;
+        self.check("the isolated manager rejects changes without a quorum", |this| {
+            this.wait("the isolated manager reports no quorum", |this| {
+                this.lacks_majority(manager)
+            })?;
             // The message names the last manager that was tried, so only the status code is stable.
             let network = json!({ "name": "third", "driver": "overlay" });
             let api = network::api(this.lab, &this.hosts[manager]);
@@ -383,14 +392,14 @@ impl<'l> Cluster<'l> {
             let message = body["error"].as_str().unwrap_or_default();
             Ok((status == SERVICE_UNAVAILABLE, format!("status {status}: {message}")))
         })?;
-        self.check("the wire is whole again", |this| {
+        self.check("the partition heals", |this| {
             this.wire.part(&[])?;
             let both = [this.reach(0, manager)?, this.reach(this.containers.len() - 1, 1)?];
             let slowest = both.iter().max().map_or(0, Duration::as_millis);
             this.run(worker, &["network", "create", "fourth", "--driver", "overlay"])?;
             Ok((true, format!("containers reach each other after {slowest} ms")))
         })?;
-        self.check("clients have asked all the time", |this| {
+        self.check("clients were served throughout", |this| {
             let (is_calm, _) = this.cost(|_| Ok(()))?;
             let [sent, failed] = this.requests();
             Ok((is_calm && failed < sent / 10, format!("{failed} of {sent} requests failed")))

@@ -1,6 +1,6 @@
-//! Scenario `overlay`: a network of two hosts, a heddle on each, containers on both, over IPv4 and
-//! over IPv6; a heddle and a host of the kernel's that have to understand each other; and TCP
-//! beside two hosts of the kernel's, interleaved with heddle's.
+//! Scenario `overlay`: an overlay network of two heddle hosts over IPv4 and IPv6 underlays,
+//! interoperation with kernel VXLAN, and TCP throughput against two kernel VXLAN hosts,
+//! interleaved.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -109,9 +109,12 @@ impl Overlay<'_> {
         let is_driven = |mode: &str| ["udp", "af_xdp"].iter().any(|known| mode.starts_with(known));
         let passed = is_driven(&one) && is_driven(&other);
         let mode = if one == other { one } else { format!("{one}; {other}") };
-        let wire =
-            if self.options.plain_underlay { "a veth as it is" } else { "cuts and sums as a wire" };
-        let check = format!("over {}: the underlay", name_of(pairs.family));
+        let wire = if self.options.plain_underlay {
+            "veth with offloads"
+        } else {
+            "veth without offloads"
+        };
+        let check = format!("over {}: underlay I/O mode", name_of(pairs.family));
         let mtu = pairs.heddle.plan().underlay.mtu;
         self.note(
             Row::plain(check, passed, format!("{mode}; {wire}, mtu {mtu}")),
@@ -128,7 +131,7 @@ impl Overlay<'_> {
             let link = pairs.heddle.container(member).netlink(|netlink| netlink.link(DEVICE))?;
             found.push(link.map_or(0, |link| link.mtu));
         }
-        let check = format!("over {}: containers have an mtu of {expected}", name_of(pairs.family));
+        let check = format!("over {}: container MTU is {expected}", name_of(pairs.family));
         let passed = found.iter().all(|mtu| *mtu == expected);
         let note = if passed { String::new() } else { format!("{found:?}") };
         self.note(Row::plain(check, passed, note), &mut pairs.heddle)
@@ -136,8 +139,7 @@ impl Overlay<'_> {
 
     /// That nobody asks across the wire for an address that the own host knows.
     fn suppression(&mut self, pairs: &mut Pairs) -> Result<(), Error> {
-        let check =
-            format!("over {}: ARP and ND are answered at the source", name_of(pairs.family));
+        let check = format!("over {}: ARP and ND are answered locally", name_of(pairs.family));
         let listener = Listener::open(pairs.heddle.host(1).netns()).map_err(Error::from)?;
         for family in Family::BOTH {
             let row =
@@ -154,7 +156,7 @@ impl Overlay<'_> {
         };
         let asked = inner.iter().filter(asks).count();
         let passed = asked == 0 && !inner.is_empty();
-        let note = format!("{asked} of {} frames on the wire ask", inner.len());
+        let note = format!("{asked} of {} underlay frames are ARP or ND requests", inner.len());
         self.note(Row::plain(check, passed, note), &mut pairs.heddle)
     }
 
@@ -179,7 +181,7 @@ impl Overlay<'_> {
         let mtu = topology.plan().underlay.inner_mtu();
         for ((family, name), headers) in Family::BOTH.into_iter().zip(FAMILIES).zip(ECHO_HEADERS) {
             let bytes = usize::try_from(mtu - headers).unwrap_or_default();
-            for (from, to, way) in [(0, 1, "there"), (1, 0, "back")] {
+            for (from, to, way) in [(0, 1, "forward"), (1, 0, "reverse")] {
                 let check = format!("{what}: ping {name} of {mtu} bytes, {way}");
                 let theirs = peer.map(|peer| peer.pair(from, to, family));
                 let ours = topology.pair(from, to, family);
@@ -200,7 +202,7 @@ impl Overlay<'_> {
         for (family, name) in Family::BOTH.into_iter().zip(FAMILIES) {
             for &streams in streams {
                 let check = format!(
-                    "{what}: TCP {name}, {}, contents intact, both ways",
+                    "{what}: TCP {name}, {}, data intact, both directions",
                     streams_text(streams)
                 );
                 let row = self.checks.contents(check, streams, &topology.pair(0, 1, family))?;

@@ -1,6 +1,5 @@
-//! Scenario `ports`: a network for every kind of port, TCP between its two containers by heddle
-//! and, from the same namespaces, by a Linux bridge; and small packets from one AF_XDP port to
-//! another, beside a forwarder without a pipeline.
+//! Scenario `ports`: one network per kind of port, with TCP through heddle and through a Linux
+//! bridge between the same namespaces, and small AF_XDP packets against a bare forwarder.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -134,14 +133,14 @@ impl Ports {
             let is = |kind: Kind, mode: &str| mode.starts_with(kind.mode());
             let passed = is(network.kinds[0], &one) && is(network.kinds[1], &other);
             let note = if one == other { one } else { format!("{one}; {other}") };
-            let row = Row::plain(format!("{}: the mode in use", network.name), passed, note);
+            let row = Row::plain(format!("{}: I/O mode", network.name), passed, note);
             self.checks.note(row, [&mut self.topology.switch])?;
         }
         Ok(())
     }
 
     fn contents(&mut self, index: usize, network: &Network) -> Result<(), Error> {
-        let check = format!("{}: TCP v4 contents intact, both ways", network.name);
+        let check = format!("{}: TCP v4 data intact, both directions", network.name);
         let [heddle, _] = self.topology.sides(index, 0);
         let row = self.checks.contents(check, 3, &heddle)?;
         self.checks.note(row, [&mut self.topology.switch])

@@ -1,5 +1,5 @@
-//! Scenario `secure`: two hosts with an encrypted network and one in clear, and somebody on the wire between
-//! them who reads, repeats and forges.
+//! Scenario `secure`: two hosts with one encrypted and one unencrypted network, and an on-path
+//! attacker that captures, replays and forges packets.
 
 use std::net::IpAddr;
 use std::thread;
@@ -19,11 +19,11 @@ use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
 use super::{Error, Options, Standing, shown};
 
-const PEER: &str = "a network in clear between the same hosts";
+const PEER: &str = "an unencrypted network between the same hosts";
 
 const REPEATS: usize = 5;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(250);
-/// How long the hosts may take for keys, and frames on their way.
+/// Time allowed for the key exchange, and for injected frames to be counted.
 const PATIENCE: Duration = Duration::from_secs(5);
 /// Frames of each kind that somebody else sends.
 const FORGED: usize = 67;
@@ -88,8 +88,8 @@ impl Secure<'_> {
                 None => thread::sleep(Duration::from_millis(5)),
             }
         };
-        let check = "the hosts agree on keys".to_owned();
-        let note = cipher.as_deref().unwrap_or("they have none").to_owned();
+        let check = "the hosts negotiate keys".to_owned();
+        let note = cipher.as_deref().unwrap_or("no keys were negotiated").to_owned();
         self.note(Row::plain(check, cipher.is_some(), note))
     }
 
@@ -99,7 +99,7 @@ impl Secure<'_> {
             let [ours, clear] = self.sides(family);
             let row = self.checks.ping(format!("ping {name}"), 56, &ours, Some(&clear))?;
             self.note(row)?;
-            let check = format!("TCP {name}, 8 streams, contents intact, both ways");
+            let check = format!("TCP {name}, 8 streams, data intact, both directions");
             let row = self.checks.contents(check, 8, &self.topology.pair(0, 1, family))?;
             self.note(row)?;
         }
@@ -113,8 +113,9 @@ impl Secure<'_> {
     /// What somebody on the wire can do.
     fn wire(&mut self) -> Result<(), Error> {
         let middle = self.topology.wire().middle();
-        let middle =
-            middle.ok_or_else(|| Error::Unavailable("nobody is on the wire".to_owned()))?;
+        let middle = middle.ok_or_else(|| {
+            Error::Unavailable("the underlay has no bridge to capture on".to_owned())
+        })?;
         let (secret, clear) = (self.overhear(middle, 0)?, self.overhear(middle, 1)?);
         let injector = Injector::open(middle.netns(), BRIDGE)?;
         let [here, there] = self.sides(Family::V4).map(|pair| pair.address);
@@ -122,9 +123,10 @@ impl Secure<'_> {
             frames.iter().filter(|frame| names(frame, address)).count()
         };
         let (of_secret, of_clear) = (read(&secret, here), read(&clear, there));
-        let check = "on the wire, nothing can be read".to_owned();
+        let check = "underlay traffic is encrypted".to_owned();
         let note = format!(
-            "{of_secret} of {} frames tell whose they are, in clear {of_clear} of {}",
+            "inner MAC visible in {of_secret} of {} encrypted and {of_clear} of {} unencrypted \
+             frames",
             secret.len(),
             clear.len()
         );
@@ -144,9 +146,9 @@ impl Secure<'_> {
         };
         let clear = clear.into_iter().filter(|frame| Tunnelled::parse(frame).is_some());
         let forgeries: [(&str, &str, Vec<_>); 3] = [
-            ("what is sent again is refused", "replayed", secret.clone()),
-            ("what is altered is refused", "bad_icv", secret.into_iter().map(altered).collect()),
-            ("what is in clear is refused", "cleartext", clear.map(disguised).collect()),
+            ("replayed packets are dropped", "replayed", secret.clone()),
+            ("modified packets are dropped", "bad_icv", secret.into_iter().map(altered).collect()),
+            ("cleartext packets are dropped", "cleartext", clear.map(disguised).collect()),
         ];
         for (check, reason, frames) in forgeries {
             let row = self.forge(check, reason, &frames, &injector)?;

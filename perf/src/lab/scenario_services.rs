@@ -1,5 +1,5 @@
-//! Scenario `services`: three hosts with a service of four backends, clients in its network and outside, and
-//! backends that drain, die, and go with their host, while all of them ask.
+//! Scenario `services`: a service with four backends on three hosts. Internal and external clients
+//! send requests while backends are drained, killed, and lost with their host.
 
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -15,7 +15,7 @@ use super::traffic::http::{Clients, Outcome, Server};
 use super::underlay::Underlay;
 use super::{Error, Options, Standing};
 
-const PEER: &str = "one backend's own address";
+const PEER: &str = "direct requests to one backend";
 
 /// The client in the network, and the containers that serve.
 const CLIENT: usize = 0;
@@ -29,15 +29,15 @@ const VIPS: [&str; 2] = ["10.200.1.200", "fd00:200:1::200"];
 const PORT: u16 = 80;
 const PUBLISHED: u16 = 8080;
 
-/// Clients at each place that ask at the same time.
+/// Concurrent clients at each location.
 const AT_ONCE: usize = 2;
 /// Requests of each check that is about who answers, at least.
 const REQUESTS: u64 = 257;
-/// How long they ask before something happens.
+/// How long clients run before a change.
 const LEAD: Duration = Duration::from_millis(100);
-/// How long everything is to go well after a change: longer than a client waits for nothing.
+/// How long no request may fail after a change. Longer than the client timeout.
 const CALM: Duration = Duration::from_millis(1200);
-/// How long it may take until it does.
+/// Time allowed until requests stop failing.
 const SETTLING: Duration = Duration::from_secs(10);
 
 const REPEATS: usize = 5;
@@ -147,7 +147,8 @@ impl Services {
     fn inside(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILIES.iter().enumerate() {
             let clients = self.members(family, vip(family)?)?;
-            let check = format!("a container reaches all backends over {name}, which see it");
+            let check =
+                format!("a container reaches all backends over {name}, source address preserved");
             self.reach(check, &clients)?;
         }
         Ok(())
@@ -157,7 +158,9 @@ impl Services {
         for host in HOSTS {
             let clients = self.strangers(host)?;
             let host = host + 1;
-            let check = format!("somebody outside reaches them by host {host}, and they see him");
+            let check = format!(
+                "an external client reaches all backends via host {host}, source address preserved"
+            );
             self.reach(check, &clients)?;
         }
         self.curl()
@@ -182,7 +185,7 @@ impl Services {
     fn speed(&mut self) -> Result<(), Error> {
         let own = self.topology.plan().addresses(BACKENDS[1])[0];
         let mut sides = [vip(0)?, SocketAddr::new(own, PORT)];
-        let check = "requests by 2 clients, each by a new connection";
+        let check = "request rate of 2 clients, one connection per request";
         let measure = |server: &mut SocketAddr| {
             let clients = self.members(0, *server)?;
             let begun = Instant::now();
@@ -250,7 +253,7 @@ impl Services {
 
     fn drain(&mut self) -> Result<(), Error> {
         self.change("a backend is drained", (0, 0), |this| this.tell(0, "draining"))?;
-        self.change("it serves again", (1, 0), |this| {
+        self.change("the drained backend is reactivated", (1, 0), |this| {
             this.tell(0, "active")?;
             // The one that rests instead.
             this.tell(1, "draining")
@@ -259,7 +262,7 @@ impl Services {
     }
 
     fn death(&mut self) -> Result<(), Error> {
-        self.change("a backend is killed, and taken out after 100 ms", (2, u64::MAX), |this| {
+        self.change("a backend is killed, and marked down after 100 ms", (2, u64::MAX), |this| {
             this.servers[2] = None;
             thread::sleep(LEAD);
             this.tell(2, "down")
@@ -267,7 +270,7 @@ impl Services {
     }
 
     fn loss(&mut self) -> Result<(), Error> {
-        let check = "a host stops, and its backend is taken out after 100 ms";
+        let check = "a host stops, and its backend is marked down after 100 ms";
         self.change(check, (3, u64::MAX), |this| {
             if let Some(switch) = this.topology.take(HOSTS[2]) {
                 switch.kill()?;
@@ -299,7 +302,7 @@ fn sum(crowd: &[Clients]) -> Outcome {
 fn told(outcome: &Outcome) -> String {
     let served = outcome.served.iter().map(|(name, count)| format!("{name} {count}"));
     let mut parts: Vec<_> = served.collect();
-    let faults = [("failed", outcome.failed), ("saw somebody else", outcome.mistaken)];
+    let faults = [("failed", outcome.failed), ("with a wrong source address", outcome.mistaken)];
     parts.extend(faults.iter().filter(|(_, n)| *n > 0).map(|(what, n)| format!("{n} {what}")));
     parts.join(", ")
 }

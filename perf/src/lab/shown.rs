@@ -1,4 +1,4 @@
-//! What heddle says of itself.
+//! Queries a running heddle with `heddle show` or through its API.
 
 use std::io::{self, Read, Write};
 use std::os::unix::net::UnixStream;

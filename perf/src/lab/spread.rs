@@ -1,4 +1,4 @@
-//! Repeated measurements in three numbers.
+//! Median, minimum and maximum of repeated measurements.
 
 use std::fmt;
 

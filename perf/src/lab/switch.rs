@@ -1,4 +1,4 @@
-//! heddle as a process of the lab: started in a host's namespace, awaited, stopped.
+//! Runs heddle as a child process in a host's namespace: start, wait for readiness, reload, stop.
 
 use std::fs::{self, File};
 use std::io;

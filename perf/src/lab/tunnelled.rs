@@ -1,5 +1,5 @@
-//! What the frames on an underlay carry: VXLAN, taken off by hand, so that it is not heddle's own
-//! reading of it that is checked.
+//! A minimal VXLAN parser for captured underlay frames, independent of the heddle parser under
+//! test.
 
 use std::net::IpAddr;
 

@@ -1,10 +1,8 @@
-//! The underlay of a scenario with several hosts: what joins them, with the addresses of
-//! documentation (RFC 5737, RFC 3849).
+//! The underlay between the hosts of a scenario, with documentation addresses (RFC 5737, RFC 3849).
 //!
-//! Two hosts are joined by a veth, more of them by a bridge that stands for the wire. A veth never
-//! segments, never fills in a checksum, and loses what it has no room for. So by default its
-//! offloads are turned off and it gets a queue where a host sends, and merging is turned on where it
-//! receives, as with hardware.
+//! Two hosts are joined by a veth pair, more by a bridge. A veth never segments or fills in
+//! checksums, and drops what it has no room for. To resemble hardware, by default the sending side
+//! has its offloads disabled and gets a qdisc, and the receiving side has GRO enabled.
 
 use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
@@ -42,10 +40,10 @@ const OFFLOADS: [&str; 11] = [
     "tx-udp_tnl-csum-segmentation",
 ];
 
-/// What has a device's receiver merge what it gets.
+/// The ethtool feature name of GRO.
 const MERGING: &str = "rx-gro";
 
-/// Hosts that an underlay with routers has room for.
+/// Maximum number of hosts on a routed underlay.
 pub const MOST_ROUTED: usize = 4;
 
 /// How hosts reach each other.
@@ -155,7 +153,7 @@ fn documentation(link: u16, number: u8) -> IpAddr {
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, link, 0, 0, 0, number.into()))
 }
 
-/// What is between the hosts. It goes with the lab.
+/// The links, bridge and routers between the hosts. They are removed with the lab.
 #[derive(Debug)]
 pub struct Wire {
     underlay: Underlay,

@@ -1,6 +1,5 @@
-//! A host whose overlay network is the kernel's own: containers on a bridge, and beside them a
-//! VXLAN device that is told where everything is. It is the peer for comparisons, and the other
-//! host for trials of how well both understand each other.
+//! A host whose overlay is kernel VXLAN: containers on a bridge, and a VXLAN device with static FDB
+//! entries. It is the baseline for comparisons and the other end in interoperability tests.
 
 use std::fs;
 use std::net::IpAddr;
@@ -61,7 +60,7 @@ pub(super) fn set_up(
     host.wait_until_running(DEVICE, netlink::TIMEOUT, lab.cancel()).map(drop)
 }
 
-/// Has the bridge's own stack, which is made next, say nothing by itself.
+/// Disables IPv6 on new devices, so that the bridge itself sends nothing.
 fn be_quiet() -> Result<(), Error> {
     let path = Path::new("/proc/sys/net/ipv6/conf/default/disable_ipv6");
     fs::write(path, "1").map_err(|e| Error::file("write", path, e))

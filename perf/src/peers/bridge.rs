@@ -1,4 +1,4 @@
-//! The kernel's bridge, as container engines use it.
+//! Baseline: the Linux bridge, as container engines use it.
 
 use super::{Connection, MTU, NETWORK, Peer, Site};
 use crate::lab::Error;
@@ -25,7 +25,7 @@ impl Peer for LinuxBridge {
     }
 }
 
-/// It is in a namespace that goes with the lab.
+/// The bridge is removed with the lab's namespaces.
 struct Standing;
 
 impl Connection for Standing {}

@@ -1,4 +1,5 @@
-//! A forwarder without a pipeline: the floor, which no switch by AF_XDP can be below.
+//! Baseline: a bare AF_XDP forwarder without a pipeline, the lower bound on the cost of any AF_XDP
+//! switch.
 
 use std::fs;
 use std::sync::Arc;

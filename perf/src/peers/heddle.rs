@@ -1,4 +1,4 @@
-//! heddle itself, as a user would start it.
+//! heddle as a system under test, started with an ordinary configuration.
 
 use super::{Connection, NETWORK, Peer, Site, Worker};
 use crate::document::HEDDLE;

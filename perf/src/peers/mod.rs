@@ -1,7 +1,7 @@
-//! Who connects the containers of a host: heddle, and what a user would pick instead.
+//! The systems under test that connect two containers on one host: heddle and its baselines.
 //!
-//! A further one is a [`Peer`] in a file of its own, and a line in each table of [`compare`](crate::compare) that it
-//! belongs to.
+//! To add a baseline, implement [`Peer`] in a new file and list it in the relevant tables of
+//! [`compare`](crate::compare).
 
 mod bridge;
 mod forwarder;
@@ -30,7 +30,7 @@ pub use nat::VirtualIp;
 pub use ovs::{Interface, OpenVSwitch};
 pub use wire::Wire;
 
-/// Somebody who connects containers.
+/// A system under test: something that connects two containers.
 pub trait Peer {
     /// What figures call it.
     fn name(&self) -> &'static str;
@@ -84,7 +84,7 @@ impl Worker {
     }
 }
 
-/// Two containers that are to be connected.
+/// Two containers for a system under test to connect.
 pub struct Site<'a> {
     /// Where everything is made.
     pub lab: &'a Lab,
@@ -146,7 +146,7 @@ impl<'a> Site<'a> {
     }
 }
 
-/// Has a process stand still, or go on.
+/// Stops or continues a process.
 fn stand_still(pid: u32, still: bool) {
     let signal = if still { Signal::STOP } else { Signal::CONT };
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {

@@ -1,4 +1,5 @@
-//! A virtual IP: by heddle, and by the kernel's own means, where what answers is behind a host that translates.
+//! Virtual IP implementations to compare: a heddle service, and nftables DNAT and IPVS on a host
+//! that routes to the backend.
 
 use std::net::IpAddr;
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! Open vSwitch with its userspace datapath.
+//! Baseline: Open vSwitch with its userspace datapath.
 
 use std::path::Path;
 

@@ -1,4 +1,4 @@
-//! A tester at the devices of two containers.
+//! Attaches the packet generator to the devices of two containers.
 
 use dataplane::device::xdp::{MOUNT_POINT, Pins};
 
@@ -12,7 +12,7 @@ use crate::lab::{Cancel, Error};
 /// Flows between the two containers, which differ in their source ports.
 const FLOWS: u32 = 64;
 
-/// What sends frames by the first container's device and judges what comes to the second's.
+/// A tester that sends on the first container's device and verifies what arrives on the second's.
 pub struct Wire {
     /// The tester.
     pub bench: Bench,

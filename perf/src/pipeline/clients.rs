@@ -1,5 +1,5 @@
-//! The service of [`Network::Clients`](super::workload::Network::Clients): connections of many clients behind one
-//! port to one backend behind the other.
+//! The service and conntrack table of [`Network::Clients`](super::workload::Network::Clients): many
+//! clients behind one port, connected to one backend behind the other.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use super::workload::{self, SEGMENT};
 pub(super) const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 255, 255, 253), 80);
 pub(super) const TARGET: u16 = 8080;
 
-/// Connections of a client's address, by ports that differ in the bits that the table looks for.
+/// Connections per client address. Their ports differ in the bits that the table hashes.
 const EACH: u32 = 1 << 14;
 
 /// Who has begun a connection.

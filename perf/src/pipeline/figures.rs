@@ -1,4 +1,4 @@
-//! The report as a [`Document`]: flat, with every repeat.
+//! Converts the pipeline report to a [`Document`], with every repeat.
 
 use super::curves::{Curves, changes, macs, ports, vteps};
 use super::instructions::Counted;
@@ -55,17 +55,13 @@ impl Row {
         let key = |quantity| {
             Key::new(WALK, &format!("{workload}, {cache}, batch {batch}"), quantity, HEDDLE)
         };
-        let clocks = |quantity, clocks: &Repeats, vpp: Option<f64>| Figure {
-            reference: vpp.map(|value| Reference { subject: "VPP".to_owned(), value }),
-            ..lower(key(quantity), "clocks", clocks).under(self.conditions)
+        let clocks = |quantity, clocks: &Repeats| {
+            lower(key(quantity), "clocks", clocks).under(self.conditions)
         };
-        let (nodes, ends) = (self.vpp.map(|vpp| vpp.nodes), self.vpp.and_then(|vpp| vpp.with_ends));
-        let walk =
-            Figure { target: self.target, ..clocks("clocks per packet", &self.clocks, nodes) };
+        let walk = Figure { target: self.target, ..clocks("clocks per packet", &self.clocks) };
         let mut figures = vec![walk];
         let with_ends = self.clocks_with_ends.iter();
-        figures
-            .extend(with_ends.map(|repeats| clocks("clocks per packet with ends", repeats, ends)));
+        figures.extend(with_ends.map(|repeats| clocks("clocks per packet with ends", repeats)));
         figures.push(exact(key("allocations per packet"), "allocations", self.allocations));
         figures
     }
@@ -180,10 +176,10 @@ fn note(table: &str, text: impl Into<String>) -> Note {
 #[cfg(test)]
 mod tests {
     use super::super::report::Cache;
-    use super::super::workload::Vpp;
     use super::*;
     use crate::document::{Conditions, Origin};
 
+    #[expect(deprecated, reason = "the released field has to be initialized")]
     fn row(cache: Cache, batch: usize, share: f64) -> Row {
         Row {
             workload: "bridge-learned-64",
@@ -195,7 +191,7 @@ mod tests {
             clocks_with_ends: Repeats::of([99.0, 98.0, 97.0]).filter(|_| cache == Cache::Hot),
             allocations: 0.0,
             conditions: Conditions { share, longest_gap_us: 5.0 },
-            vpp: Some(Vpp { nodes: 32.0, with_ends: Some(59.0) }).filter(|_| batch == 256),
+            vpp: None,
             target: Some(22.0).filter(|_| batch == 256),
         }
     }
@@ -213,9 +209,10 @@ mod tests {
         };
         let hot = figure("hot, batch 256", "clocks per packet");
         assert_eq!((&*hot.values, hot.target), (&[67.0, 65.5, 70.0][..], Some(22.0)));
-        assert_eq!(hot.reference.as_ref().unwrap().value, 32.0);
+        assert!(hot.reference.is_none());
         let with_ends = figure("hot, batch 256", "clocks per packet with ends");
-        assert_eq!(with_ends.reference.as_ref().unwrap().value, 59.0);
+        assert_eq!(with_ends.values, [99.0, 98.0, 97.0]);
+        assert!(with_ends.reference.is_none());
         let cold = figure("cold, batch 67", "clocks per packet");
         assert!(cold.reference.is_none() && cold.disturbed.is_some() && hot.disturbed.is_none());
         assert_eq!(figure("cold, batch 67", "allocations per packet").values, [0.0]);

@@ -1,8 +1,8 @@
-//! Instructions per packet, counted by callgrind, and allocations: the same on every run, so that a small
-//! regression shows in CI, where clocks are noise.
+//! Instructions (counted by callgrind) and allocations per packet. Both are deterministic, so they
+//! show small regressions in CI, where cycle counts are too noisy.
 //!
-//! The binary runs itself under callgrind once per workload, and callgrind counts only what
-//! happens inside the bracket that the clock also measures.
+//! The binary runs itself under callgrind once per workload. Callgrind counts only the function
+//! that the cycle measurement also times.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -69,13 +69,17 @@ impl Counted {
         let Self { workload, allocations, committed_allocations, .. } = self;
         if allocations > committed_allocations && !self.blessed {
             return Some(format!(
-                "{workload} allocates {allocations} times per packet, {committed_allocations} were committed"
+                "{workload} allocates {allocations} times per packet, the committed count is \
+                 {committed_allocations}"
             ));
         }
         let committed = self.committed.filter(|_| !self.blessed)?;
         let Self { workload, instructions, .. } = self;
         (*instructions > committed * (1.0 + TOLERANCE)).then(|| {
-            format!("{workload} takes {instructions:.1} instructions per packet, {committed:.1} were committed")
+            format!(
+                "{workload} takes {instructions:.1} instructions per packet, the committed count \
+                 is {committed:.1}"
+            )
         })
     }
 

@@ -1,4 +1,5 @@
-//! One row: clocks per packet on a pinned core, hot and cold, and how undisturbed they are.
+//! Measures cycles per packet for one workload and batch size on a pinned core, with hot and cold
+//! caches, and records the thread's CPU share.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use super::workload::{Frames, Workload};
 use crate::document::Conditions;
 use crate::lab::spread::Repeats;
 
-/// How much is measured.
+/// The number of repeats and packets to measure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Effort {
     /// Repeats, of which the median and the spread are shown.
@@ -70,6 +71,7 @@ pub fn pair(core: usize) -> Result<[usize; 2], Error> {
 /// # Errors
 ///
 /// [`Error::Lossy`] when frames were dropped: that would be another workload.
+#[expect(deprecated, reason = "the released field has to be initialized")]
 pub fn row(
     rig: &mut Rig,
     workload: &Workload,
@@ -97,8 +99,8 @@ pub fn row(
     let conditions = watch.stop(longest);
     let allocations = bench.allocations as f64 / (packets * (effort.repeats + 1)) as f64;
     check(workload, before, rig.totals())?;
-    // Those who are compared with work on vectors of 256, and hot.
-    let comparable = batch == 256 && cache == Cache::Hot;
+    // Targets apply to full batches with hot caches.
+    let has_target = batch == 256 && cache == Cache::Hot;
     Ok(Row {
         workload: workload.name,
         steps: Vec::new(),
@@ -109,8 +111,8 @@ pub fn row(
         clocks_with_ends: Repeats::of(ends),
         allocations,
         conditions,
-        vpp: workload.vpp.filter(|_| comparable),
-        target: workload.target.filter(|_| comparable),
+        vpp: None,
+        target: workload.target.filter(|_| has_target),
     })
 }
 
@@ -212,7 +214,7 @@ impl Sweep {
     }
 }
 
-/// Watches how much of a core the calling thread gets.
+/// Measures the share of a core that the calling thread gets.
 pub struct Watch {
     wall: Instant,
     cpu: Duration,

@@ -1,8 +1,9 @@
-//! `heddle perf pipeline`: what the walk costs, with in-memory ports on one pinned core.
+//! `heddle perf pipeline`: microbenchmarks of the packet pipeline, with in-memory ports on one
+//! pinned core.
 //!
-//! [`run`] measures clocks per packet ([`measure`]), instructions per packet by callgrind
-//! ([`instructions`]), how cost grows ([`curves`]), and what a second worker adds ([`scaling`]).
-//! The walk is the product's own, driven through its worker's engine ([`rig`]).
+//! [`run`] measures cycles per packet ([`measure`]), instructions per packet under callgrind
+//! ([`instructions`]), cost against table size ([`curves`]), and the gain from a second worker
+//! ([`scaling`]). It drives the production pipeline through a worker's engine ([`rig`]).
 
 mod clients;
 pub mod curves;
@@ -90,7 +91,7 @@ pub enum Error {
     )]
     UnknownWorkload(String),
     /// A batch is empty, or larger than a worker's.
-    #[error("a batch of {0} packets: from 1 to 256 are possible")]
+    #[error("invalid batch size {0}: expected 1 to 256")]
     BadBatch(usize),
     /// There is nothing to take a median of.
     #[error("no repeats: at least one is needed")]

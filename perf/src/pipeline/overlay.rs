@@ -1,5 +1,5 @@
-//! The overlay network of [`Network::Encap`](super::workload::Network::Encap), its reverse, and the
-//! encrypted ones: one endpoint here, the others at peers.
+//! The tables and encapsulated frames of [`Network::Encap`](super::workload::Network::Encap) and
+//! the other VXLAN and ESP workloads: one local endpoint, the rest on peers.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -108,7 +108,7 @@ fn association(port: PortId, worker: u8) -> Option<(Spi, Key)> {
     Some((spi, Key::new(Cipher::Aes128Gcm, &key, [0x25, 0x70, 0x67, 0x25]).ok()?))
 }
 
-/// How peers send.
+/// Encapsulates frames as a peer would.
 pub struct Arriving {
     headers: Template,
     /// By peer, if they encrypt.

@@ -1,11 +1,10 @@
-//! What was found out, as aligned text for people. [`Report::document`] is for programs.
+//! The pipeline report as aligned text. [`Report::document`] gives the machine-readable form.
 
 use std::fmt;
 
 use super::curves::Curves;
 use super::instructions::Counted;
 use super::scaling::Scaling;
-use super::workload::Vpp;
 use crate::aligned;
 use crate::document::{Conditions, Origin, UNDISTURBED};
 use crate::lab::spread::Repeats;
@@ -46,6 +45,7 @@ impl fmt::Display for Cache {
 
 /// A workload at one batch size.
 #[derive(Clone, PartialEq, Debug)]
+#[allow(deprecated, reason = "the released field `vpp` keeps its type, also in derived code")]
 pub struct Row {
     /// The workload's name.
     pub workload: &'static str,
@@ -65,8 +65,9 @@ pub struct Row {
     pub allocations: f64,
     /// How undisturbed the measuring was.
     pub conditions: Conditions,
-    /// VPP's clocks on a machine of this class, its nodes alone and with its generator: fixed.
-    pub vpp: Option<Vpp>,
+    /// Always `None`.
+    #[deprecated(note = "the constant VPP figures were removed")]
+    pub vpp: Option<super::workload::Vpp>,
     /// The clocks to reach.
     pub target: Option<f64>,
 }
@@ -87,7 +88,7 @@ impl Report {
     /// What a cold row means.
     pub fn cold(&self) -> String {
         format!(
-            "{} MiB, twice the last-level cache, are read between copying a batch in and walking it",
+            "{} MiB, twice the last-level cache, are read before each loaded batch is processed",
             self.sweep_bytes >> 20
         )
     }
@@ -126,18 +127,17 @@ impl fmt::Display for Report {
     }
 }
 
-const HEADINGS: [&str; 11] = [
+const HEADINGS: [&str; 10] = [
     "workload",
     "cache",
     "batch",
-    "clocks",
+    "cycles",
     "ns",
-    "with ends",
+    "with I/O",
     "target",
-    "VPP",
     "allocations",
-    "share",
-    "gap µs",
+    "CPU share",
+    "stall µs",
 ];
 
 impl Report {
@@ -146,8 +146,7 @@ impl Report {
         aligned::write(f, HEADINGS, self.rows.iter().map(|row| row.cells(clocks_per_ns)))?;
         writeln!(
             f,
-            "Clocks per packet, medians (lowest-highest). VPP: a fixed reference from a machine of \
-             this class, its nodes alone (with its generator's ends)."
+            "Cycles per packet: median (min-max). \"with I/O\" includes the generator and the sink."
         )?;
         self.steps().try_for_each(|steps| writeln!(f, "{steps}"))?;
         writeln!(f)
@@ -168,10 +167,6 @@ impl Row {
             .as_ref()
             .map_or(String::new(), |ends| format!("{:.1}", ends.spread.median));
         let target = self.target.map_or(String::new(), |target| format!("{target:.0}"));
-        let with_ends =
-            |vpp: Vpp| vpp.with_ends.map_or(String::new(), |ends| format!(" ({ends:.0})"));
-        let vpp =
-            self.vpp.map_or(String::new(), |vpp| format!("{:.0}{}", vpp.nodes, with_ends(vpp)));
         let mark = if self.conditions.undisturbed() { "" } else { " DISTURBED" };
         [
             self.workload.to_owned(),
@@ -181,7 +176,6 @@ impl Row {
             format!("{:.1}", self.clocks.spread.median / clocks_per_ns),
             ends,
             target,
-            vpp,
             format!("{:.0}", self.allocations),
             format!("{:.3}{mark}", self.conditions.share),
             format!("{:.0}", self.conditions.longest_gap_us),

@@ -1,4 +1,5 @@
-//! The bench: one worker's engine with the product's walk, between a generator and a sink.
+//! The benchmark harness: one worker's engine with the production pipeline, between a generator and
+//! a sink.
 
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
@@ -36,7 +37,7 @@ const RUNS: usize = 512;
 /// The time that passes per packet: a worker at 20 million packets per second.
 const PACKET_TIME: u64 = 50;
 
-/// An engine, its traffic, and its memory.
+/// One worker's engine, traffic source and packet memory.
 pub struct Rig {
     engine: Engine<Switch>,
     traffic: Traffic,
@@ -66,7 +67,7 @@ pub struct Totals {
     pub dropped: u64,
 }
 
-/// What several workers share.
+/// The tables and packet memory that several workers share.
 pub struct World {
     publication: Arc<Publication<pipelines::tables::Tables>>,
     fdb: Arc<pipelines::fdb::Table>,
@@ -242,13 +243,13 @@ fn step(told: Told) -> String {
     match told {
         Told::Entered { .. } => "parse".to_owned(),
         Told::Vlan { .. } => "vlan".to_owned(),
-        Told::Opened(_) => "open".to_owned(),
+        Told::Opened(_) => "decrypt".to_owned(),
         Told::Decapsulated { .. } => "decapsulate".to_owned(),
         Told::Admitted => "admit".to_owned(),
         Told::Ruled { .. } => "rules".to_owned(),
         Told::Followed => "allowed flow".to_owned(),
         Told::Learned(learned) => format!("learn ({learned:?})").to_lowercase(),
-        Told::Station(_) => "find station".to_owned(),
+        Told::Station(_) => "find MAC".to_owned(),
         Told::Heard(_) => "find learned".to_owned(),
         Told::Unknown(_) => "unknown".to_owned(),
         Told::Group { .. } => "find group".to_owned(),
@@ -267,7 +268,7 @@ fn step(told: Told) -> String {
         }
         Told::Tagged(_) => "tag".to_owned(),
         Told::Encapsulated { .. } => "encapsulate".to_owned(),
-        Told::Sealed { .. } => "seal".to_owned(),
+        Told::Sealed { .. } => "encrypt".to_owned(),
         Told::Emitted(_) => "emit".to_owned(),
         Told::Refused(..) => "refuse".to_owned(),
     }
@@ -353,17 +354,17 @@ mod tests {
     fn steps_are_told_by_the_walk_itself() {
         let steps = |name| Rig::new(Workload::named(name).unwrap()).unwrap().steps().join(", ");
         let admitted = steps("bridge-endpoints-2");
-        assert_eq!(admitted, "parse, admit, find station, forward, emit");
+        assert_eq!(admitted, "parse, admit, find MAC, forward, emit");
         let learned = steps("bridge-learned-64");
         assert_eq!(learned, "parse, admit, learn (known), find learned, forward, emit");
         let tagged = steps("trunk-learned-64");
         let expected = "parse, vlan, admit, learn (known), find learned, forward, tag, emit";
         assert_eq!(tagged, expected);
         let out = steps("vxlan-encap-1k");
-        let expected = "parse, admit, find station, forward, encapsulate, emit";
+        let expected = "parse, admit, find MAC, forward, encapsulate, emit";
         assert_eq!(out, expected);
         let inwards = steps("vxlan-decap-1k");
-        let expected = "parse, decapsulate, admit, find station, forward, emit";
+        let expected = "parse, decapsulate, admit, find MAC, forward, emit";
         assert_eq!(inwards, expected);
         assert_eq!(steps("gateway-arp"), "parse, admit, answer arp, reply, emit");
         assert_eq!(steps("flood-8-ports"), "parse, admit, flood, emit");

@@ -1,5 +1,5 @@
-//! Two workers against one: each pinned to a core of its own, with memory of its own, on the
-//! same ports, tables and learned FDB.
+//! Throughput of two workers against one. Each has its own core and memory; they share ports,
+//! tables and the learned FDB.
 
 use std::fmt;
 use std::sync::{Arc, Barrier};
@@ -127,7 +127,7 @@ impl fmt::Display for Scaling {
         writeln!(
             f,
             "Two workers, {workload}, generator and sink on the workers' own cores: {} Mpps \
-             against {} Mpps of one: {:.2} times as much, share {:.3}{mark}",
+             against {} Mpps with one: speed-up {:.2}, CPU share {:.3}{mark}",
             two_mpps.spread, one_mpps.spread, ratio.spread, share.spread.median
         )
     }

@@ -1,4 +1,4 @@
-//! The frames of a workload, without end and always the same.
+//! Generates the frames of a workload: an endless, deterministic sequence.
 
 use std::net::Ipv4Addr;
 

@@ -1,4 +1,4 @@
-//! What is measured: networks of a size, the frames that cross them, and what to compare with.
+//! The pipeline workloads: the network, the frames and the cycle target of each.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -17,6 +17,7 @@ use super::{Error, clients, overlay};
 
 /// One row of the report.
 #[derive(Clone, Copy, PartialEq, Debug)]
+#[allow(deprecated, reason = "the released field `vpp` keeps its type, also in derived code")]
 pub struct Workload {
     /// Its name, as on the command line and in `instructions.json`.
     pub name: &'static str,
@@ -24,13 +25,15 @@ pub struct Workload {
     pub network: Network,
     /// What they send.
     pub frames: Frames,
-    /// VPP's clocks per packet for the same work.
+    /// Always `None`.
+    #[deprecated(note = "the constant VPP figures were removed")]
     pub vpp: Option<Vpp>,
     /// The clocks per packet to reach at a batch of 256, hot.
     pub target: Option<f64>,
 }
 
-/// Clocks per packet of VPP: see [`ALL`].
+/// Cycles per packet of VPP. No workload has a value.
+#[deprecated(note = "the constant VPP figures were removed")]
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Vpp {
     /// Its nodes alone.
@@ -89,55 +92,48 @@ pub enum Frames {
     Syn,
 }
 
-const fn row(name: &'static str, network: Network, frames: Frames) -> Workload {
+#[expect(deprecated, reason = "the released field has to be initialized")]
+pub(super) const fn row(name: &'static str, network: Network, frames: Frames) -> Workload {
     Workload { name, network, frames, vpp: None, target: None }
 }
 
-const fn beside(workload: Workload, [nodes, ends]: [f64; 2], target: f64) -> Workload {
-    let vpp = Vpp { nodes, with_ends: Some(ends) };
-    Workload { vpp: Some(vpp), target: Some(target), ..workload }
+const fn with_target(workload: Workload, target: f64) -> Workload {
+    Workload { target: Some(target), ..workload }
 }
 
-const fn beside_nodes(workload: Workload, nodes: f64, target: f64) -> Workload {
-    let vpp = Vpp { nodes, with_ends: None };
-    Workload { vpp: Some(vpp), target: Some(target), ..workload }
-}
-
-/// All workloads, in the report's order. VPP's figures are those of a release build with one
-/// worker, vectors of 256 and its in-memory generator on a processor of this class; what comes by
-/// VXLAN takes its bypass, which is faster there, and services its `nat44-ed`, which also knows their connections.
+/// All workloads, in the report's order.
 pub const ALL: [Workload; 32] = {
     use Frames::{Arp, Broadcast, Echo, Long, Super, Syn, Tcp, Udp4, Udp6};
     use Network::{Clients, Decap, Encap, Endpoints, Learned, Open, Ruled, Seal, Trunks};
     [
-        beside(row("bridge-endpoints-2", Endpoints(2), Udp4), [32.0, 59.0], 22.0),
+        with_target(row("bridge-endpoints-2", Endpoints(2), Udp4), 22.0),
         row("bridge-endpoints-64", Endpoints(64), Udp4),
         row("bridge-endpoints-1k", Endpoints(1000), Udp4),
         row("bridge-endpoints-10k", Endpoints(10_000), Udp4),
         row("rules-10", Ruled(10), Udp4),
         row("rules-10k", Ruled(10_000), Udp4),
-        beside(row("bridge-learned-64", Learned(64), Udp4), [32.0, 59.0], 22.0),
-        beside(row("bridge-learned-1k", Learned(1000), Udp4), [44.0, 76.0], 24.0),
-        beside(row("bridge-learned-10k", Learned(10_000), Udp4), [63.0, 96.0], 30.0),
-        beside(row("bridge-learned-100k", Learned(100_000), Udp4), [92.0, 129.0], 50.0),
+        with_target(row("bridge-learned-64", Learned(64), Udp4), 22.0),
+        with_target(row("bridge-learned-1k", Learned(1000), Udp4), 24.0),
+        with_target(row("bridge-learned-10k", Learned(10_000), Udp4), 30.0),
+        with_target(row("bridge-learned-100k", Learned(100_000), Udp4), 50.0),
         row("bridge-ipv6-2", Endpoints(2), Udp6),
         row("trunk-learned-64", Trunks(64), Udp4),
-        beside(row("vxlan-encap-1", Encap(1), Udp4), [67.0, 95.0], 45.0),
-        beside(row("vxlan-encap-1k", Encap(1000), Udp4), [80.0, 113.0], 50.0),
-        beside(row("vxlan-decap-1", Decap(1), Udp4), [82.0, 112.0], 50.0),
-        beside(row("vxlan-decap-1k", Decap(1000), Udp4), [96.0, 137.0], 60.0),
-        beside_nodes(row("esp-out-64", Seal(1), Udp4), 213.0, 180.0),
-        beside_nodes(row("esp-out-1434", Seal(1), Long), 435.0, 380.0),
+        with_target(row("vxlan-encap-1", Encap(1), Udp4), 45.0),
+        with_target(row("vxlan-encap-1k", Encap(1000), Udp4), 50.0),
+        with_target(row("vxlan-decap-1", Decap(1), Udp4), 50.0),
+        with_target(row("vxlan-decap-1k", Decap(1000), Udp4), 60.0),
+        with_target(row("esp-out-64", Seal(1), Udp4), 180.0),
+        with_target(row("esp-out-1434", Seal(1), Long), 380.0),
         row("esp-out-64-sas-64", Seal(64), Udp4),
         row("esp-out-64-sas-2k", Seal(2000), Udp4),
-        beside_nodes(row("esp-in-64", Open(1), Udp4), 277.0, 200.0),
-        beside_nodes(row("esp-in-1434", Open(1), Long), 499.0, 400.0),
+        with_target(row("esp-in-64", Open(1), Udp4), 200.0),
+        with_target(row("esp-in-1434", Open(1), Long), 400.0),
         row("esp-in-64-sas-64", Open(64), Udp4),
         row("esp-in-64-sas-2k", Open(2000), Udp4),
-        beside_nodes(row("vip-1k", Clients(1000), Tcp), 111.0, 70.0),
-        beside_nodes(row("vip-100k", Clients(100_000), Tcp), 321.0, 100.0),
-        beside_nodes(row("vip-1m", Clients(1_000_000), Tcp), 448.0, 160.0),
-        beside_nodes(row("vip-new-1m", Clients(1_000_000), Syn), 2057.0, 300.0),
+        with_target(row("vip-1k", Clients(1000), Tcp), 70.0),
+        with_target(row("vip-100k", Clients(100_000), Tcp), 100.0),
+        with_target(row("vip-1m", Clients(1_000_000), Tcp), 160.0),
+        with_target(row("vip-new-1m", Clients(1_000_000), Syn), 300.0),
         row("gateway-arp", Endpoints(2), Arp),
         row("gateway-echo", Endpoints(2), Echo),
         row("flood-8-ports", Endpoints(9), Broadcast),

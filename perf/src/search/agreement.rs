@@ -1,5 +1,5 @@
-//! An independent implementation finds the same on the same devices: FD.io's MLRsearch, a Python
-//! package, which asks for its trials on standard output (`testdata/mlrsearch.py`).
+//! Cross-checks the search against FD.io's MLRsearch on the same simulated devices. That Python
+//! package requests its trials on standard output (`testdata/mlrsearch.py`).
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};

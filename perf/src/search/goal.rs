@@ -1,4 +1,4 @@
-//! What to find a load for.
+//! Search goals: the loss ratio, precision and trial durations for which a load is found.
 
 use std::time::Duration;
 

@@ -1,15 +1,16 @@
-//! Which load a device forwards, by how much it may lose: multiple loss ratio search.
+//! Multiple loss ratio search (MLRsearch): finds the load that a device forwards at each allowed
+//! loss ratio.
 //!
-//! RFC 2544 asks for the greatest load without any loss. On a shared machine a single trial says little
-//! about that: whoever else runs there costs a few packets now and then. So a [`Goal`] says how much may
-//! be lost, and in which part of the time more than that, and one [`Search`] finds the loads of several
-//! goals. What counts as a bound, and what the result is called, is as in RFC 9971
-//! (draft-ietf-bmwg-mlrsearch); how loads are chosen is left to implementations.
+//! RFC 2544 asks for the highest load without loss. On a shared machine one trial says little about
+//! that, because other processes cause occasional loss. A [`Goal`] therefore gives the allowed loss
+//! and the share of time in which it may be exceeded, and one [`Search`] serves several goals.
+//! Bounds and result names follow RFC 9971 (draft-ietf-bmwg-mlrsearch), which leaves load selection
+//! to implementations.
 //!
-//! Here, the first trial is at the greatest load, and what is forwarded then is where each goal's search
-//! starts. It goes through three stages: one short trial per load and bounds that lie far apart; one
-//! trial of full length and bounds half as far apart; and at last what the goal asks for. A stage starts
-//! from the lower bound of the one before. All trials count for all goals.
+//! The first trial runs at the maximum load, and its forwarding rate is the starting point for
+//! every goal. Three stages follow, each starting from the previous lower bound: one short trial
+//! per load with wide bounds, one full-length trial with half the width, and finally the goal
+//! itself. Every trial counts for every goal.
 
 mod goal;
 mod trials;
@@ -84,7 +85,7 @@ pub struct Throughput {
 #[derive(Debug, Error)]
 pub enum Error<E> {
     /// There are no loads to try.
-    #[error("loads from {min_load} to {max_load} packets per second are no range")]
+    #[error("invalid load range: {min_load} to {max_load} packets per second")]
     BadLoads {
         /// The least.
         min_load: f64,
@@ -92,13 +93,16 @@ pub enum Error<E> {
         max_load: f64,
     },
     /// No search could reach this.
-    #[error("not a goal: ratios and widths are below 1, and trials grow up to the sum: {0:?}")]
+    #[error(
+        "invalid goal: ratios and width must be below 1, and initial trial <= final trial <= \
+         duration sum: {0:?}"
+    )]
     BadGoal(Goal),
     /// The device is too slow to decide, or changes its mind.
-    #[error("no bounds after {0:?} of trials")]
+    #[error("the search did not converge within {0:?} of trials")]
     OverBudget(Duration),
     /// A trial could not be made.
-    #[error("a trial could not be made")]
+    #[error("cannot run a trial")]
     Device(#[source] E),
 }
 

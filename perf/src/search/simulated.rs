@@ -1,4 +1,4 @@
-//! Devices for tests, which lose packets by rule.
+//! Simulated devices with a known loss curve, for tests of the search.
 
 use std::convert::Infallible;
 use std::time::Duration;

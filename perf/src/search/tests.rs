@@ -1,4 +1,4 @@
-//! Searches on simulated devices.
+//! Tests of the search on simulated devices.
 
 use proptest::prelude::*;
 

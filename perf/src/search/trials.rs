@@ -1,4 +1,4 @@
-//! All trials of a search, and what they say about a goal.
+//! Stores the trials of a search and classifies each load as a lower or upper bound of a goal.
 
 use std::time::Duration;
 

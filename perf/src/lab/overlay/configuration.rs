@@ -1,4 +1,4 @@
-//! What a user would write for each host of a topology.
+//! Generates the heddle configuration file for each host of a topology.
 
 use std::fmt::Write;
 

@@ -1,4 +1,4 @@
-//! What a namespace's own kernel counted: retransmissions and wrong checksums.
+//! Reads a namespace's kernel counters of retransmissions and checksum errors.
 
 use std::fs;
 use std::ops::Sub;

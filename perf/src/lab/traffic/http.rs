@@ -1,5 +1,5 @@
-//! HTTP: servers that say who they are and whom they see, and clients that ask all the time, each time by a
-//! connection of its own.
+//! HTTP servers that return their name and the client's address, and clients that send requests
+//! continuously, one connection per request.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
@@ -13,7 +13,7 @@ use dataplane::device::netns::Netns;
 
 use super::{Error, look_often, socket_error};
 
-/// How long a client waits for a connection, and then for its answer.
+/// The client's timeout for connecting, and again for the response.
 pub const PATIENCE: Duration = Duration::from_secs(1);
 /// Longer than any request or response.
 const BUFFER: usize = 1024;

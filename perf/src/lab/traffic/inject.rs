@@ -1,4 +1,4 @@
-//! Frames as somebody on the wire would make them.
+//! Injects raw frames on a device through a packet socket.
 
 use std::os::fd::AsFd;
 

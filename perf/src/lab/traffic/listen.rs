@@ -1,5 +1,4 @@
-//! What passes a namespace, frame by frame, as its kernel's packet sockets see it: what is received
-//! in this namespace, and what its kernel sends.
+//! Captures the frames that a namespace receives and that its kernel sends, with a packet socket.
 
 use std::os::fd::OwnedFd;
 

@@ -1,8 +1,8 @@
-//! The built-in traffic tool: kernel sockets of two namespaces, driven by threads. A socket
-//! belongs to the namespace in which it was made, so only making it happens inside.
+//! The built-in traffic tool: threads that drive kernel sockets in two namespaces. A socket stays
+//! in the namespace that created it, so only its creation runs there.
 //!
-//! Everything is bounded in time: each socket has a timeout, a transfer without progress is
-//! given up after [`STALL`], and the lab's [`Cancel`](super::cancel::Cancel) ends it at once.
+//! Every operation is bounded: sockets have timeouts, a transfer without progress fails after
+//! [`STALL`], and the lab's [`Cancel`](super::cancel::Cancel) stops it immediately.
 
 pub mod counters;
 pub mod http;
@@ -50,7 +50,7 @@ pub enum Error {
         source: io::Error,
     },
     /// A namespace's frames can't be heard.
-    #[error("cannot hear frames: {0}")]
+    #[error("cannot capture frames: {0}")]
     Listen(io::Error),
     /// A TCP stream made no progress for [`STALL`].
     #[error("stream {stream} to {address} stalled after {bytes} bytes")]
@@ -63,7 +63,7 @@ pub enum Error {
         bytes: u64,
     },
     /// A TCP stream delivered a wrong byte.
-    #[error("stream {stream} to {address} is damaged at byte {offset}")]
+    #[error("stream {stream} to {address} is corrupt at byte {offset}")]
     Damaged {
         /// The stream's number, from zero.
         stream: usize,

@@ -1,4 +1,4 @@
-//! Multicast: datagrams to a group of the link.
+//! Sends datagrams to a link-local multicast group and counts those that arrive.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
@@ -13,10 +13,10 @@ const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 67, 1);
 /// With the scope of the link, and not a well-known one (RFC 4291, 2.7).
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0, 0x67);
 
-/// How long a datagram may take.
+/// How long to wait for a datagram.
 const ARRIVAL: Duration = Duration::from_millis(500);
 
-/// A sender or listener of a group: a namespace, the device in it, and an address of that.
+/// A multicast sender or receiver: its namespace, device and address.
 #[derive(Clone, Copy, Debug)]
 pub struct Station<'a> {
     /// Where it is.

@@ -1,5 +1,5 @@
-//! The contents of verified traffic: bytes that follow from a seed and their position alone, so
-//! that a receiver can check every one without having seen the sender.
+//! Payload for verified traffic. Each byte depends only on a seed and its offset, so the receiver
+//! can check it independently of the sender.
 
 /// A stream of bytes, each a function of the seed and its offset.
 #[derive(Clone, Copy, Debug)]

@@ -1,4 +1,5 @@
-//! ICMP and ICMPv6 echo by raw sockets: the unprivileged kind needs a sysctl per namespace.
+//! ICMP and ICMPv6 echo over raw sockets; unprivileged ping sockets would need a sysctl in each
+//! namespace.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -16,7 +17,7 @@ use super::pattern::Pattern;
 use super::{Error, RoundTrips, look_often, socket_error};
 use crate::lab::cancel::{Cancel, LOOK};
 
-/// How long an answer may take; the first request also waits for ARP or ND.
+/// How long to wait for a reply. The first request also waits for ARP or ND.
 const ANSWER: Duration = Duration::from_millis(500);
 
 /// Sends `count` echo requests with `payload` bytes, each after the answer to the one before

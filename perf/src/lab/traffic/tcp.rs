@@ -1,4 +1,4 @@
-//! TCP: bulk transfers, connections per second, and whether there is a way at all.
+//! TCP tests: bulk transfer, connection rate and reachability.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

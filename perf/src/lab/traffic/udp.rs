@@ -1,4 +1,4 @@
-//! UDP: round trips one at a time, and a paced flow that shows losses and gaps.
+//! UDP tests: sequential round trips, and a paced flow that measures loss and gaps.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
@@ -12,7 +12,7 @@ use serde::Serialize;
 use super::{Error, Pair, RoundTrips, Stop, is_timeout, look_often, socket_error};
 use crate::lab::cancel::Cancel;
 
-/// How long an answer, or the last datagram of a flow, may take.
+/// How long to wait for a reply, or for the last datagram of a flow.
 const ANSWER: Duration = Duration::from_millis(200);
 
 /// Larger than any datagram.
@@ -47,7 +47,9 @@ pub fn round_trips(
                 }
                 request[..NUMBER].copy_from_slice(&sent.to_be_bytes());
                 sent += 1;
-                times.extend(ask(&client, &request).map_err(socket_error("ask", address))?);
+                times.extend(
+                    ask(&client, &request).map_err(socket_error("send a request to", address))?,
+                );
             }
             Ok(RoundTrips::new(sent, times))
         },

@@ -1,4 +1,5 @@
-//! A real worker with one busy port, which makes its own frames, and any number of idle ones.
+//! A real worker thread with one busy port, which generates its own frames, and any number of idle
+//! ports.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -24,12 +25,12 @@ use super::super::Error;
 use super::super::measure::thread_time;
 use super::super::rig::Sink;
 use super::super::traffic::Traffic;
-use super::super::workload::{Frames, Network, Workload};
+use super::super::workload::{Frames, Network};
 
 /// Packets that the busy port gives at a time: few, so that the loop around them shows.
 pub(super) const BURST: u64 = 32;
 
-/// The running worker. Dropping it ends it.
+/// The running worker. It stops on drop.
 pub(super) struct Busy {
     pub(super) publication: Arc<Publication<Tables>>,
     handle: Handle<Switch>,
@@ -140,8 +141,7 @@ struct Generator {
 impl Generator {
     fn new(packets: u64, tell: Sender<Work>) -> Result<Self, Error> {
         let network = Network::Endpoints(2);
-        let workload =
-            Workload { name: "busy", network, frames: Frames::Udp4, vpp: None, target: None };
+        let workload = super::super::workload::row("busy", network, Frames::Udp4);
         let traffic = Traffic::new(&workload, 0);
         Ok(Self { traffic, event: event()?, packets, left: packets, begun: None, tell })
     }

@@ -1,5 +1,5 @@
-//! What one change costs when many endpoints are loaded: making the new tables, and bringing
-//! them into force on a busy worker.
+//! Cost of one change against the number of endpoints: building the new tables, and publishing them
+//! to a busy worker.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,10 +27,11 @@ pub struct Point {
 /// What a document calls the curve.
 pub(in crate::pipeline) const TABLE: &str = "changes";
 
-pub(super) const HEADINGS: [&str; 3] = ["endpoints", "change µs", "in force µs"];
+pub(super) const HEADINGS: [&str; 3] = ["endpoints", "build µs", "publish µs"];
 
-pub(in crate::pipeline) const ABOUT: &str = "One endpoint more: its port, its station and its place in the flood list, then publication \
-     until a busy worker has taken it up. Beyond 50,000 ports, stations share ports.";
+pub(in crate::pipeline) const ABOUT: &str = "\
+    Adding one endpoint: building its port, MAC and flood list entries, then publishing until a \
+    busy worker uses the new tables. Beyond 50,000 endpoints, MACs share ports.";
 
 impl Point {
     pub(super) fn cells(&self) -> [String; 3] {
@@ -41,7 +42,7 @@ impl Point {
 
 const SIZES: [u32; 4] = [100, 1000, 10_000, 100_000];
 const MOST_PORTS: u16 = 50_000;
-/// A worker that has not come round by then is stuck.
+/// A worker that has not picked up new tables within this time is stuck.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 pub(super) fn draw(core: usize) -> Result<Vec<Point>, Error> {

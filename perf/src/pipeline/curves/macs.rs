@@ -1,4 +1,4 @@
-//! What learned addresses cost: memory, time to find and to hear one again, time to sweep.
+//! Cost of the learned FDB against its size: memory, and the time to look up, refresh and sweep.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -35,8 +35,9 @@ pub(in crate::pipeline) const TABLE: &str = "learned addresses";
 
 pub(super) const HEADINGS: [&str; 5] = ["MACs", "bytes each", "lookup ns", "learn ns", "sweep ms"];
 
-pub(in crate::pipeline) const ABOUT: &str = "A learned FDB of the size recommended for its addresses. Random addresses, one after the \
-     other; nothing is prefetched as the walk would.";
+pub(in crate::pipeline) const ABOUT: &str = "\
+    A learned FDB of the size recommended for its addresses. Random addresses, looked up one at a \
+    time without the pipeline's prefetch.";
 
 impl Point {
     pub(super) fn cells(&self) -> [String; 5] {

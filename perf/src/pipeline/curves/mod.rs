@@ -1,5 +1,5 @@
-//! How cost grows: with idle ports, with learned addresses, with other hosts, and of one change to large
-//! tables.
+//! Cost curves: how cost grows with idle ports, learned MACs and VTEPs, and what one change to
+//! large tables costs.
 
 mod busy;
 pub mod changes;

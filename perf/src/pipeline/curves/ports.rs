@@ -1,4 +1,4 @@
-//! What idle ports cost a busy one.
+//! Per-packet cost on a busy port against the number of idle ports.
 
 use super::super::Error;
 use super::super::workload::Network;
@@ -20,10 +20,11 @@ pub struct Point {
 /// What a document calls the curve.
 pub(in crate::pipeline) const TABLE: &str = "idle ports";
 
-pub(super) const HEADINGS: [&str; 3] = ["ports", "clocks", "share"];
+pub(super) const HEADINGS: [&str; 3] = ["ports", "cycles", "CPU share"];
 
-pub(in crate::pipeline) const ABOUT: &str = "CPU clocks per packet of a worker's whole loop, generator and sink included, 32 packets at a \
-     time. One port is busy; the idle ones are eventfds that its readiness watches.";
+pub(in crate::pipeline) const ABOUT: &str = "\
+    CPU cycles per packet of a worker's whole loop, generator and sink included, 32 packets at a \
+    time. One port is busy; the idle ones are eventfds that the worker polls.";
 
 impl Point {
     pub(super) fn cells(&self) -> [String; 3] {

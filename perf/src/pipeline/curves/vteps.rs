@@ -1,5 +1,5 @@
-//! What other hosts cost in the tables: memory, time to find what a tunnelled packet is checked
-//! against, and time for one move between them.
+//! Cost against the number of VTEPs: table memory, the lookups for one tunnelled packet, and moving
+//! one endpoint between VTEPs.
 
 use std::hint::black_box;
 use std::net::{IpAddr, Ipv4Addr};
@@ -42,9 +42,10 @@ pub(in crate::pipeline) const TABLE: &str = "other hosts";
 
 pub(super) const HEADINGS: [&str; 5] = ["VTEPs", "remotes", "KiB", "lookup ns", "move µs"];
 
-pub(in crate::pipeline) const ABOUT: &str = "Other hosts with 50 endpoints each in one network: what a packet from one of them is \
-     looked up by (outer source, inner source MAC and IP), one after the other and without the walk's prefetch, and the new tables \
-     after a move.";
+pub(in crate::pipeline) const ABOUT: &str = "\
+    VTEPs with 50 endpoints each in one network. Lookup: outer source, inner source MAC and inner \
+    source IP of one packet, without the pipeline's prefetch. Move: building the new tables after \
+    one endpoint moves.";
 
 impl Point {
     pub(super) fn cells(&self) -> [String; 5] {
