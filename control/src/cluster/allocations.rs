@@ -1,9 +1,9 @@
-//! What is handed out once in the whole cluster: networks with their subnets and VXLAN identifiers, addresses, and
-//! published ports.
+//! Cluster-wide IPAM, part of the managers' replicated state: networks with their subnets and VNIs,
+//! addresses, and published ports.
 //!
-//! Hosts take addresses ahead, in slices, out of which they serve their endpoints by themselves: a container starts
-//! while no manager answers. Nothing here reads a clock or draws a number: whoever applies the same asks in the same
-//! order comes to the same answers.
+//! Hosts lease address blocks in advance and assign from them locally, so a container can start
+//! while no manager is reachable. The allocator reads no clock and uses no randomness: the same
+//! requests in the same order give the same results.
 
 mod ask;
 mod bounds;
@@ -25,14 +25,14 @@ pub use usage::Usage;
 /// The first VXLAN identifier that is chosen for a network: lower ones are left to people.
 const FIRST_VNI: u128 = 4096;
 const LAST_VNI: u128 = (1 << 24) - 1;
-/// Published ports that are chosen.
+/// The range from which published ports are chosen automatically.
 const PORTS: (u16, u16) = (30_000, 32_767);
-/// A host takes the 32nd part of a subnet at a time, but no more than so many addresses, as a power of two, and no more
-/// than the 16th part of what is left.
+/// A leased block is 1/32 of its subnet, but at most 2^[`MOST_BITS`] addresses and at most 1/16 of
+/// the free ones.
 const SLICES: u32 = 5;
 const MOST_BITS: u32 = 6;
 const PART: u128 = 16;
-/// Has what no host may have: gateways, and what is reserved.
+/// The pseudo-host that owns gateways and reserved addresses.
 const NETWORK: HostId = HostId(0);
 
 /// Who has what.
@@ -57,13 +57,13 @@ pub struct Settings {
     pub rest: Duration,
 }
 
-/// Subnets of one size.
+/// An address pool that is divided into subnets of one size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Pool {
-    /// All of them together.
+    /// The prefix that contains all of the pool's subnets.
     #[schemars(with = "String")]
     pub base: IpNet,
-    /// The length of each one's prefix.
+    /// The prefix length of each subnet.
     pub length: u8,
 }
 

@@ -1,4 +1,5 @@
-//! A host's side of what it asks the managers for: no question is lost, and none is answered twice.
+//! Sequences a host's allocation requests, so that the managers apply each exactly once despite
+//! retries.
 
 use std::collections::VecDeque;
 
@@ -6,8 +7,8 @@ use super::HostId;
 use super::allocations::{Ask, Grant, Refusal};
 use super::state::{Reply, Request, Session};
 
-/// What a host has asked for and does not have yet. It does no I/O: whoever does sends the
-/// [request](Asker::request) to a manager, and again to the same one or another until there is a reply.
+/// A host's outstanding allocation requests. It does no I/O: the caller sends the
+/// [request](Asker::request) to a manager, and repeats it to any manager until there is a reply.
 #[derive(Debug)]
 pub struct Asker<Asked> {
     host: HostId,

@@ -1,4 +1,5 @@
-//! What makes this host a member: it is kept in the state directory.
+//! This node's credentials (host number, role and certificate) and its last cluster view, stored in
+//! the state directory.
 
 use std::fs;
 use std::io;
@@ -19,6 +20,7 @@ use crate::switch::since_epoch;
 /// Its name in the state directory.
 const FILE_NAME: &str = "cluster.json";
 
+/// What a member stores in order to resume its membership after a restart.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Card {
     /// Number, role and certificates.

@@ -1,4 +1,5 @@
-//! The certificates by which hosts of a cluster know each other, and who issues them.
+//! The cluster's certificate authority (CA), and the host certificates that it issues for mutual
+//! TLS. A certificate names the host's number and role.
 
 use std::time::Duration;
 
@@ -18,7 +19,7 @@ use super::roster::Role;
 
 /// For how long a certificate is good.
 pub const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
-/// Other hosts' clocks may be behind.
+/// How far other hosts' clocks may be behind.
 pub const SKEW: Duration = Duration::from_secs(3_600);
 /// The end of the name that a certificate gives its host.
 const DOMAIN: &str = "heddle";
@@ -37,7 +38,7 @@ pub struct Authority {
     key: Private,
 }
 
-/// Whom a certificate is for.
+/// The host and role that a certificate names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pass {
     /// The host.
@@ -50,19 +51,21 @@ pub struct Pass {
 #[derive(Debug, Error)]
 pub enum Error {
     /// It could not be made.
-    #[error("making a certificate: {0}")]
+    #[error("cannot create a certificate: {0}")]
     Make(#[from] rcgen::Error),
     /// It could not be read.
-    #[error("a certificate in PEM: {0}")]
+    #[error("invalid PEM certificate: {0}")]
     Pem(#[from] rustls::pki_types::pem::Error),
     /// The cluster has not issued it, or it is too old.
-    #[error("a certificate that the cluster does not stand for: {0}")]
+    #[error(
+        "the certificate was not issued by the cluster's CA, or is not valid at this time: {0}"
+    )]
     Foreign(#[from] webpki::Error),
     /// It is for a key of another kind.
-    #[error("a key that is not of P-256")]
+    #[error("the certificate's key is not a P-256 key")]
     OtherKey,
     /// It names no host.
-    #[error("a certificate that names no host of a cluster")]
+    #[error("the certificate does not name a cluster host")]
     NoHost,
 }
 

@@ -1,4 +1,5 @@
-//! How managers agree on the order of requests: Raft, as `openraft` has it, on this thread.
+//! Raft types and timing for `openraft`, and its single-threaded runtime with seedable randomness
+//! for simulations.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -12,7 +13,7 @@ use super::HostId;
 use super::state::{Command, Reply};
 
 openraft::declare_raft_types!(
-    /// What managers send each other and keep. A snapshot is their state in JSON.
+    /// The types of the managers' Raft group. A snapshot is the replicated state in JSON.
     pub Managers:
         D = Command,
         R = Reply,
@@ -32,9 +33,9 @@ pub type Vote = openraft::Vote<HostId>;
 /// Why something could not be kept. It ends this manager's part.
 pub type StorageError = openraft::StorageError<HostId>;
 
-/// From one sign of life of the manager who leads to the next, in milliseconds; others have as long to answer.
+/// The leader's heartbeat interval. Followers have the same time to respond.
 const HEARTBEAT: u64 = 1_000;
-/// Without one for so long, another one wants to lead: a disk may take its time.
+/// The range of the election timeout. It allows for slow disks.
 const ELECTION: (u64, u64) = (3_000, 6_000);
 
 /// How managers take turns. A snapshot is made after so many `entries`, and an eighth of them kept for those who are a

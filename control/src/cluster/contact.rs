@@ -1,5 +1,6 @@
-//! How a member keeps in touch with its managers, wherever they or it have come to be: it hears what they say, and tells
-//! them what it is by now.
+//! A member's session with the managers, as tasks on the cluster thread. It long-polls for cluster
+//! views, searches seeds and other members when no known manager responds, and reports changes of
+//! this host's address or protocol version.
 
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -24,11 +25,11 @@ use super::seed::Seed;
 use super::thread::Own;
 use super::version::VERSION;
 
-/// From the first time that managers are told something to the second one, and what that comes to if they don't take it up.
+/// The first and the longest interval between reports that the managers have not applied.
 const SOON: Duration = Duration::from_secs(1);
 const LATER: Duration = Duration::from_secs(16);
 
-/// Whom to ask. Copies are the same one.
+/// The managers' addresses and the TLS configuration to reach them. Clones share them.
 #[derive(Clone)]
 pub(super) struct Contact {
     /// For connections to any manager.
@@ -101,8 +102,8 @@ impl Contact {
     }
 }
 
-/// Has managers told what this host is by now, as long as they know something else: where it is, and which version of the
-/// cluster's language it speaks.
+/// Reports this host's address and protocol version for as long as the managers have different
+/// ones.
 #[derive(Default)]
 pub(super) struct Teller(Option<(Member, JoinSet<()>)>);
 
@@ -143,7 +144,10 @@ async fn tell(contact: Contact, own: Member) {
             if let Ok(Ok(Err(Failure::Refused(why)))) = told
                 && why != refused
             {
-                tracing::error!(why, "the cluster does not take up what this host is by now");
+                tracing::error!(
+                    why,
+                    "managers rejected this host's new address or protocol version"
+                );
                 refused = why;
             }
         }

@@ -1,9 +1,9 @@
-//! Many hosts on many networks, who say what they have in virtual time, while endpoints come, move and go, connections
-//! break, the wire parts, and hosts change their networks, and begin anew.
+//! A simulation of record sync among many hosts and networks in virtual time. Endpoints are
+//! created, moved and removed, connections break, the network partitions, and hosts change networks
+//! and restart.
 //!
-//! What a host has seen go never comes back to it, and nobody is believed what he says for another. In the end, and when nothing has happened for long, everybody knows what there is in his networks, and nothing
-//! else. It is measured how long it takes until
-//! all know of a change who are to know, and what a host sends for it.
+//! It checks that a removed record never reappears, that forged records are rejected, and that each
+//! host converges on exactly the records of its networks. It measures convergence time and traffic.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,13 +80,13 @@ const FULL: Size =
 
 /// Of a thousand questions, so many break off; as many answers are repeated, and forged.
 const BROKEN: u32 = 5;
-/// How long everything goes well in the end: longer than a question may take, and the next one begin.
+/// The fault-free time at the end: longer than one request and the start of the next.
 const CALM: Duration = Duration::from_secs(5);
 
 /// What there is of a host, and since when. An endpoint's number counts its changes.
 type Endpoints = BTreeMap<(u32, String), (u32, Instant)>;
 
-/// An endpoint as it was: whose, its name, and its MAC address.
+/// A former endpoint: its host, name and MAC address.
 type Grave = (HostId, String, String);
 
 struct World {

@@ -1,4 +1,5 @@
-//! What hosts ask each other for, and managers above all.
+//! The handler of cluster RPCs, on the cluster thread: paths, authorization and dispatch. Every
+//! member serves records; only managers serve the other requests.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -22,35 +23,35 @@ use crate::config::Peer;
 use crate::keys::identity::fingerprint;
 use crate::switch::since_epoch;
 
-/// To become a member: an [`Introduction`], answered by an [`Admission`].
+/// Joins the cluster: takes a `JoinRequest` and returns an `Admission`.
 pub(super) const JOIN: &str = "/v1/join";
-/// What a member may ask for itself: a [`Request`], answered by a [`Reply`].
+/// A member's allocations: takes a `Request` and returns a `Reply`.
 pub(super) const ASK: &str = "/v1/ask";
-/// What is new since a [`Revision`](super::machine::Revision): an [`Update`](super::machine::Update), or nothing for as
-/// long as there is none.
+/// Long poll for changes since a `Revision`: returns an `Update`, or nothing on timeout.
 pub(super) const VIEW: &str = "/v1/view";
-/// Another certificate for the same host, with the role that it has by now: an [`Admission`].
+/// Renews a host's certificate, with its current role: returns an `Admission`.
 pub(super) const RENEW: &str = "/v1/renew";
-/// What managers change, and how a host leaves: a [`Change`], answered by the host that it was about.
+/// Changes membership or settings, also for a host that leaves: takes a `Change` and returns the
+/// host concerned.
 pub(super) const CHANGE: &str = "/v1/change";
-/// What a member is by now, which it says itself: a [`Member`], answered by its number.
+/// Reports a member's own address and version: takes a `Member` and returns its number.
 pub(super) const TELL: &str = "/v1/tell";
-/// By what hosts get a role: a [`Private`].
+/// Returns the join secret of a role, a `SecretString`.
 pub(super) const SECRET: &str = "/v1/secret";
 
-/// That there are to be other keys for datagrams: nothing, answered by a [`Reply`].
+/// Rotates the gossip keys: takes nothing and returns a `Reply`.
 pub(super) const TURN: &str = "/v1/keys/turn";
-/// How much of what the cluster hands out is taken: a [`Usage`](super::allocations::Usage) of each kind.
+/// Returns a `Usage` for each cluster-wide resource.
 pub(super) const USAGE: &str = "/v1/usage";
 
-/// What hosts say of themselves, as far as this one knows: a
-/// [`Question`](super::library::Question), answered by an [`Answer`](super::library::Answer) or, for as long as there is none, nothing.
+/// Long poll for records: takes a `SyncRequest` and returns a `SyncResponse`, or nothing on
+/// timeout.
 pub(super) const RECORDS: &str = "/v1/records";
 
-/// How long nothing may be new before that is said.
+/// How long a poll for the view waits before it returns nothing.
 pub(super) const STILL: Duration = Duration::from_secs(25);
 
-/// What a host says of itself.
+/// What a joining host sends: the token's secret, and its name, addresses and version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Introduction {
     pub(super) secret: Private,
@@ -80,7 +81,7 @@ impl Admission {
     }
 }
 
-/// Where a host answers others.
+/// Serves the requests of other hosts.
 pub(super) struct Office {
     /// The authority's certificate.
     authority: CertificateDer<'static>,
@@ -129,7 +130,8 @@ impl Manager {
         let role = self.machine().state().roster.role_for(&who.secret);
         let role = role.ok_or_else(|| {
             let sentence =
-                "the cluster does not know this token: ask a manager for the present one";
+                "invalid join token: run `heddle cluster token` on a manager to get the current \
+                 one";
             Failure::Refused(sentence.to_owned())
         })?;
         let Introduction { name, address, underlay, version, .. } = who;
@@ -139,8 +141,8 @@ impl Manager {
         let known = self.machine().state().roster.known_by(fingerprint);
         if let Some(host) = known.filter(|host| self.counts_on(*host)) {
             let sentence = format!(
-                "this host is a manager of the cluster, as host {host}, which the others count on: \
-                 `heddle cluster rm` it there first"
+                "this host is still a manager of the cluster, as host {host}: remove it with \
+                 `heddle cluster rm` on another manager first"
             );
             return Err(Failure::Refused(sentence));
         }
@@ -151,7 +153,7 @@ impl Manager {
     async fn change(&self, change: Change) -> Result<HostId, Failure> {
         match self.command(Wish::Change(change)).await? {
             Reply::Changed(changed) => changed.map_err(|error| Failure::Refused(error.to_string())),
-            _ => Err(Failure::Refused("the managers have answered something else".to_owned())),
+            _ => Err(Failure::Refused("unexpected reply from the managers".to_owned())),
         }
     }
 
@@ -167,7 +169,7 @@ impl Manager {
             member.map(|member| member.role).ok_or_else(|| Failure::Refused(unknown(host)))?;
         let authority = state.roster.authority();
         let authority = authority
-            .ok_or_else(|| Failure::Refused("the cluster is not founded yet".to_owned()))?;
+            .ok_or_else(|| Failure::Refused("the cluster is not initialized yet".to_owned()))?;
         let pass = Pass { host, role };
         let issued = authority.issue(shown, pass, since_epoch());
         let certificate = issued.map_err(|error| Failure::Refused(error.to_string()))?;
@@ -180,7 +182,9 @@ impl Manager {
             return Ok(());
         };
         if self.machine().view().deciding.iter().eq([host]) {
-            let sentence = format!("host {host} is the only manager that decides yet");
+            let sentence = format!(
+                "host {host} is the only voting manager: wait until another manager has caught up"
+            );
             return Err(Failure::Refused(sentence));
         }
         Ok(())
@@ -197,7 +201,7 @@ impl Manager {
         }
         let refused = |why: &str| Err(Failure::Refused(why.to_owned()));
         let Some(Pass { host, role }) = caller.pass else {
-            return refused("only members of the cluster may ask for this");
+            return refused("only cluster members may make this request");
         };
         // A manager is told when the others no longer need it to decide that.
         if self.machine().state().roster.was_dismissed(host) && !self.counts_on(host) {
@@ -221,10 +225,12 @@ impl Manager {
             ASK => {
                 let request: Request = serde_json::from_slice(body)?;
                 if request.host != host {
-                    return refused("a host asks for itself alone");
+                    return refused("a host may only request allocations for itself");
                 }
                 if !request.is_bounded() {
-                    return refused("a request with more, or with other names, than managers keep");
+                    return refused(
+                        "the request exceeds the cluster's limits or contains an invalid name",
+                    );
                 }
                 said(&self.command(Wish::Serve(request)).await?)
             }
@@ -236,19 +242,23 @@ impl Manager {
             CHANGE => {
                 let change: Change = serde_json::from_slice(body)?;
                 if role != Role::Manager && change != Change::Dismiss(host) {
-                    return refused("only managers change who belongs to the cluster");
+                    return refused(
+                        "only managers may change the cluster's membership or settings",
+                    );
                 }
                 self.spare(&change)?;
                 said(&self.change(change).await?)
             }
-            TURN if role != Role::Manager => refused("only managers change the cluster's keys"),
+            TURN if role != Role::Manager => refused("only managers may rotate the cluster's keys"),
             TURN => said(&self.turn(true).await?),
-            SECRET if role != Role::Manager => refused("only managers know the cluster's tokens"),
+            SECRET if role != Role::Manager => {
+                refused("only managers may read the cluster's join tokens")
+            }
             SECRET => {
                 let role = serde_json::from_slice(body)?;
                 said(&self.machine().state().roster.secret(role))
             }
-            _ => refused("this is of another version"),
+            _ => refused("unknown request: the hosts may run different versions of heddle"),
         }
     }
 }
@@ -266,7 +276,8 @@ impl Desk for Office {
         if path == RECORDS {
             let is_known = |host: &HostId| self.members.borrow().contains_key(host);
             let asker = caller.pass.map(|pass| pass.host).filter(is_known);
-            let stranger = || Failure::Refused("this host does not know who asks".to_owned());
+            let stranger =
+                || Failure::Refused("the caller is not a known cluster member".to_owned());
             let (asker, question) = (asker.ok_or_else(stranger)?, serde_json::from_slice(body)?);
             return said(&self.library.answer(asker, &question).await);
         }
@@ -279,7 +290,9 @@ impl Desk for Office {
         }
         let Some(manager) = self.manager() else {
             // Somebody who wants to join asks nobody else.
-            let refused = || Failure::Refused("this host is no manager of its cluster".to_owned());
+            let refused = || {
+                Failure::Refused("the contacted host is not a manager of its cluster".to_owned())
+            };
             return Err(if path == JOIN { refused() } else { Failure::Elsewhere(None) });
         };
         manager.serve(caller, path, body).await
@@ -294,7 +307,7 @@ fn said(answer: &impl Serialize) -> Result<Vec<u8>, Failure> {
 pub(super) fn examine(member: &Member) -> Result<(), Failure> {
     Peer::from_json(member.as_peer()).map(drop).map_err(|problems| {
         let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
-        Failure::Refused(format!("no host can be a peer of it: {}", problems.join("; ")))
+        Failure::Refused(format!("the host is not valid as a peer: {}", problems.join("; ")))
     })
 }
 

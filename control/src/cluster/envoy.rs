@@ -1,4 +1,5 @@
-//! What a member has managers do: it asks one after the other, while its membership goes on.
+//! The client for admin commands: it turns each into requests to the managers, in a task of its own
+//! on the cluster thread.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,12 +24,13 @@ use super::thread::{Error, Order, Outcome};
 use super::token::Token;
 use crate::keys::identity::fingerprint;
 
-/// How long the managers may take to do something.
+/// How long a request to the managers may take, including retries.
 pub(super) const PATIENCE: Duration = Duration::from_secs(20);
-/// From one manager that does not answer to the next.
+/// The delay before the next manager is tried.
 pub(super) const PAUSE: Duration = Duration::from_millis(300);
 
-/// Somebody who knows what the host knew when it was sent.
+/// The client for admin requests to the managers. It holds a copy of this node's credentials, so it
+/// can run as its own task.
 pub(super) struct Envoy {
     pub(super) card: Card,
     pub(super) managers: watch::Receiver<Vec<SocketAddr>>,

@@ -1,4 +1,5 @@
-//! Somebody who has the cluster's keys or certificates, and may say anything.
+//! Fuzz entry points for gossip and RPC messages, as sent by a host that has the cluster's keys or
+//! a valid certificate.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
-//! What a manager must not forget: its vote, its log, and a snapshot of the state that the log has come to. Whatever
-//! it has told others is on the disk before.
+//! The Raft log store of a manager: its vote, its log and the latest Raft snapshot, in redb.
+//! Everything is on disk before it is acknowledged.
 //!
-//! All of it is in memory as well, where it is read: the log is never much longer than from one snapshot to the next.
+//! Reads are served from a copy in memory: the log is never much longer than the snapshot interval.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -31,12 +31,12 @@ use super::consensus::{Entry, LogId, Managers, StorageError, Vote};
 
 /// Entries of the log in JSON, by their places.
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// The rest in JSON, by what it is.
+/// The vote, the purge position and the snapshot, in JSON, by name.
 const REST: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
 const SNAPSHOT: &str = "snapshot";
-/// How long a snapshot may take to be written that the log is purged for.
+/// How long a purge waits for the snapshot that covers it to be written.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// The log is read from memory, so that the file's own cache need not be large.
 const CACHE: usize = 1 << 20;
@@ -48,11 +48,11 @@ pub enum Error {
     #[error(transparent)]
     Storage(#[from] redb::Error),
     /// Something in it makes no sense.
-    #[error("the managers' journal is damaged: {0}")]
+    #[error("the Raft log store is damaged: {0}")]
     Damaged(#[from] serde_json::Error),
 }
 
-/// The open journal. Copies are the same one.
+/// The open Raft log store. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Journal(Rc<File>);
 

@@ -1,10 +1,11 @@
-//! What hosts say of themselves, as far as this one has heard it, and how they hear of it from each other.
+//! The replica store: this host's copy of all record sets in its networks, and the server side of
+//! record sync (anti-entropy). It lives on the cluster thread.
 //!
-//! Whoever asks is answered at once if there is something that he does not know, and otherwise as soon as there is. An
-//! answer goes up to an edition of this host's library, and the next one begins there: what has been said is not said again.
-//! Every few seconds, and after an interruption, both compare which editions of sheets they have instead: nothing is missed
-//! for longer, whatever was lost before. What a host has said counts until it says something else, or is no longer in that
-//! network.
+//! A sync request is a long poll that returns as soon as there is something new. Each response ends
+//! at a version of this store and the next starts there, so nothing is sent twice. Every few
+//! seconds, and after an interruption, the hosts compare the versions of all record sets instead,
+//! which bounds how long a loss lasts. A host's records are valid until it replaces them or leaves
+//! the network.
 
 mod talk;
 
@@ -28,20 +29,24 @@ use crate::switch::since_epoch;
 
 pub(super) use talk::{Way, listen};
 
-/// Octets of memory for what one host says, which are never fewer than on the wire: some ten thousand endpoints.
+/// The memory limit for one host's records, which also bounds their size on the wire: some ten
+/// thousand endpoints.
 const MOST: usize = 32 << 20;
-/// Octets of an answer, unless one sheet alone has more: the rest comes with the next one.
+/// The size of a response, unless a single record set is larger. The rest follows in the next
+/// response.
 const PAGE: usize = 4 << 20;
-/// Octets of an answer at most, with what there is besides its records.
+/// The maximum size of a response, including overhead.
 pub(super) const MOST_ANSWERED: usize = MOST + 2 * PAGE;
-/// Editions of a sheet that are remembered. Whoever has heard of none of them hears all of it.
+/// How many versions of a record set are remembered. A host that has none of them receives the
+/// whole set.
 const EDITIONS: usize = 32;
-/// How long a sheet is kept that does not count: managers may not have said yet who is in its network.
+/// How long a record set is kept that is not in effect: the managers may not have reported its
+/// network's hosts yet.
 const GRACE: Duration = Duration::from_secs(60);
-/// How long it takes at most until two hosts compare what they have.
+/// The longest time between two full comparisons of versions.
 const REVIEW: Duration = Duration::from_secs(10);
 
-/// What is asked: what is new in some networks.
+/// A request for changes in some networks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Question {
     /// Since this edition of the other host's library. Otherwise, besides what is there.
@@ -49,7 +54,7 @@ pub(super) struct Question {
     pub(super) networks: BTreeMap<u32, Asked>,
 }
 
-/// What is asked about a network.
+/// The part of a sync request for one network.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Asked {
     whose: Whose,
@@ -57,7 +62,7 @@ pub(super) struct Asked {
     sheets: BTreeMap<HostId, Edition>,
 }
 
-/// What is new.
+/// The changes that the requesting host lacks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Answer {
     /// Up to which edition of the library, if nothing was left out.
@@ -66,7 +71,7 @@ pub(super) struct Answer {
     pub(super) sheets: Vec<Part>,
 }
 
-/// All sheets that a host has: its own, and those of others in its networks.
+/// All record sets on a host: its own, and those of other hosts in its networks.
 #[derive(Debug)]
 pub(super) struct Library {
     authority: CertificateDer<'static>,
@@ -79,6 +84,7 @@ pub(super) struct Library {
     all_news: Notify,
 }
 
+/// The record sets, with the signer and the store's version.
 #[derive(Debug)]
 struct Shelves {
     pen: Pen,
@@ -92,7 +98,7 @@ struct Shelves {
     cut: BTreeSet<Source>,
 }
 
-/// A host's sheets by their networks, and what is on them.
+/// A host's record sets by network, and the records decoded from them.
 #[derive(Debug, Default)]
 struct Read {
     sheets: BTreeMap<u32, Sheet>,
@@ -101,7 +107,7 @@ struct Read {
     is_partial: bool,
 }
 
-/// In which networks this host is, and who else.
+/// The networks that this host is in, and the other hosts in them.
 #[derive(Debug)]
 struct Around {
     own: HostId,
@@ -114,7 +120,7 @@ struct Around {
     dead: BTreeSet<HostId>,
 }
 
-/// A sheet that is here.
+/// A record set in the store.
 #[derive(Debug)]
 struct Filed {
     sheet: Sheet,
@@ -258,7 +264,9 @@ impl Library {
         match self.shelves.borrow_mut().write() {
             Ok(true) => self.wake(),
             Ok(false) => {}
-            Err(error) => tracing::error!(%error, "others don't hear what this host has"),
+            Err(error) => {
+                tracing::error!(%error, "cannot publish this host's records to the cluster")
+            }
         }
     }
 

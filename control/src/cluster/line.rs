@@ -1,7 +1,8 @@
-//! How hosts of a cluster talk: HTTP/1.1 and JSON over TLS, one request at a time in a connection.
+//! The RPC client and server between cluster hosts: HTTP/1.1 and JSON over mutual TLS, one request
+//! at a time per connection, on the cluster thread.
 //!
-//! Whoever connects shows a certificate. That of a member is the cluster's; somebody who wants to join shows one of his
-//! own. Strangers get little room: of many, the oldest goes.
+//! A member presents its cluster certificate, a joining host a self-signed one. Unauthenticated
+//! connections have tight limits, and the oldest is closed when there are too many.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -42,52 +43,52 @@ use super::turnstile::Turnstiles;
 
 /// The protocol in a connection (RFC 7301).
 pub(super) const PROTOCOL: &[u8] = b"heddle-cluster/1";
-/// How long a connection may take to be made.
+/// The timeout for connecting, including the TLS handshake.
 const GREETING: Duration = Duration::from_secs(5);
-/// How long a member may say nothing.
+/// How long a member's connection may be idle.
 const IDLE: Duration = Duration::from_secs(120);
 /// How long a connection may be silent until it is tried, and then until it ends.
 const KEEPALIVE: Duration = Duration::from_secs(3);
-/// How long a request may take to come, and how long a stranger may stay.
+/// The timeout for reading a request, and the lifetime of an unauthenticated connection.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Connections at a time of strangers, and of those who have not shown yet who they are.
+/// Maximum concurrent connections of non-members and unfinished handshakes.
 pub(super) const STRANGERS: usize = 128;
-/// Connections at a time of each member.
+/// Maximum concurrent connections of one member.
 const OF_MEMBER: usize = 32;
-/// Bytes of a request: of a stranger, of a worker, who may name all sheets that it has, and of a manager, who may send all that
-/// managers know.
+/// The request size limits: of a non-member; of a worker, which may list all its record sets; and
+/// of a manager, which may send a snapshot.
 const MOST: [usize; 3] = [16 << 10, 16 << 20, 256 << 20];
-/// After so many strangers were turned away, nobody is let in for a moment.
+/// After this many rejected connections, accepting pauses for this long.
 const TURNED_AWAY: (u64, Duration) = (32, Duration::from_millis(2));
-/// After an error of the system that is likely to come again.
+/// The delay after an `accept` error, which is likely to recur.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Why a host of the cluster has not done what it was asked for.
+/// Why a request to another cluster host failed.
 #[derive(Debug, Error)]
 pub enum Failure {
     /// No connection could be made.
-    #[error("no connection to {0}: {1}")]
+    #[error("cannot connect to {0}: {1}")]
     Unreachable(SocketAddr, io::Error),
     /// It can't let anybody join.
-    #[error("{0} is a worker of its cluster: name a manager")]
+    #[error("{0} is a worker of its cluster: specify a manager")]
     Worker(SocketAddr),
     /// It said nothing in time.
-    #[error("{0} does not answer")]
+    #[error("connection to {0} timed out")]
     Silent(SocketAddr),
     /// The connection ended too early.
-    #[error("the connection to {0} broke: {1}")]
+    #[error("connection to {0} lost: {1}")]
     Broken(SocketAddr, hyper::Error),
     /// It does not lead the managers: somebody else does, if there is anybody.
     #[error("{}", elsewhere(*.0))]
     Elsewhere(Option<SocketAddr>),
     /// This host does not belong to the cluster any more.
-    #[error("this host was taken out of the cluster")]
+    #[error("this host was removed from the cluster")]
     Dismissed,
     /// It won't.
     #[error("{0}")]
     Refused(String),
     /// It speaks another language.
-    #[error("it is of another version: {0}")]
+    #[error("invalid message, possibly from another version of heddle: {0}")]
     Nonsense(#[from] serde_json::Error),
 }
 
@@ -107,12 +108,12 @@ impl Failure {
 
 fn elsewhere(leader: Option<SocketAddr>) -> String {
     match leader {
-        Some(leader) => format!("the manager at {leader} decides"),
-        None => "no majority of the cluster's managers is there to decide".to_owned(),
+        Some(leader) => format!("the leader is the manager at {leader}"),
+        None => "the cluster has no leader: no majority of its managers is reachable".to_owned(),
     }
 }
 
-/// What is said instead of an answer.
+/// The body of an error response.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) enum No {
     Refused(String),
@@ -120,7 +121,7 @@ pub(super) enum No {
     Dismissed,
 }
 
-/// The way to another host. A connection is made when it is needed, and kept.
+/// The RPC client for one host. It connects on demand and keeps the connection.
 pub(super) struct Line {
     to: SocketAddr,
     tls: Arc<ClientConfig>,
@@ -216,7 +217,7 @@ pub(super) struct Caller {
     pub(super) certificate: CertificateDer<'static>,
 }
 
-/// Who answers.
+/// Authenticates callers and serves their requests.
 pub(super) trait Desk: 'static {
     /// Whom a certificate is for.
     fn pass(&self, shown: &CertificateDer<'_>) -> Option<Pass>;
@@ -228,7 +229,7 @@ pub(super) trait Desk: 'static {
     async fn answer(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, Failure>;
 }
 
-/// Connections, oldest first, each with the task that ends it.
+/// The server's connections, oldest first, each with the handle that aborts it.
 #[derive(Default)]
 struct Open(RefCell<BTreeMap<Option<HostId>, BTreeMap<u64, AbortHandle>>>);
 
@@ -323,7 +324,7 @@ async fn converse(stream: Stream, caller: Caller, desk: Rc<impl Desk>) {
     // A stranger asks once.
     http.keep_alive(caller.pass.is_some());
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
-        tracing::debug!(%error, "another host has gone away");
+        tracing::debug!(%error, "cluster connection closed with an error");
     }
 }
 
@@ -342,7 +343,7 @@ async fn respond(
     let answer = match body {
         Ok(Ok(body)) => desk.answer(caller, head.uri.path(), &body.to_bytes()).await,
         Ok(Err(error)) => Err(Failure::Refused(error.to_string())),
-        Err(_) => Err(Failure::Refused("the request did not come in time".to_owned())),
+        Err(_) => Err(Failure::Refused("timed out reading the request".to_owned())),
     };
     let (status, body) = match answer {
         Ok(answer) => (StatusCode::OK, answer),

@@ -1,4 +1,5 @@
-//! Those in this host who listen to others, and one who has others hear what this host says.
+//! The record sync tasks on the cluster thread: one per host that this one pulls records from, and
+//! one that publishes the local records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -14,6 +15,7 @@ use super::member::Heard;
 use super::records::Board;
 use super::relays::Wanted;
 
+/// The running record sync tasks.
 pub(super) struct Listeners {
     library: Rc<Library>,
     told: UnboundedSender<Heard>,
@@ -21,7 +23,7 @@ pub(super) struct Listeners {
     _publisher: JoinSet<()>,
 }
 
-/// Who listens to one host.
+/// The task that pulls records from one host.
 struct Listener {
     address: SocketAddr,
     wanted: watch::Sender<Wanted>,

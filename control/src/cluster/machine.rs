@@ -1,4 +1,5 @@
-//! The state of one manager, as far as it has applied the log.
+//! A manager's Raft state machine: it applies log entries, builds and installs Raft snapshots, and
+//! derives the cluster view that hosts long-poll for.
 
 use std::cell::{Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,13 +25,13 @@ use super::state::{Reply, State};
 
 type Membership = StoredMembership<HostId, BasicNode>;
 
-/// How much longer a host waits for each neighbour before it asks for others.
+/// How much longer a host waits before its next poll, for each peer in its largest network.
 const EACH: Duration = Duration::from_millis(1);
-/// Views that are remembered.
+/// How many views are kept as bases for incremental updates.
 const RECENT: usize = 8;
 
-/// The state, and what there is to make it again: after a start it is that of the last snapshot, until the managers say
-/// how far the log counts. Copies are the same one.
+/// The applied state and the store from which it is rebuilt. After a restart it is that of the last
+/// snapshot, until the commit index is known. Clones share it.
 #[derive(Debug, Clone)]
 pub struct Machine {
     applied: Rc<RefCell<Applied>>,
@@ -40,7 +41,7 @@ pub struct Machine {
     recent: Rc<RefCell<VecDeque<View>>>,
 }
 
-/// The last changes that hosts are told of.
+/// The positions of the latest changes that hosts are notified of.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct News {
     /// The place in the log of the last one for every host.
@@ -390,7 +391,8 @@ fn as_sent(Snapshot { meta, state }: &Snapshot) -> openraft::Snapshot<Managers> 
 }
 
 fn raw(state: Vec<u8>) -> Result<Box<RawValue>, serde_json::Error> {
-    let text = String::from_utf8(state).map_err(|_| serde::de::Error::custom("it is not UTF-8"))?;
+    let text = String::from_utf8(state)
+        .map_err(|_| serde::de::Error::custom("the Raft snapshot is not UTF-8"))?;
     RawValue::from_string(text)
 }
 

@@ -1,4 +1,5 @@
-//! A host's part among the managers.
+//! The manager role: runs Raft on the cluster thread and carries its RPCs. On the leader, it also
+//! keeps voters and learners in step with member roles and rotates the gossip keys.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,12 +42,12 @@ use crate::switch::since_epoch;
 
 /// The journal's name in the state directory.
 const FILE_NAME: &str = "managers.redb";
-/// Entries from one snapshot to the next.
+/// Log entries between Raft snapshots.
 const ENTRIES: u64 = 8_192;
-/// How long a majority may take to agree.
+/// How long to wait for a quorum.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A new manager may be so many entries behind when it begins to decide.
+/// How many entries a learner may lag behind when it is promoted to voter.
 const BEHIND: u64 = 64;
 /// How often it is looked after who decides.
 const TICK: Duration = Duration::from_secs(1);
@@ -63,16 +64,17 @@ pub enum Error {
     #[error(transparent)]
     Journal(#[from] journal::Error),
     /// It has failed.
-    #[error("this manager has failed: {0}")]
+    #[error("Raft has failed on this manager: {0}")]
     Failed(#[from] Box<Fatal<HostId>>),
     /// Nobody knows what it had agreed to.
     #[error(
-        "{} is gone, which other managers count on: `heddle cluster rm` this host there, and let it join again",
+        "the Raft log {} is missing: remove this host with `heddle cluster rm` on another manager, \
+         then join it again",
         .0.display()
     )]
     Lost(PathBuf),
     /// It was one before, in another cluster.
-    #[error("this host has been a manager before: {0}")]
+    #[error("cannot initialize Raft; this host may have been a manager before: {0}")]
     Used(String),
 }
 
@@ -84,7 +86,7 @@ pub(super) struct Manager {
     machine: Machine,
 }
 
-/// A snapshot as it is sent.
+/// A Raft snapshot as it is sent to another manager.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Sent {
     vote: Vote,
@@ -124,7 +126,7 @@ impl Manager {
     pub(super) fn forget(directory: &Path) {
         match std::fs::remove_file(directory.join(FILE_NAME)) {
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                tracing::error!(%error, "the journal of the cluster's managers is left behind");
+                tracing::error!(%error, "cannot delete the Raft log");
             }
             _ => {}
         }
@@ -136,7 +138,7 @@ impl Manager {
         let begun = self.raft.initialize(all).await;
         begun.map_err(|error| Error::Used(error.to_string()))?;
         let leads = |metrics: &RaftMetrics<_, _>| metrics.current_leader == Some(self.own);
-        let led = self.raft.wait(Some(PATIENCE)).metrics(leads, "it leads").await;
+        let led = self.raft.wait(Some(PATIENCE)).metrics(leads, "this manager is the leader").await;
         led.map_err(|error| Error::Used(error.to_string()))?;
         match self.command(Wish::Change(first)).await {
             Ok(Reply::Changed(Ok(_))) => Ok(()),
@@ -168,7 +170,8 @@ impl Manager {
         }
         if let Some(old) = lacks() {
             let sentence = format!(
-                "`{}` runs an older heddle, which does not know this: upgrade it first",
+                "`{}` runs an older heddle, which does not support this operation: upgrade it \
+                 first",
                 old.name
             );
             return Err(Failure::Refused(sentence));
@@ -274,7 +277,7 @@ impl Manager {
     async fn regroup(&self, change: ChangeMembers<HostId, BasicNode>) {
         let changed = timeout(PATIENCE, self.raft.change_membership(change, false)).await;
         if !matches!(changed, Ok(Ok(_))) {
-            tracing::warn!("the managers did not agree on who they are; it is tried again");
+            tracing::warn!("Raft membership change failed; retrying");
         }
     }
 
@@ -317,19 +320,20 @@ fn address(to: ForwardToLeader<HostId, BasicNode>) -> Option<SocketAddr> {
     to.leader_node.and_then(|node| node.addr.parse().ok())
 }
 
-/// What a connection to a host takes, and to nobody else at its address.
+/// Builds a TLS configuration that accepts only the given host.
 pub(super) type Client = Rc<dyn Fn(HostId) -> Option<Arc<ClientConfig>>>;
 
-/// Where each host is. What it has said itself counts until managers agree on something new.
+/// The address of each host. One that a host reported itself applies until the managers commit a
+/// new one.
 pub(super) type Places = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
 
-/// The ways to other managers.
+/// Creates Raft connections to other managers.
 pub(super) struct Wires {
     pub(super) client: Client,
     pub(super) places: Places,
 }
 
-/// The way to one of them.
+/// The Raft connection to one manager.
 pub(super) struct Wire {
     to: HostId,
     places: Places,

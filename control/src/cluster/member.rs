@@ -1,5 +1,6 @@
-//! This host as a member: it follows what managers say, and is one of them if it has the role; it listens to every
-//! other host, and answers them.
+//! The lifecycle of this host's membership, on the cluster thread: init, join, role changes,
+//! certificate renewal and leave. It owns the RPC server, the session with the managers, record
+//! sync, gossip and, on a manager, Raft.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -47,10 +48,10 @@ use crate::servant::Servant;
 use crate::switch::since_epoch;
 use crate::tls::Side;
 
-/// From one try to get another certificate to the next.
+/// The interval between attempts to renew the certificate.
 const LATER: Duration = Duration::from_secs(10);
 
-/// What is heard of the cluster.
+/// An event from one of the membership's tasks.
 #[derive(Debug)]
 pub(super) enum Heard {
     /// What managers say.
@@ -69,7 +70,7 @@ pub(super) enum Heard {
     Dismissed,
 }
 
-/// This host's membership. Dropping it ends what is done for it.
+/// This host as a cluster member. Dropping it stops its tasks.
 pub(super) struct Membership {
     card: Card,
     /// Whether it has changed since it was stored.
@@ -314,7 +315,7 @@ impl Membership {
         };
         if let Err(error) = done.await {
             if !std::mem::replace(&mut self.is_warned, true) {
-                tracing::error!(%error, "this host does not do its part in the cluster; it is tried again");
+                tracing::error!(%error, "this host cannot perform its cluster role; retrying");
             }
         } else {
             self.is_warned = false;
@@ -323,7 +324,7 @@ impl Membership {
             match self.store() {
                 Ok(()) => self.is_news = false,
                 Err(error) => {
-                    tracing::error!(%error, "what is known of the cluster could not be stored")
+                    tracing::error!(%error, "cannot store the cluster state")
                 }
             }
         }
@@ -347,7 +348,9 @@ impl Membership {
         // With this, the port is free.
         self.serving.shutdown().await;
         if let Err(error) = Card::remove(&self.directory) {
-            tracing::error!(%error, "after the next start, this host takes itself for a member again");
+            tracing::error!(%error,
+                "cannot delete the cluster credentials; after a restart this host will act as a \
+                 member again");
         }
     }
 
@@ -412,7 +415,7 @@ impl Membership {
             self.renewing.spawn_local(async move {
                 match ask_any(&client, &managers, RENEW, &()).await {
                     Ok(admission) => _ = told.send(Heard::Renewed(admission)),
-                    Err(error) => tracing::warn!(%error, "no new certificate of the cluster"),
+                    Err(error) => tracing::warn!(%error, "cannot renew the cluster certificate"),
                 }
                 sleep(LATER).await;
             });

@@ -1,4 +1,8 @@
-//! Hosts that are one network: who belongs to it, and what is handed out once for all of them.
+//! Clustering: membership, cluster-wide allocation, and replication of each host's endpoints and
+//! services. Managers agree on members and allocations with Raft, hosts sync signed records with
+//! each other, and SWIM gossip detects failed hosts.
+//!
+//! The daemon uses all of it through the handle of the cluster thread.
 
 pub mod allocations;
 pub mod asker;
@@ -52,7 +56,7 @@ pub use thread::{Error, News, Order, Outcome, Own, Thread};
 /// Where hosts listen to each other, on the underlay's address: TCP and UDP.
 pub const PORT: u16 = 7946;
 
-/// A host of the cluster. Its number is never given to another one.
+/// The number of a cluster host. It is never reused for another host.
 #[derive(
     Debug,
     Clone,

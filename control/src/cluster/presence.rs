@@ -1,4 +1,5 @@
-//! Which hosts are in which overlay networks: those who share one know each other as peers.
+//! Which hosts are in which overlay networks, as part of the replicated state. Hosts that share a
+//! network become peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,13 +7,15 @@ use serde::{Deserialize, Serialize};
 
 use super::HostId;
 
-/// Who is in which network, but for the host that knows it. Networks are known by their numbers on the wire.
+/// The other hosts in each of a host's networks, by VNI.
 pub type Present = BTreeMap<u32, BTreeSet<HostId>>;
 
-/// What tells a host's stay in a network from those before, so that what it had there then does not come back with it.
+/// Distinguishes a host's current membership of a network from earlier ones, so that its old
+/// records do not return when it rejoins.
 ///
-/// Managers number the times that hosts leave networks. A host writes its last such number on its sheets, and a sheet
-/// counts only if that is no lower than it was when the host came to the network.
+/// The managers number the occasions on which hosts leave networks. A host writes its latest such
+/// number into its record sets, and a set is valid only if that number is at least what it was when
+/// the host joined the network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stays {
     /// The last number of the host that knows this; zero if it has never left a network.
@@ -21,7 +24,7 @@ pub struct Stays {
     pub others: BTreeMap<u32, BTreeMap<HostId, u64>>,
 }
 
-/// Who is where.
+/// The networks of every host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Presence {
     hosts: BTreeMap<HostId, Place>,
@@ -31,7 +34,7 @@ pub struct Presence {
     count: u64,
 }
 
-/// Where a host is, and since when.
+/// One host's networks, and when they last changed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Place {
     networks: BTreeSet<u32>,

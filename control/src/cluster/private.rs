@@ -1,4 +1,4 @@
-//! Text that is not to be read by accident.
+//! A string type for secrets, redacted in logs and zeroized on drop.
 
 use std::fmt::{self, Write};
 
@@ -6,7 +6,7 @@ use aws_lc_rs::rand;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
-/// A secret, which no log shows and which is wiped when it goes.
+/// A secret that is redacted in `Debug` output and zeroized on drop.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Private(pub String);

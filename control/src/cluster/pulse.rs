@@ -1,8 +1,8 @@
-//! Whether other hosts of the cluster answer: sealed datagrams, by UDP, at the address where this host takes what others
-//! say by TCP.
+//! The gossip transport: a thread that runs the SWIM failure detector over encrypted UDP datagrams,
+//! at the same address and port as the RPC server.
 //!
-//! Whatever comes from a network has a bounded share of this thread's time: after so many datagrams, the others have to
-//! wait, and what the socket does not keep is lost.
+//! Received traffic gets a bounded share of the thread's time: it pauses after each full batch, and
+//! datagrams that overflow the socket buffer are lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,15 +21,16 @@ use crate::privileges::{Duty, confine};
 use crate::servant::Servant;
 use crate::switch::since_epoch;
 
-/// Datagrams in a row, and how long the next ones wait after that: a host of a thousand gets a tenth of it.
+/// Datagrams per batch, and the pause after a full batch. A host in a cluster of 1,000 receives a
+/// tenth of this rate.
 const TURN: usize = 128;
 const PAUSE: Duration = Duration::from_millis(10);
-/// Octets of the longest datagram that is looked at.
+/// The size of the receive buffer.
 const LONGEST: usize = 1_200;
-/// How often it is told that datagrams were refused.
+/// How often the count of rejected datagrams is reported.
 const NOTICE: Duration = Duration::from_secs(1);
 
-/// What managers say that this takes.
+/// The members and keys for gossip, from the cluster view.
 #[derive(Debug)]
 pub(super) struct Known {
     /// Where each host is.
@@ -52,7 +53,8 @@ pub(super) fn start(
         runtime.block_on(async {
             match UdpSocket::from_std(socket) {
                 Ok(socket) => follow(own, socket, known, told).await,
-                Err(error) => tracing::error!(%error, "nobody finds out which hosts answer"),
+                Err(error) => tracing::error!(%error,
+                    "failure detector could not start; host failures will not be detected"),
             }
         });
     })
@@ -91,6 +93,7 @@ async fn follow(
     }
 }
 
+/// The failure detector with its sockets and keys.
 struct Pulse {
     begun: Instant,
     detector: Detector,

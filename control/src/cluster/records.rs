@@ -1,5 +1,6 @@
-//! What hosts say of themselves to those who share a network with them: their endpoints, their services, and which
-//! backends of services don't work there.
+//! The records that each host publishes to the hosts that share a network with it: its endpoints,
+//! its services, and the backends that fail its health checks. The daemon produces and consumes
+//! them; the cluster thread replicates them.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -17,7 +18,7 @@ use crate::shared::Map;
 const ENDPOINT: &str = "endpoint/";
 const FAILING: &str = "failing/";
 
-/// An endpoint in an overlay network, as its host has it.
+/// An endpoint in an overlay network, as published by its host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     /// The network's number on the wire.
@@ -42,7 +43,7 @@ pub struct Service {
     pub body: Value,
 }
 
-/// A backend on this host that does not work.
+/// A backend that fails the publishing host's health checks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failing {
     /// The number on the wire of its service's network.
@@ -69,7 +70,7 @@ pub enum Item {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Records(Map<(String, u32), Arc<Item>>);
 
-/// All that another host says in the networks that this one has.
+/// All records of another host in the networks that this host is in.
 #[derive(Debug, Default)]
 pub struct Said {
     /// Its records.
@@ -82,7 +83,7 @@ pub struct Said {
     pub hold: Option<oneshot::Sender<()>>,
 }
 
-/// What a host has to say, and which networks it wants to hear of.
+/// This host's records, and the networks that it subscribes to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Own {
     /// Its records.
@@ -211,7 +212,7 @@ impl FromIterator<Record> for Records {
     }
 }
 
-/// What this host has to say, whether it belongs to a cluster or not.
+/// The latest local records, kept whether or not this host is in a cluster.
 #[derive(Debug, Default)]
 pub(super) struct Board(watch::Sender<Option<Rc<Own>>>);
 

@@ -1,9 +1,9 @@
-//! Whom a host asks for what is said in its networks: everybody for his own records, or, where a network spans hundreds of
-//! hosts, a few of them for all.
+//! The record sync topology. A host pulls from every other host in a network or, where a network
+//! spans hundreds of hosts, from a few relays.
 //!
-//! Those few are chosen by where hosts lie on a ring, as in a continuous de Bruijn graph (M. Naor, U. Wieder: Novel
-//! Architectures for P2P Applications, 2003): from each host to each other one there is a way of about log₄ n steps, and
-//! when one comes or goes, few others ask somebody else.
+//! Relays are chosen by position on a ring, as in a continuous de Bruijn graph (M. Naor, U. Wieder:
+//! Novel Architectures for P2P Applications, 2003): any two hosts are about log₄ n hops apart, and
+//! few hosts change relays when one joins or leaves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use super::HostId;
 use super::presence::Present;
 
-/// Where there are more others than this, they are relays to each other.
+/// A network with more other hosts than this uses relays.
 pub(super) const MANY: usize = 200;
 /// Ways that part at each step.
 const DEGREE: u64 = 4;
 /// 2⁶⁴ by the golden ratio: by its multiples, numbers that follow each other lie evenly on the ring.
 const STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Whose records somebody is asked for.
+/// Whether a host is asked for its own records or for all that it has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Whose {
@@ -27,7 +27,7 @@ pub(super) enum Whose {
     All,
 }
 
-/// What somebody is asked for, by networks.
+/// What is requested from a host, by VNI.
 pub(super) type Wanted = BTreeMap<u32, Whose>;
 
 /// Whom a host asks for what, but for the dead. Where there are more than `many` others, they are relays.

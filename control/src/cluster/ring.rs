@@ -1,17 +1,17 @@
-//! The keys by which hosts of a cluster seal what they tell each other by UDP, and how one follows the other.
+//! The gossip keyring: the keys that encrypt SWIM datagrams, and their rotation.
 //!
-//! | key | seals | opens |
+//! | key | encrypts | decrypts |
 //! |---|---|---|
-//! | the next one, until every host has it | no | yes |
-//! | the primary one | yes | yes |
-//! | the last one, until nobody seals by it | no | yes |
+//! | next, until every host has it | no | yes |
+//! | primary | yes | yes |
+//! | previous, until no host uses it | no | yes |
 //!
-//! Managers turn the ring, by a step at a time, and hosts hear of it as of all else that managers say: over TCP, so that
-//! nobody is locked out who was away.
+//! The leader rotates one step at a time. Hosts receive the keys in the cluster view, over TCP, so
+//! a host that was offline is not locked out.
 //!
-//! A sealed datagram is a head, a nonce of 96 random bits, what it says, and a tag of 128 bits: AES-256-GCM, for which
-//! the head is associated data. NIST SP 800-38D (8.3) allows 2^32 datagrams by one key, which 1,000 hosts together send
-//! in days.
+//! A datagram is a header, a random 96-bit nonce, the ciphertext and a 128-bit tag: AES-256-GCM
+//! with the header as associated data. NIST SP 800-38D (8.3) allows 2^32 datagrams per key, which
+//! 1,000 hosts together send in days.
 
 use std::time::Duration;
 
@@ -24,14 +24,15 @@ use super::private::Private;
 
 /// How long a key is the primary one.
 const LIFETIME: Duration = Duration::from_secs(12 * 3_600);
-/// How long a host may take to hear what managers say: one of them may be gone, and the connection to it hang.
+/// How long a view may take to reach every host: a manager may be gone and the connection to it may
+/// hang.
 const SPREAD: Duration = Duration::from_secs(120);
-/// How long the last key still opens, for who can't reach managers for a while.
+/// How long the previous key still decrypts, for hosts that cannot reach a manager.
 const KEPT: Duration = Duration::from_secs(3_600);
 /// The form of sealed datagrams.
 const VERSION: u8 = 1;
 
-/// The keys, as managers have agreed on them.
+/// The gossip keys, as committed by the managers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ring {
     /// The older one first.
@@ -106,7 +107,7 @@ impl Ring {
     }
 }
 
-/// What begins a sealed datagram.
+/// The header of an encrypted datagram.
 #[derive(FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 struct Head {
@@ -115,10 +116,10 @@ struct Head {
     nonce: [u8; NONCE_LEN],
 }
 
-/// Octets of the head for which the seal stands; it has the nonce in any case.
+/// The header bytes that are associated data. The nonce is authenticated anyway.
 const SEALED: usize = size_of::<Head>() - NONCE_LEN;
 
-/// A host's keys, ready for use.
+/// A host's gossip keys, ready to encrypt and decrypt.
 #[derive(Debug, Default)]
 pub(super) struct Seals {
     primary: u32,

@@ -1,4 +1,4 @@
-//! Who belongs to the cluster, and by what it takes others in.
+//! The cluster's member table, with the CA and the join secrets, as part of the replicated state.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +14,7 @@ use super::certificate::Authority;
 use super::private::Private;
 use crate::config::Fingerprint;
 
-/// What a host does for the cluster.
+/// The role of a host in the cluster.
 #[derive(
     Debug,
     Clone,
@@ -30,9 +30,9 @@ use crate::config::Fingerprint;
 )]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// It carries traffic.
+    /// The host forwards traffic.
     Worker,
-    /// It also decides, with the other managers.
+    /// The host also takes part in Raft consensus with the other managers.
     Manager,
 }
 
@@ -77,7 +77,7 @@ impl Member {
     }
 }
 
-/// All hosts, and what only managers know.
+/// All members, and the secrets that only managers hold.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     authority: Option<Authority>,
@@ -130,15 +130,15 @@ pub enum Change {
     Configure(Vec<Pool>),
 }
 
-/// Why the cluster stays as it is.
+/// Why a change of membership or settings is refused.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
     /// It has its authority.
-    #[error("the cluster has been founded already")]
+    #[error("the cluster is already initialized")]
     Founded,
     /// Another host is called so.
     #[error(
-        "host {host} of the cluster is called `{name}`: give this one another name, or remove that one"
+        "host {host} of the cluster is already named `{name}`: rename this host, or remove that one"
     )]
     NameTaken {
         /// The name.
@@ -148,7 +148,8 @@ pub enum Refusal {
     },
     /// Another host is there.
     #[error(
-        "host {host} of the cluster has the address {address}: remove it if it is gone for good"
+        "host {host} of the cluster already has the address {address}: remove that host if it is \
+         permanently gone"
     )]
     AddressTaken {
         /// The address.
@@ -158,7 +159,8 @@ pub enum Refusal {
     },
     /// Managers may have agreed on things that it does not understand.
     #[error(
-        "the cluster speaks version {cluster} of its language, and this host {host}: it has to be the same, or the next one"
+        "the cluster uses protocol version {cluster} and this host version {host}: a host must use \
+         the cluster's version or the next one"
     )]
     Version {
         /// What all others speak.
@@ -170,10 +172,10 @@ pub enum Refusal {
     #[error("the cluster has no host {0}")]
     NoHost(HostId),
     /// No subnet can be had from a pool.
-    #[error("there are no subnets /{} in {}", .0.length, .0.base)]
+    #[error("invalid pool: there are no subnets /{} in {}", .0.length, .0.base)]
     NoPool(Pool),
     /// Without it, nobody decides.
-    #[error("host {0} is the only manager: make another one first")]
+    #[error("host {0} is the only manager: promote another host first")]
     LastManager(HostId),
 }
 

@@ -1,4 +1,4 @@
-//! Where people say that managers are.
+//! Seeds: the manager addresses or DNS names that the user gives for joining a cluster.
 
 use std::fmt;
 use std::io;
@@ -14,27 +14,27 @@ use tokio::time::timeout;
 
 use super::PORT;
 
-/// How long the resolver may take. Names that it does not find by then are asked for again later.
+/// The timeout of a DNS lookup. Unresolved names are retried later.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// A manager, or where there was one. What has no port has the standard one.
+/// The address of a current or former manager. Without a port, the default port is used.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub enum Seed {
-    /// By its address.
+    /// An IP address and port.
     Address(SocketAddr),
-    /// By a name, whose addresses may change, and a port.
+    /// A DNS name, whose addresses may change, and a port.
     Name(String, u16),
 }
 
 /// A text that names no host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("this is neither a host's name nor its address; a port may follow, as in 192.0.2.11:7946")]
+#[error("expected a host name or IP address with an optional port, as in 192.0.2.11:7946")]
 pub struct BadSeed;
 
-/// Nobody knows where any of them is.
+/// None of the seeds could be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("no manager is found: {0}")]
+#[error("cannot resolve any manager's address: {0}")]
 pub struct Nowhere(String);
 
 impl Seed {

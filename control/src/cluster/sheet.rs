@@ -1,11 +1,11 @@
-//! All that a host says in one network, under its seal: so it can go from hand to hand.
+//! One host's signed set of records in one network. The signature lets other hosts relay it.
 //!
-//! Whoever has an older edition takes up what has changed since, and finds by the seal that he has all of it then, and
-//! nothing else. Nobody can change what another host says, leave something out, or say it again after it has changed.
+//! A host with an older version applies the changes and verifies that the result is exactly the
+//! signed set. A relay cannot alter or omit records, or replay superseded ones.
 //!
-//! Records lie on leaves, by the hash of their keys, and what is sealed is the leaves' digests (R. Merkle: A Digital
-//! Signature Based on a Conventional Encryption Function, 1987): so a change is written, sent and checked without a look at
-//! other leaves.
+//! Records are grouped into leaves by the hash of their keys, and the signature covers the leaves'
+//! digests (R. Merkle: A Digital Signature Based on a Conventional Encryption Function, 1987), so a
+//! change is written, sent and verified without reading other leaves.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,21 +25,23 @@ use super::HostId;
 use super::certificate::{self, Pass, der};
 use crate::shared::Map;
 
-/// Records that are remembered as gone, if there are not more that are there. Half of them are forgotten then; whoever has
-/// not heard of one of those by then hears everything anew.
+/// The limit on tombstones, unless there are more live records than that. Beyond it half are
+/// dropped, and a host that missed one of those receives the whole set.
 const MOST_GONE: usize = 64;
-/// What each part of a record takes in memory at least, however short it is written.
+/// The least memory that each JSON value of a record takes, however short its text.
 const PART: usize = 32;
-/// What a leaf takes besides.
+/// The memory that a leaf takes in addition to its entries.
 const LEAF: usize = 256;
-/// What is sealed begins with this, and so is nothing that TLS has hosts sign (RFC 8446, 4.4.3).
+/// The prefix of the signed data, which separates it from anything that TLS signs (RFC 8446,
+/// 4.4.3).
 const TITLE: &str = "heddle sheet";
-/// Under this key is the certificate by which a sheet is sealed, in PEM.
+/// The key of the entry with the signer's certificate, in PEM.
 const CERTIFICATE: &str = "certificate";
-/// Under this one is the number of its host's [stay](super::presence::Stays), unless that is zero.
+/// The key of the entry with the host's [membership epoch](super::presence::Stays), unless that is
+/// zero.
 const STAY: &str = "stay";
 
-/// Which state of something it is. Starts follow each other, and each one counts from zero.
+/// A version: a boot epoch, and a sequence number that starts at zero in each epoch.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Edition {
     pub(super) start: u64,
@@ -54,7 +56,7 @@ pub(super) struct Source {
     pub(super) vni: u32,
 }
 
-/// What a host says in one network.
+/// One host's records in one network.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Sheet {
     pub(super) edition: Edition,
@@ -90,7 +92,7 @@ struct Entry {
 /// Records as they are sent, or that they are gone, by their keys.
 pub(super) type Items = BTreeMap<String, Option<Box<RawValue>>>;
 
-/// What somebody does not know of a sheet.
+/// The part of a record set that another host lacks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Part {
     pub(super) source: Source,
@@ -102,26 +104,26 @@ pub(super) struct Part {
     seal: Vec<u8>,
 }
 
-/// Why a part of a sheet is not taken up.
+/// Why a record set cannot be signed or an update is rejected.
 #[derive(Debug, Error)]
 pub(super) enum Unsound {
     #[error(transparent)]
     Certificate(#[from] certificate::Error),
-    #[error("the seal of another host")]
+    #[error("the record set is signed by another host")]
     Foreign,
-    #[error("a seal that does not fit: {0}")]
+    #[error("invalid signature: {0}")]
     Seal(#[from] webpki::Error),
-    #[error("a sheet without its certificate")]
+    #[error("the record set has no certificate")]
     Unsigned,
-    #[error("not of JSON: {0}")]
+    #[error("invalid JSON: {0}")]
     Json(#[from] serde_json::Error),
-    #[error("sealing: {0}")]
+    #[error("cannot sign the record set: {0}")]
     Sealing(#[from] rustls::Error),
-    #[error("more than anybody listens to")]
+    #[error("the host's records exceed the size limit")]
     Long,
 }
 
-/// With what this host seals what it says.
+/// The key and certificate with which this host signs its record sets.
 pub(super) struct Pen {
     /// In PEM.
     certificate: String,
@@ -135,14 +137,14 @@ impl Pen {
         certified: &CertifiedKey,
     ) -> Result<Self, rustls::Error> {
         let signer = certified.key.choose_scheme(&[SignatureScheme::ECDSA_NISTP256_SHA256]);
-        let other = || rustls::Error::General("the host's key is not of P-256".to_owned());
+        let other = || rustls::Error::General("the host's key is not a P-256 key".to_owned());
         Ok(Self { certificate, signer: signer.ok_or_else(other)? })
     }
 }
 
 impl fmt::Debug for Pen {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("a pen")
+        f.write_str("RecordSigner(..)")
     }
 }
 

@@ -1,4 +1,5 @@
-//! Numbers that are given out in blocks: addresses, VXLAN identifiers, ports. No number is in two of them.
+//! A range allocator for addresses, VNIs and ports. Blocks never overlap, and a released block is
+//! quarantined before it is reused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,7 +9,8 @@ use serde::{Deserialize, Serialize};
 /// Neighbouring numbers: the first and the last one.
 pub type Range = (u128, u128);
 
-/// Who has which numbers. Its size goes with the number of blocks that are held or rest.
+/// The owners of blocks of numbers. Its size is proportional to the number of allocated and
+/// quarantined blocks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Space<Holder> {
     /// By their first numbers.

@@ -1,4 +1,5 @@
-//! What all managers know alike: they apply the same requests in the same order.
+//! The managers' replicated state and the Raft commands that change it. Every manager applies the
+//! same commands in the same order; there is no I/O here.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +13,7 @@ use super::private::Private;
 use super::ring::Ring;
 use super::roster::{self, Change, Roster};
 
-/// Asks in one request, at most.
+/// Maximum allocation operations in one request.
 const MOST_ASKS: usize = 64;
 
 /// What managers put into their log.
@@ -24,7 +25,7 @@ pub struct Command {
     pub wish: Wish,
 }
 
-/// What managers do for others, or among themselves.
+/// The payload of a Raft log entry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wish {
     /// Gives a host what it asks for.
@@ -114,7 +115,7 @@ struct Clock {
     now: Duration,
 }
 
-/// The last request of a host.
+/// A host's last request and its results, kept to answer retries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Answered {
     session: Session,

@@ -1,5 +1,5 @@
-//! What a host does with the addresses that managers have given it: it chooses from them, wants more while some are left,
-//! and gives back what it does not use. There is no I/O here, and `now` is always an argument.
+//! Policy for a host's local pool of address blocks: when to lease more, before it runs out, and
+//! when to release unused ones. The daemon calls it; it does no I/O and takes `now` as an argument.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -10,14 +10,14 @@ use super::Slice;
 use super::allocations::{Ask, Definition};
 use crate::ipam::{self, Family, Ipam};
 
-/// Addresses of each IP version that are always to be free where some are chosen: containers start while no manager
-/// answers.
+/// Addresses per IP version to keep free where addresses are assigned automatically, so that
+/// containers can start while no manager is reachable.
 const SPARE: usize = 2;
-/// When managers are asked again for what they have refused.
+/// How long to wait before repeating a request that the managers refused.
 pub const AGAIN: Duration = Duration::from_secs(60);
 
-/// What is given back, since when, and no longer the host's to choose. If the host still has it after a while, nobody has
-/// heard of it.
+/// Blocks that are being released, and since when. The host no longer assigns from them. If it
+/// still holds one after a while, the release was lost.
 #[derive(Debug, Default)]
 pub struct Returned {
     slices: Vec<(Slice, Instant)>,
@@ -25,7 +25,7 @@ pub struct Returned {
     waiting: Rc<()>,
 }
 
-/// Somebody who has asked managers for something, and uses it at once when he has it.
+/// Held by a caller that has sent a request to the managers and will use the grant at once.
 #[derive(Debug)]
 pub struct Waiting {
     since: Instant,

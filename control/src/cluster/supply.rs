@@ -1,8 +1,8 @@
-//! What the managers give this host: it asks one request after the other, and what it gets is on the disk before it
-//! counts.
+//! The allocation client, a task on the cluster thread. It sends this host's requests to the
+//! managers one at a time, and writes each grant to disk before it takes effect.
 //!
-//! After a start it is asked first what the managers know of: a grant may have been on its way when the host went.
-//! What is given back is forgotten here before anybody hears of it, so that nobody else has it by then.
+//! After a restart it first fetches the managers' list of its grants, since one may have been in
+//! flight. A release is stored locally before it is sent, so no two hosts hold the same block.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -35,14 +35,13 @@ use crate::files::{Directory, write_private};
 /// Its name in the state directory.
 const FILE_NAME: &str = "granted.json";
 
-/// When something is tried again that the disk has not taken.
+/// Delay before retrying after a failed write to disk.
 const LATER: Duration = Duration::from_secs(10);
 
-/// What is said where managers don't answer.
-const UNDECIDED: &str =
-    "the cluster decides nothing now, since too few of its managers are reached";
+/// The error text for when the managers do not respond.
+const UNDECIDED: &str = "the cluster has no quorum: too few of its managers are reachable";
 
-/// Neighbouring addresses of a network that are this host's to give, from the first to the last one.
+/// A contiguous, inclusive range of a network's addresses that this host may assign.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Slice {
     /// The network's name.
@@ -60,7 +59,7 @@ impl Slice {
     }
 }
 
-/// A port that all hosts have published for a service of this one.
+/// A port that is published on all hosts for a service of this host.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Port {
     /// The transport protocol's number.
@@ -73,7 +72,7 @@ pub struct Port {
     pub network: String,
 }
 
-/// What managers have given this host.
+/// The address blocks and ports that the managers have granted to this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Held {
@@ -119,7 +118,7 @@ impl Held {
     }
 }
 
-/// Why a host does not have what it has asked for.
+/// Why an allocation request did not result in a grant.
 #[derive(Debug, Error)]
 pub enum Denied {
     /// The managers won't.
@@ -130,10 +129,10 @@ pub enum Denied {
     Unanswered(String),
 }
 
-/// Who waits for what comes of an ask.
+/// The channel for the result of an allocation request.
 pub(super) type Answered = oneshot::Sender<Result<Grant, Denied>>;
 
-/// What this host has, as control sees it, and as it is on the disk.
+/// This host's grants, stored on disk and shared with the control thread.
 pub(super) struct Book {
     directory: Box<dyn Directory + Send>,
     held: watch::Sender<Held>,
@@ -167,13 +166,13 @@ impl Book {
     }
 }
 
-/// The way to the managers.
+/// Carries allocation requests to the managers.
 pub(super) trait Way {
     /// What one of them answers, as soon as any does; or why none has for a while.
     async fn request(&self, request: &Request) -> Result<Reply, Failure>;
 }
 
-/// The way by the network.
+/// The transport that uses cluster RPC.
 pub(super) struct Managers {
     pub(super) client: Arc<ClientConfig>,
     /// Where they are, as far as is known by now.
@@ -227,7 +226,7 @@ impl Queue {
     }
 }
 
-/// Who asks the managers.
+/// The task that sends allocation requests to the managers.
 pub(super) struct Supply<W> {
     way: W,
     book: Rc<Book>,
@@ -347,7 +346,7 @@ fn undecided(why: &str) -> Denied {
 }
 
 fn unkept(error: &io::Error) -> Denied {
-    tracing::error!(%error, "what the cluster gives this host can't be stored");
+    tracing::error!(%error, "cannot store this host's cluster allocations");
     Denied::Unanswered(format!("{FILE_NAME}: {error}"))
 }
 

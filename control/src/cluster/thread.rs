@@ -1,11 +1,12 @@
-//! This host in the cluster: a thread that goes on with what the state directory says, and does what people ask for.
+//! The cluster thread and its handle. It resumes the membership stored in the state directory and
+//! executes admin commands.
 //!
 //! | state | writer | reader |
 //! |---|---|---|
-//! | what people order, and what comes of it | control | this thread |
-//! | what is known of the cluster | this thread | control |
+//! | admin commands and their results | control | this thread |
+//! | cluster events | this thread | control |
 //!
-//! Whatever this thread waits for, the data plane goes on with what was known last.
+//! While this thread waits, the data plane continues with the last known state.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -39,7 +40,7 @@ use crate::servant::Servant;
 /// How often it is looked after what has changed by itself.
 const TICK: Duration = Duration::from_secs(1);
 
-/// What this host says of itself.
+/// The name and addresses that this host advertises to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Own {
     /// What others call it.
@@ -52,7 +53,7 @@ pub struct Own {
     pub underlay: Vec<IpAddr>,
 }
 
-/// What people want.
+/// An operator's command to the cluster.
 #[derive(Debug)]
 pub enum Order {
     /// A new cluster, with this host as its first manager.
@@ -75,7 +76,7 @@ pub enum Order {
     Configure(Vec<Pool>),
 }
 
-/// What comes of it.
+/// The result of a successful admin command.
 #[derive(Debug)]
 pub enum Outcome {
     /// It is done.
@@ -90,16 +91,18 @@ pub enum Outcome {
 #[derive(Debug, Error)]
 pub enum Error {
     /// It does belong to one.
-    #[error("this host belongs to a cluster already: `heddle cluster leave` first")]
+    #[error("this host belongs to a cluster already: run `heddle cluster leave` first")]
     Member,
     /// It does not belong to one.
     #[error(
-        "this host belongs to no cluster: `heddle cluster init` begins one, `heddle cluster join` joins one"
+        "this host belongs to no cluster: create one with `heddle cluster init`, or join one with \
+         `heddle cluster join`"
     )]
     Alone,
     /// A manager can't just go.
     #[error(
-        "this host is a manager: `heddle cluster demote` it first, at another manager, and wait until it is a worker"
+        "this host is a manager: run `heddle cluster demote` for it on another manager, and wait \
+         until it is a worker"
     )]
     Deciding,
     /// Nobody is called so.
@@ -121,17 +124,17 @@ pub enum Error {
     #[error(transparent)]
     Nowhere(#[from] Nowhere),
     /// Others could not reach this host.
-    #[error("listening at {0}: {1}")]
+    #[error("cannot listen on {0}: {1}")]
     Port(SocketAddr, io::Error),
     /// The state directory can't be used, or the thread not be started.
     #[error("{0}: {1}")]
     System(PathBuf, io::Error),
     /// The thread is gone.
-    #[error("the thread of the cluster has ended: see the log")]
+    #[error("the cluster thread has exited: see the log")]
     Ended,
 }
 
-/// What becomes known of the cluster.
+/// An event that the cluster thread reports to the daemon.
 #[derive(Debug)]
 pub enum News {
     /// Who belongs to it; nobody, when this host no longer does.
@@ -144,10 +147,10 @@ pub enum News {
     Refused(u64),
 }
 
-/// Who waits for what comes of an order.
+/// The channel for the result of an admin command.
 type Done = oneshot::Sender<Result<Outcome, Error>>;
 
-/// What control wants, in order.
+/// A request from the control thread that is processed in order.
 enum Ordered {
     Order(Order, Done),
     Ask(Ask, Answered),
@@ -189,7 +192,7 @@ impl Thread {
             card.begin();
             // Before others hear of it. Later starts have the clock besides.
             if let Err(error) = card.store(&directory) {
-                tracing::warn!(%error, "this start could not be stored yet");
+                tracing::warn!(%error, "cannot store the new boot epoch yet");
             }
         }
         let known = card.as_ref().map(|card| card.view.clone());
@@ -267,7 +270,7 @@ impl Thread {
     }
 }
 
-/// What the thread works with.
+/// The state of the cluster thread.
 struct Work {
     /// This host's certificate, and the state directory.
     files: (Identity, PathBuf),
@@ -293,7 +296,9 @@ impl Work {
             // Of what was known before the start, control needs nothing new.
             match Membership::new(card, self.files.clone(), self.papers.clone()) {
                 Ok(member) => self.member = Some(member),
-                Err(error) => tracing::error!(%error, "this host takes no part in its cluster"),
+                Err(error) => {
+                    tracing::error!(%error, "cannot resume this host's cluster membership")
+                }
             }
         }
         let mut tick = interval(TICK);
@@ -335,7 +340,7 @@ impl Work {
         if let Some(member) = &mut self.member
             && let Err(error) = member.introduce(own, seeds).await
         {
-            tracing::error!(%error, "other hosts are not heard");
+            tracing::error!(%error, "cannot sync records with other hosts");
         }
     }
 
@@ -379,7 +384,7 @@ impl Work {
             Heard::View(view) => {
                 let learned = self.member.as_mut().map(|member| member.learn(view.clone()));
                 if let Some(Err(error)) = learned {
-                    tracing::error!(%error, "other hosts are not heard");
+                    tracing::error!(%error, "cannot sync records with other hosts");
                 }
                 self.tell(News::Cluster(view));
             }
@@ -387,13 +392,13 @@ impl Work {
             Heard::Networks => {
                 let listened = self.member.as_mut().map(Membership::listen_to_others);
                 if let Some(Err(error)) = listened {
-                    tracing::error!(%error, "other hosts are not heard");
+                    tracing::error!(%error, "cannot sync records with other hosts");
                 }
             }
             Heard::Liveness(change) => {
                 let followed = self.member.as_mut().map(|member| member.follow_liveness(change));
                 if let Some(Err(error)) = followed {
-                    tracing::error!(%error, "a host is not heard");
+                    tracing::error!(%error, "cannot sync records after a host's liveness changed");
                 }
                 self.tell(News::Liveness(change.host, change.liveness));
             }
@@ -401,11 +406,11 @@ impl Work {
             Heard::Renewed(admission) => {
                 let shown = self.member.as_mut().map(|member| member.show(admission));
                 if let Some(Err(error)) = shown {
-                    tracing::error!(%error, "a new certificate of the cluster is of no use");
+                    tracing::error!(%error, "the renewed cluster certificate is unusable");
                 }
             }
             Heard::Dismissed => {
-                tracing::warn!("this host was taken out of its cluster");
+                tracing::warn!("this host was removed from its cluster");
                 self.forget().await;
             }
         }
@@ -415,7 +420,7 @@ impl Work {
     async fn forget(&mut self) {
         // Before the host can be a member again, somebody else may have them.
         if let Err(error) = self.papers.1.change(|held| *held = Held::default()) {
-            tracing::error!(%error, "addresses of the cluster are left behind");
+            tracing::error!(%error, "cannot clear this host's stored cluster allocations");
         }
         if let Some(member) = self.member.take() {
             member.end().await;

@@ -1,4 +1,4 @@
-//! The token by which a host joins: what the cluster's authority is known by, and a secret.
+//! The join token: the fingerprint of the cluster's CA certificate, and a secret.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,7 +8,7 @@ use thiserror::Error;
 use super::private::Private;
 use crate::config::Fingerprint;
 
-/// What it begins with; the number is that of its form.
+/// The start of every token. The number is the version of the format.
 const MARK: &str = "heddle-1-";
 
 /// A token for workers or managers, whichever secret it has.

@@ -1,4 +1,5 @@
-//! Whose certificates a host of a cluster takes.
+//! TLS certificate verifiers for cluster connections: by the cluster's CA, by join token, and
+//! accept-all for the server, which authorizes each request instead.
 
 use std::io;
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::keys::identity::fingerprint;
 use crate::switch::since_epoch;
 use crate::tls::Trust;
 
-/// Trusts one host of the cluster with this authority, or any manager.
+/// Accepts one given host of the cluster with this CA, or any manager.
 #[derive(Debug)]
 pub(super) struct Trusted {
     pub(super) authority: CertificateDer<'static>,
@@ -30,7 +31,7 @@ impl Trust for Trusted {
     }
 }
 
-/// Trusts managers of the cluster whose authority's certificate is known by this.
+/// Accepts managers of the cluster whose CA certificate has this fingerprint.
 #[derive(Debug)]
 pub(super) struct ByToken(pub(super) Fingerprint);
 
@@ -50,9 +51,9 @@ impl Trust for ByToken {
     }
 }
 
-/// Why [`ByToken`] does not trust a host of the right cluster.
+/// The error of [`ByToken`] for a worker of the right cluster.
 #[derive(Debug, thiserror::Error)]
-#[error("it is a worker")]
+#[error("the contacted host is a worker")]
 struct Worker;
 
 /// Whether a handshake has failed for that.
@@ -70,7 +71,7 @@ fn admits(
     if is_good { Ok(()) } else { Err(CertificateError::ApplicationVerificationFailure.into()) }
 }
 
-/// Takes whatever is shown: a manager looks at it when it is asked for something.
+/// Accepts any certificate. The RPC handler checks it for each request.
 #[derive(Debug)]
 pub(super) struct Anybody;
 

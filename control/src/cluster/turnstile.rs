@@ -1,7 +1,9 @@
-//! How often strangers may connect: each time costs a handshake, and perhaps a question to the other managers.
+//! The RPC server's rate limit on new connections from non-members. Each costs a TLS handshake and
+//! possibly a query to the other managers.
 //!
-//! Addresses share a few turnstiles by their hashes, so that one who floods keeps few others out, and all together have a
-//! limit too. Each is the generic cell rate algorithm (ITU-T I.371, annex A).
+//! Source addresses are hashed into a few buckets, so one flooding source locks out few others and
+//! the total is limited too. Each bucket uses the generic cell rate algorithm (GCRA; ITU-T I.371,
+//! annex A).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,12 +15,12 @@ use super::HostId;
 use crate::model::fnv1a;
 
 const COUNT: usize = 32;
-/// From one connection to the next by the same one, in the long run.
+/// The sustained interval between connections in one bucket.
 pub(super) const PACE: Duration = Duration::from_millis(100);
 /// Connections that pass it at once.
 pub(super) const BURST: u32 = 64;
 
-/// All of them.
+/// The rate limiter, with all its buckets.
 #[derive(Debug)]
 pub(super) struct Turnstiles {
     /// When each one has come to rest.

@@ -1,12 +1,13 @@
-//! Which version of the cluster's language a host speaks: what hosts send each other, and what managers agree on and keep.
+//! The cluster protocol version, which covers messages between hosts and the managers' log and
+//! state.
 //!
-//! Two versions that follow each other are in one cluster for as long as an upgrade takes. In what hosts tell each other, a
-//! new field needs no new version: who does not know it leaves it out, and who misses it has a default.
+//! Two consecutive versions coexist during a rolling upgrade. A new field in a message needs no new
+//! version: older hosts ignore it, and newer hosts have a default.
 //!
-//! What managers agree on is another matter, since each of them comes to the same state by itself, and an old one would
-//! keep it without the new part. So a new kind of command has a new version, and so has an old one with a new field in use:
-//! managers put none into their log before all hosts know it, and from then on nobody is a member who does not.
-//! What comes of a command that there was before stays as it was.
+//! Raft commands are stricter, because each manager computes the state itself and an older one
+//! would store it without the new part. A new command, or the use of a new field in an existing
+//! one, needs a new version. The managers log no such command until all hosts support it, and admit
+//! no older host afterwards. The effect of an existing command never changes.
 
 use super::allocations::Ask;
 use super::roster::Change;

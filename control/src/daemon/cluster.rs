@@ -1,11 +1,11 @@
-//! What this host knows from its cluster: other hosts are its peers, and their endpoints its remotes. Their services are
-//! in `services`.
+//! Applies cluster events to the daemon's model, on the control thread: other hosts become peers,
+//! and their endpoints become remotes. Their services are handled in `services`.
 //!
-//! Both go the way of what is made at run time. Peers are stored as such, so that a new start knows them before anybody
-//! answers; remotes are not, since their hosts say at once what they have.
+//! Both are treated like objects created at run time. Peers are persisted, so they are known right
+//! after a restart; remotes are not, because their hosts resend them at once.
 //!
-//! Only records that have changed are looked at. All of a host's are when it dies or comes back, and all that there are
-//! when this host has other networks.
+//! Only changed records are processed. All records of a host are reprocessed when it dies or
+//! returns, and all records when this host's networks change.
 
 mod endpoints;
 mod greetings;
@@ -40,7 +40,8 @@ use own::Told;
 use services::Services;
 use supplies::Supplies;
 
-/// Between a host's number and its endpoint's name, where the cluster's remotes are stored: in no name that people give.
+/// Separates the host number from the endpoint name in the key of a cluster remote. It is not valid
+/// in user-given names.
 const OF: char = '/';
 
 /// This host's part in a cluster.
@@ -247,7 +248,8 @@ impl Daemon {
                 News::Said(host, records::Said { records, awaited, is_cut, hold }) => {
                     if is_cut {
                         self.warn_once(format!(
-                            "host {host} of the cluster says too much: not all is taken up"
+                            "the records of cluster host {host} exceed the size limit: some are \
+                             ignored"
                         ));
                     }
                     self.hear(host, records, &awaited);
@@ -383,11 +385,14 @@ impl Daemon {
         for name in gone.cloned().collect::<Vec<String>>() {
             match self.go_on(Kind::Peer, &name, None) {
                 Ok(()) => {
-                    tracing::info!(name, "a host has left the cluster");
+                    tracing::info!(
+                        name,
+                        "peer removed: the host left the cluster or shares no network with this one"
+                    );
                     self.cluster.peers.remove(&name);
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a host that has left the cluster stays a peer")
+                    tracing::warn!(%error, "cannot remove the peer of a former cluster host")
                 }
             }
         }
@@ -408,13 +413,13 @@ impl Daemon {
             }
             match self.go_on(Kind::Peer, &name, Some(Stored::Peer(body.clone()))) {
                 Ok(()) => {
-                    tracing::info!(name, "a host of the cluster is a peer");
+                    tracing::info!(name, "cluster host added as a peer");
                     gained.insert(name.clone());
                     self.cluster.peers.insert(name, body);
                 }
                 Err(error) => {
                     if missing.get(&name) != Some(&body) {
-                        tracing::error!(name, %error, "a host of the cluster is no peer yet");
+                        tracing::error!(name, %error, "cannot add a cluster host as a peer yet");
                     }
                     gained.remove(&name);
                     self.cluster.missing.insert(name.clone(), body);
@@ -453,9 +458,9 @@ impl Daemon {
         self.cluster.liveness.insert(host, (liveness, Instant::now()));
         match liveness {
             Liveness::Dead => {
-                tracing::warn!(name, %address, "a host of the cluster is dead: it does not answer by UDP");
+                tracing::warn!(name, %address, "cluster host is dead: no response to UDP probes");
             }
-            _ if was_dead => tracing::info!(name, "a host of the cluster is back"),
+            _ if was_dead => tracing::info!(name, "cluster host is alive again"),
             _ => return,
         }
         self.heed_anew(vec![host]);

@@ -1,4 +1,5 @@
-//! The SAs with one peer: those that it sends by, or may, and those that this host sends by.
+//! The inbound and outbound SAs with one peer, grouped by epoch, with their installation and
+//! expiry.
 
 use std::time::Duration;
 
@@ -11,11 +12,11 @@ use super::message::Terms;
 use super::secret::{Role, Secret};
 use super::{Command, Direction, PeerId, Sa, Sending};
 
-/// How long packets may be on their way, and workers take to send by other keys.
+/// How long old SAs are kept for packets in flight and for workers that have not switched yet.
 pub(super) const GRACE: Duration = Duration::from_secs(30);
-/// The same as a part of the time for which the peer sends by its keys.
+/// The grace period is also limited to the peer's SA lifetime divided by this.
 const GRACE_PART: u32 = 8;
-/// Epochs that a peer may send by, or have sent by a moment ago.
+/// Maximum inbound epochs per peer, current and recently retired.
 const MOST: usize = 16;
 
 /// All SAs with a peer.

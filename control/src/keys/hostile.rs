@@ -1,4 +1,4 @@
-//! A peer whose certificate is known, and who may say anything.
+//! The fuzz entry point for key exchange messages from an authenticated peer.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::secret::Secret;
 use super::{Peer, PeerId, Wish};
 use crate::config::Fingerprint;
 
-/// What begins a line for which the peer connects anew.
+/// A line that starts with this makes the peer reconnect.
 const ANEW: char = '+';
 
 /// Takes what a peer says line by line, a second after the other, and makes sure that nothing of it stays.

@@ -1,4 +1,5 @@
-//! Who this host is to others: a certificate that it has signed itself, made once.
+//! This host's identity: a self-signed certificate and its private key, created once in the state
+//! directory. Peers identify the host by the certificate's fingerprint.
 
 use std::fs;
 use std::io;
@@ -34,8 +35,9 @@ pub enum Error {
     },
     /// Others may have read the private key.
     #[error(
-        "{}: others may read the private key (mode {mode:o}); if nobody has, `chmod 600` it, otherwise remove \
-         it, and tell all peers the new fingerprint", path.display()
+        "{}: other users can read the private key (mode {mode:o}); if it was not exposed, `chmod \
+         600` it, otherwise remove it and configure the new fingerprint on all peers",
+        path.display()
     )]
     Exposed {
         /// The file.
@@ -45,8 +47,9 @@ pub enum Error {
     },
     /// The file is not what heddle wrote.
     #[error(
-        "{}: no certificate with its key ({detail}); restore it from a backup, or remove it, and tell all peers \
-         the new fingerprint", path.display()
+        "{}: no valid certificate and key ({detail}); restore it from a backup, or remove it and \
+         configure the new fingerprint on all peers",
+        path.display()
     )]
     Damaged {
         /// The file.
@@ -55,7 +58,7 @@ pub enum Error {
         detail: String,
     },
     /// No certificate could be made.
-    #[error("making a certificate: {0}")]
+    #[error("cannot create a certificate: {0}")]
     Make(#[from] rcgen::Error),
 }
 

@@ -1,4 +1,5 @@
-//! The keys of this host with all of its peers, still without I/O.
+//! The key exchange state machine for all peers, without I/O. It schedules SA rekeying and
+//! allocates SPIs. The key exchange thread drives it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
@@ -12,11 +13,11 @@ use super::secret::Secret;
 use super::{Command, Failure, Peer, PeerId, Policy, Status, Usage, Wish};
 use crate::config::{FIRST_FOREIGN_SPI, Fingerprint};
 
-/// From the first try with one new peer to that with the next, when many come at once: a handshake takes
-/// both hosts about a millisecond.
+/// The interval between first attempts when many peers appear at once. A handshake costs each host
+/// about a millisecond.
 const SPACING: Duration = Duration::from_millis(2);
 
-/// A connection between two hosts, by this host's own number.
+/// A local identifier of a connection between two hosts.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]

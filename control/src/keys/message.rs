@@ -1,4 +1,4 @@
-//! What two hosts say to each other to take up an epoch: JSON, one message in a line, inside TLS.
+//! The key exchange messages: one JSON object per line, inside TLS.
 
 use std::time::Duration;
 
@@ -6,9 +6,9 @@ use dataplane::aead::Cipher;
 use dataplane::ids::{Spi, WorkerId};
 use serde::{Deserialize, Serialize};
 
-/// All messages of one host in one connection have fewer bytes: each is a line of 255 SPIs at most.
+/// The limit on all messages from one host in one connection. Each is a line with at most 255 SPIs.
 pub(super) const MOST_BYTES: u64 = 16 << 10;
-/// No host promises more: its peer remembers SAs for that long.
+/// The longest lifetime that a host can announce. Its peer keeps the SAs that long.
 const LONGEST: Duration = Duration::from_secs(366 * 86_400);
 
 /// In the order in which they are said. `sending` names an SA that the sender seals by now (that of its
@@ -26,7 +26,7 @@ pub(super) enum Message {
     Sending(Spi),
 }
 
-/// What a host's SAs to the other one will be.
+/// The parameters of a host's outbound SAs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Terms {
     pub(super) cipher: Cipher,

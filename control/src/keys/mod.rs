@@ -1,40 +1,37 @@
-//! Keys of ESP between this host and its peers: how two hosts come to them, and rotate them.
+//! ESP key exchange and SA rekeying between this host and its peers.
 //!
-//! Two hosts that share an encrypted network have an *epoch* of SAs: one for each worker of either
-//! host, since no two workers share a sequence counter (RFC 9611). Each epoch comes from a TLS 1.3
-//! connection of its own (`tls`), in which both hosts show the certificate that the other one knows by
-//! its fingerprint; its exporter gives the keys (`secret`). No secret is ever stored or used again, so
-//! that after a restart, a rollover or a step of the clock no nonce can come a second time under the
-//! same key: counters begin anew only with a new key.
+//! Two hosts that share an encrypted network have an *epoch* of SAs: one per worker of either host,
+//! since workers do not share sequence counters (RFC 9611). Each epoch has its own TLS 1.3
+//! connection, in which both hosts authenticate by certificate fingerprint; the keys are derived
+//! from the TLS exporter. No secret is stored or reused, so a restart, rollover or clock step
+//! cannot repeat a nonce under the same key: counters restart only with a new key.
 //!
-//! In the connection the hosts agree on the order in which they take the epoch up (`message`), so
-//! that no packet comes before its SA:
+//! Over that connection the hosts install the epoch in an order that lets no packet arrive before
+//! its SA:
 //!
 //! ```text
 //! initiator                                  responder
 //!     Propose   ─────────────────────────▶
 //!               ◀─────────────────────────   Accept
-//! receives by the new SAs
+//! installs inbound SAs
 //!     Installed ─────────────────────────▶
-//!                                            receives and sends by the new SAs
+//!                                            installs inbound and outbound SAs
 //!               ◀─────────────────────────   Installed
-//! sends by the new SAs
+//! installs outbound SAs
 //!     Sending   ─────────────────────────▶
 //! ```
 //!
-//! A `Keyring` is what one host knows of all this: a state machine without I/O, which is told the time
-//! and says what is to be done. Two rules make it right whatever is lost or comes late:
+//! `Keyring` is one host's state machine. It does no I/O, takes the time as an argument and returns
+//! actions. Two rules keep it correct under loss and delay:
 //!
-//! - **A host removes what it receives by only when its peer says that it no longer sends by it**, and
-//!   after a grace period for what is on its way; or when the peer's promise to stop has run out. Such a
-//!   word counts only in answer to a message of the same connection: so it can't be older than what is
-//!   removed.
-//! - **Two hosts have one connection at a time**, and words of another one are not heard. If both connect
-//!   at once, the connection of the host whose fingerprint is lower goes on.
+//! - **An inbound SA is removed only after the peer reports that it no longer sends with it**, plus
+//!   a grace period for packets in flight, or when the lifetime announced by the peer ends. Such a
+//!   report is accepted only as a reply on the same connection, so it cannot predate the SA.
+//! - **Two hosts use one connection at a time** and ignore messages on any other. If both connect
+//!   at once, the connection from the host with the lower fingerprint wins.
 //!
-//! Whatever fails is tried again after a while, and until then the SAs that there are go on, up to their
-//! limits. [`Thread`] is the I/O around the machine: one TCP port, connections that are bounded in
-//! number, time and memory.
+//! A failed exchange is retried with backoff, and existing SAs stay in use up to their limits.
+//! [`Thread`] does the I/O: one TCP port, with connections bounded in number, time and memory.
 
 mod epochs;
 pub mod hostile;
@@ -66,7 +63,7 @@ pub use thread::{Batch, StartError, Thread};
 /// The TCP port on which hosts agree on keys, unless `[encryption] port` says another one.
 pub const PORT: u16 = 7947;
 
-/// What is asked of the keys on this host.
+/// The desired state of key exchange on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wish {
     /// This host's address on the underlay; without one nobody can connect, and there are no new keys.
@@ -219,7 +216,7 @@ pub struct Status {
     pub failure: Option<Failure>,
 }
 
-/// The SAs that this host sends by to a peer.
+/// The outbound SAs in use for a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sending {
     /// One for each worker, in their order.
@@ -232,34 +229,36 @@ pub struct Sending {
     pub left: Duration,
 }
 
-/// Why two hosts did not come to new keys. They try again.
+/// Why a key exchange failed. It is retried.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Failure {
     /// No connection, for what the system says.
-    #[error("no connection: {0}")]
+    #[error("cannot connect: {0}")]
     Unreachable(std::io::ErrorKind),
     /// Somebody else is there.
-    #[error("at its address is a host with the fingerprint {0}")]
+    #[error("the host at the peer's address has the unexpected fingerprint {0}")]
     Stranger(Fingerprint),
     /// It does not take this host for a peer that shares an encrypted network.
-    #[error("it does not know this host's fingerprint, or shares no encrypted network with it")]
+    #[error(
+        "the peer does not know this host's fingerprint, or shares no encrypted network with it"
+    )]
     Refused,
     /// TLS failed otherwise.
     #[error("TLS: {0}")]
     Tls(String),
     /// It did not answer in time.
-    #[error("no answer")]
+    #[error("the key exchange timed out")]
     Silent,
     /// The connection ended too early.
-    #[error("the connection broke")]
+    #[error("connection lost")]
     Broken,
     /// It said something that makes no sense, or not at this point.
-    #[error("it did not keep to the protocol")]
+    #[error("the peer violated the key exchange protocol")]
     Confused,
     /// This host has no address on the underlay.
-    #[error("this host has no address on the underlay")]
+    #[error("this host has no underlay address")]
     Offline,
     /// Too many earlier epochs are not at their end.
-    #[error("too many epochs in a short time")]
+    #[error("too many rekeys in a short time")]
     Crowded,
 }

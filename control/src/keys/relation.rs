@@ -1,4 +1,5 @@
-//! What there is between this host and one peer: its SAs, and the exchange in which they get new ones.
+//! The key state for one peer: its SAs, the phases of a key exchange, SA rekeying by time, packets
+//! and bytes, retry backoff, and the fallback to ESP in UDP.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -11,22 +12,23 @@ use super::message::{Message, Terms};
 use super::secret::{Role, Secret};
 use super::{Command, Failure, Peer, Status, Usage};
 
-/// How long two hosts may take for an epoch, from the first packet on.
+/// The timeout of a key exchange, from its first packet.
 pub(super) const EXCHANGE: Duration = Duration::from_secs(10);
-/// From a failure to the next try; twice as long after each further one, up to [`MOST_PATIENCE`].
+/// The delay after the first failure. It doubles with each further one, up to [`MOST_PATIENCE`].
 const PATIENCE: Duration = Duration::from_millis(250);
-/// A peer that was away has new keys so much later at the latest.
+/// The longest delay, which bounds how long a returning peer waits for new keys.
 const MOST_PATIENCE: Duration = Duration::from_secs(30);
-/// Keys that are used up sooner are renewed after that time: old ones are kept for a while, and not many.
+/// SAs that reach a volume limit sooner are rekeyed only after this time, because only a few old
+/// epochs can be kept.
 const SHORTEST: Duration = Duration::from_secs(4);
-/// So many packets without one from the peer, for so long, say that ESP may not get through.
+/// This many packets sent and none received, for [`SILENCE`], suggest that plain ESP is blocked.
 const UNANSWERED: u64 = 16;
 const SILENCE: Duration = Duration::from_secs(2);
-/// So many failures in a row are nothing to speak of: hosts start one after the other, or connect to each
+/// Consecutive failures that are not logged: hosts start at different times, or connect to each
 /// other at once.
 const QUIETLY: u32 = 3;
 
-/// A peer, and how it stands with its keys.
+/// A peer, its SAs and its current key exchange.
 #[derive(Debug)]
 pub(super) struct Relation {
     peer: Peer,

@@ -1,9 +1,9 @@
-//! Secrets, and how the keys of SAs come from the secret of a connection.
+//! Key derivation: from a TLS connection's secret to the keys of SAs.
 //!
-//! A TLS connection's exporter (RFC 8446, 7.5) gives both hosts the same 32 bytes. HKDF's second
-//! step (RFC 5869, 2.3) makes of them a key and a salt for each SA, that is for each direction, worker
-//! and SPI. Nothing is kept over the connection's end but what the SAs need, and nothing of it is
-//! written anywhere: an epoch's keys can't come again.
+//! The TLS exporter (RFC 8446, 7.5) gives both hosts the same 32 bytes. HKDF-Expand (RFC 5869, 2.3)
+//! derives a key and a salt for each SA, that is for each direction, worker and SPI. Only what the
+//! SAs need outlives the connection, and nothing is written to disk, so an epoch's keys never
+//! recur.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use dataplane::aead::Cipher;
 use dataplane::ids::{Spi, WorkerId};
 use zeroize::Zeroizing;
 
-/// What HKDF's output is for (RFC 5869, 3.2); the figure is that of this way of making keys.
+/// The start of HKDF's `info` (RFC 5869, 3.2). The number is the version of this derivation.
 const PURPOSE: &[u8] = b"heddle esp 1";
 /// In bytes (RFC 4106, 4; RFC 7634, 2).
 const SALT: usize = 4;
@@ -29,8 +29,8 @@ pub(super) enum Role {
     Responder,
 }
 
-/// What an SA's packets are sealed with: a key for its cipher, and the salt that begins each nonce
-/// (RFC 4106, 4; RFC 7634, 2). Wiped when it goes, and never shown.
+/// An SA's cipher key, and the salt that starts each nonce (RFC 4106, 4; RFC 7634, 2). It is
+/// zeroized on drop and never printed.
 #[derive(Clone)]
 pub struct Material(Zeroizing<Vec<u8>>);
 

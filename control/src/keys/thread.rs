@@ -1,14 +1,15 @@
-//! The I/O around a `Keyring`: a thread, one TCP port, and connections that cost little.
+//! The key exchange thread: the I/O around a `Keyring`, on one TCP port.
 //!
 //! | state | writer | reader |
 //! |---|---|---|
-//! | what is wished, and what SAs have carried | control | this thread |
-//! | commands for the data plane, and that they are in force | this thread, control | control, this thread |
-//! | whose certificates are taken | this thread | this thread, within handshakes |
+//! | desired state and SA usage | control | this thread |
+//! | data plane commands and their confirmations | this thread, control | control, this thread |
+//! | accepted fingerprints | this thread | this thread, during handshakes |
 //!
-//! Who connects from an address that no peer has is turned away before anything is read. Of one address a few
-//! handshakes can be under way, each for five seconds; one more ends the oldest. What comes after it
-//! ends with the exchange, and is read up to a few kilobytes. Each peer has one exchange at a time.
+//! Connections from addresses that belong to no peer are closed before anything is read. Each
+//! address may have a few handshakes in progress, for five seconds each; one more ends the oldest.
+//! After the handshake, a connection lasts as long as the exchange and a few kilobytes are read
+//! from it. Each peer has one exchange at a time.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
@@ -36,15 +37,15 @@ use crate::config::Fingerprint;
 use crate::privileges::{Duty, confine};
 use crate::servant::Servant;
 
-/// How long somebody who connects may take to show who he is.
+/// The timeout of an incoming TLS handshake.
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// How many may do so at a time, from one address.
+/// Maximum concurrent handshakes from one address.
 const GREETINGS: usize = 4;
-/// How long the last message of a connection may take.
+/// The timeout for closing a TLS connection.
 const FAREWELL: Duration = Duration::from_secs(1);
-/// From one try to have the port to the next, and after a connection that the system can't give us.
+/// The delay after a failed `bind` or `accept`. It is also the timeout of queries to the thread.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The runtime's clock stands still while the host is asleep: so ours is looked at now and then.
+/// The runtime's clock stops during suspend, so the boot-time clock is checked at least this often.
 const LONGEST_SLEEP: Duration = Duration::from_secs(10);
 
 /// Why the thread can't start.
@@ -54,7 +55,7 @@ pub enum StartError {
     #[error("TLS: {0}")]
     Tls(#[from] rustls::Error),
     /// The system has no thread or descriptor left.
-    #[error("starting the thread of keys: {0}")]
+    #[error("cannot start the key exchange thread: {0}")]
     System(#[from] io::Error),
 }
 
@@ -281,19 +282,23 @@ impl Exchanges {
             }
             // It has no endpoint on the network, or is still to be told of this host.
             Action::Warn { peer: Peer { address, .. }, failure: failure @ Failure::Refused } => {
-                tracing::info!(%address, %failure, "no keys with a peer");
+                tracing::info!(%address, %failure, "peer refused the key exchange");
             }
             Action::Warn { peer: Peer { address, .. }, failure } => {
-                tracing::warn!(%address, %failure, "no new keys with a peer; those in use go on to their end");
+                tracing::warn!(%address, %failure,
+                    "key exchange with a peer failed; existing SAs stay in use until they expire");
             }
             Action::Detour(Peer { address, .. }) => {
-                tracing::warn!(%address, "nothing of a peer comes by ESP as it is: both go over to ESP in UDP");
+                tracing::warn!(%address,
+                    "no plain ESP received from a peer: switching both directions to ESP in UDP");
             }
             Action::Alarm(Peer { address, .. }) => {
-                tracing::error!(%address, "three quarters of what the keys of a peer can be used for are gone");
+                tracing::error!(%address,
+                    "the SAs of a peer have reached three quarters of their lifetime without \
+                     rekeying");
             }
             Action::Relieve(Peer { address, .. }) => {
-                tracing::info!(%address, "new keys with a peer again");
+                tracing::info!(%address, "key exchange with a peer succeeded again");
             }
         }
     }
@@ -316,7 +321,7 @@ impl Exchanges {
             }
             Err(error) if !self.warned => {
                 self.warned = true;
-                tracing::warn!(%address, %error, "peers can't connect to agree on keys; it is tried again");
+                tracing::warn!(%address, %error, "cannot listen for key exchanges; retrying");
             }
             Err(_) => {}
         }
@@ -343,7 +348,7 @@ impl Exchanges {
     /// Lets somebody show who he is, if that can be a peer.
     fn greet(&mut self, stream: TcpStream, from: IpAddr) {
         if !self.known_addresses.contains(&from) {
-            tracing::debug!(%from, "a connection for keys was refused");
+            tracing::debug!(%from, "key exchange connection refused: not a peer's address");
             return;
         }
         // Others than the peer may connect from its address, and must not keep it out.
@@ -428,7 +433,7 @@ async fn accept(listener: Option<&TcpListener>) -> (TcpStream, IpAddr) {
             Ok((stream, from)) => return (stream, from.ip()),
             // The system has no descriptor left, or the connection is gone already.
             Err(error) => {
-                tracing::debug!(%error, "a connection for keys was lost");
+                tracing::debug!(%error, "cannot accept a key exchange connection");
                 sleep(PAUSE).await;
             }
         }

@@ -1,6 +1,7 @@
-//! TLS 1.3 between two hosts that know each other by fingerprint, for nothing but its exporter.
+//! TLS 1.3 between two hosts that pin each other's fingerprint, for the key exchange and its
+//! exporter secret.
 //!
-//! Certificates are signed by their own keys and never expire: only the fingerprint says whose one is.
+//! Certificates are self-signed and never expire: only the fingerprint identifies a host.
 
 use std::collections::HashSet;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -24,7 +25,7 @@ const PROTOCOL: &[u8] = b"heddle-keys/1";
 /// What the exporter's output is for (RFC 8446, 7.5; RFC 5705, 4).
 const LABEL: &[u8] = b"EXPORTER-heddle-esp";
 
-/// Those whose certificates are taken.
+/// The fingerprints of the certificates that are accepted.
 #[derive(Debug, Default)]
 pub(super) struct Known(RwLock<HashSet<Fingerprint>>);
 
@@ -109,9 +110,9 @@ pub(super) fn failure(error: &Error) -> Failure {
     }
 }
 
-/// A certificate that is not known.
+/// A certificate whose fingerprint is not pinned.
 #[derive(Debug, thiserror::Error)]
-#[error("a certificate with the fingerprint {0}, which is not known")]
+#[error("unknown certificate with the fingerprint {0}")]
 struct Stranger(Fingerprint);
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What hosts ask for, what they get, and why not.
+//! Allocation requests that hosts send to the managers, with their results and errors.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,7 +13,7 @@ use super::bounds::{
 use super::{NETWORK, PORTS};
 use crate::cluster::HostId;
 
-/// A subnet that a network is to have.
+/// A subnet requested for a new network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Wanted {
     /// Any one of IPv4.
@@ -32,7 +32,7 @@ pub enum Wanted {
     },
 }
 
-/// What a host asks for.
+/// One allocation operation that a host requests from the managers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
     /// Says what it has, but for networks, which are everybody's: after a start it gives back what it does not know of.
@@ -133,7 +133,7 @@ pub enum Grant {
     Done,
 }
 
-/// What a network is on all hosts.
+/// The cluster-wide definition of a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Definition {
     /// Its name.
@@ -146,17 +146,17 @@ pub struct Definition {
     pub settings: String,
 }
 
-/// Why a host does not get what it asks for.
+/// Why the managers refused an allocation.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
     /// There is one of that name.
-    #[error("the cluster has a network `{0}` already")]
+    #[error("network `{0}` already exists in the cluster")]
     Exists(String),
     /// There is none of that name.
     #[error("the cluster has no network `{0}`")]
     NoNetwork(String),
     /// Hosts have addresses of it.
-    #[error("hosts have endpoints or services in the network `{network}`: {}", list(hosts))]
+    #[error("network `{network}` still has endpoints or services on these hosts: {}", list(hosts))]
     InUse {
         /// The network's name.
         network: String,
@@ -164,7 +164,7 @@ pub enum Refusal {
         hosts: Vec<HostId>,
     },
     /// Another network has the VXLAN identifier, or had it a moment ago.
-    #[error("the network `{network}` has the VXLAN identifier {vni}, or had it a moment ago")]
+    #[error("VNI {vni} is in use by network `{network}`, or was recently released by it")]
     VniTaken {
         /// The identifier.
         vni: u32,
@@ -172,11 +172,12 @@ pub enum Refusal {
         network: String,
     },
     /// No VXLAN identifier is left, or it is none.
-    #[error("there is no such VXLAN identifier to be had")]
+    #[error("no VNI is available: the requested one is out of range, or all are in use")]
     NoVni,
     /// All subnets of the pools are taken.
     #[error(
-        "no subnet is left in the cluster's pools ({0}): give the network one, or the cluster another pool"
+        "no subnet is left in the cluster's pools ({0}): specify a subnet for the network, or add \
+         a pool"
     )]
     NoSubnet(String),
     /// The network has no subnet of this IP version, or none that an address is in.
@@ -189,7 +190,8 @@ pub enum Refusal {
     },
     /// All addresses are taken.
     #[error(
-        "no address is left in {subnet} of the network `{network}`: hosts have {taken} of {all}, or had them a moment ago"
+        "no address is left in {subnet} of the network `{network}`: {taken} of {all} are allocated \
+         or were recently released"
     )]
     NoAddress {
         /// The network's name.
@@ -202,7 +204,7 @@ pub enum Refusal {
         all: u128,
     },
     /// Another host has it, or had it a moment ago.
-    #[error("{address} in the network `{network}` is {}, or was so a moment ago", owner(*host))]
+    #[error("{address} in the network `{network}` is {}, or was until recently", owner(*host))]
     Taken {
         /// The network's name.
         network: String,
@@ -212,7 +214,7 @@ pub enum Refusal {
         host: HostId,
     },
     /// Another service has the port.
-    #[error("the port {port} is published for the service `{service}` of host {host}")]
+    #[error("port {port} is already published for the service `{service}` of host {host}")]
     PortTaken {
         /// The port.
         port: u16,
@@ -222,21 +224,26 @@ pub enum Refusal {
         host: HostId,
     },
     /// All ports that can be chosen are taken.
-    #[error("no port from {} to {} is left to be published", PORTS.0, PORTS.1)]
+    #[error("no port from {} to {} is free for publishing", PORTS.0, PORTS.1)]
     NoPort,
     /// More than managers keep, or every host can be told.
     #[error(
-        "a cluster has at most {MOST_NETWORKS} networks, each with {MOST_SUBNETS} subnets, {MOST_RESERVED} reserved addresses and {MOST_TOLD} octets \
-         of settings ({ALL_TOLD} together), {MOST_BLOCKS} slices of addresses, and {MOST_PORTS} published ports"
+        "a cluster has at most {MOST_NETWORKS} networks, each with {MOST_SUBNETS} subnets, \
+         {MOST_RESERVED} reserved addresses and {MOST_TOLD} bytes of settings ({ALL_TOLD} in \
+         total), {MOST_BLOCKS} address blocks, and {MOST_PORTS} published ports"
     )]
     TooMuch,
     /// It is not the host's own.
-    #[error("the host does not have what it gives back")]
+    #[error("the address block or port to be released is not allocated to this host")]
     NotHeld,
 }
 
 fn owner(host: HostId) -> String {
-    if host == NETWORK { "the gateway's or reserved".to_owned() } else { format!("host {host}'s") }
+    if host == NETWORK {
+        "the gateway or a reserved address".to_owned()
+    } else {
+        format!("allocated to host {host}")
+    }
 }
 
 fn list(hosts: &[HostId]) -> String {

@@ -1,23 +1,25 @@
-//! How much members can have managers keep, and tell every host. Were a view longer than an answer may be, no host
-//! would hear of the cluster any more.
+//! Limits on what members can make the managers store and distribute. A cluster view larger than
+//! the maximum RPC response would cut all hosts off from updates.
 
 use std::time::Duration;
 
 use super::{Allocations, Ask, Wanted};
 use crate::config::is_name;
 
-/// Networks of a cluster, and subnets and reserved addresses of each.
+/// Maximum networks per cluster, and subnets and reserved addresses per network.
 pub(super) const MOST_NETWORKS: usize = 4096;
 pub(super) const MOST_SUBNETS: usize = 16;
 pub(super) const MOST_RESERVED: usize = 256;
-/// Octets of the settings of one network, and of all. Escapes make twice as many of them on the wire at most.
+/// Maximum size of one network's settings, and of all together. Escaping at most doubles it on the
+/// wire.
 pub(super) const MOST_TOLD: usize = 16 << 10;
 pub(super) const ALL_TOLD: usize = 8 << 20;
-/// Slices and single addresses in all networks, with those that rest.
+/// Maximum blocks and single addresses in all networks, including those in quarantine.
 pub(super) const MOST_BLOCKS: usize = 1 << 19;
-/// Published ports of all protocols.
+/// Maximum published ports over all protocols.
 pub(super) const MOST_PORTS: usize = 1 << 16;
-/// Networks that a host is in: those of its file need not be the cluster's.
+/// Maximum networks that a host is in. Those in its configuration file need not be cluster
+/// networks.
 const MOST_ATTENDED: usize = 2 * MOST_NETWORKS;
 
 impl Ask {

@@ -1,3 +1,5 @@
+//! Tests of the allocator: subnets, VNIs, address blocks and published ports.
+
 use dataplane::wire::protocol;
 
 use super::*;
@@ -52,7 +54,7 @@ fn networks_have_subnets_and_numbers_of_their_own() {
     let taken = apply(&mut all, 2, create("new", Vec::new(), Some(4097)), NOW).unwrap_err();
     assert_eq!(
         taken.to_string(),
-        "the network `db` has the VXLAN identifier 4097, or had it a moment ago"
+        "VNI 4097 is in use by network `db`, or was recently released by it"
     );
     let none = apply(&mut all, 2, create("new", vec![Wanted::V6], None), NOW).unwrap_err();
     assert_eq!(none, Refusal::NoSubnet("IPv6: none".to_owned()));
@@ -102,8 +104,8 @@ fn hosts_take_slices_until_the_subnet_is_empty_and_what_is_returned_rests() {
     assert_eq!(held, 253, "all but the network's, the gateway's and the last one");
     assert_eq!(
         refused.to_string(),
-        "no address is left in 10.0.9.0 to 10.0.9.255 of the network `web`: hosts have 256 of 256, or had \
-         them a moment ago"
+        "no address is left in 10.0.9.0 to 10.0.9.255 of the network `web`: 256 of 256 are \
+         allocated or were recently released"
     );
     let back = slice(Ok(all.held_by(HostId(3)).remove(0)));
     let give = Ask::Return { network: "web".to_owned(), first: back.0 };
@@ -115,7 +117,12 @@ fn hosts_take_slices_until_the_subnet_is_empty_and_what_is_returned_rests() {
     assert_eq!(slice(lease(&mut all, 4, NOW + rest)), (back.0, back.0));
     let in_use =
         apply(&mut all, 1, Ask::RemoveNetwork { name: "web".to_owned() }, NOW).unwrap_err();
-    assert!(in_use.to_string().ends_with("`web`: 1, 2, 3, 4, 5, 6, 7"), "{in_use}");
+    assert!(
+        in_use
+            .to_string()
+            .ends_with("`web` still has endpoints or services on these hosts: 1, 2, 3, 4, 5, 6, 7"),
+        "{in_use}"
+    );
     (1..=7).for_each(|host| all.forget(HostId(host), NOW + rest));
     assert!((1..=7).all(|host| all.held_by(HostId(host)).is_empty()));
     assert_eq!(
@@ -137,10 +144,13 @@ fn an_address_that_is_asked_for_is_nobody_elses() {
     for address in ["10.0.9.77", "fd00:9::77"] {
         assert_eq!(claim(1, address), Ok(address.to_owned()));
         assert_eq!(claim(1, address), Ok(address.to_owned()), "it is the same again");
-        assert!(claim(2, address).unwrap_err().contains("is host 1's"));
+        assert!(claim(2, address).unwrap_err().contains("is allocated to host 1,"));
     }
     for kept in ["10.0.9.0", "10.0.9.1", "10.0.9.255", "fd00:9::", "fd00:9::1"] {
-        assert!(claim(1, kept).unwrap_err().contains("is the gateway's or reserved"), "{kept}");
+        assert!(
+            claim(1, kept).unwrap_err().contains("is the gateway or a reserved address"),
+            "{kept}"
+        );
     }
     assert_eq!(claim(1, "10.0.8.1").unwrap_err(), "the network `web` has no subnet for 10.0.8.1");
 }
@@ -171,7 +181,7 @@ fn a_port_is_published_once() {
     assert!(all.publishing().into_iter().eq(["other", "web-net"]));
     assert_eq!(port(apply(&mut all, 2, publish(None, "db"), NOW)), 30_001);
     let taken = apply(&mut all, 2, publish(Some(8080), "db"), NOW).unwrap_err();
-    assert_eq!(taken.to_string(), "the port 8080 is published for the service `web` of host 1");
+    assert_eq!(taken.to_string(), "port 8080 is already published for the service `web` of host 1");
     let udp = Ask::Publish {
         protocol: protocol::UDP,
         port: Some(8080),

@@ -1,4 +1,4 @@
-//! How much of what is handed out is left, so that nobody is surprised by its end.
+//! Utilization of pools, VNIs, published ports and subnets, for the API and the metrics.
 
 use dataplane::wire::protocol::{SCTP, TCP, UDP};
 use serde::{Deserialize, Serialize};
@@ -6,14 +6,15 @@ use serde::{Deserialize, Serialize};
 use super::{Allocations, FIRST_VNI, LAST_VNI, PORTS, Pool, number, range};
 use crate::config::service::protocol_name;
 
-/// How much of something can't be had any more.
+/// The utilization of one cluster-wide resource.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Usage {
-    /// What it is: a pool with the length of its subnets' prefixes, VXLAN identifiers, published ports, or a network's subnet.
+    /// The resource: a pool with its subnets' prefix length, VXLAN identifiers, published ports, or
+    /// a network's subnet.
     pub of: String,
-    /// How many hosts or networks have, or had a moment ago.
+    /// How many are allocated or were recently released.
     pub taken: u64,
-    /// How many there are.
+    /// The total number.
     pub all: u64,
 }
 

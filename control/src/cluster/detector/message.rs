@@ -1,9 +1,9 @@
-//! What hosts tell each other to know who answers: a [`Head`], and often news of others behind it.
+//! The wire format of SWIM messages: a [`Head`], optionally followed by updates about other hosts.
 //!
-//! | octets | what |
+//! | bytes | content |
 //! |---|---|
 //! | 63 | the [`Head`] |
-//! | 2 | how many [`Update`]s follow; it may be missing if there are none |
+//! | 2 | the number of [`Update`]s; may be omitted if there are none |
 //! | 19 each | the [`Update`]s |
 //!
 //! All numbers are in network byte order.
@@ -16,8 +16,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::cluster::HostId;
 
-/// A host since one of its starts. Who starts later has a higher number, by which nobody takes what was said of the
-/// earlier start, or to it, for news.
+/// A host and its boot epoch. The epoch rises at each restart, so that messages about or for an
+/// earlier one are recognized as stale.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -55,7 +55,7 @@ impl Identity for Name {
     }
 }
 
-/// What begins every message.
+/// The header of every message.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
 #[repr(C)]
 pub(super) struct Head {
@@ -75,7 +75,7 @@ pub(super) struct Head {
 
 const _: () = assert!(size_of::<Head>() == 63 && size_of::<Update>() == 19);
 
-/// What a host is taken for.
+/// A host's SWIM state and incarnation number.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned,
 )]
@@ -109,14 +109,14 @@ const ALIVE: u8 = 0;
 const SUSPECT: u8 = 1;
 const DOWN: u8 = 2;
 
-/// What is no message.
+/// Why a message cannot be encoded or decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub(super) enum Bad {
-    #[error("{0} octets are too few, or too many")]
+    #[error("invalid message length: {0} bytes")]
     Length(usize),
-    #[error("there is no state {0}")]
+    #[error("unknown member state {0}")]
     State(u8),
-    #[error("there is no message of kind {0}")]
+    #[error("unknown message type {0}")]
     Kind(u8),
 }
 
@@ -185,7 +185,7 @@ pub(super) fn sift(
     message
 }
 
-/// Writes and reads messages for `foca`.
+/// Encodes and decodes messages for `foca`.
 #[derive(Debug)]
 pub(super) struct Wire;
 

@@ -1,21 +1,24 @@
-//! Which hosts of the cluster answer: SWIM (Das, Gupta, Motivala 2002), as `foca` has it, with timing of our own.
+//! The failure detector: SWIM gossip (Das, Gupta, Motivala 2002) as implemented by `foca`, with
+//! heddle's own timing.
 //!
-//! Managers say who belongs to the cluster; this only finds out who of them is there. It does no I/O and reads no clock:
-//! it takes [messages](Detector::hear) and [time](Detector::pass), and gives [messages](Detector::sent) and
+//! The managers decide membership; this only determines which members are alive. It does no I/O and
+//! reads no clock: the gossip thread feeds it [messages](Detector::hear) and
+//! [time](Detector::pass), and collects [messages](Detector::sent) and
 //! [changes](Detector::changes).
 //!
-//! Every [`PERIOD`], a host probes another one, by way of others if that one does not answer at once. Who answers nobody is
-//! suspect, of which everybody hears, and dead if it does not object for as long as [`SUSPICION`] lasts: it may have got no
-//! processor for a while. Two things beside that are after Lifeguard (Dadgar, Phillips, Currey 2017):
+//! Every [`PERIOD`], a host probes another, and does so indirectly if there is no prompt reply. A
+//! host that replies to no probe is announced as suspect, and declared dead unless it refutes that
+//! within [`SUSPICION`], which allows for CPU starvation. Two additions follow Lifeguard (Dadgar,
+//! Phillips, Currey 2017):
 //!
-//! - A host that was late itself trusts others more than its clock: time in which it did not run does not count.
-//! - Whoever is talked to hears at once what it is taken for, and can object.
+//! - A host discounts time during which it was not running itself.
+//! - Every message carries the sender's view of the receiver, which can refute it at once.
 //!
-//! All of this is for hosts whose messages come back within a tenth of a second. Where they take more than [`PERIOD`],
-//! nobody is dead for that, but everybody is suspect now and then, and more is said.
+//! The timing assumes round trips below 100 ms. Above [`PERIOD`], no host is declared dead because
+//! of the delay, but hosts are suspected intermittently and traffic increases.
 //!
-//! Copies of old messages say nothing: each is for one start of a host, and from one, which counts its messages. The dead
-//! are not forgotten.
+//! Replayed messages are ignored: each names the boot epochs of sender and receiver and has a
+//! sequence number. Dead hosts are never forgotten.
 
 mod message;
 
@@ -37,35 +40,35 @@ use super::HostId;
 use super::consensus::Random;
 use message::{Head, Name, Opinion, Update, Wire};
 
-/// From one probe to the next.
+/// The interval between probes.
 const PERIOD: Duration = Duration::from_millis(200);
-/// Without an answer for so long, others are asked to probe, too.
+/// How long to wait for a reply before probing indirectly.
 const ROUND_TRIP: Duration = Duration::from_millis(60);
-/// How many others: also those who hear something first.
+/// How many hosts probe indirectly, and how many receive each round of gossip.
 const OTHERS: NonZeroUsize = NonZeroUsize::new(5).expect("it is not zero");
-/// How long a host may be suspect. Somebody who does not run for two seconds has time to object.
+/// How long a host may be suspect. One that stalls for two seconds still has time to refute.
 const SUSPICION: Duration = Duration::from_millis(2_800);
-/// News are passed on so often,
+/// The interval between rounds of gossip.
 const GOSSIP: Duration = Duration::from_millis(100);
-/// and each of them by every host so many times: of 1,000 hosts, nobody misses it.
+/// How often each host forwards an update: enough to reach all of 1,000 hosts.
 const COPIES: NonZeroU8 = NonZeroU8::new(20).expect("it is not zero");
-/// The longest message: sealed, it stays below 1,200 octets, which every path takes.
+/// The longest message. Encrypted, it stays below 1,200 bytes, which fits every path.
 pub(super) const LONGEST: usize = 1_160;
-/// How often hosts are greeted that are not heard, a part of them each time.
+/// The interval between rounds of hellos to silent hosts. Each round covers a fraction of them.
 const GREETING: Duration = Duration::from_millis(200);
 const PART: usize = 10;
-/// A timer that is later than this says that this host does not run as it should.
+/// A timer that fires later than this means that this host has stalled.
 const SLACK: Duration = Duration::from_millis(50);
 
-/// What a host is taken for.
+/// The state of a host according to the failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
-    /// It answers.
+    /// The host responds to probes.
     Alive,
-    /// It does not, for a moment.
+    /// The host has missed recent probes, or has not been heard from yet.
     Suspect,
-    /// It has not answered for long.
+    /// The host did not respond within the suspicion timeout.
     Dead,
 }
 
@@ -89,7 +92,7 @@ pub(super) struct Change {
     pub(super) is_back: bool,
 }
 
-/// Why a message says nothing.
+/// Why a gossip message is ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Unheard {
     /// It makes no sense.

@@ -1,5 +1,5 @@
-//! Hosts in virtual time, whose network loses messages, and some of which stop, for a while or for good. One seed is one
-//! history.
+//! A simulation of the failure detector in virtual time, with message loss and hosts that stall or
+//! stop. Each seed gives one reproducible run.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -10,11 +10,11 @@ use rand::Rng;
 use super::*;
 use crate::cluster::consensus::{Random, seed};
 
-/// How long a message takes, in microseconds.
+/// The latency of a message.
 const WAY: Range<u64> = 100..5_000;
 /// The number of each host's first start.
 const START: u64 = 1_000;
-/// Messages that wait for a host that does not run: about what a socket keeps.
+/// Messages queued for a stalled host: about what a socket buffer holds.
 const WAITING: usize = 128;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -1,3 +1,5 @@
+//! Unit tests of the failure detector: replays, stalls, and invalid or unknown senders.
+
 use super::*;
 
 const OWN: HostId = HostId(1);

@@ -1,4 +1,5 @@
-//! How this host asks another one for what is new there.
+//! The client side of record sync: a loop that long-polls one other host and applies its responses
+//! to the replica store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,12 +17,12 @@ use super::super::relays::{Wanted, Whose};
 use super::super::sheet::{Edition, Part, Source, Unsound};
 use super::{Answer, Asked, Library, Question, REVIEW};
 
-/// About how long it takes to read an octet.
+/// The estimated time to parse one byte of a response.
 const READING: Duration = Duration::from_nanos(10);
-/// From an answer to the next question at least.
+/// The shortest delay between a response and the next request.
 const BREATH: Duration = Duration::from_millis(5);
 
-/// The way to another host's library.
+/// Carries sync requests to another host.
 pub(in crate::cluster) trait Way {
     /// What it answers, if it does.
     async fn question(&mut self, question: &Question) -> Option<Option<Answer>>;
@@ -33,7 +34,7 @@ impl Way for Line {
     }
 }
 
-/// How far this host has come with another one.
+/// The progress of sync with one host.
 #[derive(Debug, Default)]
 pub(super) struct Talk {
     /// What it knows all about, if nothing was interrupted or left out since.
@@ -91,7 +92,7 @@ impl Talk {
                 Ok(true) => tell(source.host),
                 Ok(false) => {}
                 Err(error) => {
-                    tracing::debug!(?source, %error, "a sheet does not fit");
+                    tracing::debug!(?source, %error, "record set update rejected");
                     self.known = None;
                     self.doubts.insert(source, is_whole.then_some(edition));
                     // Of any other, nobody knows whose it is.

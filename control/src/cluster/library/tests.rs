@@ -1,3 +1,5 @@
+//! Tests of the replica store and of sync, directly and through a relay.
+
 use std::sync::LazyLock;
 
 use dataplane::alloc::allocations;

@@ -1,4 +1,5 @@
-//! A disk that forgets what was not synced when its power goes, and has no room for a while in the middle of a write.
+//! A simulated disk that loses unsynced data on power loss, and can be full for a while in the
+//! middle of a write.
 
 use std::collections::BTreeMap;
 use std::io::{Error, ErrorKind};

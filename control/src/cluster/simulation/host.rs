@@ -1,5 +1,5 @@
-//! A host that starts containers: what it asks managers for, keeps on its disk and hands out is decided by the same code as
-//! in the daemon. Its programs are killed at any moment, and its power goes.
+//! A simulated host that starts containers. It requests, stores and assigns addresses with the
+//! daemon's own code, and can crash or lose power at any moment.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// For how long programs run, and a host has no power, at most.
 const LIFE: u64 = 12_000;
 const DOWN: u64 = 2_000;
-/// Of what one container needs, managers are asked no more often.
+/// Maximum requests to the managers for one container.
 const MOST: usize = 8;
 
 /// What a host is, whether or not its programs run.

@@ -1,8 +1,9 @@
-//! Whether what hosts heard from managers is linearizable: there is an order of all calls, in which none comes before one
-//! that had ended when it began, and in which a simple model gives the same answers.
+//! The linearizability checker. It searches for an order of all calls that respects real time, and
+//! in which the reference model gives the same replies.
 //!
-//! The search is that of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993), which remembers where it has been
-//! in vain (Lowe, 2017). Places in the log say what to try first; the order has to be right without them.
+//! The search is that of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993), with
+//! memoization (Lowe, 2017). Log indices only suggest what to try first; the order must be valid
+//! without them.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashSet;

@@ -1,10 +1,10 @@
-//! Managers and hosts in virtual time, with everything that goes wrong between them: messages are lost, late or repeated, links
-//! are cut, programs are killed, power goes in the middle of a write, disks are full, hosts become managers and no longer
-//! are, and clocks are set.
+//! A deterministic simulation of managers and hosts in virtual time, with fault injection: lost,
+//! late and duplicated messages, partitions, crashes, power loss during a write, full disks, role
+//! changes and clock steps.
 //!
-//! Whatever happens, no address and no port is with two hosts at a time, and none with two containers; each container that
-//! was started is there after another start of its host; what hosts hear is [linearizable](linear); and in the end all
-//! managers know the same, which is what the hosts know. One seed is one history.
+//! It checks that no address or port belongs to two hosts or two containers at once; that every
+//! started container survives a restart of its host; that replies are [linearizable](linear); and
+//! that managers and hosts converge on the same state. Each seed gives one reproducible run.
 
 mod disk;
 mod host;
@@ -39,7 +39,7 @@ use world::World;
 
 const MANAGERS: u64 = 5;
 const HOSTS: u64 = 7;
-/// For how long things go wrong.
+/// How long faults are injected.
 const TROUBLE: Duration = Duration::from_secs(20);
 /// How long a host waits for a manager.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -181,7 +181,7 @@ pub(super) fn seeds(count: u64) -> Range<u64> {
     first.parse().unwrap()..end.parse().unwrap()
 }
 
-/// Says by which seed a failure is seen again.
+/// Prints the seed that reproduces a failure.
 pub(super) struct Named(pub(super) u64);
 
 impl Drop for Named {

@@ -1,5 +1,5 @@
-//! What managers should answer, by plain maps. Where they may choose, any choice is right that takes nothing which somebody
-//! has, or had a moment ago.
+//! The reference model of the allocator, in plain maps. Where the managers have a choice, it
+//! accepts any that takes nothing allocated or quarantined.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,7 +12,7 @@ use super::published;
 use crate::cluster::HostId;
 use crate::cluster::allocations::{Ask, Definition, Grant, Refusal, Wanted};
 
-/// How long addresses rest.
+/// How long a released address is not reused.
 const REST: Duration = Duration::from_secs(60);
 /// Has gateways, and the first and the last address of each subnet.
 const NOBODY: HostId = HostId(0);

@@ -1,4 +1,5 @@
-//! Who has what, as hosts know it: the referee fails as soon as two have the same.
+//! The invariant checker: it tracks allocations as hosts see them, and fails as soon as two
+//! overlap.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -25,6 +26,7 @@ pub(super) struct History {
 /// A network's name, and an address in it.
 type Place = (String, IpAddr);
 
+/// Tracks the owner of each address and port.
 pub(super) struct Referee {
     world: Rc<World>,
     /// What managers have given each host, as it knows it, or did before it was killed.

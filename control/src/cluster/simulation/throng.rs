@@ -1,5 +1,6 @@
-//! What managers hand out in a cluster of full size. The log is taken as agreed on, since that is a matter of the few who
-//! manage: here requests come twice and late, hosts and managers begin anew, and the leader's clock is set.
+//! A simulation of allocation in a full-size cluster. Raft is left out, since it involves only the
+//! few managers. Requests are duplicated and delayed, hosts and managers restart, and the leader's
+//! clock is stepped.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

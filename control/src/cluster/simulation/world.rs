@@ -1,4 +1,5 @@
-//! Managers on one thread, whose network loses, delays and repeats what they say, and whose machines fail.
+//! Simulated managers on one thread, with machine failures and a network that loses, delays and
+//! duplicates messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -246,13 +247,13 @@ impl World {
     }
 }
 
-/// The ways from a manager to others.
+/// Creates a manager's simulated Raft connections.
 pub(super) struct Wires {
     from: HostId,
     world: Rc<World>,
 }
 
-/// The way to one of them.
+/// The simulated Raft connection to one manager.
 pub(super) struct Wire {
     link: (HostId, HostId),
     world: Rc<World>,

@@ -1,4 +1,4 @@
-//! Several hosts on loopback, each with a thread and a directory of its own.
+//! Tests with several hosts on loopback, each with its own cluster thread and state directory.
 
 mod certified;
 mod flooded;
@@ -14,7 +14,7 @@ use crate::cluster::allocations::Refusal;
 use crate::cluster::records::{Item, Record};
 use crate::cluster::{HostId, PORT};
 
-/// How long anything may take: an election, at the most.
+/// The timeout of any step. It allows for an election.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Host {
@@ -158,9 +158,9 @@ fn nobody_joins_without_the_token_of_this_cluster() {
     let known = first.token(Role::Worker);
     let guessed = Token { secret: other.token(Role::Worker).secret, ..known.clone() };
     let unknown = refused(guest.join(2, guessed, &first));
-    assert!(unknown.contains("does not know this token"), "{unknown}");
+    assert!(unknown.contains("invalid join token"), "{unknown}");
     first.order(Order::Token(Role::Worker, true)).unwrap();
-    assert!(refused(guest.join(2, known, &first)).contains("does not know this token"));
+    assert!(refused(guest.join(2, known, &first)).contains("invalid join token"));
     guest.join(2, first.token(Role::Worker), &first).unwrap();
     assert!(refused(guest.order(Order::Found(guest.own(2)))).contains("already"));
     let secret = refused(guest.order(Order::Token(Role::Manager, false)));
@@ -305,7 +305,7 @@ fn managers_give_each_address_to_one_host() {
     let mut second = second.restart();
     assert_eq!(second.thread.held().slices, left);
     let nobody = second.ask(lease()).unwrap_err().to_string();
-    assert!(nobody.contains("no connection"), "{nobody}");
+    assert!(nobody.contains("cannot connect"), "{nobody}");
     second.order(Order::Leave(true)).unwrap();
     second.sees("nothing", |view| view.members.is_empty());
     assert!(second.thread.held().slices.is_empty());

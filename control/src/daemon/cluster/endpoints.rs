@@ -1,4 +1,4 @@
-//! Other hosts' endpoints: what their hosts say of them becomes remotes here.
+//! Turns other hosts' endpoint records into remotes in the local model.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -11,14 +11,15 @@ use crate::cluster::records::Record;
 use crate::config;
 use crate::model::{Desired, Origin, PlanError, Stored};
 
-/// A plan of the whole takes as long as a step for each hundred objects, and never less than some.
+/// A full plan costs about one incremental step per this many objects, and at least [`FEWEST`]
+/// steps.
 const STEP: usize = 100;
 const FEWEST: usize = 16;
 
-/// An endpoint of another host, by its name there.
+/// An endpoint of another host, by its name on that host.
 pub(super) type Named = (HostId, String);
 
-/// What is to be stored by a key instead of what is.
+/// A storage key and its new remote, or `None` to remove it.
 type Wanted = (String, Option<Stored>);
 
 impl Daemon {
@@ -43,7 +44,7 @@ impl Daemon {
             let (key, object) = wanted;
             let Err(error) = self.go_on(Kind::Remote, &key, object.clone()) else { continue };
             if before.as_ref() != Some(&object) {
-                tracing::warn!(key, %error, "what another host says of an endpoint does not fit yet");
+                tracing::warn!(key, %error, "cannot apply another host's endpoint yet");
             }
             self.cluster.unfit.insert(named, object);
             // What it was before is not so any more.

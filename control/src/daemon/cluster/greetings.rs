@@ -1,8 +1,10 @@
-//! How long it takes from an endpoint's creation on another host until a first packet gets through from this one.
+//! Convergence probes: they measure the time from an endpoint's creation on another host until the
+//! first packet from this host reaches it.
 //!
-//! Whoever hears of a new endpoint sends it a [`Greeting`], the way that his containers' packets would go: by the tables,
-//! the tunnel and its keys. The endpoint's heddle answers how old that was when it came, so no two clocks are compared.
-//! In each network, one endpoint of a host is greeted at a time; those that come meanwhile are not.
+//! A host that learns of a new endpoint sends it a [`Greeting`] along the path of container
+//! traffic: tables, tunnel and SAs. The endpoint's host replies with the endpoint's age on arrival,
+//! so no clocks are compared. One endpoint per host and network is probed at a time; those that
+//! appear meanwhile are skipped.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
@@ -22,14 +24,14 @@ use crate::host::Greeted;
 use crate::model::{Change, Network};
 use crate::snoop::Outgoing;
 
-/// Of so many endpoints, it is known how long they took.
+/// How many convergence times are kept.
 const DELAYS: usize = 256;
-/// A greeting is sent again after a quarter of the time that it has taken so far, but no sooner than this.
+/// A probe is repeated after a quarter of the time elapsed so far, but no sooner than this.
 const SOONEST: Duration = Duration::from_millis(5);
-/// How long an answer is waited for: longer than it takes to find out that a host is dead.
+/// How long to wait for a reply: longer than it takes to detect a dead host.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Who is greeted, and what has come of it.
+/// The outstanding probes and the results of earlier ones.
 #[derive(Debug, Default)]
 pub(super) struct Greetings {
     /// When endpoints of this host were made, by name: those that were while it has been a member.
@@ -45,7 +47,7 @@ pub(super) struct Greetings {
     unanswered: u64,
 }
 
-/// An endpoint for which there is no answer yet.
+/// An endpoint whose probe has no reply yet.
 #[derive(Debug)]
 struct Open {
     name: String,
@@ -145,8 +147,8 @@ impl Daemon {
             // People know of one that does not fit.
             if let Some(Remote { peer, network, .. }) = remote.map(|remote| &*remote.spec) {
                 self.warn_once(format!(
-                    "no packet gets through to `{peer}` and back in `{network}`, though that host is alive: see `heddle \
-                     show peers`, and whether something between them drops VXLAN or ESP"
+                    "peer `{peer}` is alive but does not answer probes in network `{network}`: see \
+                     `heddle show peers`, and check whether the underlay drops VXLAN or ESP"
                 ));
             }
             self.cluster.greetings.unanswered += 1;

@@ -1,4 +1,5 @@
-//! Networks that the cluster hands out: this host has one as soon as something of its own is to be on it.
+//! Cluster-wide networks on this host: each is created locally when an endpoint or service needs
+//! it, and removed after it has been idle for a while.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use crate::config::{self, Driver};
 use crate::daemon::Error;
 use crate::model::{Model, Network, Origin, Stored};
 
-/// How long this host has a network that nothing of its own is on.
+/// How long this host keeps a cluster network that it does not use.
 const IDLE: Duration = Duration::from_secs(30);
 
 impl Daemon {
@@ -82,8 +83,10 @@ impl Daemon {
         let other = networks.values().find(is_another).map(|network| network.spec.name.clone());
         let Some(name) = other else { return };
         match self.plan_again() {
-            Ok(()) => tracing::info!(name, "the network has the cluster's number"),
-            Err(error) => self.warn_once(format!("`{name}` keeps its number: {error}")),
+            Ok(()) => tracing::info!(name, "network switched to the VNI that the cluster assigned"),
+            Err(error) => self.warn_once(format!(
+                "network `{name}` cannot switch to the VNI that the cluster assigned: {error}"
+            )),
         }
     }
 
@@ -119,7 +122,7 @@ impl Daemon {
         let Some(body) = definition.map(body) else { return Ok(()) };
         Kind::Network.check(&body)?;
         self.go_on(Kind::Network, &name, Some(Stored::Network(body)))?;
-        tracing::info!(name, "a network of the cluster is here");
+        tracing::info!(name, "cluster network created on this host");
         Ok(())
     }
 
@@ -143,7 +146,7 @@ impl Daemon {
         for network in self.cluster.known.publishing.clone() {
             if let Err(error) = self.enter(&json!({ "network": network })) {
                 self.warn_once(format!(
-                    "this host does not lead to services in `{network}`: {error}"
+                    "this host cannot forward published ports to services in `{network}`: {error}"
                 ));
             }
         }
@@ -178,7 +181,8 @@ impl Daemon {
         if network.is_some() && self.stored.contains_key(&(Kind::Network, name.to_owned())) {
             self.leave_network(name);
             if let Err(error) = self.go_on(Kind::Network, name, None) {
-                tracing::warn!(name, %error, "a network of the cluster stays here");
+                tracing::warn!(name, %error,
+                    "cannot remove an unused cluster network from this host");
             }
         }
     }

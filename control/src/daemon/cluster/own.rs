@@ -1,4 +1,4 @@
-//! What others may know of this host: records that follow the model, in time that grows with what has changed in it.
+//! Derives the records that this host publishes from the model, in time proportional to the change.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use crate::cluster::records::{self, Failing, Item, Own, Record};
 use crate::model::{Endpoint, Model, Network, Service};
 use crate::shared::Map;
 
-/// What others were last told, and what it was made from.
+/// The records last published, and the model objects that they were derived from.
 #[derive(Debug, Default)]
 pub(super) struct Told {
     pub(super) own: Own,

@@ -1,9 +1,9 @@
-//! The services of other hosts, as far as this one has them.
+//! Applies other hosts' services to the local model.
 //!
-//! A service belongs to the host that defines it, and hosts that have its network take it up as it is said. Where two
-//! can't be beside each other, this host's own comes first, and then that of whom has been in the cluster for longest: so
-//! hosts agree without a word, and nothing changes to and fro. As long as nothing is left out, a service that changes is
-//! taken up without a look at the others.
+//! A service belongs to the host that defines it, and every host in its network applies it
+//! unchanged. In a conflict this host's own service wins, then that of the longest-standing member,
+//! so hosts agree without negotiation and nothing flaps. While no service is excluded, a changed
+//! one is applied without examining the others.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -21,13 +21,13 @@ use crate::model::{Change, Desired, DrainRecord, Origin, Plan, Service, Stored};
 use crate::shared::Map;
 use crate::switch::{SwitchError, since_epoch};
 
-/// Services of one host at most, and of its failing backends.
+/// Maximum services, and failing backends, accepted from one host.
 const MOST: usize = 10_000;
-/// Services that come, change or go one by one.
+/// The most service changes that are applied one by one.
 const MOST_STEPS: usize = 16;
-/// Letters of a name that can't be one.
+/// How much of a possibly invalid name is logged.
 const LONGEST_SHOWN: usize = 64;
-/// Services of which people are told at once that they are left out.
+/// The most excluded services that are logged at once.
 const MOST_TOLD: usize = 10;
 
 /// What is known of other hosts' services.
@@ -51,10 +51,10 @@ pub(super) struct Services {
     pub(super) do_others_fail: bool,
 }
 
-/// What a host says of its services, by their names and their networks' numbers on the wire; or what is wrong with that.
+/// One host's services by name and VNI, each parsed or with its parse error.
 type Said = BTreeMap<(String, u32), Result<config::Service, String>>;
 
-/// Which services of other hosts there can be.
+/// Which services of other hosts are applied, and which are excluded.
 #[derive(Default)]
 struct Agreed {
     /// By name.
@@ -142,11 +142,11 @@ impl Services {
     fn leave_out(&mut self, left_out: BTreeMap<String, String>) {
         let mut news = left_out.iter().filter(|(one, why)| self.left_out.get(*one) != Some(why));
         for (service, why) in news.by_ref().take(MOST_TOLD) {
-            tracing::warn!("the {service} is not taken up here: {why}");
+            tracing::warn!("{service} is ignored on this host: {why}");
         }
         let more = news.count();
         if more > 0 {
-            tracing::warn!("{more} more services of other hosts are not taken up here");
+            tracing::warn!("{more} more services of other hosts are ignored on this host");
         }
         self.left_out = left_out;
     }
@@ -255,7 +255,9 @@ impl Daemon {
         }
         match self.go_on(Kind::Service, &key(name), None) {
             Ok(()) => _ = self.cluster.services.there.remove(name),
-            Err(error) => tracing::error!(name, %error, "a service that is gone stays known"),
+            Err(error) => {
+                tracing::error!(name, %error, "cannot remove a service that another host withdrew")
+            }
         }
     }
 
@@ -269,7 +271,8 @@ impl Daemon {
             .filter_map(|(host, failing)| Some((members.get(host)?.name.clone(), failing.clone())));
         let done = self.switch.hear_of_failing(failing.collect());
         if let Err(error) = self.followed(done) {
-            tracing::error!(%error, "backends that fail on other hosts go on being asked");
+            tracing::error!(%error,
+                "cannot apply other hosts' health checks; failing backends still get traffic");
         }
     }
 
@@ -287,7 +290,9 @@ impl Daemon {
         for (host, said) in &self.cluster.services.said {
             let Some(Member { name: host, .. }) = members.get(host) else { continue };
             if said.len() > MOST {
-                agreed.left_out.insert(title("…", host), format!("there are more than {MOST}"));
+                agreed
+                    .left_out
+                    .insert(title("…", host), format!("the host has more than {MOST} services"));
             }
             for ((name, vni), service) in said.iter().take(MOST) {
                 let placed = service.as_ref().map(|service| self.placed(service, host, *vni));
@@ -398,7 +403,7 @@ impl Claims {
             if (config::Service { host: other.host.clone(), ..service }) == *other {
                 return Ok(false);
             }
-            return Err(format!("there is another {}", other.title()));
+            return Err(format!("its name is already used by {}", other.title()));
         }
         let addresses = || service.vips.iter().map(|vip| (service.network.clone(), *vip));
         let ports = service.ports.iter();
@@ -407,12 +412,12 @@ impl Claims {
         if let Some((vip, owner)) =
             addresses().find_map(|at| Some((at.1, self.addresses.get(&at)?)))
         {
-            return Err(format!("its address {vip} is that of {owner}"));
+            return Err(format!("its address {vip} is already used by {owner}"));
         }
         let taken = published.iter().find_map(|port| Some((port, self.published.get(port)?)));
         if let Some(((protocol, port), owner)) = taken {
             let protocol = protocol_name(*protocol);
-            return Err(format!("its published port {protocol} {port} is that of {owner}"));
+            return Err(format!("its published port {protocol} {port} is already used by {owner}"));
         }
         let owner = service.title();
         self.addresses.extend(addresses().map(|address| (address, owner.clone())));

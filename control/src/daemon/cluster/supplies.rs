@@ -1,5 +1,5 @@
-//! What this host uses of the cluster's networks: addresses out of slices that are its own, so that its endpoints start while
-//! no manager answers, and published ports.
+//! Reconciles this host's cluster allocations with its model: published ports, and address blocks
+//! of its own, from which endpoints start while no manager is reachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ use crate::switch::since_epoch;
 
 type Answer = oneshot::Receiver<Result<Grant, Denied>>;
 
-/// What this host does with managers by itself.
+/// The state of the requests that the daemon sends to the managers on its own.
 #[derive(Default)]
 pub(super) struct Supplies {
     pub(super) asked: Vec<(Ask, Waiting, Answer)>,
@@ -93,7 +93,7 @@ impl Daemon {
             }
             Refusal::Taken { network, address, host } if *host != HostId::default() => {
                 let host = named(host);
-                format!("{address} in the network `{network}` is for {host} to give")
+                format!("{address} in the network `{network}` is allocated to {host}")
             }
             other => other.to_string(),
         }
@@ -177,20 +177,27 @@ impl Daemon {
             (Ask::Claim { network, address }, Denied::Refused(refusal @ Refusal::Taken { .. }))
                 if self.is_chosen(network, *address) =>
             {
-                tracing::warn!("another address is chosen here: {}", self.reason(refusal));
+                tracing::warn!(
+                    "address conflict, choosing another address: {}",
+                    self.reason(refusal)
+                );
                 self.switch.inventory.yield_address(network, *address);
                 if let Err(error) = self.plan_again() {
                     self.warn_once(format!(
-                        "no other address is there instead of {address}: {error}"
+                        "no address is available to replace {address}: {error}"
                     ));
                 }
             }
             (_, Denied::Refused(refusal)) => {
                 let why = self.reason(refusal);
-                self.warn_once(format!("the cluster does not give this host what it uses: {why}"));
+                self.warn_once(format!(
+                    "managers refused an allocation that this host needs: {why}"
+                ));
             }
             (_, Denied::Unanswered(why)) => {
-                self.warn_once(format!("this host does not get what it uses yet: {why}"));
+                self.warn_once(format!(
+                    "an allocation that this host needs is still pending: {why}"
+                ));
             }
         }
         self.cluster.supplies.refused.push((ask, Instant::now()));
@@ -255,7 +262,10 @@ impl Daemon {
         asks.extend(unpublished);
         idle.extend(slices.into_values().flatten());
         for name in others {
-            self.warn_once(format!("the cluster has another network `{name}`, with other subnets: this one is this host's alone"));
+            self.warn_once(format!(
+                "the cluster has a network `{name}` with different subnets: this host's network of \
+                 that name stays local"
+            ));
         }
         let refused = &mut self.cluster.supplies.refused;
         refused.retain(|(_, when)| when.elapsed() < AGAIN);

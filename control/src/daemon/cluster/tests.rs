@@ -1,3 +1,5 @@
+//! Tests of how the daemon applies cluster views and other hosts' records.
+
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Keyrings by a clock that the tests turn: first step by step, then two of them over a network that
-//! loses, delays and reorders, between hosts that restart and sleep.
+//! Tests of the keyring with a simulated clock: first step by step, then with two hosts that
+//! restart and suspend, over a network that loses, delays and reorders.
 
 mod policy;
 mod world;

@@ -1,5 +1,5 @@
-//! Two hosts in this process, on addresses of the loopback device, with their real threads. The tests are
-//! their data planes.
+//! Tests with two real key exchange threads on loopback addresses. The tests play their data
+//! planes.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

@@ -1,4 +1,4 @@
-//! Handshakes in memory.
+//! Tests of TLS handshakes in memory.
 
 use rustls::client::ResolvesClientCert;
 use rustls::pki_types::ServerName;

@@ -1,4 +1,4 @@
-//! What becomes of a member's certificate, and what one can't be used for.
+//! Tests of certificate renewal, and of what a member's certificate does not authorize.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -75,7 +75,9 @@ fn managers_keep_nothing_of_a_member_who_asks_for_too_much() {
         vec![Ask::Review; 2],
         vec![lease(); 67],
     ] {
-        assert!(matches!(ask(asks), Err(Failure::Refused(why)) if why.contains("managers keep")));
+        assert!(
+            matches!(ask(asks), Err(Failure::Refused(why)) if why.contains("cluster's limits"))
+        );
     }
     ask(vec![publish("web".to_owned())]).unwrap();
     manager.sees("that alone", |view| view.publishing.iter().eq(["web"]));

@@ -1,4 +1,4 @@
-//! Strangers who send a manager whatever they like.
+//! Tests of a manager under arbitrary traffic from unauthenticated clients.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};

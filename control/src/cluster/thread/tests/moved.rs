@@ -1,4 +1,4 @@
-//! Hosts that are elsewhere by now, or another version.
+//! Tests of hosts whose address or protocol version changes.
 
 use std::net::{Ipv4Addr, TcpListener};
 use std::sync::Arc;

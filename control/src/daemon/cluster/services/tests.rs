@@ -1,4 +1,4 @@
-//! Hosts of a cluster as daemons, which hear of each other what would come by the wire.
+//! Tests of services across hosts, with daemons that are handed each other's records directly.
 
 use std::net::IpAddr;
 
@@ -256,7 +256,7 @@ fn hosts_agree_on_whose_service_it_is() {
             [&**db, service],
             ["service `db` of host `host-3`", "service `frontend` of host `host-3`"]
         );
-        assert_eq!(*why, "there is another service `frontend` of host `host-2`");
+        assert_eq!(*why, "its name is already used by service `frontend` of host `host-2`");
         // The one that was left out takes its place.
         say(&mut world, 2, &[]);
         assert_eq!(services(&world), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
@@ -270,8 +270,11 @@ fn hosts_agree_on_whose_service_it_is() {
     let why = |name: &str| {
         &world.daemon.cluster.services.left_out[&format!("service `{name}` of host `host-3`")]
     };
-    assert_eq!(why("a"), "its address 10.9.0.201 is that of service `db` of host `host-2`");
-    assert_eq!(why("b"), "its published port tcp 8081 is that of service `db` of host `host-2`");
+    assert_eq!(why("a"), "its address 10.9.0.201 is already used by service `db` of host `host-2`");
+    assert_eq!(
+        why("b"),
+        "its published port tcp 8081 is already used by service `db` of host `host-2`"
+    );
     assert!(why("c").contains("port `web-1`"), "{}", why("c"));
 
     // What the file says comes first, and others' take its place when it goes.
@@ -283,7 +286,7 @@ fn hosts_agree_on_whose_service_it_is() {
     assert_eq!(services(&world), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
     world.daemon.fit_in();
     let why = &world.daemon.cluster.services.left_out["service `frontend` of host `host-2`"];
-    assert_eq!(why, "there is another service `frontend` of host `host-1`");
+    assert_eq!(why, "its name is already used by service `frontend` of host `host-1`");
     world.configure(objects);
     world.daemon.reload().unwrap();
     assert_eq!(services(&world)[1], "frontend host-2 10.9.0.200");
@@ -317,7 +320,7 @@ fn what_others_say_is_checked_and_what_they_know_beyond_is_left_out() {
     let many: Vec<_> = (0..=MOST).map(|number| body(&format!("s{number}"), 201, 81)).collect();
     say(&mut world, 2, &many);
     let left_out = &world.daemon.cluster.services.left_out;
-    assert_eq!(left_out["service `…` of host `host-2`"], "there are more than 10000");
+    assert_eq!(left_out["service `…` of host `host-2`"], "the host has more than 10000 services");
     assert_eq!(
         (services(&world).len(), left_out.len()),
         (1, MOST),

@@ -1,4 +1,4 @@
-//! What keys are renewed for, and how packets are sent by them.
+//! Tests of what triggers rekeying, and of the choice of encapsulation.
 
 use super::*;
 

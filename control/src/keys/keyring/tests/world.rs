@@ -1,4 +1,4 @@
-//! Two hosts, and a network between them that is as bad as it can be.
+//! A simulation of two hosts and an unreliable network between them.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
