@@ -1,4 +1,4 @@
-//! What sealing and opening cost by each back-end, in counts of the time-stamp counter per packet.
+//! Measures encryption and decryption by each AEAD back-end, in TSC cycles per packet.
 //!
 //! ```text
 //! aead [CORE]

@@ -4,8 +4,8 @@
 //! forwarder DEVICE DEVICE SECONDS
 //! ```
 //!
-//! It takes all frames of both devices, which are in the calling process's namespace,
-//! and says at the end what it forwarded and what was lost.
+//! It takes all frames of both devices, which are in the calling process's namespace, and prints
+//! the forwarded and lost counts at the end.
 
 use std::error::Error;
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Sockets that systemd has opened for this process (sd_listen_fds(3)).
+//! systemd socket activation: finds inherited listening sockets (sd_listen_fds(3)).
 #![allow(unsafe_code)]
 
 use std::env;

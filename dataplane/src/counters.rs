@@ -1,4 +1,4 @@
-//! Counters of one port on one worker: written by that worker, summed by whoever reads.
+//! Per-port, per-worker counters: written by that worker, summed by the reader.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

@@ -1,4 +1,4 @@
-//! What only the processor can do: prefetch a line, count clocks. And who has it.
+//! Processor primitives (prefetch, time-stamp counter) and thread scheduling policy.
 #![allow(unsafe_code)]
 
 use std::sync::OnceLock;

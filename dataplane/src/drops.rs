@@ -1,4 +1,4 @@
-//! Why a packet went no further: each reason has a number, a symbol and a sentence.
+//! Drop reasons: each has a number, a stable name and a description.
 
 /// The reason of a drop: the index of its counter.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -63,16 +63,16 @@ drop_reasons! { 0,
     /// The reasons of the worker loop, in the order of their numbers.
     OF_THE_LOOP,
     NO_MEMORY = "no_memory", "No packet memory was free for a copy or a segment: raise `host.memory`.";
-    NO_QUEUE = "no_queue", "The port that the frame was to leave by had just been removed.";
-    PORT_FULL = "port_full", "The port took no more: its receiver is slower than what is sent to it.";
-    PORT_FAILED = "port_failed", "The device refused the frame: it is down, gone, or smaller than the frame.";
+    NO_QUEUE = "no_queue", "The egress port had just been removed.";
+    PORT_FULL = "port_full", "The egress port's queue was full: its receiver is slower than the traffic sent to it.";
+    PORT_FAILED = "port_failed", "The device rejected the frame: it is down or removed, or its MTU is too small.";
     BAD_OFFLOAD = "bad_offload", "The frame's checksum or segmentation request contradicts its headers.";
-    HANDOFF_FULL = "handoff_full", "The worker that had to take the frame over was too far behind.";
-    NO_HOST_STACK = "no_host_stack", "The frame was for heddle itself, and its host stack was not running or too far behind.";
-    NO_RECEIVER = "no_receiver", "The frame was to reach every other port of its network, and there is none.";
+    HANDOFF_FULL = "handoff_full", "The handoff ring to another worker was full.";
+    NO_HOST_STACK = "no_host_stack", "The frame was for heddle's host stack, which was not running or overloaded.";
+    NO_RECEIVER = "no_receiver", "The frame was to be flooded, but its network has no other port.";
     OVERSIZED = "oversized", "The frame was larger than a slot of packet memory.";
-    QUEUE_FULL = "queue_full", "The worker was too far behind, and the kernel's queue of the port was full.";
-    OVER_LIMIT = "over_limit", "The endpoint's own limit (`limits.rate`) was exceeded for longer than packets can wait.";
+    QUEUE_FULL = "queue_full", "The port's receive queue in the kernel was full: the worker is overloaded.";
+    OVER_LIMIT = "over_limit", "The endpoint exceeded its rate limit (`limits.rate`) for longer than packets can be queued.";
 }
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! A bare AF_XDP forwarder: what comes in by one device leaves by the other, untouched, without a
-//! pipeline. It is the floor that a switch is compared with.
+//! A bare AF_XDP forwarder between two devices, without a pipeline: the baseline of benchmarks.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The small numbers that cross modules, each with its legal range in the type.
+//! Identifiers and other small values that modules share, each with its legal range in the type.
 
 use std::fmt;
 use std::str::FromStr;

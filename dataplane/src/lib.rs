@@ -1,6 +1,6 @@
-//! heddle's engine room: packet memory, rings, ports, devices and the worker loop. It moves
-//! frames and knows headers, never policy: what happens to a frame is decided by a
-//! [`Pipeline`](pipeline::Pipeline).
+//! heddle's packet I/O: packet memory, rings, ports, devices and the worker loop. It moves frames
+//! and parses headers, but has no policy: a [`Pipeline`](pipeline::Pipeline) decides what happens
+//! to a frame.
 //!
 //! # Unsafe code
 //!

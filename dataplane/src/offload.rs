@@ -1,7 +1,8 @@
-//! What a packet still owes to the wire: its checksum, and the cutting of a super-packet.
+//! A packet's offload state: its pending checksum and segmentation (GSO). A *super-packet* is a GSO
+//! packet.
 //!
-//! The content is that of a virtio-net header (virtio 1.2, 5.1.6.2; `linux/virtio_net.h`): steps
-//! keep it right when they change headers, and the last port settles what its device can't.
+//! The content is that of a virtio-net header (virtio 1.2, 5.1.6.2; `linux/virtio_net.h`). Steps
+//! keep it valid when they change headers; what the egress device cannot do is done in software.
 
 /// How far the layer 4 checksum of a packet is right.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -1,4 +1,4 @@
-//! What the worker loop asks of the decisions: the one trait between moving and deciding.
+//! The trait by which the worker loop calls the forwarding pipeline, and the verdicts it returns.
 
 use std::ops::ControlFlow;
 

@@ -1,4 +1,4 @@
-//! Publication of immutable snapshots to workers, and the grace periods that follow.
+//! RCU-style publication of immutable snapshots to workers, with grace periods.
 //!
 //! Control publishes a whole new snapshot under a new [`Generation`]; each worker compares one
 //! number per batch and takes the snapshot only when that number moved. A worker that reports

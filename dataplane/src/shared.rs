@@ -1,12 +1,12 @@
-//! Tables in shared memory: cache lines of atomic words on a memfd, which a successor process can
-//! map again.
+//! Tables in shared memory: cache lines of atomic words on a memfd, which the new process maps
+//! again in a hot restart.
 //!
-//! The first page is a header that says what lies behind it; the rest is lines, all zero at
-//! first, which cost memory only once they are touched. There are no pointers inside, only
-//! indices. The file is sealed against resizing, so that no mapping can lose its pages.
+//! The first page is a header that describes the contents. The lines follow, initially zero, and
+//! cost memory only once touched. They hold indices, never pointers. The file is sealed against
+//! resizing, so that no mapping can lose its pages.
 //!
-//! Who writes which line, and when, is the business of the table on top; the words are atomic,
-//! so even a process that breaks that table's rules makes wrong values and nothing worse.
+//! The table on top defines which thread writes which line. The words are atomic, so a process that
+//! breaks those rules causes wrong values but no undefined behaviour.
 #![allow(unsafe_code)]
 
 use std::fmt;

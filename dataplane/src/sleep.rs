@@ -1,10 +1,10 @@
-//! How a worker goes to sleep without missing what arrives at that moment.
+//! Sleep and wake-up of a worker, without lost wake-ups.
 //!
-//! The sleeper declares itself asleep, *then* looks once more for work, then sleeps. Whoever has
-//! work for it makes that visible, *then* looks whether it is asleep, and only then pays for a
-//! wake-up. A sequentially consistent fence stands between the two lines on either side: at least
-//! one side sees the other. Were either pair swapped, or a fence missing, both could miss, and the
-//! worker would sleep on work until something else wakes it.
+//! The worker marks itself asleep, *then* checks once more for work, then sleeps. A producer
+//! publishes work, *then* checks whether the worker is asleep, and only then pays for a wake-up. A
+//! sequentially consistent fence separates the two steps on either side, so at least one side sees
+//! the other. With either pair swapped or a fence missing, the worker could sleep with work
+//! pending.
 //!
 //! | state | writer | reader |
 //! |---|---|---|

@@ -1,4 +1,4 @@
-//! Points in time as plain numbers. Nothing here reads a clock: whoever owns one passes `now`.
+//! Points in time as plain numbers. Nothing here reads a clock: callers pass `now`.
 
 use std::time::Duration;
 

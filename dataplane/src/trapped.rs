@@ -1,5 +1,5 @@
-//! The end of a process one of whose threads makes a system call that its filter (seccomp(2)) traps: it says which, since
-//! the kernel by itself would only say that the process is gone.
+//! The SIGSYS handler: when the seccomp(2) filter traps a system call, it prints the thread and the
+//! call and exits, since the kernel would kill the process without a message.
 #![allow(unsafe_code)]
 
 use std::io::{self, Write};
@@ -53,7 +53,7 @@ extern "C" fn end(_signal: c_int, about: *const siginfo_t, _context: *const c_vo
     let mut rest = &mut line[..];
     let _ = writeln!(
         rest,
-        "heddle ends: its thread `{name}` has made the system call {call}, which it never needs. Please report this."
+        "heddle is exiting: thread `{name}` made system call {call}, which its seccomp filter forbids. Please report this."
     );
     let length = 160 - rest.len();
     // SAFETY: the line outlives the calls.

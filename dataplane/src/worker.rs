@@ -1,9 +1,9 @@
 //! The worker loop: a pinned thread that owns one queue of every port and runs each frame to
 //! completion.
 //!
-//! Ports that had frames are on the hot list and are asked again; of the rest, edge-triggered readiness
-//! tells, so a thousand idle ports cost nothing. When nothing is hot the worker polls for a
-//! moment, then declares itself offline, so that no grace period waits for it, and sleeps.
+//! Ports that had frames are on the hot list and are polled again; the rest is watched by
+//! edge-triggered readiness, so a thousand idle ports cost nothing. When nothing is hot the worker
+//! polls briefly, then marks itself offline, so that no grace period waits for it, and sleeps.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -56,7 +56,7 @@ pub struct WorkerCounters {
 /// What is done between two batches.
 type Command<P> = Box<dyn FnOnce(&mut Worker<P>) + Send>;
 
-/// A worker's place before it runs: who has work for it can be given its bell already.
+/// A worker before it starts: its waker can already be handed to other threads.
 #[derive(Debug)]
 pub struct Seat {
     poll: Poll,
@@ -101,7 +101,7 @@ pub enum WorkerError {
     #[error("worker {0} can't watch port {1}: {2}")]
     Watch(WorkerId, PortId, io::Error),
     /// The worker's thread has ended.
-    #[error("worker {0} has ended")]
+    #[error("worker {0} has exited")]
     Ended(WorkerId),
 }
 
@@ -135,9 +135,9 @@ enum Rest {
     Whole,
 }
 
-/// How often a worker that finishes looks for more.
+/// How often a finishing worker polls for more packets.
 const LOOK: Duration = Duration::from_micros(50);
-/// Packets that wait at a port, at most.
+/// The maximum number of packets that wait at a port.
 const DEEPEST: usize = 1 << 16;
 
 impl<P: Pipeline + Send + 'static> Handle<P> {

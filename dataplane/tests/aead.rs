@@ -1,4 +1,4 @@
-//! What protects packets: by every back-end, against published answers, forgeries and each other.
+//! Every AEAD back-end against published test vectors, forgeries and the other back-ends.
 
 use std::sync::LazyLock;
 

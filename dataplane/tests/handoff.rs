@@ -1,4 +1,4 @@
-//! Packets that one worker hands to another arrive, in order, also when that one sleeps.
+//! Packets handed from one worker to another arrive in order, also when the receiver sleeps.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

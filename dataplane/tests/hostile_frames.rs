@@ -1,5 +1,4 @@
-//! Bytes from outside: whatever they are, nothing in `wire` panics, and what was planned can be
-//! written.
+//! Arbitrary input: nothing in `wire` panics, and every planned segmentation can be written.
 
 mod packets;
 

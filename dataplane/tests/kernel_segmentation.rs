@@ -1,8 +1,8 @@
-//! Our cutting against the kernel's own, byte for byte.
+//! Software GSO against the kernel's, byte for byte.
 //!
-//! A TAP that asked for no offloads makes the kernel segment in software: what is sent into it by
-//! a packet socket as a super-packet with a virtio-net header comes out at its file as segments.
-//! It needs root; everything happens in a network namespace that ends with its thread.
+//! A TAP without offloads makes the kernel segment in software: a GSO packet sent into it by a
+//! packet socket, with a virtio-net header, is read from its file as segments. Needs root; runs in
+//! a temporary network namespace.
 #![allow(unsafe_code)]
 
 mod packets;

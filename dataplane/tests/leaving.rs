@@ -1,4 +1,4 @@
-//! A queue that is closed keeps its worker from nothing, and its frames come home.
+//! Closing a queue does not block its worker, and its frames return to their pool.
 
 use std::ops::ControlFlow;
 use std::os::fd::BorrowedFd;

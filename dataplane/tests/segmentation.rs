@@ -1,5 +1,5 @@
-//! Cutting and coalescing, as properties: segments are what another stack reads, and coalescing
-//! gives back what was cut.
+//! Property tests of GSO and GRO: an independent stack accepts the segments, and coalescing them
+//! restores the original packet.
 
 mod packets;
 

@@ -1,4 +1,4 @@
-//! IP addresses as keys of tables.
+//! IP addresses as table keys, and the peer, neighbour and VNI maps of the table snapshot.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

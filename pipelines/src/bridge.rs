@@ -1,4 +1,4 @@
-//! The bridge of a network: learns where stations are, and finds the way to them.
+//! The learning bridge of a network: MAC learning, FDB lookup, flooding, port isolation.
 
 use std::ops::ControlFlow::{Break, Continue};
 

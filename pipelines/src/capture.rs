@@ -1,12 +1,12 @@
-//! What a capture takes from the walk: frames, copied into bounded rings that control empties.
+//! Packet capture: a worker copies frames into bounded rings, which the control plane drains.
 //!
 //! | shared state | writer | reader |
 //! |---|---|---|
 //! | records, and the bytes of their frames | the worker | control |
 //! | records that were missed, by port | the worker | control |
 //!
-//! A frame's bytes are pushed before its record, and taken after it: who sees the record finds the
-//! bytes. What does not fit is counted and forgotten; the worker waits for nobody.
+//! A frame's bytes are pushed before its record and popped after it, so a reader that sees the
+//! record finds the bytes. Frames that do not fit are counted and skipped; the worker never waits.
 
 use std::sync::Arc;
 
@@ -52,7 +52,7 @@ pub struct Record {
     pub captured: u32,
 }
 
-/// Which frames are copied, and how far.
+/// Which frames are captured, and how many bytes of each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Wanted {
     /// Came in or left by this port; `None` for any.

@@ -1,4 +1,4 @@
-//! The traffic class of IP packets: six bits for how routers treat them (RFC 2474), and two for congestion (RFC 3168).
+//! The traffic class of IP packets: six bits of DSCP (RFC 2474) and two of ECN (RFC 3168).
 
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::checksum::{self, Sum};

@@ -1,4 +1,4 @@
-//! Loop one: finds the layers of a frame, and prefetches the rows that its walk will read.
+//! The parse pass over a batch: finds each frame's layers, and prefetches the rows for its walk.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -17,7 +17,7 @@ use crate::tables::{Port, Role, Tables};
 /// VLAN tags of a segment's frame that are stepped over: a service and a customer tag.
 const MAX_TAGS: usize = 2;
 
-/// Where a frame comes from and where it goes, as words: see [`MacAddr::to_u64`](dataplane::ids::MacAddr::to_u64).
+/// A frame's MAC addresses, as words: see [`MacAddr::to_u64`](dataplane::ids::MacAddr::to_u64).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Addresses {
     /// The destination MAC.

@@ -1,13 +1,13 @@
-//! Connections whose packets are translated, shared by all workers: after a translation, what comes back may
-//! do so by any queue.
+//! The connection tracking (conntrack) table for NAT and load balancing. All workers share it,
+//! since replies to a translated packet may arrive on any queue.
 //!
-//! A connection is found in either direction by what both have in common: the network, the protocol, the client's
-//! address, and most bits of its port. Two buckets of eight places may have it. A bucket is a line of states, in
-//! which a few bits of the hash say which places are worth a look, and behind it a line for each
-//! connection, which is written once.
+//! A lookup in either direction hashes what both have in common: the network, the protocol, the
+//! client's address, and most bits of its port. The hash selects two buckets of eight slots. A
+//! bucket is a cache line of state words, whose tags tell which slots are worth reading, followed
+//! by one line per connection, which is written once.
 //!
-//! Where two connections of a client would look the same to their backend, one of them gets another port there:
-//! one that differs in the bits that are not looked for.
+//! If two connections of a client would look the same to their backend, one gets another source
+//! port there, which differs only in the bits that are not hashed.
 //!
 //! | word | writer | readers |
 //! |---|---|---|
@@ -17,14 +17,14 @@
 //! | connection | the worker that has set the state to *filling* | all workers |
 //! | its last word, another station | any worker, by compare-and-swap on the word that it saw | all workers |
 //!
-//! Connections to the outside are found by what both directions have in common there: see [`outside`].
+//! SNAT connections are hashed differently: see [`outside`].
 //!
-//! Nothing sweeps: a state says until when it is alive, and a place whose time is over is free. The locks
-//! are only tried.
+//! Conntrack expiry needs no sweep: a state word holds its expiry time, and an expired slot is
+//! free. The locks are only tried.
 //!
-//! Lines that must not swap: who fills a place says so before the first word, and that it is done after
-//! the last; who reads one looks at the state before and after, and has read nothing if its version has
-//! changed. Otherwise half of one connection and half of another would be a third one.
+//! Ordering: a writer marks the slot as filling before the first word, and as alive after the last.
+//! A reader loads the state before and after, and discards what it read if the version has changed.
+//! Otherwise halves of two connections could be read as a third.
 
 use std::net::SocketAddr;
 #[cfg(not(loom))]
@@ -172,13 +172,13 @@ const fn quarters(word: u64) -> [u16; 4] {
     [(word >> 48) as u16, (word >> 32) as u16, (word >> 16) as u16, word as u16]
 }
 
-/// The bits of a connection's last word that are its station.
+/// The bits of a connection's last word that hold its MAC address.
 const STATION: u64 = 0xffff_ffff_ffff;
 
-/// The lower bits of a port, by which a client's connections are told apart; those above may change.
+/// The number of low bits of a client's port that are hashed; NAT may change those above.
 const OTHERS: u32 = 14;
 
-/// Which way a packet goes.
+/// The direction of a packet in its connection, with the end that is not the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Way {
     /// From a client to this address of a service.
@@ -187,7 +187,7 @@ pub enum Way {
     FromBackend(Socket),
 }
 
-/// What a packet says of its connection.
+/// The key of a conntrack lookup, as read from a packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Question {
     /// The network that it is in.

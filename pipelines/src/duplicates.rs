@@ -1,16 +1,16 @@
-//! Addresses that were seen in two places, for control to tell people by name.
+//! Duplicate MAC address events, which workers record and the control plane reports.
 //!
-//! A worker notes them where it ends a walk for it, or where an address moves: never on the way of a frame
-//! whose source is where it was. What was noted last has the places; a newcomer waits until one of its
-//! set has not been seen for a few seconds, so that control has read it. What finds no place is
-//! counted. So hostile addresses by the million cost neither memory nor time.
+//! A worker records one when it drops a frame for its source address or when an address moves,
+//! never on the fast path. A new event replaces one of its set only after that has been idle for a
+//! few seconds, so that the control plane has read it. Events that find no slot are counted.
+//! Millions of spoofed addresses thus cost neither memory nor time.
 //!
 //! | word | writer | reader |
 //! |---|---|---|
 //! | all of a note | its worker | control |
 //!
-//! The writer makes the turn odd, stores the other words, and makes it even again; the reader takes
-//! what it found between two loads of the same even turn. The fences keep that order.
+//! Each slot is a seqlock: the writer makes the sequence word odd, stores the other words, and
+//! makes it even again; the reader accepts what it read between two loads of the same even value.
 
 use dataplane::counters::Counter;
 use dataplane::ids::PortId;
@@ -19,7 +19,7 @@ use dataplane::time::Tick;
 
 use crate::fdb::Key;
 
-/// An address that was seen where it does not belong, or is not any more.
+/// A MAC address that was seen on a port where it does not belong, or has moved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sighting {
     /// Segment and address.
@@ -44,7 +44,7 @@ pub enum Outcome {
     Misplaced,
 }
 
-/// A sighting with how often and when.
+/// An event with its count and times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Noted {
     /// The latest of them.
@@ -55,14 +55,14 @@ pub struct Noted {
     pub last: Tick,
 }
 
-/// What one worker has seen.
+/// The events that one worker has recorded.
 #[derive(Debug)]
 pub struct Notes {
     sets: Box<[[Note; WAYS]]>,
     missed: Counter,
 }
 
-/// Words: turn, key, ports and outcome, count, times.
+/// One event. Words: sequence number, key, ports and outcome, count, times.
 #[derive(Debug, Default)]
 struct Note([AtomicU64; 5]);
 
@@ -74,7 +74,7 @@ const TIMES: usize = 4;
 
 const WAYS: usize = if cfg!(loom) { 1 } else { 4 };
 const SETS: usize = if cfg!(loom) { 1 } else { 64 };
-/// Seconds after its last sighting in which a note keeps its place: control reads every second.
+/// How long an event keeps its slot after it last occurred: control reads every second.
 const KEPT: u32 = 3;
 /// No port: control gives lower numbers.
 const NOWHERE: PortId = PortId(u16::MAX);

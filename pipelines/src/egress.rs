@@ -1,4 +1,4 @@
-//! The last look at a packet before it leaves.
+//! Egress checks: the packet fits the port's MTU, and the port is still in the packet's network.
 
 use std::ops::ControlFlow::{Break, Continue};
 

@@ -1,10 +1,11 @@
-//! The encapsulating security payload (RFC 4303) around VXLAN's UDP, in transport mode, with or
-//! without UDP around it (RFC 3948).
+//! IPsec ESP (RFC 4303) around VXLAN's UDP datagram, in transport mode, with or without UDP
+//! encapsulation (RFC 3948).
 //!
-//! A packet leaves as [`tunnel`](crate::tunnel) has written its headers, with a gap into which [`wrap`] puts
-//! ESP's; [`encrypt`] does the rest with others of its batch. [`open`] makes the packet of it again before it
-//! is classified. So the walk knows one shape, and what says that a packet came sealed, and by whom, is the
-//! port that it comes in by: the peer's, which no clear packet has before it is unwrapped.
+//! On transmit, [`tunnel`](crate::tunnel) writes the outer headers with a gap, [`wrap`] puts the
+//! ESP header there, and [`encrypt`] runs later for the whole batch. On receive, [`open`] decrypts
+//! before the packet is parsed. The walk therefore sees one packet format. A decrypted packet is
+//! recognised by its ingress port: the peer's, which a cleartext packet gets only after
+//! decapsulation.
 //!
 //! | shared state | writer | reader | freed |
 //! |---|---|---|---|
@@ -12,11 +13,11 @@
 //! | [`Inbound`]: window, counters | its owner | control | likewise |
 //! | [`Inbound`]: the owner | workers, by compare-and-swap | workers | likewise |
 //!
-//! Sequence numbers lie beside the key and not in the worker's state: as long as there is a key there
-//! is its count, so no order of publications can make a nonce come again.
+//! Sequence numbers are stored with the key and not in the worker's state: the counter lives as
+//! long as the key, so no order of table updates can repeat a nonce.
 //!
-//! Deviations: the contents of padding are not looked at, since the ICV holds (RFC 4303, 2.4 has them
-//! looked at where nothing else would show cutting and pasting).
+//! Deviation: padding bytes are not inspected, since the ICV covers them (RFC 4303, 2.4 asks for it
+//! where nothing else detects cut-and-paste attacks).
 
 mod carrier;
 mod inbound;

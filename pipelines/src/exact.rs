@@ -1,4 +1,4 @@
-//! Exact-match tables that are part of the tables' snapshot: hash tables over shared pages.
+//! Exact-match hash tables for the table snapshot, stored in copy-on-write pages.
 
 use std::fmt;
 

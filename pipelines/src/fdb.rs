@@ -1,6 +1,6 @@
-//! The learned forwarding database: behind which local port a MAC address was last heard,
-//! shared by all workers (IEEE 802.1Q-2018, 8.8). Addresses of configured endpoints and of
-//! other hosts are not in here; they come from control.
+//! The learned forwarding database (FDB): the local port on which a MAC address was last seen,
+//! shared by all workers (IEEE 802.1Q-2018, 8.8). Addresses of configured endpoints and of other
+//! hosts are not here; the control plane publishes those.
 //!
 //! A bucket is one cache line of four slots, a slot a key word (segment and MAC) and a value word
 //! (port, its generation, tick). A key lies in its primary bucket, or, inserted while that was
@@ -229,7 +229,7 @@ pub enum Learned {
 
 /// Lines that can't hold a table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("a learned FDB of {lines} lines: from 1 to {MAX_LINES} are possible")]
+#[error("invalid FDB size of {lines} lines: must be 1 to {MAX_LINES}")]
 pub struct BadSize {
     /// How many lines there were.
     pub lines: usize,

@@ -1,4 +1,4 @@
-//! Which packets somebody who watches wants to see.
+//! Packet filters for traces, captures and mirrors.
 
 use std::net::IpAddr;
 

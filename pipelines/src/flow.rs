@@ -1,4 +1,4 @@
-//! What packets of one flow have in common.
+//! The flow hash, which selects the VXLAN source port and the ECMP next hop.
 
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::{ipv4, ipv6, protocol};

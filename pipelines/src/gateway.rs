@@ -1,5 +1,5 @@
-//! heddle itself in a network: what is for the gateway is answered in place, without a host stack,
-//! where an answer is the request rewritten (ARP, neighbour discovery, echo).
+//! A network's gateway address: answers ARP, neighbour discovery and echo in place by rewriting the
+//! request, punts other local traffic to the host stack, and passes the rest to routing.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::{Break, Continue};

@@ -1,8 +1,8 @@
-//! Multicast in networks that are snooped: who gets a group, and who hears what listeners say.
+//! Multicast forwarding in networks with IGMP and MLD snooping.
 //!
-//! Control keeps which ports want which group, and publishes a list for each. A packet for a group
-//! leaves by the ports of its list and by those that are open, which get every group: a router is
-//! behind them, or it is not known yet what they want. What stays on the link reaches everybody.
+//! The control plane tracks group membership and publishes a port list per group. A packet leaves
+//! by the ports of its list and by the open ports, which get every group: they lead to a router, or
+//! their membership is not known yet. Link-scoped groups are flooded.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::Break;
@@ -34,8 +34,8 @@ pub struct Snooping {
     pub open: Vec<PortId>,
 }
 
-/// The station that heddle is where it asks for listeners, speaks for its own, and greets: on every
-/// host the same, since it says which frames come from another heddle.
+/// The source MAC address of heddle's queries, proxy reports and convergence probes. It is the same
+/// on every host, since it identifies frames from another heddle.
 pub const STATION: MacAddr = MacAddr([0x02, 0x68, 0x65, 0x64, 0x64, 0x6c]);
 
 /// The groups that somebody listens to.
@@ -47,10 +47,10 @@ impl exact::Value for List {
     const VACANT: Self = NOBODY;
 }
 
-/// The list of groups that nobody has asked for: open ports get them.
+/// The list of groups without members: only open ports get them.
 pub const NOBODY: List = List(u16::MAX - 1);
 
-/// Lists that there can be.
+/// The maximum number of port lists.
 pub const MOST_LISTS: usize = 65_000;
 
 /// Who wants which group: lists of ports, by segment and group. A copy shares what is not changed.

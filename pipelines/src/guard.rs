@@ -1,4 +1,4 @@
-//! Admission: what an endpoint may send, and how much of it.
+//! Anti-spoofing and storm control for frames that endpoints send.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::ops::ControlFlow::{Break, Continue};

@@ -1,4 +1,4 @@
-//! What is known by prefix, of which the longest that has an address counts (RFC 1812, 5.2.4.3): next hops above all.
+//! Longest-prefix match (RFC 1812, 5.2.4.3), mainly for the next hops of external destinations.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use dataplane::ids::MacAddr;
 use crate::address::Address;
 use crate::route;
 
-/// The stations that packets for hosts outside go to; `None` where that is left to the host's kernel.
+/// The next hop's MAC address for external destinations; `None` where the host's kernel routes.
 pub type Hops = Prefixes<Option<MacAddr>>;
 
 /// Values by prefix, of IPv6 and of IPv4.

@@ -1,4 +1,4 @@
-//! heddle's decisions: the walk of a frame ([`walk`]), its steps, and the tables they read.
+//! heddle's forwarding decisions: the packet pipeline ([`walk`]), its steps, and their tables.
 //!
 //! Nothing here does I/O, reads a clock, draws a random number, allocates, locks or logs.
 #![forbid(unsafe_code)]

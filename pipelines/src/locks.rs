@@ -1,4 +1,4 @@
-//! Locks beside tables in shared memory: a bit per bucket, only ever tried.
+//! Try-locks for tables in shared memory: one bit per bucket, kept in process memory.
 
 use dataplane::sync::{AtomicU64, Ordering};
 

@@ -1,8 +1,8 @@
-//! Which of several backends a flow goes to, as a pure function of the flow and the backends: Maglev
-//! hashing (D. Eisenbud and others: Maglev, a fast and reliable software network load balancer, 2016,
-//! 3.4). All hosts come to the same answer, and a backend that comes or goes moves few flows of others.
+//! Maglev consistent hashing (D. Eisenbud and others: Maglev, a fast and reliable software network
+//! load balancer, 2016, 3.4): picks a backend as a pure function of the flow and the backends. All
+//! hosts pick the same one, and adding or removing a backend moves few flows of the others.
 
-/// Places of a ring: a prime, so that every step leads through all of them. With a hundred backends
+/// Slots of a ring: a prime, so that every step size visits all of them. With a hundred backends
 /// each one's share is right within 1 %.
 pub const PLACES: usize = 65_537;
 
@@ -19,7 +19,7 @@ pub struct Candidate {
     pub weight: u16,
 }
 
-/// The way of a candidate through the places: where it begins, and its step.
+/// A candidate's order of preference over the slots: its offset and its step.
 struct Walk {
     next: usize,
     step: usize,

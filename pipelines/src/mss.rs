@@ -1,5 +1,5 @@
-//! The maximum segment size of TCP connections that go through a tunnel: neither end is to send
-//! segments that do not fit, even where ICMP errors get lost on the way.
+//! TCP MSS clamping for connections through a tunnel, so that segments fit even where ICMP errors
+//! are lost.
 
 use dataplane::ids::Mtu;
 use dataplane::memory::{Kind, Packet};

@@ -1,4 +1,5 @@
-//! Who has an address: answered at the source, so that questions don't cross the underlay.
+//! ARP and neighbour discovery suppression: requests are answered on the sender's host, so that
+//! they do not cross the underlay.
 
 use std::net::Ipv6Addr;
 use std::ops::ControlFlow::{Break, Continue};

@@ -1,8 +1,8 @@
-//! Where packets come from: the rows of their port, looked up once for all packets of a run.
+//! The ingress context of a packet: the rows of its port and network, looked up once per run.
 //!
-//! A packet that comes in by the underlay is from a peer, if its outer headers name one and a network
-//! of both; else from the underlay itself, in no segment. One that came in sealed has the peer's port
-//! from the start: see [`esp`](crate::esp).
+//! A packet from the underlay belongs to a peer if its outer headers name one and a network that
+//! both hosts have; otherwise to the underlay itself, in no segment. A decrypted packet has the
+//! peer's port from the start: see [`esp`](crate::esp).
 
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;

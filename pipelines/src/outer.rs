@@ -1,5 +1,4 @@
-//! The outer headers of a VXLAN packet (RFC 7348, 5): read from what arrives, written in front of
-//! what leaves.
+//! The outer headers of a VXLAN packet (RFC 7348, 5): parsing on receive, templates on transmit.
 
 use std::net::IpAddr;
 
@@ -86,7 +85,7 @@ impl Mark {
     }
 }
 
-/// What the outer headers of a packet that is VXLAN's say.
+/// The parsed outer headers of a received VXLAN packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Arrival {
     /// Who sent it.
@@ -232,7 +231,7 @@ pub struct Ends {
     pub port: u16,
 }
 
-/// What differs from packet to packet.
+/// The fields of the outer headers that differ from packet to packet.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Fill {
     /// The network.

@@ -1,4 +1,4 @@
-//! Rows in shared pages: a changed table shares every page but the changed ones with the old one.
+//! Copy-on-write arrays: a changed table shares all unchanged pages with the old one.
 
 use std::sync::Arc;
 

@@ -1,9 +1,10 @@
-//! What an endpoint may say, and to whom: access rules, and the marking of what it sends.
+//! Endpoint policy: stateful access control lists (ACLs) and DSCP marking.
 //!
-//! Rules see packets as the endpoint does: before services are translated on the way from it, and after that on the way
-//! to it. They are asked once for each flow. What they allow is remembered with the number that stands for all of them,
-//! its *edition*: while that is the same, packets in both directions pass without a look at rules, however many there
-//! are; when it is another one, the flow's next packet has them asked again.
+//! Rules see packets as the endpoint does: before NAT on the way from it, after NAT on the way to
+//! it. They are evaluated once per flow. An allowed flow is stored with a number that identifies
+//! the rule set, its *edition*. While that is unchanged, packets in both directions pass without
+//! evaluation, however many rules there are; when it changes, the flow's next packet is evaluated
+//! again.
 
 mod rules;
 mod talk;

@@ -1,4 +1,4 @@
-//! Gives IP packets other ends: addresses and ports, with the checksums that cover them.
+//! NAT rewrite: replaces the addresses and ports of an IP packet and updates its checksums.
 
 use dataplane::memory::{Kind, Packet};
 use dataplane::offload::Checksum;

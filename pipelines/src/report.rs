@@ -1,5 +1,4 @@
-//! What heddle says, as a router, of a packet that it does not pass on: an ICMP error for its sender, made of the
-//! packet itself.
+//! Generates ICMP errors as a router does, by rewriting the offending packet in place.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -16,7 +15,7 @@ use crate::guard::{layer3, layer4};
 use crate::origin::Origin;
 use crate::tables::{Identity, Role};
 
-/// Why a packet goes no further.
+/// The cause of an ICMP error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Offence {
     /// It exceeds the MTU of the next hop (RFC 1191, 4; RFC 4443, 3.2).
@@ -252,9 +251,9 @@ const REPORT_V6: u16 = 48;
 const _: () = assert!(size_of::<ReportV4>() == REPORT_V4 as usize);
 const _: () = assert!(size_of::<ReportV6>() == REPORT_V6 as usize);
 
-/// Bytes of an answer over IPv4 (RFC 1812, 4.3.2.3).
+/// The longest ICMP error, in bytes (RFC 1812, 4.3.2.3).
 const MOST_V4: u16 = 576;
-/// Bytes of an answer over IPv6: the least MTU (RFC 4443, 2.4 (c)).
+/// The longest ICMPv6 error, in bytes: the minimum MTU (RFC 4443, 2.4 (c)).
 const MOST_V6: u16 = 1280;
 const IPV6_HEADER: u16 = 40;
 /// Internetwork control (RFC 1812, 4.3.2.5).

@@ -1,5 +1,4 @@
-//! What a host says of a TCP segment that belongs to no connection: a reset, made of the segment itself (RFC 9293,
-//! 3.10.7.1).
+//! Generates a TCP reset by rewriting a segment that has no connection (RFC 9293, 3.10.7.1).
 
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::checksum::{self, Sum};

@@ -1,5 +1,5 @@
-//! The gateway as a router: what is sent to its station for somebody else goes on to the station that has the
-//! address, in another subnet of the same network, or [outside] (RFC 1812, 5.2; RFC 8200, 3).
+//! IP routing by the gateway (RFC 1812, 5.2; RFC 8200, 3): to another subnet of the same network,
+//! or to an external host by [SNAT](outside).
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::Break;

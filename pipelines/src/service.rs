@@ -1,9 +1,8 @@
-//! Services: what a client sends to a virtual IP address goes to one of the backends behind it, and comes back
-//! as if from there.
+//! Services: load balancing from a virtual IP address (VIP) to backends, by destination NAT.
 //!
-//! The client's own host translates, so that backends see who asks. Frames for a virtual address are
-//! sent to the gateway's station, which answers questions for it; what no service listens to, and what nobody
-//! answers, goes on to the gateway, which refuses it.
+//! The client's own host translates, so that backends see the client's address. Frames for a VIP
+//! are sent to the gateway's MAC address, and the gateway answers ARP for it. Packets for a port
+//! without a service or without a backend go on to the gateway, which rejects them.
 
 mod ahead;
 mod connect;

@@ -1,4 +1,4 @@
-//! What one worker keeps between packets.
+//! Per-worker state that lasts between packets, with handles to the tables that workers share.
 
 use std::sync::Arc;
 

@@ -1,11 +1,11 @@
-//! The configured stations: MAC address of an endpoint to its port, part of the tables' snapshot.
+//! The static FDB of the table snapshot: the port of each configured endpoint's MAC address.
 
 use dataplane::ids::PortId;
 
 use crate::exact;
 use crate::fdb::Key;
 
-/// The port of each station, in buckets of one cache line.
+/// The port of each configured MAC address, in buckets of one cache line.
 pub type Stations = exact::Map<Key, PortId, 6>;
 
 const _: () = assert!(Stations::BUCKET == 64);

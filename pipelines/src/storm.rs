@@ -1,4 +1,4 @@
-//! Storm control: how many group and unknown frames a port may send, as a shared virtual clock.
+//! A rate limiter shared by all workers (GCRA), for storm control and for punts to the host stack.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

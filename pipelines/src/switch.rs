@@ -1,4 +1,5 @@
-//! The walk as the worker loop's pipeline: one worker's state and its view of the tables.
+//! The pipeline as the worker loop calls it: runs the decrypt, parse, prefetch and walk passes over
+//! a batch, with one worker's state and table snapshot.
 
 use dataplane::sync::Arc;
 use std::ops::ControlFlow;

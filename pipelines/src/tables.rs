@@ -1,4 +1,4 @@
-//! What control has decided, as the walk reads it: one immutable snapshot.
+//! The immutable table snapshot that the control plane publishes and the walk reads.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;

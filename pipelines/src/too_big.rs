@@ -1,8 +1,8 @@
-//! What is too big for the port that it is to leave by: its sender is told how much fits, as by a
-//! router, so that path MTU discovery works inside a network whose ports differ.
+//! ICMP "fragmentation needed" and "packet too big" for packets that exceed the egress port's MTU,
+//! so that path MTU discovery works inside a network whose ports differ.
 //!
-//! A switch does not fragment. So an IPv4 sender is told whether or not it set DF (RFC 1191 has
-//! routers do so for packets with DF only): one that sends without learns from it as well.
+//! The switch does not fragment. An IPv4 sender therefore gets the error whether or not it set DF
+//! (RFC 1191 has routers send it only with DF); a sender without DF learns the MTU from it as well.
 
 use std::ops::ControlFlow::{Break, Continue};
 

@@ -1,4 +1,5 @@
-//! What a traced walk tells: fixed-size records on a bounded ring, turned into text by control.
+//! Packet tracing: a worker pushes fixed-size events to a bounded ring; the control plane formats
+//! them.
 
 use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId, Spi, Vni};
 use dataplane::memory::{Kind, Layers, Packet};
@@ -14,7 +15,7 @@ use crate::readdress::Ends;
 use crate::report::Offence;
 use crate::trunk::Tagging;
 
-/// One thing that a walk says about a packet. Records of one packet follow each other on the ring.
+/// One step of a traced packet. The events of one packet are consecutive on the ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Told {
     /// A packet begins its walk.
@@ -142,7 +143,7 @@ pub enum Told {
 /// Bytes of a packet's head in [`Told::Entered`]: Ethernet, a tag, IPv6, TCP.
 pub const HEAD: usize = 80;
 
-/// The teller of one worker while packets are followed.
+/// Records the trace events of one worker.
 #[derive(Debug)]
 pub struct Teller {
     filter: Filter,

@@ -1,4 +1,4 @@
-//! What a trunk carries: several segments by one port, told apart by the outermost tag.
+//! VLAN trunks: the map between a port's segments and their outermost tags.
 
 use dataplane::ids::SegmentId;
 use dataplane::wire::vlan::Vid;
@@ -45,7 +45,7 @@ impl Tagging {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TrunkError {
     /// It is the segment of ports without one.
-    #[error("segment 0 is that of ports without a network")]
+    #[error("segment 0 is reserved for ports without a network")]
     NoSegment,
     /// It is there already.
     #[error("segment {0} is on the trunk already")]

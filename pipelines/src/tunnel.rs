@@ -1,8 +1,8 @@
-//! Tunnels to the other hosts of overlay networks: a peer is a port, whose frames come in and leave
-//! by the underlay's port, in VXLAN packets (RFC 7348).
+//! VXLAN encapsulation and decapsulation (RFC 7348). Each peer is a port, whose frames enter and
+//! leave by the underlay's port.
 //!
-//! There is no learning here: which stations are at which peer is configured, and a frame whose
-//! source is not goes no further.
+//! Tunnels do not learn: the MAC addresses behind each peer are configured, and frames from any
+//! other source are dropped.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::{Break, Continue};

@@ -1,4 +1,4 @@
-//! VLANs: what tags say when a frame comes in, and which one it leaves with.
+//! VLAN tag handling on ingress and egress.
 //!
 //! | | comes in | leaves |
 //! |---|---|---|

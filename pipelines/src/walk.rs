@@ -1,8 +1,8 @@
-//! One frame's journey, in the order in which it happens. Every line is a step or a decision;
-//! the steps are in the modules that they name.
+//! The packet pipeline, in order. Every line is a step or a decision; the steps are in the modules
+//! that they name.
 //!
-//! Deciding happens once per packet, super-packets whole; sending happens once per copy and per
-//! segment. Steps decide, the worker's engine disposes: nothing here frees, copies or sends.
+//! The decision is made once per packet, GSO packets whole; emitting happens once per copy and per
+//! segment. Steps only return verdicts: the worker's engine frees, copies and sends.
 
 use std::ops::ControlFlow::{Break, Continue};
 

@@ -1,4 +1,4 @@
-//! Whoever watches the walks of one worker at the moment.
+//! The tracer and the capture recorder that are attached to one worker, if any.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -11,7 +11,7 @@ use dataplane::time::Nanos;
 use crate::capture::Recorder;
 use crate::trace::{Teller, Told};
 
-/// Who is told the steps of packets, and who takes copies of them.
+/// The tracer and the capture recorder of one worker.
 #[derive(Debug, Default)]
 pub struct Watch {
     /// Tells the steps.

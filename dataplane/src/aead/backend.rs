@@ -1,4 +1,4 @@
-//! Whose code seals and opens: chosen once per process, by trying.
+//! Selects the AEAD implementation, once per process, by testing the candidates.
 
 use std::fmt;
 use std::sync::OnceLock;

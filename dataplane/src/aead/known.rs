@@ -1,4 +1,4 @@
-//! Published ESP packets, one per cipher: every back-end must seal and open them as they stand.
+//! Known-answer tests: one published ESP packet per cipher, which every back-end must reproduce.
 
 use super::{Backend, Cipher, ICV_LENGTH, Key};
 

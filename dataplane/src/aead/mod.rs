@@ -1,13 +1,12 @@
-//! What protects ESP packets (RFC 4303): AES-GCM as in RFC 4106, ChaCha20-Poly1305 as in RFC 7634.
+//! The AEAD ciphers of ESP (RFC 4303): AES-GCM (RFC 4106) and ChaCha20-Poly1305 (RFC 7634).
 //!
-//! Both take a nonce of 12 bytes, the security association's salt and the packet's explicit IV, and
-//! answer an integrity check value (ICV) of 16. What is authenticated and not encrypted (AAD) is the
-//! SPI and the sequence number. A nonce must never seal twice with one key: whoever counts the IVs
-//! sees to that.
+//! Both take a 12-byte nonce, the security association's salt and the packet's explicit IV, and
+//! produce a 16-byte integrity check value (ICV). The additional authenticated data (AAD) is the
+//! SPI and the sequence number. The caller must never seal twice with the same key and nonce.
 //!
-//! Control makes keys, and workers share them as `Arc<Key>`. Sealing and opening change nothing in
-//! a key, and neither allocate nor lock nor make a system call; but for the first damaged packet that
-//! a thread sees, for which AWS-LC allocates that thread's list of errors.
+//! The control plane creates keys, and workers share them as `Arc<Key>`. Sealing and opening do not
+//! change a key, allocate, lock or make a system call, except that AWS-LC allocates a thread's
+//! error queue at the first packet that fails authentication there.
 
 use std::fmt;
 use std::str::FromStr;
@@ -71,7 +70,7 @@ impl fmt::Display for Cipher {
 
 /// A text that names no cipher.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("`{0}` is none of aes-128-gcm, aes-256-gcm and chacha20-poly1305")]
+#[error("unknown cipher `{0}`: expected aes-128-gcm, aes-256-gcm or chacha20-poly1305")]
 pub struct UnknownCipher(pub String);
 
 impl FromStr for Cipher {
@@ -93,9 +92,9 @@ pub struct BadKey {
     pub found: usize,
 }
 
-/// What was to be opened is not what was sealed with this key, IV and AAD.
+/// Authentication failed: the input was not sealed with this key, IV and AAD.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("the integrity check value does not hold")]
+#[error("integrity check failed")]
 pub struct Damaged;
 
 /// By its name.

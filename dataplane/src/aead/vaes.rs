@@ -1,11 +1,11 @@
-//! AES-GCM of our own, for processors with VAES and VPCLMULQDQ: two blocks with each instruction.
+//! heddle's own AES-GCM, for processors with VAES and VPCLMULQDQ: two blocks per instruction.
 //!
-//! Multiplying takes longer than all else (on Zen 3 two cycles for each product, in which four rounds
-//! of AES pass), so it has to go on all the time: a part of sixteen blocks is hashed while a key stream
-//! is made, the next one if it has to be sealed first. Packets of less have no next one; there the
-//! processor looks ahead to the next packet by itself.
+//! Carry-less multiplication is the bottleneck (on Zen 3 two cycles per product, the time of four
+//! AES rounds), so it has to run continuously: a part of sixteen blocks is hashed while a key
+//! stream is generated, that of the next part when sealing. Shorter packets have no next part;
+//! there out-of-order execution overlaps consecutive packets.
 //!
-//! How long anything takes depends on lengths only: no branch and no address comes from a secret.
+//! The code is constant-time: no branch and no address depends on a secret, only on lengths.
 #![allow(unsafe_code)]
 
 mod ghash;

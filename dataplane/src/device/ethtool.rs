@@ -77,10 +77,10 @@ pub enum Error {
         source: io::Error,
     },
     /// A device's name must have 1 to 15 bytes and no NUL.
-    #[error("`{0}` can't name a network device")]
+    #[error("`{0}` is not a valid network device name")]
     BadName(String),
     /// This kernel knows no feature of this name.
-    #[error("no feature is called `{0}`")]
+    #[error("unknown device feature `{0}`")]
     UnknownFeature(String),
 }
 

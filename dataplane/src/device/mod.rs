@@ -1,9 +1,8 @@
-//! Network devices as the kernel sees them: the namespaces that hold them, their links,
-//! addresses and routes (rtnetlink), their offloads (ethtool), and the program that takes frames
-//! from them (XDP). And what the host hears of the paths that lead from them (ICMP).
+//! Kernel network devices, for the control plane: namespaces, links, addresses and routes
+//! (rtnetlink), offloads (ethtool), XDP programs, and ICMP probes of the underlay.
 //!
-//! Everything here is blocking and bounded in time. What concerns another namespace runs on a
-//! short-lived thread inside it, see [`netns::Netns::run`].
+//! Every call blocks, with a timeout. Work in another namespace runs on a short-lived thread inside
+//! it, see [`netns::Netns::run`].
 
 pub mod ethtool;
 pub mod icmp;

@@ -1,4 +1,4 @@
-//! Network namespaces: made, opened, entered and removed, with the names that `ip netns` uses.
+//! Creates, opens, enters and removes network namespaces, with the names that `ip netns` uses.
 #![allow(unsafe_code)]
 
 use std::fs::{self, OpenOptions};
@@ -48,7 +48,7 @@ pub enum Error {
     #[error("{} is not a network namespace", .0.display())]
     NotNamespace(PathBuf),
     /// A name for a new namespace that can't be a file's name.
-    #[error("`{0}` can't name a network namespace: it must be a plain file name")]
+    #[error("`{0}` is not a valid network namespace name: it must be a plain file name")]
     BadName(String),
     /// The new namespace's loopback device could not be set up.
     #[error("cannot set up lo in network namespace {}: {source}", path.display())]

@@ -1,4 +1,4 @@
-//! What an engine does before another process goes on with its ports.
+//! The engine's part of a hot restart: prepares its queues and frames for the new process.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -10,7 +10,7 @@ use crate::memory::{Ledger, Left, Lent, Packet};
 use crate::pipeline::Pipeline;
 use crate::time::Nanos;
 
-/// A queue as another process goes on with it.
+/// The state of a queue that the new process takes over in a hot restart.
 #[derive(Debug)]
 pub struct Bequest {
     /// Of which port it is.

@@ -1,4 +1,4 @@
-//! Copies of what passes by a port, for somebody who listens at another one.
+//! Port mirroring: copies a port's packets to another port.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use crate::memory::{Layers, Packet, Pool};
 use crate::offload::Offload;
 use crate::pipeline::{Egress, Pipeline};
 
-/// Whether a packet is wanted, and then its layers.
+/// Returns a packet's layers if it is to be mirrored.
 pub type Pick = Box<dyn Fn(&Packet) -> Option<Layers> + Send>;
 
 /// What of a port's packets is copied, and where to.
@@ -31,7 +31,8 @@ impl fmt::Debug for Mirror {
     }
 }
 
-/// A mirror at a queue. Copies are errands of the worker to itself: they leave after what they are of.
+/// A mirror at a queue. Copies are messages from the worker to itself, so they leave after their
+/// originals.
 #[derive(Debug)]
 pub(super) struct Reflector {
     mirror: Mirror,

@@ -1,8 +1,8 @@
-//! One worker's engine: takes a batch through the pipeline and disposes of it.
+//! One worker's engine: runs a batch through the pipeline and carries out the verdicts.
 //!
-//! Steps decide, the engine disposes: `Engine::dispatch` is the only place where a frame changes
-//! owner. It hands packets to transmit arrays, to other workers, to the host stack and back to
-//! the pool; it copies floods and cuts super-packets. The worker loop around it does the waiting.
+//! `Engine::dispatch` is the only place where a frame changes owner. It passes packets to transmit
+//! arrays, other workers, the host stack and back to the pool; it replicates floods and segments
+//! GSO packets. The worker loop around it does the waiting.
 
 mod leaving;
 mod mirror;
@@ -34,7 +34,7 @@ pub const BATCH: usize = 256;
 /// first-level cache of 32 KiB.
 const PART: usize = 64;
 
-/// Who sends by a port.
+/// Which worker transmits by a port.
 pub enum Place {
     /// This worker, by this queue.
     Here(Box<dyn Port>),

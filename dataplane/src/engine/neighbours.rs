@@ -1,4 +1,4 @@
-//! Rings from one worker to the threads beside it: other workers, and the host stack.
+//! Rings from one worker to other threads: the other workers, and the host stack.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::memory::Packet;
 use crate::pipeline::Egress;
 use crate::sleep::Bell;
 
-/// What one worker asks of another.
+/// A message from one worker to another.
 #[derive(Debug)]
 pub enum Errand {
     /// Walk this packet from the start.
@@ -27,7 +27,7 @@ pub struct Punted {
     pub packet: Packet,
 }
 
-/// A ring to another thread, which may be asleep.
+/// The sending end of a ring to another thread, which may be asleep.
 #[derive(Debug)]
 pub struct Way<T> {
     ring: Producer<T>,
@@ -70,7 +70,7 @@ impl<T> Way<T> {
     }
 }
 
-/// Where the engine sends what is not for its own ports.
+/// The rings for packets that do not leave by this worker's own queues.
 #[derive(Debug, Default)]
 pub struct Neighbours {
     /// To the other workers, by number; our own place is empty.

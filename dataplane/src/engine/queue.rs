@@ -1,4 +1,4 @@
-//! What the engine keeps for each port.
+//! The engine's per-port state: counters, the queue, and packets waiting to be sent.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Sending that takes more than one step: super-packets that are cut, floods that are copied.
+//! The slow transmit paths: software GSO, checksum completion, and flood replication.
 
 use crate::drops::{self, Reason};
 use crate::ids::{PortId, SegmentId};
@@ -11,8 +11,9 @@ use crate::wire::gso::{Cut, Finish};
 use super::Engine;
 use super::queue::{Sender, Slot};
 
-/// Segments of one super-packet at most. Kernels send none of less than 8 bytes (`TCP_MIN_GSO_SIZE`
-/// of `net/tcp.h`), which comes to fewer; whoever asks for more wants this worker's time.
+/// The maximum number of segments of a GSO packet. Kernels send none of less than 8 bytes
+/// (`TCP_MIN_GSO_SIZE` of `net/tcp.h`), which comes to fewer; more would only waste this worker's
+/// time.
 const MOST_SEGMENTS: usize = 8192;
 
 impl<P: Pipeline> Engine<P> {

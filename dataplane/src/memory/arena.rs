@@ -47,7 +47,7 @@ impl Geometry {
 #[derive(Debug, Error)]
 pub enum ArenaError {
     /// More owners than a frame's tag can name, or none.
-    #[error("packet memory for {0} workers: from 1 to 256 can own frames")]
+    #[error("packet memory for {0} workers: the number must be 1 to 256")]
     Owners(u16),
     /// Not a single slot.
     #[error("packet memory of {0:?} has no slots: raise `host.memory`")]
@@ -63,7 +63,7 @@ pub enum ArenaError {
         source: rustix::io::Errno,
     },
     /// The memory of another process is not as large.
-    #[error("packet memory of {bytes} bytes was left, and {wanted} are wanted")]
+    #[error("the inherited packet memory has {bytes} bytes, but {wanted} are required")]
     Short {
         /// Its bytes.
         bytes: u64,

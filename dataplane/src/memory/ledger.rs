@@ -1,23 +1,23 @@
-//! Frames that are in the kernel's hands: which socket borrowed each slot, so that an address
-//! which the kernel returns becomes the one token of its slot again, or nothing.
+//! Ownership of UMEM frames that are lent to the kernel: records which socket has each slot, so
+//! that an address returned by the kernel yields the slot's one token again, or nothing.
 //!
-//! Rings to the kernel carry addresses, which anybody can make up; a [`Frame`] is proof that
-//! nobody else has the slot. So a frame that is lent is entered here and its token goes; an
-//! address that comes back is worth a token only if this borrower has the slot on its account,
-//! for this purpose, and only once.
+//! Rings to the kernel carry addresses, which can be forged; a [`Frame`] proves exclusive ownership
+//! of its slot. Lending a frame records it here and consumes its token. A returned address yields a
+//! token only if this borrower holds the slot, for this purpose, and only once.
 //!
 //! | entry | writer | reader |
 //! |---|---|---|
 //! | of a slot that is at home | whoever has its token, in [`Ledger::lend`] | nobody is misled: it has no parts |
 //! | of a slot that is lent | its borrower, in [`Ledger::reclaim`] | any borrower that is given its address |
 //!
-//! Relaxed is enough: between the last write of one borrower and the first of the next lies the
-//! token's way over rings that order them.
+//! Relaxed ordering is enough: between one borrower's last write and the next one's first, the
+//! token passes through rings that order them.
 //!
-//! Its lines are in shared memory, so that another process can go on with the arena and its sockets. Tokens can't
-//! cross: the one that leaves puts its free frames here ([`Ledger::set_free`]), and the next one makes new tokens of
-//! them ([`Ledger::take`]). What is lent stays lent, and comes back to whoever has the socket then. The rest is had once
-//! the process that has it has ended.
+//! The ledger is in shared memory, so that a new process can take over the arena and its sockets in
+//! a hot restart. Tokens cannot cross processes: the old one records its free frames
+//! ([`Ledger::set_free`]), and the new one makes tokens for them ([`Ledger::take`]). Lent frames
+//! stay lent, and return to the process that has the socket by then. The remaining frames are taken
+//! once the old process has exited.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
@@ -62,7 +62,7 @@ pub enum Return {
 #[derive(Debug)]
 pub struct Borrower(u64);
 
-/// Which slots that another process has had are to be taken.
+/// Which slots of the old process to take over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Left {
     /// Those that it has set free: it may still use others.

@@ -1,4 +1,4 @@
-//! A frame's token with what is known about its contents: 32 bytes, moved through the pipeline.
+//! The packet descriptor: a frame's token and its metadata, 32 bytes, moved through the pipeline.
 #![allow(unsafe_code)]
 
 use super::frame::{Frame, SMALL_BYTES, Size};

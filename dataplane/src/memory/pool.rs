@@ -1,4 +1,4 @@
-//! A worker's free slots, and the rings on which frames come home.
+//! A worker's free list of frames, and the rings on which other workers return them.
 
 use std::sync::Arc;
 

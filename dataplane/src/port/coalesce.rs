@@ -1,5 +1,5 @@
-//! Sending to a kernel device with a virtio-net header in front of each frame: from where it lies,
-//! and segments of one flow that follow each other as one super-packet.
+//! Zero-copy transmit to a device with virtio-net headers. Consecutive segments of one flow are
+//! coalesced into one GSO packet.
 
 use std::io::IoSlice;
 

@@ -1,4 +1,4 @@
-//! A port wrapped in a worse one: loses, delays and reorders what it receives, by a seed.
+//! Fault injection: a port wrapper that drops, delays and reorders received frames, from a seed.
 
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;

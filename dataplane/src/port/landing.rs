@@ -1,5 +1,5 @@
-//! Where a frame lands that a kernel device gives with a virtio-net header and of unknown length:
-//! short ones in a small slot, super-packets in a run.
+//! Scatter buffers for reading a frame of unknown length behind a virtio-net header: a small slot
+//! for short frames, a run for GSO packets.
 
 use std::io::IoSliceMut;
 

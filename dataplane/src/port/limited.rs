@@ -1,8 +1,9 @@
-//! A port wrapped in a slower one: what exceeds an endpoint's rate waits, and what would wait too long is dropped.
+//! Traffic shaping: a port wrapper that delays packets above an endpoint's rate limit, and drops
+//! those that would wait too long.
 //!
-//! Each packet gets the time at which it may go on when it arrives, so that a late worker loses none of the rate. Its
-//! queues of a port share one account of that ([`Meter`]). A timer makes the port readable when something is due, so a
-//! worker that only waits for that sleeps.
+//! Each packet gets its departure time on arrival, so that a late worker loses none of the rate.
+//! The queues of a port share one [`Meter`]. A timer makes the port readable when a packet is due,
+//! so an otherwise idle worker can sleep.
 
 mod meter;
 
@@ -29,7 +30,7 @@ pub use meter::{Meter, Rate, Rates};
 
 /// Packets that wait in one direction on one worker, at most; the rest waits in the device.
 const HELD: usize = 512;
-/// The least time between two looks at what is due: packets that are due meanwhile go together.
+/// The minimum time between two checks for due packets: those due meanwhile go together.
 const PAUSE: Nanos = Nanos(100_000);
 
 /// What may pass by a port. Shared by its queues, and changed while they are in use.

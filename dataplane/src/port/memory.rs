@@ -1,4 +1,4 @@
-//! The in-memory port: two rings of packets between a worker and whoever holds the far end.
+//! The in-memory port: two rings of packets between a worker and another thread.
 //!
 //! Tests and measurements drive the switch through it, and heddle's own host stack sends through
 //! one. Packets cross it without a copy.

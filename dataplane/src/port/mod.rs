@@ -1,4 +1,4 @@
-//! Ports: the ways in and out, behind one trait, called once per batch.
+//! Ports: the packet I/O back-ends, behind one trait that a worker calls once per batch.
 
 pub mod af_packet;
 #[cfg(not(loom))]

@@ -1,5 +1,5 @@
-//! A device that the host uses as well: what is for heddle's stations comes by one port, what is
-//! for groups by another, which the host gets too.
+//! A device shared with the host: unicast for heddle's MAC addresses arrives by one port;
+//! multicast, which the host gets too, by another.
 
 use std::os::fd::BorrowedFd;
 

@@ -1,4 +1,4 @@
-//! Options of sockets that have no safe wrapper, and what else their system calls share.
+//! Socket options that have no safe wrapper, and helpers for raw socket system calls.
 #![allow(unsafe_code)]
 
 use std::ffi::c_int;

@@ -1,6 +1,6 @@
-//! Which worker's queue a frame goes to: a socket filter that answers a hash of the flow, equal
-//! in both directions, which the kernel takes modulo the number of queues of a TAP
-//! (`tun_select_queue`) or of sockets of a fanout group (`fanout_demux_bpf`).
+//! Flow steering to workers: a BPF socket filter that returns a symmetric flow hash, which the
+//! kernel takes modulo the number of queues of a TAP (`tun_select_queue`) or of sockets in a fanout
+//! group (`fanout_demux_bpf`).
 //!
 //! Without it a TAP sends a flow to the queue that last wrote it, so flows jump between workers.
 //! Fragments are hashed on addresses only, so that one worker sees all of a packet's; what is not

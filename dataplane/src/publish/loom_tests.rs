@@ -1,4 +1,4 @@
-//! Every interleaving of control and one worker.
+//! Loom tests: every interleaving of the publisher and one worker.
 
 use loom::{cell::UnsafeCell, thread};
 

@@ -1,4 +1,4 @@
-//! One thread, or one at a time.
+//! Sequential tests of publication and grace periods.
 
 use super::*;
 

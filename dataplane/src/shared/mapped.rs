@@ -37,7 +37,7 @@ pub enum SharedError {
         source: io::Error,
     },
     /// The size in bytes is beyond what an address space holds.
-    #[error("{0} lines of shared memory are more than an address space holds")]
+    #[error("{0} lines of shared memory exceed the address space")]
     TooLarge(usize),
     /// The file's size could change under its mapping.
     #[error("shared memory is not sealed against resizing (seals {found:#x})")]

@@ -1,5 +1,6 @@
-//! What one heddle sends to a new endpoint of another, to find out since when packets get through, and what that one's
-//! heddle answers. No endpoint sees either. They have the first ethertype for local experiments (IEEE 802-2014, 9.2.3).
+//! Convergence probes: a request from one heddle to a new endpoint of another, and that heddle's
+//! reply, which measure when packets first get through. Endpoints see neither. They use the first
+//! local experimental ethertype (IEEE 802-2014, 9.2.3).
 
 use std::time::Duration;
 

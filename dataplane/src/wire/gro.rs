@@ -1,5 +1,5 @@
-//! Coalescing a run of segments into one super-packet, without copying: the head's headers are
-//! patched, and the payloads of the others are sent behind it in one vectored write.
+//! Generic receive offload (GRO): coalesces a run of segments into one GSO packet without copying.
+//! The first segment's headers are patched, and the other payloads follow it in one vectored write.
 //!
 //! The rules are those of Linux's receive offload, so that a forwarded flow is not changed: cutting
 //! the super-packet gives back the segments. Segments of a run have the same addresses, ports,

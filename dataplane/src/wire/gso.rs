@@ -1,9 +1,8 @@
-//! Cutting a super-packet into segments, as a device with TSO or USO does it (`net/ipv4/
-//! tcp_offload.c` and `udp_offload.c` of Linux are the reference for which field changes how).
+//! Generic segmentation offload (GSO) in software: segments a packet as a device with TSO or USO
+//! does (`net/ipv4/tcp_offload.c` and `udp_offload.c` of Linux are the reference for each field).
 //!
-//! [`Cut::plan`] looks at the super-packet once: it checks everything, and sums what all segments
-//! have in common. [`Cut::write`] then makes any segment, in any order, in one pass over its
-//! payload.
+//! [`Cut::plan`] validates the packet once, and sums what all segments have in common.
+//! [`Cut::write`] then produces any segment, in any order, in one pass over its payload.
 
 use std::ops::Range;
 
@@ -25,20 +24,20 @@ pub enum Finish {
     Partial,
 }
 
-/// Why a frame can't be cut as its offload state says.
+/// Why a frame cannot be segmented as its offload state asks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum CutError {
     /// The frame is not a super-packet.
-    #[error("the packet is not to be cut")]
+    #[error("the packet is not a GSO packet")]
     NotSuper,
     /// The size of a segment's payload is zero.
-    #[error("the size of segments is zero")]
+    #[error("the segment size is zero")]
     NoSize,
     /// The frame is not a whole IP packet.
-    #[error("the frame of {0} bytes holds no whole IP packet")]
+    #[error("the frame of {0} bytes holds no complete IP packet")]
     NotIp(usize),
     /// The IP packet is a fragment.
-    #[error("a fragment can't be cut")]
+    #[error("a fragment cannot be segmented")]
     Fragment,
     /// The packet is not of the version and protocol that are to be cut.
     #[error("{gso:?} was asked for, but the packet is IP{version:?} with protocol {protocol}")]
@@ -94,7 +93,7 @@ pub enum WriteError {
     Shrank(usize),
 }
 
-/// The plan of a cut: what the segments of one super-packet have in common.
+/// A segmentation plan: what the segments of one GSO packet have in common.
 #[derive(Clone, Copy, Debug)]
 pub struct Cut {
     network: Network,

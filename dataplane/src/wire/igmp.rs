@@ -1,5 +1,4 @@
-//! The internet group management protocol: who listens to which IPv4 group (RFC 1112, appendix I;
-//! RFC 2236; RFC 3376).
+//! IGMP: IPv4 multicast group membership (RFC 1112, appendix I; RFC 2236; RFC 3376).
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The internet protocol, version 6 (RFC 8200), and the addresses that Ethernet makes of it.
+//! The internet protocol, version 6 (RFC 8200), and its mappings to and from MAC addresses.
 
 use std::fmt;
 use std::net::Ipv6Addr;

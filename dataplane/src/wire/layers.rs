@@ -1,4 +1,4 @@
-//! Where the layers of a frame lie.
+//! Finds the offsets of a frame's IP and transport headers.
 
 use zerocopy::FromBytes;
 

@@ -1,8 +1,7 @@
-//! Who listens to which multicast group: what [`igmp`] and [`mld`] messages say, read out of whole
-//! frames.
+//! Multicast group membership: parses [`igmp`] and [`mld`] messages from whole frames.
 //!
-//! Sources are not told apart: who wants a group from some sources wants it (RFC 3376, 6.4, without
-//! its source timers).
+//! Source filters are ignored: joining a group for some sources joins it for all (RFC 3376, 6.4,
+//! without its source timers).
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
@@ -41,7 +40,7 @@ pub struct Record {
     pub wish: Wish,
 }
 
-/// Whether somebody listens to a group.
+/// Whether a host listens to a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wish {
     /// Somebody does.
@@ -88,7 +87,7 @@ struct GroupRecord<const OCTETS: usize> {
     group: [u8; OCTETS],
 }
 
-/// A message and who sent it.
+/// A message and its sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heard {
     /// The sender's address.

@@ -1,5 +1,4 @@
-//! Multicast listener discovery: who listens to which IPv6 group (RFC 2710, RFC 3810). Its messages
-//! are ICMPv6.
+//! MLD: IPv6 multicast group membership (RFC 2710, RFC 3810), carried in ICMPv6.
 
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;

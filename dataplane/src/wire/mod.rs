@@ -1,4 +1,4 @@
-//! Headers as they lie on the wire, their checksums, and the cutting and coalescing of packets.
+//! Wire formats: protocol headers, checksums, segmentation (GSO) and coalescing (GRO).
 //!
 //! Each protocol has one file, in one order: the figure of its RFC as a struct, accessors,
 //! `Display`, tests. The structs are views: `Header::ref_from_prefix(bytes)` (zerocopy) checks

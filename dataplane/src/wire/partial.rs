@@ -1,4 +1,4 @@
-//! Partial checksums that nobody has told us of, and those that a stranger has.
+//! Detects partial checksums that the device does not report, and validates those that it does.
 //!
 //! A kernel that sends into a veth leaves the layer 4 checksum to the device, and the veth leaves it
 //! undone: the field holds the sum of the pseudo-header only. A virtio-net header would say so;

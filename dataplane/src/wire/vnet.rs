@@ -75,7 +75,7 @@ pub enum VnetError {
     #[error("unknown segmentation type {0:#04x}")]
     UnknownGso(u8),
     /// A super-packet says nothing about the size of its segments.
-    #[error("segmentation type {0:#04x} with segments of no bytes")]
+    #[error("segmentation type {0:#04x} with a segment size of zero")]
     NoSize(u8),
 }
 

@@ -1,5 +1,4 @@
-//! Kernels talk across two AF_XDP ports on veths. It needs root; everything happens in namespaces
-//! that end with the test.
+//! Kernel traffic across two AF_XDP ports on veths. Needs root; runs in temporary namespaces.
 
 mod scene;
 

@@ -1,5 +1,5 @@
-//! Two containers, each behind a veth whose host end is in a namespace of the switch, and a worker
-//! that carries everything from one to the other.
+//! The fixture: two containers, each behind a veth whose host end is in the switch's namespace, and
+//! a worker that forwards everything between them.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::ControlFlow;

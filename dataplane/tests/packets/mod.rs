@@ -1,4 +1,4 @@
-//! Super-packets for tests, written by another stack (etherparse) and summed word by word.
+//! GSO packets for tests, built by an independent stack (etherparse) and summed word by word.
 
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::{ethernet, tcp};

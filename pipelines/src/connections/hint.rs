@@ -1,5 +1,5 @@
-//! Looking ahead: where the connections of packets probably are, and how their lines come into the cache before they
-//! are needed.
+//! Conntrack prefetch: guesses the slot of each packet's connection and brings its cache lines in
+//! before the lookup.
 
 use dataplane::cpu::prefetch;
 use dataplane::ids::SegmentId;

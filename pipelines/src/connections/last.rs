@@ -1,4 +1,4 @@
-//! Which backend a client had last, kept among the connections as one of a protocol that has none.
+//! Session affinity: a client's last backend, stored as a conntrack entry of an unused protocol.
 
 use dataplane::time::Tick;
 

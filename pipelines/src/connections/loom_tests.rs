@@ -1,5 +1,5 @@
-//! Interleavings of two workers on a bucket of two places: those in which one is interrupted twice at most, since
-//! a connection has eight words.
+//! Loom tests of two workers on a bucket of two slots. A worker is preempted at most twice, since a
+//! connection has eight words.
 
 use dataplane::sync::Arc;
 use loom::thread;

@@ -1,9 +1,10 @@
-//! Connections that endpoints have begun with hosts outside, which take all of them for one host: they are told apart
-//! by the port that each has there.
+//! SNAT port choice, and conntrack lookup for connections that endpoints open to external hosts.
+//! All endpoints share one source address, so the chosen port identifies the connection.
 //!
-//! What both directions know is the host outside, its port, and a few bits of the port that heddle has chosen: they
-//! follow from who has begun it, its *lane*. In the table that host is the client, whose address and port are looked
-//! for, the endpoint is the backend, and the service is how it is known outside.
+//! Both directions know the external host, its port, and a few bits of the chosen port, the *lane*,
+//! which are derived from the initiator. In the table the external host is the client, whose
+//! address and port are hashed, the endpoint is the backend, and the service is the SNAT address
+//! and port.
 
 use dataplane::ids::SegmentId;
 use dataplane::sync::Ordering;
@@ -21,7 +22,7 @@ const UNPRIVILEGED: u16 = 1024;
 /// Where ports are few, who finds a place finds a port.
 const _: () = assert!(2 * super::WAYS <= Outside::Shared.choices() as usize);
 
-/// Whose the address is as which endpoints are known outside.
+/// Whether the SNAT address is heddle's own or shared with the host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outside {
     /// Also that of others, who leave [`PORTS`] to endpoints.
@@ -78,7 +79,7 @@ impl Outside {
     }
 }
 
-/// An endpoint's packet for a host outside, or one that comes back.
+/// The key of an SNAT connection, from a packet in either direction.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Outward {
     /// The endpoint's network.

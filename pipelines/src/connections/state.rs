@@ -1,5 +1,5 @@
-//! The state of a connection in one word: tag (16 bits), version (8), phase (8), and until when it is alive
-//! (32).
+//! Conntrack states and expiry timeouts. The state is one word: tag (16 bits), version (8), phase
+//! (8), and expiry time (32).
 
 use dataplane::time::Tick;
 use dataplane::wire::{protocol, tcp};
@@ -43,7 +43,7 @@ impl Phase {
     }
 }
 
-/// What a packet says of its connection.
+/// What a packet means for the state of its connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Turn {
     /// The client asks, perhaps anew.

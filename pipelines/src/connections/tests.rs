@@ -1,4 +1,4 @@
-//! The table against a simple model, and what happens when it is full.
+//! The conntrack table against a simple model, and its behaviour when full.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,4 @@
-//! What ESP lies in: an Ethernet header and an IP header without options or extension headers.
+//! The headers in front of ESP: Ethernet, and IP without options or extension headers.
 
 use std::ops::Range;
 
@@ -6,7 +6,7 @@ use dataplane::wire::checksum::{self, Sum};
 use dataplane::wire::{ethernet, ipv4, ipv6, protocol};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// Headers that say how long the rest is, and what.
+/// Ethernet and IP headers, which give the length and protocol of the payload.
 pub(super) trait Carrier:
     Copy + FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned
 {

@@ -1,4 +1,4 @@
-//! Security associations by which packets come in, and the table in which their SPIs are found.
+//! Inbound security associations (SAs), and their table by SPI.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Opening in place what comes in.
+//! ESP receive path: authenticates and decrypts in place.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::{Break, Continue};

@@ -1,4 +1,4 @@
-//! Security associations by which packets leave.
+//! Outbound security associations (SAs): key, sequence number and byte count.
 
 use std::fmt;
 use std::sync::Arc;

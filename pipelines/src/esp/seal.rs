@@ -1,4 +1,4 @@
-//! Sealing in place what leaves.
+//! ESP transmit path: encapsulates and encrypts in place.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Whole packets, sealed and opened again, and what must not be opened.
+//! Round trips of whole ESP packets, and packets that must be rejected.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::{Break, Continue};

@@ -1,8 +1,8 @@
-//! The anti-replay window of a security association (RFC 4303, 3.4.3): which packets have come.
+//! The anti-replay window of a security association (RFC 4303, 3.4.3).
 //!
-//! The bits of RFC 4303's figure lie in a ring of blocks (RFC 6479), so that the window moves by
-//! clearing blocks and never by shifting bits. One worker owns an association and so its window: it
-//! alone writes, and others may read how far it has come, which is why these are atomics.
+//! The bitmap is a ring of blocks (RFC 6479), so the window advances by clearing blocks, never by
+//! shifting bits. Only the worker that owns the association writes it; the words are atomic because
+//! other threads read its progress.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 

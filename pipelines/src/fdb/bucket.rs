@@ -1,4 +1,4 @@
-//! One line as four slots: the words, what they mean, and the locks beside them.
+//! An FDB bucket: one cache line of four slots, and the encoding of their words.
 
 use dataplane::ids::PortId;
 use dataplane::shared::Line;

@@ -1,4 +1,4 @@
-//! What becomes of an entry that is not as it was heard: it is renewed, moves, or is made.
+//! The slow path of MAC learning: refreshes, moves or inserts an FDB entry.
 
 use dataplane::ids::PortId;
 use dataplane::shared::Line;

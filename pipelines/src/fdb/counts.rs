@@ -1,4 +1,4 @@
-//! How many entries each port has, beside the table: who goes on with that has to know.
+//! FDB entries per port, in shared memory so that the counts survive a hot restart.
 
 use dataplane::ids::PortId;
 use dataplane::shared::{Layout, SharedLines};

@@ -1,4 +1,4 @@
-//! Every interleaving of a few threads on buckets of two slots.
+//! Loom tests of the FDB: every interleaving of a few threads on buckets of two slots.
 
 use dataplane::ids::WorkerId;
 use dataplane::publish::{Publication, Subscriber};

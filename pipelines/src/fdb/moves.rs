@@ -1,4 +1,4 @@
-//! How often learned addresses have moved of late, and which are held for it.
+//! MAC move damping: counts recent moves of learned addresses, and holds those that flap.
 //!
 //! An address that moves [`MOVES`] times within [`WINDOW`] seconds is in two places, or there is a
 //! loop (RFC 7432, 15.1, and its defaults). Then it goes back to where it was before the first of

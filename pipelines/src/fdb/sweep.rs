@@ -1,4 +1,5 @@
-//! Control's side: removing what is old or outdated, and giving slots back.
+//! FDB ageing, run by the control plane: removes expired and stale entries and recycles their
+//! slots.
 
 use dataplane::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! One thread: against a model, at its limits, and with a million addresses.
+//! Single-threaded FDB tests: against a model, at its limits, and with a million addresses.
 
 use std::collections::HashMap;
 use std::sync::Arc;

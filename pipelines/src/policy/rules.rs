@@ -1,10 +1,11 @@
-//! A list of rules of which the first one counts that a flow meets, found without a look at all of them.
+//! A compiled ACL: finds the first rule that matches a flow without scanning the list.
 //!
-//! For each of four things that rules ask for (direction and protocol, source, destination, port) there is a table of the
-//! ranges between the values at which any rule begins or ceases to be met. Each range has a bit for each rule that is
-//! met in it. The first bit that all four ranges of a flow have in common is its rule (Lakshman and Stiliadis, *High-speed
-//! policy-based packet forwarding using efficient multi-dimensional range matching*, 1998). Neighbouring ranges differ in
-//! few bits: these are kept in chunks, which ranges share, and which are skipped where one of the four has none.
+//! Each of four dimensions (direction and protocol, source, destination, port) has a table of the
+//! ranges between rule boundaries. Each range has a bit for each rule that matches in it. The first
+//! bit set in all four ranges of a flow is its rule (Lakshman and Stiliadis, *High-speed
+//! policy-based packet forwarding using efficient multi-dimensional range matching*, 1998).
+//! Adjacent ranges differ in few bits, so bits are stored in chunks that ranges share; a chunk is
+//! skipped if it is empty in any dimension.
 
 use std::collections::HashMap;
 use std::fmt;

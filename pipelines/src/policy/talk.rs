@@ -1,4 +1,4 @@
-//! What a packet is, as far as rules are concerned.
+//! Extracts the flow key by which ACLs judge a packet.
 
 use dataplane::memory::{Kind, Packet};
 use dataplane::wire::{icmpv6, ipv4, ipv6, mld, protocol, tcp};
@@ -8,7 +8,7 @@ use crate::guard::{layer3, layer4};
 use crate::readdress::{Ends, Headers, has_ports};
 use crate::service::{Error, Piece};
 
-/// What a packet is.
+/// How ACLs classify a packet.
 pub(super) enum Talk {
     /// What a link needs to work at all: who has which address, and who listens to which group.
     OfTheLink,

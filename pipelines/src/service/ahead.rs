@@ -1,7 +1,8 @@
-//! Loop one and a half, for networks with services: brings connections into the cache before their packets are walked.
+//! The prefetch pass, for networks with services: loads conntrack entries into the cache between
+//! parsing and the walk.
 //!
-//! Where there are many, each packet's is in memory, in a line that only another one leads to. Asked for one by one, both
-//! would be waited for; asked for by all packets at once, they are there when the walk begins.
+//! In a large table a lookup costs two dependent cache misses. Issued for the whole batch at once,
+//! they overlap and are complete when the walk begins.
 
 use dataplane::memory::Packet;
 
@@ -11,7 +12,7 @@ use crate::origin::Origin;
 use crate::readdress::{Ends, Headers, has_ports};
 use crate::state::WorkerState;
 
-/// Finds out where the connections of packets probably are that are classified and all come from one place.
+/// Prefetches the conntrack entries of parsed packets that all have the same origin.
 #[inline(never)]
 pub fn look_ahead(
     state: &mut WorkerState,

@@ -1,4 +1,4 @@
-//! Which connection a client's packet belongs to, and which backend a new one gets.
+//! Finds the connection of a client's packet, or creates it and selects its backend.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;

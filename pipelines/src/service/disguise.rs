@@ -1,9 +1,8 @@
-//! Clients from outside whom backends don't see as they are: those with an address of the service's own network, to whom
-//! no answer would find back, and those of services that ask for it. The backend takes all of them for the gateway, and
-//! tells them apart by port (RFC 3022, 2.2).
+//! SNAT of external clients to the gateway's address (RFC 3022, 2.2): for clients with an address
+//! inside the service's network, which replies would not reach, and for services with `masquerade`.
 //!
-//! This comes on top of the connection to the service, at the backend's host, and is a connection to the outside in the
-//! table: the client is in an endpoint's place, and the backend in that of the host outside.
+//! The backend's host does it, on top of the connection to the service. In the conntrack table it
+//! is an SNAT connection, with the client as the endpoint and the backend as the external host.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -93,7 +92,7 @@ pub(super) fn known(state: &WorkerState, connection: &Connection) -> Option<Sock
     Some(state.connections.outward(&asked, Outside::Own, state.tick)?.connection.service)
 }
 
-/// The client whom a backend sees as `seen`, if that is not himself.
+/// The client that a backend sees as `seen`, if SNAT was applied.
 #[inline(always)]
 pub(super) fn unveil(
     state: &WorkerState,

@@ -1,5 +1,5 @@
-//! ICMP errors about translated packets: what they quote is made what their receiver has sent (RFC 5508, 4.2; RFC
-//! 792; RFC 4443, 3).
+//! NAT of ICMP errors: rewrites the quoted packet to what the error's receiver sent (RFC 5508, 4.2;
+//! RFC 792; RFC 4443, 3).
 
 use std::ops::ControlFlow::{Break, Continue};
 

@@ -1,7 +1,7 @@
-//! Fragments of translated packets: the first one says which connection they belong to, and the others go its way
-//! (RFC 791, 3.2; RFC 8200, 4.5).
+//! Fragment tracking for NAT: the first fragment identifies the connection, and later ones get the
+//! same translation (RFC 791, 3.2; RFC 8200, 4.5).
 //!
-//! All fragments of a packet come to one worker, since they are spread by their addresses alone.
+//! All fragments of a packet reach one worker, since they are steered by their addresses alone.
 
 use dataplane::ids::SegmentId;
 use dataplane::memory::{Kind, Packet};
@@ -18,7 +18,7 @@ use crate::readdress::{Ends, Headers, has_ports};
 const ROWS: usize = 256;
 /// How long fragments are waited for (RFC 1122, 3.3.2).
 const LIFETIME: Nanos = Nanos(60 * Nanos::SECOND.0);
-/// How long one that is ahead of the first waits for it.
+/// How long a fragment that arrives before the first one waits for it.
 const PATIENCE: Nanos = Nanos(5_000_000);
 
 /// What one worker knows of packets that come in fragments.
@@ -41,7 +41,7 @@ struct Key {
     protocol: u8,
 }
 
-/// What has become of the first one.
+/// What was done to the first fragment.
 #[derive(Clone, Copy)]
 pub(super) struct Way {
     /// Its addresses.
@@ -56,7 +56,7 @@ pub(super) struct Way {
     pub(super) leaves: Option<Verdict>,
 }
 
-/// A piece of a packet with ports.
+/// A fragment of a packet with ports.
 #[derive(Clone, Copy)]
 pub(crate) struct Piece {
     /// Layer 4 is there in the first one.

@@ -1,17 +1,18 @@
-//! Published ports: who comes from outside to a port of any host's address reaches a backend on any host, which sees
-//! who asks.
+//! Published ports: an external client connects to any host's address and reaches a backend on any
+//! host, which sees the client's address.
 //!
-//! The host that a client comes to, the entry, chooses the backend. For one of its own it translates at once. To one on
-//! another host the packet goes as it is, in the service's network, from [`STATION`] to the backend's station: that
-//! host translates, and sends answers back the same way, since a client expects them from the entry.
+//! The host that the client connects to, the entry, selects the backend, and translates at once if
+//! that is local. Otherwise the packet crosses the service's network unchanged, from [`STATION`] to
+//! the backend's MAC address. The backend's host translates, and sends replies back the same way,
+//! since the client expects them from the entry.
 //!
 //! | | client and entry | between hosts | at the backend |
 //! |---|---|---|---|
 //! | request | client → entry, published port | the same | client → backend, its port |
 //! | answer | entry, published port → client | the same | backend, its port → client |
 //!
-//! Where the network lets it pass, the backend's host may send the answer to the client itself ([`Direct::returns`]),
-//! in the entry's name.
+//! Where the underlay permits it, the backend's host may reply to the client itself, from the
+//! entry's address (direct server return, [`Direct::returns`]).
 //!
 //! [`Direct::returns`]: super::outside::Direct::returns
 
@@ -40,10 +41,10 @@ use crate::state::WorkerState;
 use crate::tables::{Role, Tables};
 use crate::{drops, mss, too_big};
 
-/// The station from which hosts send each other what comes from outside, and what goes back there: the same on all.
+/// The source MAC address, the same on all hosts, of packets relayed for external clients.
 pub const STATION: MacAddr = MacAddr([0x02, 0x68, 0x65, 0x64, 0x64, 0x6d]);
 
-/// A port of every host's address that leads to a service.
+/// A published port: it leads to a service from every host's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Entrance {
     /// TCP or UDP.

@@ -1,10 +1,10 @@
-//! The way out: what a network's endpoints send to hosts outside leaves by one port of this host, and all of them seem
-//! to be heddle's own address there (RFC 3022, 2.2; RFC 4787; RFC 5508 for ICMP).
+//! Egress NAT (SNAT, masquerading): packets from endpoints to external hosts leave by one port of
+//! this host, from heddle's address there (RFC 3022, 2.2; RFC 4787; RFC 5508 for ICMP).
 //!
-//! The port is that of an endpoint in a network of its own, whose other end is the host's kernel ([`Exit`]): what is
-//! behind it, the host's own addresses included, is reached as the host reaches it. Where heddle drives the underlay's
-//! device itself and knows the next hop there, TCP and UDP go straight there, as the host's own address ([`Direct`]). A
-//! connection stays with the way that it has begun by.
+//! That port is an endpoint in a network of its own, whose other end is the host's kernel
+//! ([`Exit`]), so endpoints reach what the host reaches, the host's own addresses included. Where
+//! heddle drives the underlay device and knows the next hop, TCP and UDP bypass the kernel and use
+//! the host's address ([`Direct`]). A connection keeps the path on which it began.
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::{Break, Continue};
@@ -31,7 +31,7 @@ use crate::tables::{Role, Tables};
 use crate::trace::Told;
 use crate::{drops, guard, mss, route, too_big};
 
-/// Where packets for hosts outside leave.
+/// The port by which packets for external hosts go to the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {
     /// The network that leads there.
@@ -73,7 +73,7 @@ impl Exit {
     }
 }
 
-/// The underlay's port, by which packets for hosts outside leave without this host's kernel.
+/// The underlay's port, by which packets for external hosts bypass the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Direct {
     /// The port.
@@ -183,7 +183,7 @@ impl Part {
     }
 }
 
-/// How a packet goes on.
+/// The port and MAC addresses with which a packet is forwarded.
 struct Way {
     /// From which, and to which.
     stations: [MacAddr; 2],

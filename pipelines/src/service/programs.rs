@@ -1,8 +1,7 @@
-//! Programs of this host, which reach published ports like clients outside: by the way out's port, at heddle's own
-//! address there.
+//! Published ports for clients on this host, which connect to heddle's address on the egress port.
 //!
-//! That address is the same on every host, and backends' hosts send answers to whom they know. So this host's address
-//! on the underlay stands for both ends from there on:
+//! That address is the same on every host, so a remote backend could not reply to it. This host's
+//! underlay address therefore replaces both addresses:
 //!
 //! | | behind the port | from there on |
 //! |---|---|---|

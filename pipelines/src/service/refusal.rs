@@ -1,5 +1,5 @@
-//! What a client from outside hears where nobody serves him: the same as from a host on which nothing listens (RFC 9293,
-//! 3.10.7.1; RFC 1122, 4.1.3.1; RFC 4443, 3.1).
+//! Rejects an external client for which there is no backend, as a host with a closed port does (RFC
+//! 9293, 3.10.7.1; RFC 1122, 4.1.3.1; RFC 4443, 3.1).
 
 use dataplane::ids::SegmentId;
 use dataplane::memory::Packet;

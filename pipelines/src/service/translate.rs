@@ -1,4 +1,4 @@
-//! The step of the walk that translates.
+//! The NAT step of the walk: translates packets to a service's VIP, and its backends' replies.
 
 use std::ops::ControlFlow::{Break, Continue};
 

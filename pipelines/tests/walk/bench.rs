@@ -1,4 +1,4 @@
-//! A switch on in-memory ports, one frame at a time.
+//! The test harness: a switch on in-memory ports, driven one frame at a time.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! What a capture shows of frames: as they came in, as they left, and why they did not.
+//! Packet capture: frames as received, as transmitted, and with their drop reason.
 
 use dataplane::alloc::{allocations, is_counting};
 use dataplane::drops::{NO_RECEIVER, Reason};

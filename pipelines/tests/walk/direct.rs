@@ -1,4 +1,4 @@
-//! The way out by the underlay's own port: endpoints reach hosts outside as the host itself, without its kernel.
+//! Egress NAT by the underlay port: endpoints use the host's address and bypass its kernel.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Clients from outside whom backends take for the gateway.
+//! SNAT of external clients to the gateway's address.
 
 use std::net::IpAddr;
 use std::sync::Arc;

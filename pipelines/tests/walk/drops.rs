@@ -1,5 +1,4 @@
-//! Every reason for which the walk drops a frame is provoked, and its neighbour that passes is sent
-//! as well.
+//! Provokes every drop reason of the walk, each beside a similar frame that passes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

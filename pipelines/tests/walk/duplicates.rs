@@ -1,5 +1,4 @@
-//! Addresses in two places: what moves to and fro is held, what belongs elsewhere is dropped, and both
-//! are noted.
+//! Duplicate MAC addresses: flapping ones are held, misplaced ones are dropped, both are recorded.
 
 use std::time::Duration;
 

@@ -1,5 +1,4 @@
-//! Encrypted overlay networks: two switches that reach each other over a wire on which everybody may
-//! listen and speak.
+//! Encrypted overlay networks: two switches on a link where an attacker can read and inject.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! Learning, ageing, moves, floods, MTU and super-packets.
+//! Learning, ageing, moves, floods, MTU and GSO packets.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Multicast that is snooped: who gets a group, and what becomes of what listeners say.
+//! Multicast snooping: which ports get a group, and where membership reports go.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;

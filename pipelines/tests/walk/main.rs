@@ -1,5 +1,5 @@
-//! The walk as people would check it with a cable tester: a frame goes in, and what comes out where,
-//! or why nothing does. Frames are made and read by another stack.
+//! Black-box tests of the pipeline: a frame goes in, and the test checks what leaves by which port,
+//! or the drop reason. Frames are built and parsed by an independent stack.
 
 mod bench;
 mod capture;

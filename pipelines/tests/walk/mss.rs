@@ -1,4 +1,4 @@
-//! The maximum segment size of connections through a tunnel, read by etherparse.
+//! TCP MSS clamping through a tunnel, checked by etherparse.
 
 use dataplane::ids::Mtu;
 use dataplane::offload::{Checksum, Offload};

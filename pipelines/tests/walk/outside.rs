@@ -1,4 +1,4 @@
-//! The way out: endpoints of several networks are one host there, and each gets its own answers.
+//! Egress NAT: endpoints of several networks share one address, and each gets its own replies.
 
 use std::collections::HashSet;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Overlay networks: what leaves for a peer and what comes from one, read by etherparse.
+//! VXLAN encapsulation and decapsulation, checked by etherparse.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

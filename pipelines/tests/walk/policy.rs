@@ -1,4 +1,4 @@
-//! Access rules: the first one that a flow meets counts, and what it allows passes in both directions.
+//! ACLs: the first matching rule decides, and an allowed flow passes in both directions.
 
 use std::collections::HashSet;
 use std::net::IpAddr;

@@ -1,4 +1,4 @@
-//! What the gateway answers in place, read and checked by etherparse.
+//! The gateway's in-place replies, checked by etherparse.
 
 use dataplane::ids::MacAddr;
 use dataplane::offload::{Checksum, Offload};

@@ -1,4 +1,4 @@
-//! Port numbers that are used again, in another network than before.
+//! Port numbers that are reused in another network.
 
 use std::sync::Arc;
 

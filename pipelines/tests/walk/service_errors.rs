@@ -1,4 +1,4 @@
-//! ICMP errors about what was translated: whom they are for knows the packet that they quote.
+//! NAT of ICMP errors: the receiver recognises the quoted packet.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Datagrams for services that come in fragments, of which only the first has ports.
+//! NAT of fragmented datagrams, where only the first fragment has ports.
 
 use dataplane::wire::protocol;
 

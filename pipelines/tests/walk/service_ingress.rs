@@ -1,4 +1,4 @@
-//! Published ports: a client from outside, the host that he comes to, and a backend there or on another host.
+//! Published ports: an external client, the entry host, and a local or remote backend.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;

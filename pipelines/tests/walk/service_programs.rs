@@ -1,4 +1,4 @@
-//! Programs of a host at a published port: clients like others, by the host's address on the underlay.
+//! Published ports for local clients, which appear as the host's underlay address.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! Who comes from outside and finds nobody who serves him is told so, as by a host on which nothing listens.
+//! External clients without a backend are rejected as by a closed port.
 
 use std::net::IpAddr;
 use std::time::Duration;

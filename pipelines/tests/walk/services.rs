@@ -1,4 +1,4 @@
-//! Services at virtual IP addresses: what is sent there goes to a backend and comes back as if from there.
+//! Load balancing: packets to a VIP reach a backend, and replies come from the VIP.
 
 use std::net::IpAddr;
 use std::sync::Arc;

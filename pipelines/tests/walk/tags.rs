@@ -1,5 +1,4 @@
-//! Tags themselves: what stays of them on the way, what lies behind them, super-packets, and frames
-//! that somebody has tampered with.
+//! VLAN tags: preserved fields, inner tags, GSO packets, and crafted frames.
 
 use dataplane::ids::{MacAddr, Mtu};
 use dataplane::offload::{Checksum, Gso, Offload};

@@ -1,4 +1,4 @@
-//! What is too big for its way out is answered by ICMP, read and checked by etherparse.
+//! ICMP errors for packets above the egress MTU, checked by etherparse.
 
 use dataplane::ids::{MacAddr, Mtu};
 use dataplane::offload::{Checksum, Gso, Offload};

@@ -1,4 +1,4 @@
-//! What the underlay's device says of checksums, and does with them: it means the outer packet.
+//! Checksum offload on the underlay device, which applies to the outer packet.
 
 use dataplane::offload::{Capabilities, Checksum, Offload};
 use dataplane::wire::checksum::Sum;

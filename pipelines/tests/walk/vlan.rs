@@ -1,5 +1,4 @@
-//! Trunks, uplinks and tags: two networks that meet a wire as VLANs, and a virtual machine that gets
-//! both of them.
+//! Trunks, uplinks and tags: two networks as VLANs of one link, and a virtual machine on both.
 
 use std::sync::Arc;
 use std::time::Duration;

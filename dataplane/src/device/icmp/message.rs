@@ -1,4 +1,4 @@
-//! What an ICMP packet says, read without trust in any of its bytes.
+//! Parses untrusted ICMP and ICMPv6 messages: echo replies and errors.
 
 use std::net::IpAddr;
 

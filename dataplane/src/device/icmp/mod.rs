@@ -1,8 +1,7 @@
-//! ICMP as a tool of the underlay: echo requests of exact size that no router may cut, their
-//! replies, and errors about packets of our own.
+//! Raw ICMP sockets for path MTU probing on the underlay: echo requests of exact size that must not
+//! be fragmented, their replies, and errors about this host's packets.
 //!
-//! Nothing that comes in is trusted. A [`Message`] says what a packet claims; whether it answers
-//! something that was asked is for who asked.
+//! Input is untrusted. A [`Message`] holds what a packet claims; the caller matches it to a probe.
 
 mod message;
 #[cfg(test)]
@@ -45,13 +44,13 @@ pub struct OpenError {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum SendError {
     /// It is longer than the MTU of the device that it would leave by.
-    #[error("the device does not take packets of {0} bytes")]
+    #[error("a packet of {0} bytes exceeds the device's MTU")]
     TooLong(u16),
     /// It is too short to be told from others.
     #[error("{0} bytes are too few for an echo request")]
     TooShort(u16),
     /// The kernel has no room for it now.
-    #[error("the socket is full")]
+    #[error("the socket's send buffer is full")]
     Full,
     /// The kernel's answer, without a route above all.
     #[error("echo request: {0}")]

@@ -1,3 +1,5 @@
+//! Tests of the raw ICMP sockets.
+
 use etherparse::{Icmpv4Type, Icmpv6Type, PacketBuilder, icmpv4};
 use proptest::prelude::*;
 

@@ -1,4 +1,4 @@
-//! Links: the network devices of a namespace.
+//! Lists, creates, configures and deletes the network devices (links) of a namespace.
 
 use std::os::fd::{AsFd, AsRawFd};
 

@@ -1,8 +1,6 @@
-//! A blocking rtnetlink client: links in [`link`], what queues in front of them in [`qdisc`],
-//! addresses and routes in [`address`], those by source in `source`, the way to an address in [`route`], neighbours in
-//! [`neighbor`], programs on devices in [`xdp`] and what drivers do for them in [`netdev`], VXLAN devices in
-//! [`vxlan`], and one table of nftables; news of links in
-//! [`monitor`], and of all that ways depend on in [`paths`].
+//! A blocking rtnetlink client: [`link`], [`qdisc`], [`address`], source routing, [`route`] lookup,
+//! [`neighbor`], [`xdp`] programs, driver features ([`netdev`]), [`vxlan`] devices and one nftables
+//! table. Link events come from [`monitor`], routing events from [`paths`].
 //!
 //! It is blocking because each use is short and runs on a thread that has entered a namespace;
 //! an asynchronous client would need a runtime per namespace. Every wait is bounded.
@@ -198,7 +196,7 @@ impl Netlink {
                 return Ok(found);
             }
         }
-        Err(subject.unreadable("it changed faster than it could be read"))
+        Err(subject.unreadable("the dump was repeatedly interrupted by changes"))
     }
 
     fn send<M: Message>(
@@ -230,7 +228,7 @@ impl Netlink {
         let (_, received) = rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC)
             .map_err(|errno| subject.no_answer(errno))?;
         let Some(mut rest) = self.buffer.get(..received) else {
-            return Err(subject.unreadable("it is longer than any that the kernel sends"));
+            return Err(subject.unreadable("the message exceeds the receive buffer"));
         };
         let mut progress = Progress::default();
         while !rest.is_empty() {

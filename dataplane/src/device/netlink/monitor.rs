@@ -1,4 +1,4 @@
-//! News of a namespace's devices: which of them came, changed or went, or have other addresses.
+//! Netlink link events: devices of a namespace that were added, changed, removed or readdressed.
 
 use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
@@ -21,7 +21,7 @@ pub struct Monitor {
     buffer: Vec<u8>,
 }
 
-/// What happened since it was last asked.
+/// The link events since the last read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum News {
     /// These devices came, changed or went, or addresses of theirs did, by their indices; often none.

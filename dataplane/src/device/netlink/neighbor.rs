@@ -1,5 +1,4 @@
-//! What a namespace's kernel knows of its neighbours (ARP, RFC 826; neighbour discovery,
-//! RFC 4861).
+//! The kernel's neighbour table (ARP, RFC 826; neighbour discovery, RFC 4861).
 
 use std::net::IpAddr;
 
@@ -32,7 +31,7 @@ pub struct Neighbor {
     pub keeper: Keeper,
 }
 
-/// What a neighbour has answered.
+/// The result of resolving a neighbour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Answer {
     /// Nothing yet.
@@ -43,7 +42,7 @@ pub enum Answer {
     At(MacAddr),
 }
 
-/// Who sees to it that an entry stays true.
+/// What keeps an entry up to date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Keeper {
     /// Nobody: the kernel forgets it when nothing of its own goes there.
@@ -152,7 +151,7 @@ impl Netlink {
         let unresolved: Vec<_> = found.into_iter().filter(is_unresolved).collect();
         let count = unresolved.len();
         for neighbor in unresolved {
-            let subject = Subject { operation: "forget a neighbour of", device: &device };
+            let subject = Subject { operation: "delete a neighbour of", device: &device };
             match self.change(subject, RouteNetlinkMessage::DelNeighbour(neighbor), 0) {
                 // Gone by itself meanwhile.
                 Err(error) if error.is(Errno::NOENT) => {}

@@ -1,5 +1,5 @@
-//! What a device's driver can do for XDP (`Documentation/netlink/specs/netdev.yaml`), by generic
-//! netlink (`linux/genetlink.h`).
+//! A driver's XDP features (`Documentation/netlink/specs/netdev.yaml`), queried by generic netlink
+//! (`linux/genetlink.h`).
 
 use std::ffi::CStr;
 
@@ -45,7 +45,7 @@ pub fn has_zero_copy(index: u32) -> Result<bool, Error> {
 pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
     let mut netlink = Netlink::connect(Some(netlink::GENERIC))?;
     let name = index.to_string();
-    let subject = Subject { operation: "ask what XDP has of device", device: &name };
+    let subject = Subject { operation: "query the XDP features of device", device: &name };
     let family = Message {
         family: CONTROLLER,
         command: CTRL_CMD_GETFAMILY,
@@ -56,7 +56,7 @@ pub fn zero_copy(index: u32) -> Result<Option<bool>, Error> {
         answer => answer?.and_then(|answer| answer.number(CTRL_ATTR_FAMILY_ID)),
     };
     let Some(family) = family.and_then(|number| u16::try_from(number).ok()) else {
-        return Err(subject.unreadable("the family has no number"));
+        return Err(subject.unreadable("the generic netlink family has no id"));
     };
     let device = Message {
         family,
@@ -121,7 +121,9 @@ impl NetlinkDeserializable for Message {
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         let Some((&[command, ..], attributes)) = payload.split_first_chunk::<HEADER_BYTES>() else {
             let length = payload.len();
-            return Err(DecodeError::from(format!("{length} bytes are no message of a family")));
+            return Err(DecodeError::from(format!(
+                "{length} bytes are not a generic netlink message"
+            )));
         };
         let attributes = NlasIterator::new(attributes)
             .map(|attribute| attribute.map(|one| (one.kind(), one.value().to_vec())))

@@ -1,4 +1,4 @@
-//! Next hops that are objects of their own, which routes name (`linux/nexthop.h`).
+//! Resolves the next-hop objects and groups that routes refer to (`linux/nexthop.h`).
 
 use std::net::IpAddr;
 
@@ -115,12 +115,12 @@ impl NetlinkDeserializable for Object {
     fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         let kind = header.message_type;
         if kind != RTM_NEWNEXTHOP {
-            return Err(DecodeError::from(format!("a message of type {kind} is no next hop")));
+            return Err(DecodeError::from(format!("a message of type {kind} is not a next hop")));
         }
         let (Some(flags), Some(attributes)) =
             (payload.get(4..HEADER_BYTES), payload.get(HEADER_BYTES..))
         else {
-            return Err(DecodeError::from(format!("{} bytes are no next hop", payload.len())));
+            return Err(DecodeError::from(format!("{} bytes are not a next hop", payload.len())));
         };
         let mut object = Self { flags: number(flags)?, ..Self::default() };
         for attribute in NlasIterator::new(attributes) {
@@ -131,7 +131,7 @@ impl NetlinkDeserializable for Object {
 }
 
 fn number(bytes: &[u8]) -> Result<u32, DecodeError> {
-    let wrong = |_| DecodeError::from(format!("{bytes:02x?} is no number of 32 bits"));
+    let wrong = |_| DecodeError::from(format!("{bytes:02x?} is not a 32-bit number"));
     bytes.try_into().map(u32::from_ne_bytes).map_err(wrong)
 }
 
@@ -139,7 +139,7 @@ fn address(bytes: &[u8]) -> Result<IpAddr, DecodeError> {
     match (<[u8; 4]>::try_from(bytes), <[u8; 16]>::try_from(bytes)) {
         (Ok(four), _) => Ok(four.into()),
         (_, Ok(six)) => Ok(six.into()),
-        _ => Err(DecodeError::from(format!("{bytes:02x?} is no address"))),
+        _ => Err(DecodeError::from(format!("{bytes:02x?} is not an address"))),
     }
 }
 

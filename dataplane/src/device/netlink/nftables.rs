@@ -1,7 +1,6 @@
-//! One table of nftables: that which has packets from given addresses leave as the host's own
-//! (`linux/netfilter/nf_tables.h`).
+//! The nftables table that masquerades given source addresses (`linux/netfilter/nf_tables.h`).
 //!
-//! All that changes it is one batch, so that nobody sees half a table.
+//! Each change is one batch, so it is atomic.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -63,7 +62,7 @@ impl Netlink {
                 [&attribute(1, &name)[..], &attribute(2, CHAIN), &nested(4, &rule(*source, ports))];
             (NEW_RULE, NLM_F_CREATE | APPEND, rule.concat())
         }));
-        change(Subject { operation: "make nftables table", device: table }, &messages)
+        change(Subject { operation: "create nftables table", device: table }, &messages)
     }
 
     /// Removes a table, if it is there.

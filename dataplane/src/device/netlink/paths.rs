@@ -1,4 +1,4 @@
-//! News of what the ways of packets depend on: routes, rules, neighbours, devices, addresses.
+//! Netlink events that can change a next hop: routes, rules, neighbours, devices, addresses.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,7 +21,7 @@ const GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
 /// What waits between two calls at most, as the kernel counts it: some thousand messages.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// Datagrams that one call reads at most, so that it ends when news come faster than they are read.
+/// Datagrams that one call reads at most, so that it returns when events outpace it.
 const MOST_DATAGRAMS: usize = 4096;
 
 /// A change that can concern any route: next hops that are objects come (`RTM_NEWNEXTHOP`) and go.
@@ -34,7 +34,7 @@ pub struct Monitor {
     buffer: Vec<u8>,
 }
 
-/// What happened since it was last asked.
+/// The routing events since the last read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum News {
     /// These things; often nothing.

@@ -1,4 +1,4 @@
-//! What queues in front of a device.
+//! Sets a device's queueing discipline (qdisc).
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -22,7 +22,7 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn remove_queue(&mut self, index: u32) -> Result<(), Error> {
-        self.set_discipline("take away the queue of", index, NO_QUEUE)
+        self.set_discipline("remove the qdisc of", index, NO_QUEUE)
     }
 
     /// Has packets wait in a queue in front of a device whose driver refuses them while it is busy,
@@ -31,7 +31,7 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn add_queue(&mut self, index: u32) -> Result<(), Error> {
-        self.set_discipline("put a queue in front of", index, FIFO)
+        self.set_discipline("set a FIFO qdisc on", index, FIFO)
     }
 
     fn set_discipline(

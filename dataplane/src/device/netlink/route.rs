@@ -1,5 +1,5 @@
-//! Which way packets take: the entry of the kernel's routing tables (FIB) that matches an address, with all of its next
-//! hops; or all entries.
+//! Reads the kernel's routing tables (FIB): the route for an address with all its next hops, or all
+//! entries.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -53,17 +53,17 @@ pub enum Standing {
     Encapsulated,
 }
 
-/// Why there is no way out of this host.
+/// Why a destination has no usable route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Nowhere {
     /// No route matches.
     #[error("there is no route")]
     NoRoute,
     /// A route that answers that the host can't be reached, or one whose next hops are all down.
-    #[error("its route says that it is unreachable")]
+    #[error("its route is of type unreachable")]
     Unreachable,
     /// A route that answers that it is not permitted.
-    #[error("its route prohibits it")]
+    #[error("its route is of type prohibit")]
     Prohibited,
     /// A route that drops everything.
     #[error("its route is a blackhole")]
@@ -72,7 +72,7 @@ pub enum Nowhere {
     #[error("it is an address of this host")]
     Local,
     /// Everyone or a group.
-    #[error("it is not the address of one host")]
+    #[error("it is not a unicast address")]
     Group,
 }
 
@@ -146,7 +146,7 @@ impl Netlink {
         let subject = Subject { operation: "look up the route to", device: &name };
         match self.query(subject, question(to, from)) {
             Ok(Some(RouteNetlinkMessage::NewRoute(found))) => self.resolve(found),
-            Ok(_) => Err(subject.unreadable("there is no route in it")),
+            Ok(_) => Err(subject.unreadable("the reply contains no route")),
             Err(error) => nowhere(&error).map(Err).ok_or(error),
         }
     }

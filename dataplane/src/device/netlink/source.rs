@@ -1,4 +1,5 @@
-//! Routes by who sends: answers leave by the device that they were asked at, whatever the default route says.
+//! Source-based routing: replies leave by the device of their source address, whatever the default
+//! route is.
 
 use std::net::IpAddr;
 

@@ -1,5 +1,5 @@
-//! The kernel's own VXLAN devices (`linux/if_link.h`, RFC 7348): the other host of an overlay
-//! where that runs no heddle, and what heddle is compared with.
+//! Kernel VXLAN devices (`linux/if_link.h`, RFC 7348): an overlay peer that does not run heddle,
+//! and the baseline of benchmarks.
 
 use std::net::IpAddr;
 
@@ -63,7 +63,7 @@ impl Netlink {
             NeighbourAttribute::Destination(NeighbourAddress::from(host)),
         ];
         let device = format!("device {index}");
-        let subject = Subject { operation: "add a station behind", device: &device };
+        let subject = Subject { operation: "add an FDB entry to", device: &device };
         let request = RouteNetlinkMessage::NewNeighbour(entry);
         self.change(subject, request, NLM_F_CREATE | NLM_F_APPEND)
             .map_err(|error| self.with_name(index, error))

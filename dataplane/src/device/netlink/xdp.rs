@@ -1,4 +1,4 @@
-//! Which XDP program a device has, whoever attached it.
+//! Queries the XDP program that is attached to a device, heddle's or not.
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! How a program comes onto its device, and off it.
+//! XDP attach and detach: links a program to its device, or adopts the pinned link of an earlier
+//! run.
 
 use aya::programs::XdpMode;
 use aya::programs::links::{FdLink, PinnedLink};

@@ -1,4 +1,4 @@
-//! A device as the programs see it: what is attached to it, and what it is called in errors.
+//! The device of an XDP program: what is attached to it, and its name in errors.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,7 +13,7 @@ use crate::device::netns::Netns;
 
 /// How long the kernel may take to let go of a removed program.
 const DETACH_DEADLINE: Duration = Duration::from_secs(10);
-/// How often to look whether it is gone. What it waits for needs the CPU as well.
+/// How often to check whether it is gone. What it waits for needs the CPU as well.
 const LOOK: Duration = Duration::from_micros(200);
 
 /// A device, under the name that it had when it was looked up.

@@ -1,4 +1,4 @@
-//! What can be wrong with a device's program, in words that name the device.
+//! Errors of loading, attaching and configuring XDP programs; each names the device.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -63,19 +63,19 @@ pub enum Error {
         source: BadRules,
     },
     /// Rules for a program that has none.
-    #[error("the XDP program of {device} takes everything, and follows no rules")]
+    #[error("the XDP program of {device} redirects all frames and does not support rules")]
     TakesEverything {
         /// The device's name.
         device: String,
     },
     /// The program is still on the device some time after it was removed.
-    #[error("the XDP program of {device} was removed, but the kernel still has it there")]
+    #[error("the XDP program of {device} was removed, but is still attached")]
     StillAttached {
         /// The device's name.
         device: String,
     },
     /// The device is in another namespace than the calling thread.
-    #[error("{device} is in another network namespace than the one that this was called in")]
+    #[error("{device} is not in the calling thread's network namespace")]
     OtherNamespace {
         /// The device's name.
         device: String,

@@ -1,4 +1,4 @@
-//! What an earlier heddle has left on a device, held until somebody can serve it.
+//! Holds the XDP pins that an earlier heddle left on a device until a program can adopt them.
 
 use super::device::Device;
 use super::pins::{Held, LINK};

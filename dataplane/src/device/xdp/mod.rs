@@ -1,13 +1,13 @@
-//! The programs that take heddle's frames from a device (XDP), and give them to the AF_XDP
-//! sockets of its queues.
+//! The XDP programs that redirect heddle's frames from a device to the AF_XDP sockets of its
+//! queues.
 //!
-//! Of a device that is heddle's alone everything is taken; of one that the host uses, too, what
-//! [`Rule`]s say, and the rest goes on to the kernel. The programs are C (`dataplane/xdp`), and
-//! their objects are part of this crate.
+//! On a dedicated device all frames are redirected. On one shared with the host, [`Rule`]s select
+//! them and the rest passes to the kernel. The programs are written in C (`dataplane/xdp`), and
+//! their objects are embedded in this crate.
 //!
-//! Link and maps are pinned ([`Pins`]): while there is no heddle, what was heddle's is dropped,
-//! and not answered by the host, which knows nothing of its connections. The next start adopts
-//! them, and only [`Program::detach`] ends them.
+//! Link and maps are pinned ([`Pins`]): while heddle is not running its frames are dropped, rather
+//! than answered by a host that does not know their connections. The next start adopts the pins;
+//! only [`Program::detach`] removes them.
 
 mod attach;
 mod device;

@@ -1,4 +1,4 @@
-//! The compiled programs, and how one is loaded over the maps of an earlier start.
+//! The embedded BPF objects, and loading one with the pinned maps of an earlier run.
 
 use std::sync::PoisonError;
 

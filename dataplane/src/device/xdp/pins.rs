@@ -1,9 +1,9 @@
-//! Where programs outlive the process: a directory per device on a BPF file system, with the
-//! link and the maps pinned in it.
+//! BPF pins, by which programs outlive the process: a directory per device on a BPF file system,
+//! holding the link and the maps.
 //!
-//! A directory is called by the device's index and its namespace's inode, which a new name of
-//! the device doesn't change. Whoever holds its lock is the one heddle of the device; the kernel
-//! drops the lock with the process.
+//! A directory is named after the device's index and its namespace's inode, so renaming the device
+//! does not affect it. Its lock admits one heddle per device, and is released when the process
+//! exits.
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-//! What is heddle's on a device that the host uses, too, and how it lies in the program's maps.
+//! XDP match rules for a device shared with the host, and their encoding in the program's maps.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,13 +13,13 @@ use crate::ids::{MacAddr, Vni};
 use crate::wire::protocol;
 use crate::wire::vlan::Vid;
 
-/// Stations at most.
+/// The maximum number of MAC addresses.
 pub const MOST_STATIONS: usize = 4096;
-/// Addresses at most, over all rules that have one.
+/// The maximum number of IP addresses, over all rules.
 pub const MOST_ADDRESSES: usize = 256;
-/// VXLAN tunnels at most.
+/// The maximum number of VXLAN tunnels.
 pub const MOST_TUNNELS: usize = 4096;
-/// Blocks of 2,048 ports at most, in which an address and protocol have one.
+/// The maximum number of blocks of 2,048 ports in use, each for one address and protocol.
 pub const MOST_BLOCKS: usize = 1024;
 
 /// Frames that are heddle's. A frame is taken if any rule says so.
@@ -125,13 +125,13 @@ impl SpiPrefix {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
 pub enum BadRules {
     /// Group frames are for the host, too.
-    #[error("{0} is a group address, and no station's")]
+    #[error("{0} is a multicast address, not a unicast MAC address")]
     GroupStation(MacAddr),
     /// Two ranges of indices for one address.
-    #[error("{0} has two prefixes for its ESP security parameter indices: there can be one")]
+    #[error("{0} has two ESP SPI prefixes; only one is allowed")]
     TwoPrefixes(IpAddr),
     /// More than the program has room for.
-    #[error("{count} {what} are needed to take what is heddle's: there can be {most}")]
+    #[error("the XDP rules need {count} {what}; the maximum is {most}")]
     TooMany {
         /// Of what there are too many.
         what: &'static str,

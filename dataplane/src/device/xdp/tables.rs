@@ -1,4 +1,4 @@
-//! The maps of the program that follows rules, kept in step with them while frames come.
+//! Updates the BPF maps of the rule-matching program while traffic flows.
 
 use std::collections::BTreeMap;
 

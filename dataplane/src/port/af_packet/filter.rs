@@ -1,4 +1,4 @@
-//! Which frames a socket takes: classic socket filters (`linux/filter.h`, `linux/bpf_common.h`).
+//! Classic BPF filters that select a socket's frames (`linux/filter.h`, `linux/bpf_common.h`).
 
 use libc::sock_filter;
 

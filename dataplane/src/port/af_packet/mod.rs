@@ -28,8 +28,9 @@ use crate::time::Nanos;
 use receive::{Landings, Taken};
 use socket::{Frames, Socket};
 
-/// Frames between two questions for the kernel's own drops, at least. To lose any a socket must be
-/// full, and more than these wait in it then; where fewer do, they are counted a little later.
+/// The minimum number of frames between two reads of the kernel's drop counter. A socket drops only
+/// when full, and then holds more than these; where it holds fewer, drops are counted a little
+/// later.
 const AUDIT: usize = 64;
 
 /// One worker's socket on a device.

@@ -1,8 +1,8 @@
-//! Takes frames from a packet socket, several with one call.
+//! Receives frames from a packet socket, several per system call.
 //!
-//! A call costs as much as half of what a small frame costs besides. How many frames are asked
-//! for follows what the last calls gave: one from a socket that is mostly empty, so that no slots
-//! are taken in vain, and of super-packets only what stays in the second-level cache.
+//! A call costs half as much as all other work on a small frame. The number of frames requested
+//! follows recent results: one from a mostly empty socket, so that no slots are taken in vain, and
+//! only as many GSO packets as stay in the second-level cache.
 
 use std::array;
 use std::io::IoSliceMut;
@@ -17,7 +17,7 @@ use crate::memory::{Packet, Pool};
 use crate::port::landing::{BATCH_BYTES, Landing};
 use crate::wire::vlan;
 
-/// Where the next frames land.
+/// The buffers for the next frames.
 #[derive(Debug)]
 pub(super) struct Landings {
     /// Empty between calls.

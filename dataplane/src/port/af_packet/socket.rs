@@ -1,4 +1,4 @@
-//! The sockets of a device: made, bound, grouped, and only then opened for frames.
+//! Opens a device's packet sockets: creates, binds and groups them before they accept frames.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;

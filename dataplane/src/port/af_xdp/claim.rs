@@ -1,4 +1,4 @@
-//! A device of which everything comes here: no kernel, no rules, nobody else.
+//! Exclusive use of a device: an XDP program redirects all its frames to AF_XDP ports.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! What can be asked of the kernel for a frame that is sent: the 24 bytes in front of it
-//! (`struct xsk_tx_metadata` of `linux/if_xdp.h`).
+//! Transmit metadata, for checksum offload: the 24 bytes in front of a frame (`struct
+//! xsk_tx_metadata` of `linux/if_xdp.h`).
 
 use crate::memory::Packet;
 use crate::offload::Checksum;

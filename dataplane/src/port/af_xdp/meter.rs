@@ -1,4 +1,4 @@
-//! What the kernel counts at a socket, readable by control while a worker has the port.
+//! The kernel's statistics of an AF_XDP socket, read by the control plane while a worker uses it.
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -47,7 +47,8 @@ pub use umem::{Layout, Umem};
 /// Slots of the transmit and the completion ring: two batches, or one of jumbo frames.
 const TRANSMIT: u32 = 1024;
 
-/// Frames between two questions for the kernel's own drops, at least: see the packet socket's.
+/// The minimum number of frames between two reads of the kernel's drop counter, as for packet
+/// sockets.
 const AUDIT: usize = 64;
 
 /// The largest fill ring that makes sense, in slots.

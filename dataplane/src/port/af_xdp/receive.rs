@@ -1,4 +1,4 @@
-//! The way in: descriptors become packets, and the fill ring is kept supplied.
+//! AF_XDP receive path: turns descriptors into packets and replenishes the fill ring.
 
 use rustix::io::Errno;
 use rustix::net::RecvFlags;

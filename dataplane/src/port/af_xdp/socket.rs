@@ -1,4 +1,4 @@
-//! AF_XDP sockets: made, bound to a queue, their rings mapped (`linux/if_xdp.h`).
+//! Creates AF_XDP sockets, binds them to a queue and maps their rings (`linux/if_xdp.h`).
 #![allow(unsafe_code)]
 
 use std::marker::PhantomData;

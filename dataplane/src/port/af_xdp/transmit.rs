@@ -1,4 +1,4 @@
-//! The way out: packets become descriptors, the kernel is told, and frames come back.
+//! AF_XDP transmit path: turns packets into descriptors, wakes the kernel, reclaims completions.
 
 use std::os::fd::AsFd;
 

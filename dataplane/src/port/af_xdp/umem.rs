@@ -1,4 +1,4 @@
-//! Packet memory as AF_XDP knows it: the arena, registered with the kernel (`XDP_UMEM_REG`).
+//! The UMEM: the arena as registered with the kernel for AF_XDP (`XDP_UMEM_REG`).
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What has passed of a rate, as a virtual clock.
+//! The shaper's rate meter: a virtual clock (GCRA) shared by all workers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

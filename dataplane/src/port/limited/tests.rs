@@ -1,3 +1,5 @@
+//! Tests of traffic shaping.
+
 use super::*;
 use crate::counters::PortCounters;
 use crate::ids::PortId;

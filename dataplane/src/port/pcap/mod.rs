@@ -1,7 +1,7 @@
-//! The capture port: writes what it is given to a capture file.
+//! The capture port: writes transmitted packets to a pcap file.
 //!
-//! Nothing comes in by it: who replays captures merges the records of several [`Reader`]s by
-//! their times, and so decides which frame is next and what time it is.
+//! It receives nothing: a replay merges the records of several [`Reader`]s by time stamp, which
+//! determines the next frame and the current time.
 
 mod reader;
 
@@ -24,7 +24,7 @@ use crate::time::Nanos;
 
 pub use reader::{CaptureError, Fault, Reader, Record};
 
-/// What all captures of one replay share: the time that it is, and the first failure to write.
+/// What all captures of one replay share: the current time, and the first write error.
 #[derive(Debug, Default)]
 pub struct Tape {
     now: AtomicU64,

@@ -49,7 +49,7 @@ pub enum Fault {
     #[error("it is a block without a time stamp")]
     Timeless,
     /// A time later than captures can hold: the year 2106.
-    #[error("its time is {0:?} after 1970, later than a capture can say")]
+    #[error("its time stamp, {0:?} after 1970, is out of range")]
     Time(Duration),
     /// The rest of the frame was not captured.
     #[error("it holds {captured} of {original} bytes: capture whole frames (`tcpdump -s 0`)")]

@@ -1,14 +1,13 @@
-//! UDP sockets: the port of the underlay where a device can't be had for AF_XDP with zero-copy.
+//! UDP sockets as the underlay port, where zero-copy AF_XDP is not available.
 //!
-//! To the walk a packet has the shape that it has on the wire: the port writes Ethernet, IP and UDP
-//! headers in front of what it receives, and takes them off what it sends. Of these the kernel
-//! writes its own; what it is told are address, port, traffic class, and by the choice of a socket
-//! the source port, which is not the packet's but as different for different flows.
+//! The pipeline sees packets as they are on the wire: the port prepends Ethernet, IP and UDP
+//! headers on receive, and strips them on transmit. The kernel writes its own from the address,
+//! port and traffic class. The source port follows from the choice of socket: it is not the
+//! packet's, but varies by flow in the same way.
 //!
-//! The inner packet is what the walk makes of it: neither checksums nor segmentation of inner packets
-//! are left to the kernel (`UDP_SEGMENT` cuts bytes and writes no inner headers). The outer UDP
-//! checksum is always there on what is sent, since without it trains are not put together again, and
-//! the kernel has verified it on what is received. The inner checksum of a received packet may be
+//! Neither checksums nor segmentation of inner packets are left to the kernel (`UDP_SEGMENT` splits
+//! bytes and writes no inner headers). The outer UDP checksum is always sent, since GRO needs it,
+//! and the kernel has verified it on receive. The inner checksum of a received packet may be
 //! [partial], which the socket does not report.
 
 mod outer;
@@ -37,8 +36,9 @@ use receive::Landings;
 use socket::Sockets;
 use transmit::Sender;
 
-/// Messages between two questions for the kernel's own drops, at least. To lose any a socket must
-/// be full, and more than these wait in it then; where fewer do, they are counted a little later.
+/// The minimum number of messages between two reads of the kernel's drop counter. A socket drops
+/// only when full, and then holds more than these; where it holds fewer, drops are counted a little
+/// later.
 const AUDIT: usize = 64;
 
 /// One worker's queues on two UDP ports: that of VXLAN, and that of ESP in UDP (RFC 3948).

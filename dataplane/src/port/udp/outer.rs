@@ -1,5 +1,5 @@
-//! The outer headers, which a UDP socket keeps to itself: written in front of what it gives, and
-//! read and taken off what it is to send.
+//! The outer headers that a UDP socket hides: synthesised on receive, parsed and stripped on
+//! transmit.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -1,10 +1,9 @@
-//! Takes datagrams from a UDP socket, trains of them with one call.
+//! UDP receive path, with GRO. A *train* is a batch of equal-sized datagrams of one flow.
 //!
-//! The kernel gives a train (`UDP_GRO`) as one message of up to 64 KiB, to be cut into datagrams of
-//! one size. It is scattered over slots that are each as long as the datagrams of the last trains
-//! were: as long as that is right, every datagram lands in a slot of its own and is never copied.
-//! What a message has beyond these slots goes into a run, and is copied from there; so are trains of
-//! another size, once.
+//! The kernel delivers a train (`UDP_GRO`) as one message of up to 64 KiB. It is scattered over
+//! slots sized like the datagrams of recent trains: while that guess holds, each datagram lands in
+//! its own slot and is never copied. Bytes beyond these slots go into a run and are copied from
+//! there, as are trains of another size, once.
 
 use std::array;
 use std::io::IoSliceMut;
@@ -32,7 +31,7 @@ const SHORT: usize = 2752;
 /// Shorter datagrams in trains are not worth slots cut for them: copying is cheap.
 const LEAST: usize = 512;
 
-/// Where the next messages land, and those that have not been cut yet.
+/// The buffers for the next messages, and the messages that have not been split yet.
 ///
 /// A worker has one of these, and it keeps its slots: 256 KiB for what is expected and a run for
 /// each message, of which only what was ever written takes memory.

@@ -1,4 +1,4 @@
-//! The sockets of the underlay: made and bound, one group for all workers.
+//! Creates and binds the underlay's UDP sockets, as one group for all workers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -50,7 +50,7 @@ pub enum Error {
     #[error("{0} is not an address of this host")]
     NoAddress(IpAddr),
     /// No worker, or no socket to send by.
-    #[error("{workers} workers with {sending} sockets each: there must be one at least")]
+    #[error("{workers} workers with {sending} sockets each: both must be at least 1")]
     None {
         /// The workers asked for.
         workers: usize,

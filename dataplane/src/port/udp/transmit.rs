@@ -1,8 +1,8 @@
-//! Sends datagrams from where they lie, those of one flow and size as one message that the kernel
-//! or the device cuts (`UDP_SEGMENT`).
+//! UDP transmit path, with GSO: sends datagrams in place, those of one flow and size as one
+//! message, a *train*, that the kernel or the device segments (`UDP_SEGMENT`).
 //!
-//! Packets of different flows come mixed. Each joins the last train of its flow, if it fits there,
-//! and else begins one; trains leave in the order in which they began, so a flow keeps its order.
+//! Flows arrive interleaved. A packet joins the last train of its flow if it fits, or else starts
+//! one. Trains are sent in the order in which they started, so a flow keeps its order.
 
 use std::io::IoSlice;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

@@ -1,4 +1,4 @@
-//! Frames of all kinds that the rules speak of, whole and damaged.
+//! Test frames of every kind that the rules match, intact and damaged.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -1,4 +1,4 @@
-//! The life of an attachment: attached, left behind, adopted, replaced, swept, detached.
+//! The life cycle of an attachment: attached, left behind, adopted, replaced, swept, detached.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! What the kernel makes of segments that come one after the other at a device with a program.
+//! How the kernel coalesces consecutive segments (GRO) on a device with an XDP program.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! The rules, said once more: whose is a frame? Bytes are taken off its front one header after
-//! the other, and rules are asked one after the other; no map and no table is involved.
+//! A reference implementation of the rules: parses header by header and tries each rule in turn,
+//! without maps or tables.
 
 use std::collections::HashSet;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! What the compiled program says of a frame, by running it in the kernel without a device
-//! (BPF_PROG_TEST_RUN): each kind of rule by itself, and all of them against the oracle.
+//! The compiled program's verdicts, run in the kernel without a device (BPF_PROG_TEST_RUN): each
+//! kind of rule alone, and all of them against the oracle.
 
 use std::cell::RefCell;
 

@@ -1,4 +1,4 @@
-//! Which frames come, and whether they are what they were on the wire.
+//! Which frames are received, and that they equal those on the wire.
 
 use etherparse::{PacketBuilder, TcpHeader};
 

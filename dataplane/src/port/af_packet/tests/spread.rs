@@ -1,4 +1,4 @@
-//! Flows over several sockets: which worker gets what.
+//! Fanout of flows over several sockets.
 
 use std::collections::HashSet;
 

@@ -1,4 +1,4 @@
-//! Who has the port.
+//! Binding the UDP port, and conflicts over it.
 
 use std::net::UdpSocket;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! What is sent: by which socket, in which order, and what is refused.
+//! Transmit: choice of socket, order, and errors.
 
 use std::collections::{HashMap, HashSet};
 

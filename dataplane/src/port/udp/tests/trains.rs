@@ -1,4 +1,4 @@
-//! What is received: its shape, and trains of any size.
+//! Receive: synthesised headers, and GRO batches of any size.
 
 use std::net::UdpSocket;
 

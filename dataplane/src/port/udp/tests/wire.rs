@@ -1,4 +1,4 @@
-//! Two hosts on a veth pair that cuts and does not know checksums, as a wire.
+//! Two hosts on a veth pair without segmentation or checksum offload, like a physical link.
 
 use std::time::Instant;
 
