@@ -1,4 +1,4 @@
-//! The `heddle` binary.
+//! The `heddle` binary: installs the counting allocator and calls the command line.
 #![forbid(unsafe_code)]
 
 use std::process::ExitCode;

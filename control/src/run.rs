@@ -1,4 +1,5 @@
-//! `heddle run`: the switch in the foreground.
+//! `heddle run`: starts the daemon and runs the control thread's event loop (signals, timers, API,
+//! key negotiation, cluster events, metrics and hot restart).
 
 use std::cell::RefCell;
 use std::os::fd::{AsFd, OwnedFd};
@@ -45,24 +46,24 @@ pub enum RunError {
     #[error(transparent)]
     Switch(#[from] SwitchError),
     /// The data plane failed on a request.
-    #[error("the data plane failed: start heddle again")]
+    #[error("the data plane failed: restart heddle")]
     Failed,
     /// The system refused something.
     #[error("{0}: {1}")]
     System(&'static str, std::io::Error),
 }
 
-/// Files that are open whatever ports there are, and some for those who use the API.
+/// File descriptors needed regardless of the ports, including some for API clients.
 const FILES: usize = 64;
-/// How often containers are looked after.
+/// Interval at which containers and their devices are reconciled.
 const CONTAINERS: Duration = Duration::from_millis(200);
-/// From one time that listeners to multicast are heard to the next: what they say meanwhile changes the
-/// tables once.
+/// Minimum interval between passes over IGMP and MLD reports, so that a burst of them causes one
+/// table update.
 const LISTENERS: Duration = Duration::from_millis(5);
-/// How often what has aged is removed.
+/// Interval at which expired entries are removed.
 const AGEING: Duration = Duration::from_secs(1);
 
-/// Where in the state directory it is kept which services are a swarm's.
+/// Subdirectory of the state directory that records which services belong to a swarm.
 const SERVICES: &str = "services";
 
 /// Runs the switch with the configuration at `path` until it is told to stop. With the version of the protocol that the
@@ -99,7 +100,7 @@ async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), 
     let doors = match Doors::open(api.daemon.borrow().host(), docker) {
         // Nobody else is left who could forward.
         Err(error) if takes_over => {
-            tracing::error!(%error, "Docker Engine is not served");
+            tracing::error!(%error, "the Docker network driver could not start");
             Doors::default()
         }
         doors => doors?,
@@ -128,7 +129,7 @@ async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), 
             _ = signals.interrupt.recv() => break End::Leave,
             _ = signals.hangup.recv() => {
                 if let Err(error) = reload(&mut daemon.borrow_mut()) {
-                    tracing::error!("nothing was changed: {error}");
+                    tracing::error!("reload failed, configuration unchanged: {error}");
                 }
             }
             _ = containers.tick() => daemon.borrow_mut().look_after()?,
@@ -150,7 +151,7 @@ async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), 
                 let done = upgrade::hand_over(daemon, &mut agreements, sockets, binary);
                 let successor = done.as_ref().ok().map(|report| report.pid);
                 if let Err(error) = &done {
-                    tracing::error!(%error, "no other heddle has taken over: this one goes on");
+                    tracing::error!(%error, "upgrade failed; this process keeps running");
                 }
                 // Who asked may have gone.
                 let _ = answer.send(done);
@@ -219,7 +220,7 @@ fn warn_of_few_files(switch: &Switch, most: Option<u64>) {
     let ports = switch.ports.iter().count();
     let wanted = FILES + ports * (5 + 2 * switch.plane.workers().len());
     if let Some(most) = most.filter(|&most| u64::try_from(wanted).is_ok_and(|n| n > most)) {
-        tracing::warn!(most, wanted, ports, "the limit of open files (RLIMIT_NOFILE) is low");
+        tracing::warn!(most, wanted, ports, "the open file limit (RLIMIT_NOFILE) may be too low");
     }
 }
 
@@ -249,11 +250,11 @@ fn tend(daemon: &mut Daemon) -> Result<(), SwitchError> {
 
 pub(crate) fn tell_systemd(states: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "systemd was not told");
+        tracing::debug!(%error, "cannot notify systemd");
     }
 }
 
-/// The API while it is served.
+/// The running API server.
 struct Served {
     daemon: Rc<RefCell<Daemon>>,
     end: Rc<Notify>,
@@ -272,7 +273,7 @@ fn serve(daemon: Daemon, before: Option<OwnedFd>) -> Result<Served, RunError> {
         None => Socket::bind(path, Some(&guests))?,
     };
     let copied = listening.copy();
-    let socket = copied.map_err(|error| RunError::System("copying the API's socket", error))?;
+    let socket = copied.map_err(|error| RunError::System("duplicating the API socket", error))?;
     let (daemon, end) = (Rc::new(RefCell::new(daemon)), Rc::new(Notify::new()));
     let (wishes, upgrades) = unbounded_channel();
     let api = Api::new(Rc::clone(&daemon)).with_upgrades(wishes);
@@ -280,7 +281,7 @@ fn serve(daemon: Daemon, before: Option<OwnedFd>) -> Result<Served, RunError> {
     Ok(Served { daemon, end, task, socket, upgrades })
 }
 
-/// Serves Docker Engine and a swarm, if that is wished, for as long as it is there.
+/// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
 #[derive(Default)]
 struct Doors {
     /// The engine's socket. Who answers there has a copy, which leaves its name alone.
@@ -297,7 +298,8 @@ impl Doors {
             let socket = before.filter(|socket| socket.is_at(path));
             let socket = socket.map_or_else(|| Socket::open(path), Ok)?;
             let copied = socket.copy();
-            let copied = copied.map_err(|e| RunError::System("copying the engine's socket", e))?;
+            let copied =
+                copied.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
             let answers = Socket::taken_over(Path::new(""), copied)?;
             let plugin = Plugin::open(&host.api, answers, &host.state, Scope::Local);
             doors.tasks.spawn_local(plugin.map_err(RunError::Docker)?.serve());
@@ -338,8 +340,9 @@ struct Signals {
 
 impl Signals {
     fn listen() -> Result<Self, RunError> {
-        let listen =
-            |kind| signal(kind).map_err(|error| RunError::System("listening for signals", error));
+        let listen = |kind| {
+            signal(kind).map_err(|error| RunError::System("installing signal handlers", error))
+        };
         Ok(Self {
             terminate: listen(SignalKind::terminate())?,
             interrupt: listen(SignalKind::interrupt())?,

@@ -1,5 +1,4 @@
-//! The grammar of the command line. Its help texts are the documentation of every command and
-//! flag.
+//! Command-line grammar (clap). The doc comments here are the `--help` text and the man pages.
 
 use std::path::PathBuf;
 
@@ -15,178 +14,180 @@ use crate::explain::{End, Protocol};
 use crate::replay::Input;
 use crate::show::Topic;
 
-/// A virtual switch for containers: one process per host that carries their frames.
+/// A userspace virtual switch for containers, with one process per host.
 ///
-/// Exit codes: 0 done, 1 failed, 2 wrong usage or configuration.
+/// Exit codes: 0 success, 1 failure, 2 usage or configuration error.
 #[derive(Debug, Parser)]
 #[command(name = "heddle", version, max_term_width = 100)]
 pub(super) struct Arguments {
-    /// The socket of the heddle to talk to: `api` in its configuration.
+    /// API socket of the daemon (`api` in its configuration file).
     #[arg(long, global = true, value_name = "PATH", default_value = "/run/heddle/heddle.sock")]
     pub(super) api: PathBuf,
     #[command(subcommand)]
     pub(super) command: Command,
 }
 
-/// Where the configuration is when no `--config` says otherwise.
+/// Default for `--config`.
 const CONFIG: &str = "/etc/heddle/heddle.toml";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
     /// Run the switch in the foreground.
     ///
-    /// Tells systemd when it is ready. SIGHUP reloads the configuration. SIGTERM stops and leaves
-    /// containers their devices, so that the next heddle goes on where this one ended; `heddle
-    /// stop --detach` removes them. HEDDLE_LOG says what is logged: error, warn, info (the
-    /// default), debug or trace.
+    /// Notifies systemd when ready. SIGHUP reloads the configuration. SIGTERM stops the daemon but
+    /// leaves the containers' devices in place for the next start; `heddle stop --detach` removes
+    /// them. HEDDLE_LOG sets the log level: error, warn, info (default), debug or trace.
     Run {
         /// The configuration file.
         #[arg(long, value_name = "FILE", default_value = CONFIG)]
         config: PathBuf,
-        /// Said by the running heddle to the one that it starts: see `upgrade`.
+        /// Handoff protocol version. Passed by the running daemon to the new process; see
+        /// `upgrade`.
         #[arg(long, value_name = "PROTOCOL", hide = true)]
         take_over: Option<u32>,
     },
-    /// Read a configuration and say in words what it comes to.
+    /// Validate a configuration file and print a summary of it.
     ///
-    /// Everything that is wrong is shown with its line, what was found and what was expected.
+    /// Each error is reported with its line, the value found and the value expected.
     Check {
         /// The configuration file.
         #[arg(long, value_name = "FILE", default_value = CONFIG)]
         config: PathBuf,
     },
-    /// Build a small world of namespaces, send real traffic through heddle, and show how it did.
+    /// Build a test topology of network namespaces, send real traffic through it and report the
+    /// results.
     ///
-    /// Containers are network namespaces of this machine, traffic comes from their own kernels,
-    /// and the kernel's bridge runs beside heddle to compare. Nothing is left behind. Needs root.
+    /// Network namespaces on this machine stand in for containers and generate traffic with the
+    /// kernel's stack. The Linux bridge runs alongside heddle for comparison. Everything is removed
+    /// afterwards. Requires root.
     Lab(Lab),
-    /// Walk captured frames offline, and write what would have left by each port.
+    /// Run captured frames through the pipeline offline and write each port's output as a capture.
     ///
-    /// No device is opened: every port of the configuration is a capture. The captures' times are
-    /// the clock, so that the same captures give the same bytes again.
+    /// No device is opened: every configured port is backed by a capture file. The capture
+    /// timestamps drive the clock, so the same input always gives the same output.
     Replay(Replay),
-    /// Show what the running heddle does.
+    /// Show the state and counters of the running daemon.
     Show(Show),
-    /// Watch the running heddle on a terminal: rates, drops with their reasons, workers, peers, services, connections,
-    /// and packets step by step.
+    /// Monitor the running daemon in a terminal: rates, drops and their reasons, workers, peers,
+    /// services, connections and packet traces.
     ///
-    /// Its last line says which keys do what. Rows are sorted by the column that is marked.
+    /// The bottom line lists the key bindings. Rows are sorted by the marked column.
     Top(Top),
-    /// Follow packets of the running heddle step by step: which step, which table row, which
+    /// Trace live packets through the pipeline: each step, the matching table entry and the
     /// verdict.
     Trace(Trace),
-    /// Say what would become of a packet, step by step, and what would have to change for it to pass. Nothing is
-    /// sent, and nothing changes.
+    /// Simulate a packet step by step and, if it is dropped, report what must change for it to
+    /// pass. No packet is sent and no state changes.
     ///
-    /// `heddle explain tcp web-1 10.0.9.66:80` asks the running heddle: with the addresses that it has learned and the
-    /// connections that it knows; `--config` asks about a file. Ends are addresses, or names of endpoints and services in the
-    /// sender's network. Ports, MAC addresses and the way in follow from them.
+    /// `heddle explain tcp web-1 10.0.9.66:80` queries the running daemon, with its learned MAC
+    /// addresses and tracked connections; `--config` uses a configuration file instead. Source and
+    /// destination are IP addresses, or names of endpoints and services in the sender's network.
+    /// Ports, MAC addresses and the ingress port are derived from them.
     Explain(Explain),
-    /// Capture frames of a port, or of all: as they come in, as they leave, and those that are
-    /// dropped, with the reason as a comment.
+    /// Capture received, transmitted and dropped frames on one port or on all ports. Dropped frames
+    /// carry the reason as a comment.
     ///
-    /// With -w as pcapng, which Wireshark reads; without it, one line per frame. Ctrl-C ends it
-    /// in good order. A frame that the walk drops is one record with its reason; one that, or of
-    /// which a copy, is dropped later, on its way out, has a second record with the reason. What
-    /// heddle's own host stack sends comes in by the port `gateway of NETWORK`. Frames are copied
-    /// without delaying traffic: those that the buffer has no room for are counted, and the count
-    /// is in the file's statistics. One capture can go on at a time.
+    /// With -w, writes pcapng for Wireshark; otherwise prints one line per frame. Ctrl-C ends the
+    /// capture cleanly. A frame that the pipeline drops is one record with its drop reason. If a
+    /// frame or one of its copies is dropped later, on egress, a second record gives the reason.
+    /// Frames from heddle's host stack arrive on the port `gateway of NETWORK`. Capturing never
+    /// delays traffic: frames that do not fit in the buffer are counted in the file's statistics.
+    /// Only one capture can run at a time.
     Capture(Capture),
-    /// Take up the changed configuration file, without losing a packet of what stays.
+    /// Reload the configuration file. Unchanged objects lose no packets.
     ///
-    /// A file that is wrong is shown as `heddle check` shows it, and changes nothing.
+    /// An invalid file is reported as by `heddle check` and changes nothing.
     Reload {
-        /// Print what changed as JSON.
+        /// Print the changes as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Stop the running heddle, and wait until it has ended.
+    /// Stop the running daemon and wait for it to exit.
     ///
-    /// Containers keep their devices for the next heddle.
+    /// Containers keep their devices for the next start.
     Stop {
-        /// Remove all devices, so that nothing of heddle is left.
+        /// Also remove all devices that heddle created.
         #[arg(long)]
         detach: bool,
     },
-    /// Have a new heddle take over from the running one, without losing a packet.
+    /// Replace the running daemon with a new process without packet loss (hot restart).
     ///
-    /// The running one starts it, leaves it ports, tables, connections and keys, and ends. If the new one refuses, ends or
-    /// says nothing, the running one goes on. What was begun anew instead of taken over is named. For root alone.
+    /// The daemon starts the new process, hands over its ports, tables, connections and keys, and
+    /// exits. If the new process rejects the handoff, exits or times out, the old one keeps
+    /// running. State that was reset instead of handed over is listed. Requires root.
     Upgrade {
-        /// The program; by default the file that the running heddle was started from, as it is now.
+        /// The new executable. Default: the file currently at the path that the daemon was started
+        /// from.
         #[arg(long, value_name = "PATH")]
         binary: Option<PathBuf>,
-        /// Print what came of it as JSON.
+        /// Print the result as JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Make, change, remove and list networks at run time.
+    /// Create, update, remove and list networks at run time.
     ///
-    /// They persist until they are removed. What the configuration file names belongs to it and
-    /// is only listed here.
+    /// They persist until removed. Networks defined in the configuration file are read-only here.
     #[command(subcommand)]
     Network(Object<NetworkKeys>),
-    /// Make, change, remove and list endpoints at run time.
+    /// Create, update, remove and list endpoints at run time.
     ///
-    /// They persist until they are removed. What the configuration file names belongs to it and
-    /// is only listed here.
+    /// They persist until removed. Endpoints defined in the configuration file are read-only here.
     #[command(subcommand)]
     Endpoint(Object<EndpointKeys>),
-    /// Make, change, remove and list peers at run time: other hosts with endpoints of networks that
-    /// this one is on.
+    /// Create, update, remove and list peers at run time: other hosts that share a network with
+    /// this one.
     ///
-    /// They persist until they are removed. What the configuration file names belongs to it and
-    /// is only listed here.
+    /// They persist until removed. Peers defined in the configuration file are read-only here.
     #[command(subcommand)]
     Peer(Object<PeerKeys>),
-    /// Make, move, remove and list remotes at run time: endpoints on other hosts.
+    /// Create, move, remove and list remotes at run time: endpoints on other hosts.
     ///
-    /// They persist until they are removed. What the configuration file names belongs to it and
-    /// is only listed here, among all who have addresses in overlay networks.
+    /// They persist until removed. Remotes defined in the configuration file are read-only here.
+    /// The list shows all addresses in overlay networks, local and remote.
     #[command(subcommand)]
     Remote(Remotes),
-    /// Make, change, remove and list services at run time: what clients in a network reach at an address of its
-    /// own, whoever answers.
+    /// Create, update, remove and list services at run time: load-balanced groups of backends that
+    /// clients reach at one address.
     ///
-    /// They persist until they are removed. What the configuration file names belongs to it and
-    /// is only listed here.
+    /// They persist until removed. Services defined in the configuration file are read-only here.
     #[command(subcommand)]
     Service(Services),
-    /// Hosts that know each other: begin a cluster, join one, and see who belongs to it.
+    /// Create, join and manage a cluster of hosts.
     ///
-    /// Every host of a cluster has all others for peers, with what their certificates are known by: encrypted
-    /// networks agree on their keys by themselves.
+    /// Cluster members become peers automatically and exchange certificate fingerprints, so
+    /// encrypted networks need no manual keys.
     #[command(subcommand)]
     Cluster(Cluster),
-    /// Serve Docker Engine as a network driver: `docker network create -d heddle web`.
+    /// Run the network driver for Docker Engine: `docker network create -d heddle web`.
     ///
-    /// What the engine asks for becomes networks, endpoints and services of the heddle that runs on this host. It has to
-    /// run before the engine does, which does not wait for it.
+    /// Translates the engine's requests into networks, endpoints and services of the local daemon.
+    /// Start it before Docker Engine, which does not wait for it.
     DockerPlugin {
-        /// Where the engine looks for it; the file's name is the driver's.
+        /// Plug-in socket that the engine connects to. The file name is the driver name.
         #[arg(long, value_name = "PATH", default_value = "/run/docker/plugins/heddle.sock")]
         socket: PathBuf,
-        /// The directory in which it keeps which networks there are.
+        /// Directory in which the driver stores its networks.
         #[arg(long, value_name = "PATH", default_value = "/var/lib/heddle")]
         state: PathBuf,
-        /// Serve an engine in swarm mode, as the plugin that `--managed` writes does.
+        /// Serve an engine in swarm mode, as the managed plug-in (`--managed`) does.
         #[arg(long)]
         swarm: bool,
-        /// Write a plugin for swarm mode, which `docker plugin create` takes, into this directory, and end.
+        /// Write a managed plug-in for swarm mode to this directory, for `docker plugin create`,
+        /// and exit.
         #[arg(long, value_name = "DIRECTORY", conflicts_with_all = ["socket", "swarm"])]
         managed: Option<PathBuf>,
     },
-    /// Put containers on networks for runtimes that speak CNI, such as containerd.
+    /// Run as a CNI plug-in, for runtimes such as containerd.
     ///
-    /// They run heddle themselves, by a link in the directory of their plug-ins, and say in variables and on standard
-    /// input what is to be done.
+    /// The runtime invokes heddle through a link in its plug-in directory and passes the request in
+    /// environment variables and on standard input.
     Cni,
-    /// Put Podman's containers on networks: `podman network create -d heddle web`.
+    /// Run as a netavark plug-in for Podman: `podman network create -d heddle web`.
     ///
-    /// netavark runs heddle itself, by a link in the directory of its plug-ins.
+    /// netavark invokes heddle through a link in its plug-in directory.
     #[command(subcommand)]
     Netavark(Netavark),
-    /// Measure heddle.
+    /// Run benchmarks and generate traffic.
     #[command(subcommand)]
     Perf(super::perf::Perf),
     #[command(flatten)]
@@ -195,17 +196,17 @@ pub(super) enum Command {
 
 #[derive(Debug, Args)]
 pub(super) struct Lab {
-    /// What is built and tried: bridge, networks on one host; ports, every kind of port beside
-    /// what it competes with; overlay, a network of two hosts beside the kernel's VXLAN; secure, an encrypted one; or
-    /// services, backends on three hosts that drain, die, and go with their host.
+    /// The scenario: bridge (networks on one host), ports (each port type compared with its
+    /// alternative), overlay (a two-host network compared with kernel VXLAN), secure (an encrypted
+    /// overlay) or services (backends on three hosts: draining, backend failure and host failure).
     #[arg(default_value = "bridge")]
     pub(super) scenario: Scenario,
-    /// Leave the veth between two hosts its offloads. Otherwise they are turned off, as on a wire,
-    /// which cuts and sums what a veth hands on as it is. Between heddle and the kernel's VXLAN
-    /// there always is a wire.
+    /// Keep offloads enabled on the veth between two hosts. By default they are disabled, so that
+    /// packets are segmented and checksummed as on a physical link. They are always disabled
+    /// between heddle and kernel VXLAN.
     #[arg(long)]
     pub(super) plain_underlay: bool,
-    /// Leave everything as it is at the end, until Ctrl-C, to look around in it.
+    /// Keep the topology for inspection after the run, until Ctrl-C.
     #[arg(long)]
     pub(super) keep: bool,
     /// Print the report as JSON.
@@ -215,28 +216,27 @@ pub(super) struct Lab {
 
 #[derive(Debug, Args)]
 pub(super) struct Replay {
-    /// The configuration, whose ports the captures are for.
+    /// The configuration file that defines the ports.
     #[arg(long, value_name = "FILE", default_value = CONFIG)]
     pub(super) config: PathBuf,
-    /// A port and the capture (pcap or pcapng) of what comes in by it; may be given several
-    /// times. Frames of equal time are taken in the order of these arguments.
+    /// A port and the capture (pcap or pcapng) to feed into it; repeatable. Frames with equal
+    /// timestamps are processed in argument order.
     #[arg(long = "in", value_name = "PORT=FILE", required = true)]
     pub(super) input: Vec<Input>,
-    /// The directory that PORT.pcap is written to for each port.
+    /// Output directory, which gets one PORT.pcap per port.
     #[arg(long, value_name = "DIR")]
     pub(super) out: PathBuf,
-    /// Print one line of JSON per frame that comes in: time, port, index, verdict, reason, and
-    /// where its copies went.
+    /// Print one line of JSON per input frame: time, port, index, verdict, reason and egress ports.
     #[arg(long)]
     pub(super) json: bool,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Trace {
-    /// Conditions that must all hold: port NAME, mac MAC, host ADDRESS, l4 port NUMBER, arp, ip,
-    /// ip6, tcp, udp, icmp, icmp6. Every packet by default.
+    /// Conditions that must all match: port NAME, mac MAC, host ADDRESS, l4 port NUMBER, arp, ip,
+    /// ip6, tcp, udp, icmp, icmp6. Default: all packets.
     pub(super) filter: Vec<String>,
-    /// End after so many packets, rather than at Ctrl-C.
+    /// Exit after N packets instead of at Ctrl-C.
     #[arg(long, value_name = "N")]
     pub(super) count: Option<u64>,
     /// Print one line of JSON per packet.
@@ -246,41 +246,42 @@ pub(super) struct Trace {
 
 #[derive(Debug, Args)]
 pub(super) struct Top {
-    /// What is seen first.
+    /// The initial view.
     #[arg(default_value = "ports")]
     pub(super) view: super::top::View,
-    /// How often it is looked at.
+    /// The refresh interval.
     #[arg(long, value_name = "INTERVAL", default_value = "1s")]
     pub(super) interval: Interval,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Explain {
-    /// What is above IP.
+    /// The protocol above IP.
     #[arg(required_unless_present = "capture")]
     pub(super) protocol: Option<Protocol>,
-    /// Who sends: 10.0.9.65:40000, [fd00:9::65]:40000, or web-1; its port is 40000 unless it is given.
+    /// The source: 10.0.9.65:40000, [fd00:9::65]:40000 or web-1. The default source port is 40000.
     #[arg(required_unless_present = "capture")]
     pub(super) source: Option<End>,
-    /// To whom: 10.0.9.66:80, or web-2:80.
+    /// The destination: 10.0.9.66:80 or web-2:80.
     #[arg(required_unless_present = "capture")]
     pub(super) destination: Option<End>,
-    /// The name of the port, uplink, underlay or peer by which it comes, where that is not where its sender is.
+    /// The ingress port, uplink, underlay or peer. Default: derived from the source.
     #[arg(long, value_name = "PORT")]
     pub(super) from: Option<String>,
-    /// Bytes behind the last header.
+    /// Payload length in bytes.
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     pub(super) payload: u16,
-    /// The VLAN that the sender tags it with.
+    /// The VLAN ID with which the sender tags the frame.
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..4095))]
     pub(super) vlan: Option<u16>,
-    /// Explain a frame of this capture (pcap or pcapng) instead.
+    /// Explain a frame from this capture (pcap or pcapng) instead.
     #[arg(long = "in", value_name = "FILE", conflicts_with_all = ["protocol", "payload", "vlan"])]
     pub(super) capture: Option<PathBuf>,
-    /// Which one, counted from 1 as Wireshark does.
+    /// The frame number, counted from 1 as in Wireshark.
     #[arg(long, value_name = "N", default_value_t = 1, requires = "capture")]
     pub(super) frame: u64,
-    /// Ask about a heddle that has just started with this configuration, instead of the running one.
+    /// Simulate a freshly started daemon with this configuration instead of querying the running
+    /// one.
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
     /// Print the explanation as JSON.
@@ -290,25 +291,25 @@ pub(super) struct Explain {
 
 #[derive(Debug, Args)]
 pub(super) struct Capture {
-    /// The name of an endpoint's port, a parent device, the underlay's device or a peer, or all.
+    /// An endpoint's port, a parent device, the underlay device, a peer, or all.
     pub(super) port: String,
-    /// Conditions that must all hold, as of `heddle trace`: port NAME, by which the frame came in,
-    /// mac MAC, host ADDRESS, l4 port NUMBER, arp, ip, ip6, tcp, udp, icmp, icmp6.
+    /// Conditions that must all match, as for `heddle trace`: port NAME (the ingress port), mac
+    /// MAC, host ADDRESS, l4 port NUMBER, arp, ip, ip6, tcp, udp, icmp, icmp6.
     pub(super) filter: Vec<String>,
     /// Write pcapng to this file, or to standard output if it is `-`.
     #[arg(short, long, value_name = "FILE")]
     pub(super) write: Option<PathBuf>,
-    /// End after so many frames, rather than at Ctrl-C.
+    /// Exit after N frames instead of at Ctrl-C.
     #[arg(long, value_name = "N")]
     pub(super) count: Option<u64>,
-    /// Keep so many bytes of each frame at most; whole frames by default.
+    /// Capture at most this many bytes per frame. Default: whole frames.
     #[arg(long, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) snaplen: Option<u32>,
-    /// Write the keys of encrypted networks to this new file, as Wireshark reads them. For root alone: whoever
-    /// has the file decrypts what hosts send each other until keys are renewed.
+    /// Write the ESP keys of encrypted networks to this new file, in Wireshark's format. Requires
+    /// root. Anyone with the file can decrypt traffic between the hosts until the next rekeying.
     #[arg(long, value_name = "FILE")]
     pub(super) keys: Option<PathBuf>,
-    /// How much may wait on its way from each worker, such as 64MiB; 8MiB by default.
+    /// Capture buffer size per worker, such as 64MiB. Default: 8MiB.
     #[arg(long, value_name = "SIZE")]
     pub(super) buffer: Option<Size>,
 }
@@ -317,53 +318,53 @@ pub(super) struct Capture {
 pub(super) struct Show {
     /// What to show.
     pub(super) topic: TopicName,
-    /// Print the API's body, whose keys are stable; with --watch, one line each time.
+    /// Print the API response, whose keys are stable; with --watch, one line per refresh.
     #[arg(long)]
     pub(super) json: bool,
-    /// Show it again and again until Ctrl-C, with rates beside what is counted: every second, or as often as is said,
-    /// such as --watch=5s.
+    /// Refresh until Ctrl-C and show a rate next to each counter. The interval is 1s unless given,
+    /// as in --watch=5s.
     #[arg(long, value_name = "INTERVAL", num_args = 0..=1, require_equals = true, default_missing_value = "1s")]
     pub(super) watch: Option<Interval>,
-    /// Rows of `fdb`, `neighbors` or `groups` to show at most; 10000 by default.
+    /// Maximum number of rows for `fdb`, `neighbors` or `groups`. Default: 10000.
     #[arg(long, value_name = "N")]
     pub(super) limit: Option<usize>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum TopicName {
-    /// Every endpoint's port: device, addresses, state, packets and drops.
+    /// Ports: device, addresses, state, packets and drops.
     Ports,
-    /// Every network: subnets, gateways and where it comes from.
+    /// Networks: subnets, gateways and origin.
     Networks,
-    /// Which station is behind which port, configured or learned.
+    /// The forwarding database: configured and learned MAC addresses, and their ports.
     Fdb,
-    /// Who has which address in overlay networks, here and on peers.
+    /// IP-to-MAC bindings in overlay networks, local and on peers.
     Neighbors,
-    /// Who gets which multicast group, and why.
+    /// Multicast group memberships by port.
     Groups,
-    /// Access rules, and how often each was the one that counted.
+    /// Access rules and their hit counts.
     Rules,
     /// Other hosts: addresses, networks, MTU, packets and drops.
     Peers,
-    /// Security associations with other hosts, and what they have protected.
+    /// Security associations (SAs) with peers, and their counters.
     Sas,
-    /// How others know this host (its fingerprint), and the keys that it has agreed on with them.
+    /// This host's certificate fingerprint and the state of key negotiation with each peer.
     Keys,
-    /// The hosts of this one's cluster, and which of them decide.
+    /// Cluster members, their roles and their liveness.
     Cluster,
-    /// What listens at virtual IP addresses, and who answers
+    /// Services: virtual IP addresses, ports and backends.
     Services,
-    /// Who has connections to services
+    /// Tracked connections (conntrack).
     Connections,
-    /// MAC addresses that were seen in two places, where each belongs, and what became of it.
+    /// MAC addresses seen on more than one port, and the action taken.
     Duplicates,
-    /// The names of all networks, and what happened to questions for them.
+    /// DNS names of all networks, and query counters.
     Dns,
-    /// Why frames went no further, how often, and where.
+    /// Dropped frames by reason and port.
     Drops,
-    /// Everything that is counted.
+    /// All counters.
     Counters,
-    /// How the workers' time goes.
+    /// Load of the worker threads.
     Workers,
 }
 
@@ -393,152 +394,156 @@ impl From<TopicName> for Topic {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Object<K: Args> {
-    /// Make one, and print it with all its defaults.
+    /// Create an object and print it with its defaults filled in.
     #[command(visible_alias = "add")]
     Create {
-        /// Its name, which stays.
+        /// The object's name, which cannot be changed later.
         name: String,
         #[command(flatten)]
         keys: K,
     },
-    /// Change the keys that are given, and print the result.
+    /// Change the given keys and print the result.
     Update {
-        /// Whose keys.
+        /// The object's name.
         name: String,
-        /// A key of the configuration that gets its default again, such as `mtu`.
+        /// Reset a configuration key, such as `mtu`, to its default.
         #[arg(long, value_name = "KEY")]
         unset: Vec<String>,
         #[command(flatten)]
         keys: K,
     },
-    /// Remove some that were made at run time.
+    /// Remove objects that were created at run time.
     #[command(visible_alias = "remove")]
     Rm {
-        /// Which.
+        /// The objects' names.
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// List all, with where they come from.
+    /// List all objects and their origin.
     Ls {
         /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Print everything about one as JSON.
+    /// Print an object as JSON.
     Inspect {
-        /// Which.
+        /// The object's name.
         name: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub(super) struct NetworkKeys {
-    /// What carries its frames: bridge, which is the default, vlan, or overlay.
+    /// The network driver: bridge (default), vlan or overlay.
     #[arg(long)]
     pub(super) driver: Option<String>,
-    /// The device that it is plugged into: a bridge takes its untagged frames, a vlan its VLANs.
+    /// The parent device. A bridge network uses its untagged frames, a vlan network its VLANs.
     #[arg(long, value_name = "DEVICE")]
     pub(super) parent: Option<String>,
-    /// How the parent is driven: auto, which is the default, af_xdp or af_packet.
+    /// I/O backend for the parent: auto (default), af_xdp or af_packet.
     #[arg(long)]
     pub(super) io: Option<String>,
-    /// The VLAN of the parent that it is; endpoints get it untagged.
+    /// The network's VLAN on the parent; untagged at the endpoints.
     #[arg(long, value_name = "ID")]
     pub(super) vlan: Option<u32>,
-    /// A VLAN of the parent that endpoints get tagged; may be given several times.
+    /// A VLAN on the parent that stays tagged at the endpoints; repeatable.
     #[arg(long, value_name = "ID")]
     pub(super) trunk: Vec<u32>,
-    /// The VLAN that is untagged on the parent and at endpoints of the trunk.
+    /// The trunk's native VLAN: untagged on the parent and at the endpoints.
     #[arg(long, value_name = "ID")]
     pub(super) native: Option<u32>,
-    /// The number of an overlay between hosts, 1 to 16777215; one from 4096 on is allocated by default.
+    /// The overlay's VXLAN network identifier, 1 to 16777215. Default: allocated from 4096 upwards.
     #[arg(long, value_name = "NUMBER")]
     pub(super) vni: Option<u32>,
-    /// What becomes of requests for unknown addresses of an overlay: flood, which is the default, or
-    /// drop.
+    /// Action for ARP and ND requests for unknown addresses in an overlay: flood (default) or drop.
     #[arg(long, value_name = "WORD")]
     pub(super) unknown_neighbor: Option<String>,
-    /// Whether everything of an overlay that leaves the host is sealed; false by default.
+    /// Encrypt all of the overlay's traffic between hosts. Default: false.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) encrypted: Option<bool>,
-    /// A subnet such as 10.0.9.0/24 or fd00:9::/64; may be given several times. In a cluster, an overlay without any gets
-    /// one of its pools.
+    /// A subnet such as 10.0.9.0/24 or fd00:9::/64; repeatable. In a cluster, an overlay without a
+    /// subnet gets one from the cluster's pools.
     #[arg(long, value_name = "PREFIX")]
     pub(super) subnet: Vec<String>,
-    /// heddle's own address in the IPv4 subnets; the first address by default, with a parent none.
+    /// heddle's gateway address in each IPv4 subnet. Default: the first address, or none if the
+    /// network has a parent.
     #[arg(long, value_name = "ADDRESS")]
     pub(super) gateway: Vec<String>,
-    /// The same in the IPv6 subnets.
+    /// heddle's gateway address in each IPv6 subnet, with the same default.
     #[arg(long, value_name = "ADDRESS")]
     pub(super) gateway6: Vec<String>,
-    /// Where automatic addresses come from; the whole subnet by default.
+    /// The range from which addresses are allocated. Default: the whole subnet.
     #[arg(long, value_name = "PREFIX")]
     pub(super) ip_range: Vec<String>,
-    /// An address that nobody is given, and what it is for; may be given several times.
+    /// A named address that is never allocated; repeatable.
     #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
     pub(super) reserved: Vec<(String, String)>,
-    /// No way out: endpoints get no default route.
+    /// No external connectivity: endpoints get no default route.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) internal: Option<bool>,
-    /// Endpoints reach the gateway, not each other.
+    /// Endpoints can reach the gateway but not each other.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) isolated: Option<bool>,
-    /// Whether endpoints may send only from their own addresses; true by default.
+    /// Allow endpoints to send only from their own addresses. Default: true.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(super) anti_spoof: Option<bool>,
-    /// The largest layer 3 packet, in bytes; 1500 by default, on an overlay what the underlay leaves.
+    /// The largest layer 3 packet, in bytes. Default: 1500; for an overlay, the underlay MTU minus
+    /// the encapsulation overhead.
     #[arg(long, value_name = "BYTES")]
     pub(super) mtu: Option<u32>,
-    /// How long a learned address that is not heard is kept; 300s by default.
+    /// Ageing time of learned MAC addresses. Default: 300s.
     #[arg(long, value_name = "DURATION")]
     pub(super) ageing: Option<String>,
-    /// Learned addresses that one port may have; 1024 by default.
+    /// Maximum number of learned MAC addresses per port. Default: 1024.
     #[arg(long, value_name = "N")]
     pub(super) mac_limit: Option<u32>,
-    /// An access rule for all of its endpoints, such as "deny any from guests"; may be given several times.
+    /// An access rule for all endpoints of the network, such as "deny any from guests"; repeatable.
     #[arg(long, value_name = "RULE")]
     pub(super) acl: Vec<String>,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct EndpointKeys {
-    /// The name of its network.
+    /// The name of the endpoint's network.
     #[arg(long)]
     pub(super) network: Option<String>,
-    /// What its device is: tap, which is the default, veth, device or memory.
+    /// The device type: tap (default), veth, device or memory.
     #[arg(long)]
     pub(super) kind: Option<String>,
-    /// How a veth or device is driven: auto, which is the default, af_xdp or af_packet.
+    /// I/O backend for a veth or device: auto (default), af_xdp or af_packet.
     #[arg(long)]
     pub(super) io: Option<String>,
-    /// The container's network namespace, by name or path; a tap or veth is moved there.
+    /// The container's network namespace, by name or path. A tap or veth is moved into it.
     #[arg(long)]
     pub(super) netns: Option<String>,
-    /// The device's name in the namespace; eth0 by default for a tap or veth.
+    /// The device name in the namespace. Default for a tap or veth: eth0.
     #[arg(long)]
     pub(super) device: Option<String>,
-    /// An address such as 10.0.9.65/24, instead of an automatic one; may be given several times.
+    /// A static address such as 10.0.9.65/24; repeatable. Default: allocated automatically.
     #[arg(long)]
     pub(super) address: Vec<String>,
-    /// Its station's address; made from its IP address by default.
+    /// The MAC address. Default: derived from the IP address.
     #[arg(long)]
     pub(super) mac: Option<String>,
-    /// A further name; may be given several times.
+    /// An additional DNS name; repeatable.
     #[arg(long, value_name = "NAME")]
     pub(super) alias: Vec<String>,
-    /// Broadcasts, multicasts and unknown unicasts that it may send, such as 1000pps.
+    /// Storm control: limit on the broadcast, multicast and unknown unicast frames that the
+    /// endpoint sends, such as 1000pps.
     #[arg(long, value_name = "RATE")]
     pub(super) storm: Option<String>,
-    /// What it may send, and get, such as 1Gbps or 100kpps; may be given once for bits and once for packets.
+    /// Rate limit for sending and receiving, such as 1Gbps or 100kpps. May be given once in bits
+    /// and once in packets.
     #[arg(long)]
     pub(super) rate: Vec<String>,
-    /// What may pass at once after a pause, such as 1MiB.
+    /// Burst size of the rate limit, such as 1MiB.
     #[arg(long, value_name = "SIZE")]
     pub(super) burst: Option<String>,
-    /// An access rule such as "deny tcp to any port 25"; may be given several times, and the first that is met counts.
+    /// An access rule such as "deny tcp to any port 25"; repeatable. The first match applies.
     #[arg(long, value_name = "RULE")]
     pub(super) acl: Vec<String>,
-    /// How what it sends is marked: ef, af41, cs1 or a number; trust, which is the default, leaves it.
+    /// DSCP to set on the endpoint's packets: ef, af41, cs1 or a number. The default, trust, leaves
+    /// it unchanged.
     #[arg(long)]
     pub(super) dscp: Option<String>,
 }

@@ -1,4 +1,5 @@
-//! `heddle capture`.
+//! `heddle capture`: reads a pcapng stream from the API and writes it out or prints a line per
+//! frame.
 
 use std::fs::File;
 use std::io::{self, ErrorKind, IsTerminal, Write};
@@ -19,17 +20,17 @@ use crate::api::query;
 use crate::api::secrets::Secrets;
 use crate::trace::Head;
 
-/// Bytes of a frame that a line needs.
+/// Snap length when printing one line per frame.
 const FOR_A_LINE: u32 = 128;
-/// Frames longer than this are no frames: a file may say anything.
+/// Upper bound on a frame's original length, which comes from untrusted input.
 const LONGEST: u32 = 1 << 18;
 
 /// Captures frames until they are enough, or Ctrl-C.
 pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
     let to_output = arguments.write.as_deref() == Some(Path::new("-"));
     if to_output && io::stdout().is_terminal() {
-        let advice = "a capture is not for a terminal: pipe it to a program, name a file with \
-                      -w, or leave -w out to see a line per frame";
+        let advice = "refusing to write pcapng to a terminal: pipe it to a program, name a file \
+                      with -w, or omit -w to print one line per frame";
         return Err(Failure::wrong(advice));
     }
     let mut sink = match &arguments.write {
@@ -61,7 +62,7 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
 /// Writes the keys that are in use now, for the file's owner alone.
 fn write_keys(client: &Client, path: &Path) -> Result<(), Failure> {
     let secrets = client.fetch("/v1/secrets")?;
-    let other = |error| Failure::failed(format!("heddle is of another version: {error}"));
+    let other = |error| Failure::failed(format!("daemon version mismatch: {error}"));
     let secrets: Secrets = serde_json::from_value(secrets).map_err(other)?;
     // Never into a file that others have open or may read.
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
@@ -85,7 +86,7 @@ fn asked(arguments: &Capture) -> String {
     asked
 }
 
-/// Where frames go.
+/// Destination of captured frames.
 enum Sink {
     Lines,
     Output,
@@ -179,7 +180,7 @@ impl Reader {
         if frame && !sink.is_for_people() {
             return Ok(());
         }
-        let other = |error| Failure::failed(format!("heddle is of another version: {error}"));
+        let other = |error| Failure::failed(format!("daemon version mismatch: {error}"));
         let Some(parser) = &mut self.parser else {
             self.parser = Some(PcapNgParser::new(block).map_err(other)?.1);
             return Ok(());
@@ -207,13 +208,13 @@ impl Reader {
         let mut lines = vec![match (self.frames, self.missed) {
             (frames, 0) => format!("{frames} frames"),
             (frames, missed) => format!(
-                "{frames} frames, and {missed} that were missed: a filter, a smaller --snaplen or \
-                 a larger --buffer lets fewer be missed"
+                "{frames} frames, {missed} missed: use a filter, a smaller --snaplen or a larger \
+                 --buffer to miss fewer"
             ),
         }];
         if !self.whole {
-            let why = "note: the end is missing, and with it what was missed: heddle ends a \
-                       capture when nothing is taken for 30 seconds";
+            let why = "note: the capture is truncated and has no count of missed frames: heddle \
+                       ends a capture that is not read for 30 seconds";
             lines.push(why.to_owned());
         }
         lines.extend(self.comments.iter().map(|comment| format!("note: {comment}")));

@@ -1,4 +1,4 @@
-//! The other end of the API.
+//! HTTP client for the daemon's API socket, used by the commands and the container plug-ins.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,22 +15,22 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::Failure;
 
-/// A heddle that runs on this host, by its socket.
+/// Asynchronous client for the local daemon's API socket.
 #[derive(Debug, Clone)]
 pub(crate) struct Heddle {
     socket: PathBuf,
 }
 
-/// The same for commands, which wait for what they ask.
+/// Blocking API client for commands.
 #[derive(Debug)]
 pub(crate) struct Client {
     heddle: Heddle,
     runtime: Runtime,
 }
 
-/// How long heddle may take for an answer; streams may pause for longer.
+/// Timeout for a response; streams may pause for longer.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// How often to look whether heddle has gone.
+/// Polling interval while waiting for the daemon to exit.
 const LOOK: Duration = Duration::from_millis(20);
 
 impl Client {
@@ -119,7 +119,7 @@ impl Client {
                 tokio::time::sleep(LOOK).await;
             }
         };
-        let late = |_| Failure::failed(format!("heddle has not stopped within {PATIENCE:?}"));
+        let late = |_| Failure::failed(format!("heddle did not stop within {PATIENCE:?}"));
         self.runtime.block_on(async { tokio::time::timeout(PATIENCE, gone).await.map_err(late) })
     }
 }
@@ -143,7 +143,7 @@ impl Heddle {
         body: Option<&Value>,
     ) -> Result<Value, Failure> {
         let exchange = async { whole(self.send(method, path, body).await?).await };
-        let late = || Failure::failed(format!("heddle has not answered within {PATIENCE:?}"));
+        let late = || Failure::failed(format!("heddle did not respond within {PATIENCE:?}"));
         tokio::time::timeout(PATIENCE, exchange).await.map_err(|_| late())?
     }
 
@@ -172,7 +172,7 @@ impl Heddle {
         if response.status().is_success() {
             return Ok(response.into_body());
         }
-        let message = format!("heddle answers {}", response.status());
+        let message = format!("heddle returned HTTP {}", response.status());
         Err(whole(response).await.err().unwrap_or_else(|| Failure::failed(message)))
     }
 
@@ -204,18 +204,18 @@ impl Heddle {
         let socket = self.socket.display();
         let advice = match error.kind() {
             std::io::ErrorKind::NotFound | std::io::ErrorKind::ConnectionRefused => {
-                "is heddle running? --api names its socket"
+                "is heddle running? Use --api to specify its socket"
             }
             std::io::ErrorKind::PermissionDenied => {
-                "it is for root and the groups heddle and heddle-view"
+                "access requires root or membership in the group heddle or heddle-view"
             }
-            _ => "--api names heddle's socket",
+            _ => "use --api to specify heddle's socket",
         };
-        Failure::failed(format!("no heddle at {socket}: {error}; {advice}"))
+        Failure::failed(format!("cannot connect to heddle at {socket}: {error}; {advice}"))
     }
 
     fn broken(&self, error: &hyper::Error) -> Failure {
-        Failure::failed(format!("{}: the conversation broke off: {error}", self.socket.display()))
+        Failure::failed(format!("{}: API connection lost: {error}", self.socket.display()))
     }
 }
 
@@ -242,7 +242,7 @@ impl Lines<'_> {
     }
 }
 
-/// What ends a command.
+/// The signals that end a command: SIGINT and SIGTERM.
 pub(super) struct Signals {
     interrupt: Signal,
     terminate: Signal,
@@ -250,7 +250,7 @@ pub(super) struct Signals {
 
 impl Signals {
     pub(super) fn listen() -> Result<Self, Failure> {
-        let failed = |error| Failure::failed(format!("listening for signals: {error}"));
+        let failed = |error| Failure::failed(format!("cannot install signal handlers: {error}"));
         let listen = |kind| signal(kind).map_err(failed);
         let interrupt = listen(SignalKind::interrupt())?;
         Ok(Self { interrupt, terminate: listen(SignalKind::terminate())? })
@@ -275,7 +275,7 @@ async fn whole(response: Response<Incoming>) -> Result<Value, Failure> {
         return Ok(json);
     }
     let said = json.get("error").and_then(Value::as_str);
-    let message = said.map_or_else(|| format!("heddle answers {status}"), str::to_owned);
+    let message = said.map_or_else(|| format!("heddle returned HTTP {status}"), str::to_owned);
     if status == 404 {
         return Err(Failure::missing(message));
     }

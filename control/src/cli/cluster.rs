@@ -1,4 +1,4 @@
-//! `heddle cluster`: hosts that are one network.
+//! `heddle cluster`: cluster administration through `/v1/cluster`.
 
 use clap::{Subcommand, ValueEnum};
 use hyper::Method;
@@ -13,71 +13,73 @@ use crate::show::{Align, Table, Topic};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
-    /// Begin a cluster, with this host as its first manager.
+    /// Create a cluster with this host as its first manager.
     Init,
-    /// Print the token by which further hosts join.
+    /// Print the join token for new hosts.
     Token {
-        /// What a host becomes that joins by it.
+        /// The role of hosts that join with this token.
         #[arg(value_enum, default_value_t = Role::Worker)]
         role: Role,
-        /// Make a new one: nobody joins by the old one any more.
+        /// Generate a new token and invalidate the old one.
         #[arg(long)]
         rotate: bool,
     },
-    /// Join the cluster that a token is for.
+    /// Join a cluster with a token.
     Join {
-        /// What `heddle cluster token` prints at a manager.
+        /// The join token, as printed by `heddle cluster token` on a manager.
         token: String,
-        /// That manager's name or address, perhaps with a port. Without it, those are asked that the configuration file
-        /// names.
+        /// A manager's name or address, with an optional port. Default: the managers listed in the
+        /// configuration file.
         manager: Option<Seed>,
     },
     /// Leave the cluster. A manager is demoted first.
     Leave {
-        /// Leave it even if no manager answers: for the others, this host stays until it is taken out.
+        /// Leave even if no manager responds. The cluster lists this host until it is removed with
+        /// `heddle cluster rm`.
         #[arg(long)]
         force: bool,
     },
-    /// Show the hosts of the cluster, and whether this one hears them.
+    /// Show the cluster's members and their liveness as seen from this host.
     Status {
         /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Have a host decide with the other managers.
+    /// Promote a worker to manager (a Raft voter).
     Promote {
         /// The host's name.
         host: String,
     },
-    /// Have a host no longer decide.
+    /// Demote a manager to worker.
     Demote {
         /// The host's name.
         host: String,
     },
-    /// Show how much is taken of what the cluster hands out: subnets, and addresses of its networks.
+    /// Show the usage of the cluster's subnet pools and of its networks' addresses.
     Pools {
-        /// Have new networks get subnets from here, instead of all pools that there are: a prefix, and the length of theirs, as in
-        /// 10.0.0.0/8=24. May be given several times.
+        /// Replace the pools from which new networks get subnets. Each is a prefix and a subnet
+        /// length, as in 10.0.0.0/8=24; repeatable.
         #[arg(long, value_name = "PREFIX=LENGTH", value_parser = pool)]
         set: Vec<Pool>,
         /// Print JSON.
         #[arg(long)]
         json: bool,
     },
-    /// Take a host out that is gone for good, with all that it had.
+    /// Remove a host that is permanently gone, and release its resources.
     Rm {
         /// The host's name.
         host: String,
     },
-    /// Have other keys for what hosts tell each other by UDP, before it is time. An hour later, nobody hears the old ones.
+    /// Rotate the gossip encryption keys ahead of schedule. The old keys are rejected after one
+    /// hour.
     RotateKeys,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum Role {
-    /// It carries traffic.
+    /// Forwards traffic.
     Worker,
-    /// It also decides, with the other managers.
+    /// Forwards traffic and votes on changes to the cluster's state.
     Manager,
 }
 
@@ -128,8 +130,8 @@ pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
 /// How much is taken of what.
 fn usage(body: &Value) -> Table {
     let mut table = Table::new(
-        &[("what", Align::Left), ("taken", Align::Right), ("of", Align::Right)],
-        "the cluster hands nothing out",
+        &[("pool", Align::Left), ("used", Align::Right), ("total", Align::Right)],
+        "the cluster has no pools",
     );
     for usage in body["usage"].as_array().into_iter().flatten() {
         let what = usage["of"].as_str().unwrap_or_default().to_owned();
@@ -140,10 +142,11 @@ fn usage(body: &Value) -> Table {
 
 fn pool(text: &str) -> Result<Pool, String> {
     let (base, length) = text.split_once('=').ok_or("expected PREFIX=LENGTH")?;
-    let base = base.parse().map_err(|_| format!("{base:?} is no prefix such as 10.0.0.0/8"))?;
-    let length = length.parse().map_err(|_| format!("{length:?} is no length such as 24"))?;
+    let base = base.parse().map_err(|_| format!("{base:?} is not a prefix such as 10.0.0.0/8"))?;
+    let length =
+        length.parse().map_err(|_| format!("{length:?} is not a prefix length such as 24"))?;
     let pool = Pool { base, length };
     pool.is_good()
         .then_some(pool)
-        .ok_or_else(|| format!("there are no subnets /{length} in {base}"))
+        .ok_or_else(|| format!("{base} cannot be divided into /{length} subnets"))
 }

@@ -1,4 +1,4 @@
-//! What heddle says of itself to other programs: schemas, completions and manual pages.
+//! `heddle schema`, `completions` and `man`: generated descriptions of heddle's interfaces.
 
 use std::path::{Path, PathBuf};
 
@@ -13,28 +13,29 @@ use crate::{api, config};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Contract {
-    /// Print a schema for other programs.
+    /// Print the schema of the configuration file or of the API.
     Schema {
-        /// What it describes.
+        /// The schema to print.
         of: Described,
     },
-    /// Print what completes heddle's commands in a shell.
+    /// Print a shell completion script.
     ///
-    /// For bash, it belongs into /usr/share/bash-completion/completions/heddle.
+    /// For bash, install it as /usr/share/bash-completion/completions/heddle.
     Completions {
-        /// Whose format.
+        /// The shell.
         shell: Shell,
     },
-    /// Write the manual pages into a directory: one for each command, and heddle.toml(5).
+    /// Write the man pages to a directory: one per command, and heddle.toml(5).
     Man {
-        /// The directory, which is made if it is not there.
+        /// The output directory; created if missing.
         directory: PathBuf,
     },
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(super) enum Described {
-    /// The configuration file, as a JSON schema. With `#:schema PATH` in the file's first line, editors check it.
+    /// The configuration file, as a JSON Schema. Editors validate a file whose first line is
+    /// `#:schema PATH`.
     Config,
     /// The API, as an OpenAPI document.
     Api,

@@ -1,4 +1,5 @@
-//! `heddle reload`, `heddle stop` and `heddle upgrade`.
+//! `heddle reload`, `heddle stop` and `heddle upgrade`: API requests that control the daemon
+//! process.
 
 use std::path::{PathBuf, absolute};
 
@@ -18,7 +19,7 @@ pub(super) fn reload(client: &Client, json: bool) -> Result<(), Failure> {
         return print(pretty(&body)?);
     }
     let reloaded: Reloaded = serde_json::from_value(body)
-        .map_err(|error| Failure::failed(format!("heddle is of another version: {error}")))?;
+        .map_err(|error| Failure::failed(format!("daemon version mismatch: {error}")))?;
     print(text(&reloaded))
 }
 
@@ -38,14 +39,15 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
         return print(pretty(&body)?);
     }
     let report: Report = serde_json::from_value(body)
-        .map_err(|error| Failure::failed(format!("heddle is of another version: {error}")))?;
+        .map_err(|error| Failure::failed(format!("daemon version mismatch: {error}")))?;
     print(outcome(&report))
 }
 
 fn outcome(report: &Report) -> String {
     let Report { version, pid, pause_us, took_ms, anew } = report;
     let first = format!(
-        "heddle {version} has taken over as process {pid}, after {took_ms} ms: packets have waited for {pause_us} µs"
+        "heddle {version} has taken over as process {pid} after {took_ms} ms; forwarding \
+         paused for {pause_us} µs"
     );
     let anew = anew.iter().map(|sentence| format!("note: {sentence}"));
     [first].into_iter().chain(anew).collect::<Vec<_>>().join("\n")
@@ -56,7 +58,7 @@ fn text(reloaded: &Reloaded) -> String {
     let mut lines = vec![format!("reloaded: {added} added, {changed} changed, {removed} removed")];
     lines.extend(left_out.iter().chain(waiting).map(|sentence| format!("note: {sentence}")));
     let restart = needs_restart.iter();
-    lines.extend(restart.map(|key| format!("note: `{key}` counts from the next start of heddle")));
+    lines.extend(restart.map(|key| format!("note: `{key}` takes effect after a restart")));
     lines.join("\n")
 }
 
@@ -73,7 +75,7 @@ mod tests {
             ..Reloaded::default()
         };
         let expected = "reloaded: 2 added, 0 changed, 1 removed\n\
-                        note: `host.memory` counts from the next start of heddle";
+                        note: `host.memory` takes effect after a restart";
         assert_eq!(text(&reloaded), expected);
     }
 }

@@ -1,4 +1,5 @@
-//! `heddle explain`.
+//! `heddle explain`: builds the request, then runs it in the daemon or against a configuration
+//! file.
 
 use std::fs::File;
 use std::path::Path;
@@ -29,7 +30,7 @@ pub(super) fn run(
 
 fn ask(client: &Client, question: &Question) -> Result<Explanation, Failure> {
     let answer = client.call(Method::POST, "/v1/explain", Some(&json!(question)))?;
-    let other = |error| Failure::failed(format!("heddle is of another version: {error}"));
+    let other = |error| Failure::failed(format!("daemon version mismatch: {error}"));
     serde_json::from_value(answer).map_err(other)
 }
 
@@ -60,7 +61,7 @@ fn read(path: &Path, number: u64) -> Result<String, Failure> {
             return Ok(record.bytes.iter().map(|byte| format!("{byte:02x}")).collect());
         }
     }
-    Err(failed(&format!("it has {count} frames, and no number {number}")))
+    Err(failed(&format!("no frame {number}: the capture has {count} frames")))
 }
 
 impl From<Error> for Failure {

@@ -1,4 +1,4 @@
-//! How a command fails: a message for people and an exit code for programs.
+//! The error type of commands: a message for the user and an exit code.
 
 use std::fmt;
 use std::io::IsTerminal;
@@ -17,11 +17,11 @@ pub struct Failure {
     is_missing: bool,
 }
 
-/// It worked.
+/// Exit code for success.
 const DONE: u8 = 0;
-/// It was tried, and did not work.
+/// Exit code for a failed operation.
 const FAILED: u8 = 1;
-/// The command line or the configuration is wrong.
+/// Exit code for a usage or configuration error.
 const WRONG: u8 = 2;
 
 impl Failure {

@@ -1,4 +1,4 @@
-//! `heddle perf gen`: sends frames, and says what became of them.
+//! `heddle perf gen`: options of the traffic generator, which `heddle perf search` shares.
 
 use std::fmt;
 use std::fs::File;
@@ -35,129 +35,130 @@ pub(super) struct Generate {
     ways: Ways,
     #[command(flatten)]
     stream: StreamKeys,
-    /// How fast, in frames or in bits of frames: 100kpps, 1Gbps; as fast as it goes by default.
+    /// The rate, in frames or frame bits: 100kpps, 1Gbps. Default: as fast as possible.
     #[arg(long, value_name = "RATE")]
     rate: Option<Speed>,
-    /// Frames that leave together; bursts follow each other at equal distances.
+    /// Frames per burst. Bursts are evenly spaced.
     #[arg(long, value_name = "N", default_value_t = 1)]
     burst: u64,
-    /// How long; 10s by default.
+    /// The duration. Default: 10s.
     #[arg(long, value_name = "DURATION")]
     time: Option<Interval>,
-    /// How many frames, instead of how long.
+    /// Send this many frames instead of sending for a duration.
     #[arg(long, value_name = "N", conflicts_with = "time")]
     count: Option<u64>,
-    /// Send the frames of this capture (pcap or pcapng) at their own times, or at --rate.
+    /// Send the frames of this capture (pcap or pcapng) with their original timing, or at --rate.
     #[arg(long, value_name = "FILE")]
     replay: Option<PathBuf>,
-    /// How much faster the capture's own times pass.
+    /// Speed-up factor for the capture's timing.
     #[arg(long, value_name = "FACTOR", default_value_t = 1.0, requires = "replay")]
     speed: f64,
     #[command(flatten)]
     output: Output,
 }
 
-/// By what frames leave and arrive.
+/// The generator's engine, devices and core.
 #[derive(Debug, Args)]
 pub(super) struct Ways {
-    /// Who sends them.
+    /// The transmit engine.
     #[arg(long, value_enum, default_value_t = EngineName::AfXdp)]
     engine: EngineName,
-    /// The device to send by.
+    /// The transmit device.
     #[arg(long, value_name = "DEVICE", required_if_eq_any = [("engine", "af-xdp"), ("engine", "af-packet"), ("engine", "kernel")])]
     to: Option<String>,
-    /// Its namespace, by name or path.
+    /// The transmit device's network namespace, by name or path.
     #[arg(long, value_name = "NETNS")]
     to_netns: Option<PathBuf>,
-    /// The device at which frames arrive, to be judged. Everything that arrives there is taken, so nothing else can
-    /// use it meanwhile.
+    /// The receive device, on which frames are checked. The generator consumes all of its traffic
+    /// during the run.
     #[arg(long, value_name = "DEVICE")]
     from: Option<String>,
-    /// Its namespace, by name or path.
+    /// The receive device's network namespace, by name or path.
     #[arg(long, value_name = "NETNS")]
     from_netns: Option<PathBuf>,
-    /// The core that the generator is pinned to; the last one by default.
+    /// The core to pin the generator to. Default: the last core.
     #[arg(long, value_name = "CORE")]
     core: Option<usize>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum EngineName {
-    /// heddle, by AF_XDP.
+    /// heddle's generator, over AF_XDP.
     AfXdp,
-    /// heddle, by a packet socket: bursts of UDP go as super-packets, which the kernel cuts.
+    /// heddle's generator, over a packet socket. UDP bursts are sent as GSO packets, which the
+    /// kernel segments.
     AfPacket,
-    /// heddle, into a worker of its own by in-memory ports: no device is needed.
+    /// heddle's generator, into a private worker over in-memory ports. Needs no device.
     Memory,
     /// The kernel's pktgen.
     Kernel,
 }
 
-/// What frames are like.
+/// Contents of the generated frames.
 #[derive(Debug, Args)]
 pub(super) struct StreamKeys {
-    /// Bytes of a frame, without FCS and without a tunnel's headers: one size, several with their weights such as
-    /// 60:7,590:4,1514:1, or imix, which is the same.
+    /// Frame size in bytes, excluding FCS and tunnel headers: one size, weighted sizes such as
+    /// 60:7,590:4,1514:1, or imix for that same mix.
     #[arg(long, value_name = "SIZES", default_value = "64")]
     size: Sizes,
-    /// What they speak.
+    /// The protocol above IP.
     #[arg(long, value_enum, default_value_t = Protocol::Udp)]
     protocol: Protocol,
-    /// The first address that frames are from.
+    /// The first source address.
     #[arg(long, value_name = "ADDRESS", default_value = "198.18.0.1")]
     source: IpAddr,
-    /// The first address that they are for.
+    /// The first destination address.
     #[arg(long, value_name = "ADDRESS", default_value = "198.19.0.1")]
     destination: IpAddr,
-    /// The first source's MAC address; that of the sending device by default.
+    /// The first source's MAC address. Default: that of the transmit device.
     #[arg(long, value_name = "MAC")]
     source_mac: Option<MacAddr>,
-    /// The first destination's MAC address; that of the receiving device by default.
+    /// The first destination's MAC address. Default: that of the receive device.
     #[arg(long, value_name = "MAC")]
     destination_mac: Option<MacAddr>,
-    /// How many sources there are, at consecutive addresses.
+    /// Number of sources, at consecutive addresses.
     #[arg(long, value_name = "N", default_value_t = 1)]
     sources: u32,
-    /// How many destinations there are, at consecutive addresses.
+    /// Number of destinations, at consecutive addresses.
     #[arg(long, value_name = "N", default_value_t = 1)]
     destinations: u32,
-    /// All stations of a side have the first one's MAC address, as behind a router.
+    /// Use one MAC address for all sources and one for all destinations, as behind a router.
     #[arg(long)]
     routed: bool,
-    /// The port that frames are for.
+    /// The destination port.
     #[arg(long, value_name = "PORT", default_value_t = 9)]
     port: u16,
-    /// How many flows there are: they differ in stations and in source ports.
+    /// Number of flows. Flows differ in addresses and source ports.
     #[arg(long, value_name = "N", default_value_t = 1)]
     flows: u32,
-    /// Which flow is next: round-robin, uniform, or zipf, with its exponent as in zipf:1.2.
+    /// Flow selection: round-robin, uniform, or zipf with an optional exponent, as in zipf:1.2.
     #[arg(long, value_name = "ORDER", default_value = "round-robin")]
     order: Sequence,
-    /// Frames of a TCP connection, from SYN to FIN; then its flow opens another one.
+    /// Frames per TCP connection, from SYN to FIN. The flow then opens a new connection.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..))]
     connection: Option<u32>,
-    /// A VLAN tag of the frames; of several, the first one given is the outermost.
+    /// A VLAN tag; repeatable, outermost first.
     #[arg(long, value_name = "ID", value_parser = vid)]
     vlan: Vec<Vid>,
-    /// Put the frames into VXLAN, as this network's.
+    /// Encapsulate the frames in VXLAN with this VNI.
     #[arg(long, value_name = "VNI", value_parser = vni, requires_all = ["outer_source", "outer_destination"])]
     vxlan: Option<Vni>,
-    /// The address that the tunnel is from.
+    /// The tunnel's source address.
     #[arg(long, value_name = "ADDRESS")]
     outer_source: Option<IpAddr>,
-    /// The address that the tunnel leads to.
+    /// The tunnel's destination address.
     #[arg(long, value_name = "ADDRESS")]
     outer_destination: Option<IpAddr>,
-    /// The MAC address that the outer frame is for; that of the receiving device by default.
+    /// The outer destination MAC address. Default: that of the receive device.
     #[arg(long, value_name = "MAC")]
     outer_destination_mac: Option<MacAddr>,
-    /// The UDP port that the tunnel leads to.
+    /// The tunnel's UDP destination port.
     #[arg(long, value_name = "PORT", default_value_t = 4789)]
     outer_port: u16,
     /// A VLAN tag of the outer frame.
     #[arg(long, value_name = "ID", value_parser = vid)]
     outer_vlan: Vec<Vid>,
-    /// What all choices follow from.
+    /// Seed for all random choices.
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     seed: u64,
 }
@@ -168,11 +169,11 @@ enum Protocol {
     Udp,
     /// TCP: one side of connections.
     Tcp,
-    /// Echo requests of ICMP or ICMPv6.
+    /// ICMP or ICMPv6 echo requests.
     Echo,
 }
 
-/// How long frames are sent, if nothing is said.
+/// Default for `--time`.
 const TIME: Duration = Duration::from_secs(10);
 
 /// What tells this process's frames from those of others: as good as random, and never zero.
@@ -222,7 +223,7 @@ fn by_kernel(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
     let sent =
         netns.run(|| pktgen::run(pktgen::ROOT.as_ref(), (device, core), &shape, rate, amount));
     let sent = sent.map_err(failed)?.map_err(failed)?;
-    print(format!("{} frames sent, {} refused by the device", sent.frames, sent.errors))
+    print(format!("{} frames sent, {} rejected by the device", sent.frames, sent.errors))
 }
 
 impl Ways {
@@ -311,7 +312,7 @@ impl StreamKeys {
         };
         let mac = |given: Option<MacAddr>, known: Option<MacAddr>| {
             given.or(known).ok_or_else(|| {
-                Failure::wrong("whom the frames are for: --destination-mac, or --from")
+                Failure::wrong("destination MAC unknown: use --destination-mac or --from")
             })
         };
         let station = |mac, address, count| Stations { mac, address, count, routed: self.routed };
@@ -344,7 +345,7 @@ impl StreamKeys {
         };
         let to = self.outer_destination_mac.or(to);
         let to = to.ok_or_else(|| {
-            Failure::wrong("where the tunnel leads: --outer-destination-mac, or --from")
+            Failure::wrong("outer destination MAC unknown: use --outer-destination-mac or --from")
         })?;
         Ok(Some(Tunnel {
             vni,
@@ -356,7 +357,7 @@ impl StreamKeys {
     }
 }
 
-/// Locally administered addresses of stations that no device stands for.
+/// Locally administered MAC addresses for a source and a destination that have no device.
 const STATIONS: [MacAddr; 2] = [MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 1, 0, 1])];
 
 fn tags(vlans: &[Vid]) -> Vec<Tag> {

@@ -1,4 +1,4 @@
-//! `heddle peer` and `heddle remote`: other hosts and what they have, at run time.
+//! `heddle peer` and `heddle remote`: flags for other hosts and their endpoints.
 
 use std::net::IpAddr;
 
@@ -15,40 +15,40 @@ use crate::show::Topic;
 pub(super) enum Remotes {
     #[command(flatten)]
     Object(Object<RemoteKeys>),
-    /// Move one to another peer, and print the result.
+    /// Move a remote to another peer and print the result.
     Move {
-        /// Which.
+        /// The remote's name.
         name: String,
-        /// The name of the peer that it is on from now on.
+        /// The name of the new peer.
         peer: String,
     },
 }
 
 #[derive(Debug, Args)]
 pub(super) struct PeerKeys {
-    /// Its address on the underlay.
+    /// The peer's underlay address.
     #[arg(long)]
     pub(super) address: Option<IpAddr>,
-    /// What its certificate is known by, such as sha256: and 64 digits in hex.
+    /// The peer's certificate fingerprint: sha256: followed by 64 hex digits.
     #[arg(long)]
     pub(super) fingerprint: Option<String>,
 }
 
 #[derive(Debug, Default, Args)]
 pub(super) struct RemoteKeys {
-    /// The name of its network, an overlay.
+    /// The name of the remote's overlay network.
     #[arg(long)]
     pub(super) network: Option<String>,
-    /// The name of the peer that it is on.
+    /// The name of the peer that hosts the remote.
     #[arg(long)]
     pub(super) peer: Option<String>,
-    /// An address that it has there; may be given several times.
+    /// An address of the remote; repeatable.
     #[arg(long)]
     pub(super) address: Vec<String>,
-    /// Its station's address; made from its IP address by default.
+    /// The MAC address. Default: derived from the IP address.
     #[arg(long)]
     pub(super) mac: Option<String>,
-    /// A further name; may be given several times.
+    /// An additional DNS name; repeatable.
     #[arg(long, value_name = "NAME")]
     pub(super) alias: Vec<String>,
 }

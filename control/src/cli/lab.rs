@@ -1,4 +1,4 @@
-//! `heddle lab`.
+//! `heddle lab`: runs a scenario of the `perf` crate in network namespaces and prints its report.
 
 use std::path::PathBuf;
 
@@ -23,7 +23,7 @@ pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
 /// This very binary.
 pub(super) fn own_path() -> Result<PathBuf, Failure> {
     std::env::current_exe()
-        .map_err(|error| Failure::failed(format!("where this program is: {error}")))
+        .map_err(|error| Failure::failed(format!("cannot locate the heddle executable: {error}")))
 }
 
 fn show(report: &Report, json: bool) -> Result<(), Failure> {
@@ -36,7 +36,7 @@ fn show(report: &Report, json: bool) -> Result<(), Failure> {
 
 /// Ctrl-C and SIGTERM end the lab early, which then cleans up.
 pub(super) fn cancel_on_signals(cancel: &Cancel) -> Result<(), Failure> {
-    let failed = |error| Failure::failed(format!("listening for signals: {error}"));
+    let failed = |error| Failure::failed(format!("cannot install signal handlers: {error}"));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(failed)?;
     let cancel = cancel.clone();

@@ -1,4 +1,4 @@
-//! What heddle logs, and where: one line per event on standard error.
+//! Logging setup: one line per event on standard error, filtered by `HEDDLE_LOG`.
 
 use std::io::IsTerminal;
 

@@ -1,4 +1,5 @@
-//! The command line.
+//! The command line: parses arguments and dispatches to one module per command. Commands that need
+//! the running daemon are clients of its API.
 
 mod args;
 mod capture;

@@ -1,4 +1,5 @@
-//! `heddle network` and `endpoint`: the objects of the configuration, at run time.
+//! `create`, `update`, `rm`, `ls` and `inspect` for every kind of object, and the mapping of
+//! network and endpoint flags to API requests.
 
 use hyper::Method;
 use serde::Serialize;
@@ -10,7 +11,7 @@ use super::show::{pretty, text};
 use super::{Failure, print};
 use crate::show::Topic;
 
-/// What an object is made of on the command line.
+/// The command-line flags of one kind of object.
 pub(super) trait Keys {
     /// Where the API has these objects.
     const PATH: &'static str;

@@ -1,4 +1,4 @@
-//! `heddle perf`.
+//! `heddle perf`: options and output of the benchmarks, which the `perf` crate implements.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -18,21 +18,24 @@ use super::{Failure, print};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Perf {
-    /// Measure what the walk costs, per packet: clocks, allocations and instructions.
+    /// Measure the pipeline's cost per packet: cycles, allocations and instructions.
     ///
-    /// Ports are in memory and one core is pinned, so that nothing but heddle's own work is
-    /// measured. The walk is the one that `heddle run` uses.
+    /// Uses in-memory ports and one pinned core, so that only heddle's own work is measured. The
+    /// pipeline is the one that `heddle run` uses.
     Pipeline(Pipeline),
-    /// Send frames by a device, and judge what arrives at another one: loss, order, damage and latency.
+    /// Send frames on one device and check them on another for loss, reordering, corruption and
+    /// latency.
     Gen(Box<Generate>),
-    /// Find the rate that gets through from one device to another without a loss, and that with half a percent.
+    /// Find the highest rate between two devices with no loss, and with 0.5 % loss.
     ///
-    /// The method is that of RFC 9971: trials at rates that are chosen by what came before, until the bounds are close.
+    /// Uses the method of RFC 9971 (MLRsearch): each trial's rate depends on earlier results, until
+    /// the bounds converge.
     Search(Box<SearchKeys>),
-    /// Compare heddle with what a user would pick instead, and measure all that there are targets for.
+    /// Compare heddle with the alternatives, and measure every figure that has a target.
     ///
-    /// The same topology and traffic go through heddle and through each peer that this machine has, by turns, in
-    /// namespaces that are made for it and removed again. It takes under 20 minutes, with --quick under two.
+    /// Runs the same topology and traffic alternately through heddle and through each baseline
+    /// available on this machine, in temporary namespaces. Takes under 20 minutes, or under two
+    /// with --quick.
     Compare(Compare),
     /// Measure rate limits: the TCP rate under a limit, and what a flooding container costs the others.
     ///
@@ -40,23 +43,24 @@ pub(super) enum Perf {
     ///
     /// Exit codes: 0 every median meets its target, 1 one does not. With --quick, targets are shown but not enforced.
     Limits(Limits),
-    /// Say what got better or worse between two reports, beyond the noise.
+    /// Compare two reports and list the changes that exceed the noise.
     ///
-    /// A figure counts as changed when all its repeats lie above, or all below, those of the other
-    /// report: pure chance does that with five against five once in 126 times. Where both reports
-    /// have a peer that was measured by turns with heddle, ratios to that peer are compared.
-    /// Instructions and allocations count as soon as they differ.
+    /// A figure has changed when all of its repeats lie above, or all below, those of the other
+    /// report; with five repeats each, that happens by chance once in 126 times. If both reports
+    /// include a baseline that was measured alternately with heddle, the ratios to that baseline
+    /// are compared. Any difference in instructions or allocations is a change.
     ///
-    /// Exit codes: 0 nothing got worse, 1 something did, 2 a file is no report that this heddle reads.
+    /// Exit codes: 0 no regression, 1 regression, 2 a file is not a report that this version can
+    /// read.
     Diff(DiffKeys),
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Compare {
-    /// Names of tables: packets, tcp, services, hosts, changes, pipeline; all by default.
+    /// Tables to measure: packets, tcp, services, hosts, changes, pipeline. Default: all.
     #[arg(value_parser = table)]
     pub(super) tables: Vec<String>,
-    /// Measure briefly and once: it shows that all of it works, and gives no figures to be quoted.
+    /// Measure briefly and once, as a smoke test: the figures are not reliable.
     #[arg(long)]
     pub(super) quick: bool,
     #[command(flatten)]
@@ -91,13 +95,13 @@ pub(super) struct DiffKeys {
     pub(super) json: bool,
 }
 
-/// Where the figures of a measurement go.
+/// Output options of a benchmark.
 #[derive(Debug, Args)]
 pub(super) struct Output {
-    /// Print the report as JSON, which perf/report.schema.json in heddle's source describes.
+    /// Print the report as JSON. Its schema is perf/report.schema.json in heddle's source.
     #[arg(long)]
     pub(super) json: bool,
-    /// Also write report.json, for `heddle perf diff`, and report.html, a page with plots, into this
+    /// Also write report.json (for `heddle perf diff`) and report.html (with plots) to this
     /// directory.
     #[arg(long, value_name = "DIR")]
     pub(super) report: Option<PathBuf>,
@@ -105,43 +109,42 @@ pub(super) struct Output {
 
 #[derive(Debug, Args)]
 pub(super) struct Pipeline {
-    /// Names of workloads; all by default.
+    /// Workloads to measure. Default: all.
     pub(super) workloads: Vec<String>,
-    /// Packets in a batch, from 1 to 256; may be given several times. 1, 4, 16, 64 and 256 by
-    /// default.
+    /// Packets per batch, 1 to 256; repeatable. Default: 1, 4, 16, 64 and 256.
     #[arg(long, value_name = "N")]
     pub(super) batch: Vec<usize>,
-    /// Repeats of each row, of which the median counts; 11 by default.
+    /// Repeats per row; the median is reported. Default: 11.
     #[arg(long, value_name = "N")]
     pub(super) repeats: Option<usize>,
-    /// Packets of a repeat; 32768 by default.
+    /// Packets per repeat. Default: 32768.
     #[arg(long, value_name = "N")]
     pub(super) packets: Option<usize>,
-    /// Batches of a repeat with cold caches; 4 by default.
+    /// Batches per cold-cache repeat. Default: 4.
     #[arg(long, value_name = "N")]
     pub(super) sweeps: Option<usize>,
-    /// The core to pin to; 1 by default.
+    /// The core to pin to. Default: 1.
     #[arg(long, value_name = "CORE")]
     pub(super) core: Option<usize>,
-    /// Measure no clocks.
+    /// Do not measure cycles.
     #[arg(long)]
     pub(super) no_clocks: bool,
-    /// Count instructions by valgrind's callgrind, and compare them with the counts in this file:
-    /// a regression of more than 3 % is a failure.
+    /// Count instructions with callgrind and compare them with the baseline in this file. Fails on
+    /// a regression of more than 3 %.
     #[arg(long, value_name = "FILE")]
     pub(super) instructions: Option<PathBuf>,
-    /// Write the new counts into the file of --instructions.
+    /// Write the new counts to the --instructions file.
     #[arg(long, requires = "instructions")]
     pub(super) bless: bool,
-    /// Measure how cost grows with ports and learned addresses.
+    /// Measure how the cost scales with the number of ports and learned MAC addresses.
     #[arg(long)]
     pub(super) curves: bool,
-    /// Measure two workers against one; the second is pinned to the next core.
+    /// Compare two workers with one. The second is pinned to the next core.
     #[arg(long)]
     pub(super) scaling: bool,
     #[command(flatten)]
     pub(super) output: Output,
-    /// Do the fixed work of one workload, for callgrind around this process.
+    /// Run a fixed amount of one workload, when this process runs under callgrind.
     #[arg(long, hide = true, value_name = "WORKLOAD", exclusive = true)]
     pub(super) under_callgrind: Option<String>,
 }

@@ -1,4 +1,4 @@
-//! `heddle replay`.
+//! `heddle replay`: runs an offline replay and prints its summary.
 
 use std::io::BufWriter;
 

@@ -1,4 +1,4 @@
-//! `heddle perf search`: which rate gets through without a loss, and with little.
+//! `heddle perf search`: throughput search for given loss ratios (RFC 9971).
 
 use std::time::Duration;
 
@@ -20,28 +20,29 @@ pub(super) struct SearchKeys {
     ways: Ways,
     #[command(flatten)]
     stream: StreamKeys,
-    /// The part of its frames that a trial may lose, from 0 to below 1; may be given several times. 0 and 0.005 by default.
+    /// Allowed loss ratio per trial, from 0 to below 1; repeatable. Default: 0 and 0.005.
     #[arg(long, value_name = "RATIO")]
     loss: Vec<f64>,
-    /// The least rate to try.
+    /// The lowest rate to try.
     #[arg(long, value_name = "RATE", default_value = "1kpps")]
     from_rate: PacketRate,
-    /// The greatest rate to try: as much as the generator can send.
+    /// The highest rate to try. The generator must be able to reach it.
     #[arg(long, value_name = "RATE", default_value = "2Mpps")]
     to_rate: PacketRate,
-    /// How far apart the bounds of the result may be, as a part of the upper one.
+    /// Maximum distance between the result's bounds, as a fraction of the upper bound.
     #[arg(long, value_name = "RATIO", default_value_t = 0.01)]
     width: f64,
-    /// How long the trials take that count; 500ms by default.
+    /// Duration of a final trial. Default: 500ms.
     #[arg(long, value_name = "DURATION")]
     trial: Option<Interval>,
-    /// How long all trials at one rate take, unless the rest could not change what they say: 21 trials by default.
+    /// Total duration of the trials at one rate; ends early once the outcome is certain. Default:
+    /// 21 trials.
     #[arg(long, value_name = "DURATION")]
     sum: Option<Interval>,
-    /// How long all trials together may take; 10m by default.
+    /// Time limit for the whole search. Default: 10m.
     #[arg(long, value_name = "DURATION")]
     budget: Option<Interval>,
-    /// Frames that leave together.
+    /// Frames per burst.
     #[arg(long, value_name = "N", default_value_t = 1)]
     burst: u64,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! `heddle service`: services at run time.
+//! `heddle service`: service flags and their mapping to API requests. The container plug-ins parse
+//! service options with the same flags.
 
 use clap::{Args, Parser, Subcommand};
 use serde_json::{Map, Value, json};
@@ -14,66 +15,67 @@ use crate::show::Topic;
 pub(super) enum Services {
     #[command(flatten)]
     Object(Box<Object<ServiceKeys>>),
-    /// Give a backend no new connections, and end those that it has when its time is over (`drain`).
+    /// Stop sending new connections to a backend, and close its remaining ones after the `drain`
+    /// timeout.
     Drain {
-        /// The service.
+        /// The service's name.
         name: String,
-        /// The backend, as the service names it.
+        /// The backend, as listed in the service.
         backend: String,
     },
-    /// Have a backend serve again.
+    /// Return a drained backend to service.
     Activate {
-        /// The service.
+        /// The service's name.
         name: String,
-        /// The backend, as the service names it.
+        /// The backend, as listed in the service.
         backend: String,
     },
 }
 
 #[derive(Debug, Default, Args)]
 pub(super) struct ServiceKeys {
-    /// The name of its network.
+    /// The name of the service's network.
     #[arg(long)]
     pub(super) network: Option<String>,
-    /// What its name stands for: vip, virtual IP addresses, which is the default, or dnsrr, its backends.
+    /// What the service name resolves to: vip (default), its virtual IP addresses, or dnsrr, its
+    /// backends.
     #[arg(long)]
     pub(super) mode: Option<String>,
-    /// A virtual IP address, instead of automatic ones; may be given several times.
+    /// A static virtual IP address; repeatable. Default: allocated automatically.
     #[arg(long, value_name = "ADDRESS")]
     pub(super) vip: Vec<String>,
-    /// How long a backend that drains keeps its connections; 30s by default.
+    /// How long a draining backend keeps its connections. Default: 30s.
     #[arg(long, value_name = "DURATION")]
     pub(super) drain: Option<String>,
-    /// How backends are known to work: tcp, udp or http, and perhaps further keys, as in
+    /// The backend health check: tcp, udp or http, with optional keys, as in
     /// http,path=/health,interval=2s,timeout=1s,rise=2,fall=3,port=8080.
     #[arg(long, value_name = "CHECK[,KEY=VALUE...]", value_parser = health)]
     pub(super) health: Option<Value>,
-    /// Which backend a new connection gets: maglev, which is the default, least_connections, or local_first.
+    /// The load-balancing algorithm: maglev (default), least_connections or local_first.
     #[arg(long)]
     pub(super) balance: Option<String>,
-    /// Whether a client's next connection goes where its last one went: none, which is the default, or
-    /// client_ip and for how long, as in "client_ip 3h".
+    /// Session affinity: none (default), or client_ip with a timeout, as in "client_ip 3h".
     #[arg(long, value_name = "AFFINITY")]
     pub(super) affinity: Option<String>,
-    /// How long connections are known without a packet, as in tcp=12h,udp=1m.
+    /// Idle timeouts of tracked connections, as in tcp=12h,udp=1m.
     #[arg(long, value_name = "PROTOCOL=DURATION[,...]", value_parser = idle)]
     pub(super) idle: Option<Value>,
-    /// Whether backends see the gateway in place of clients from outside: true or false, which is the default.
+    /// Translate external clients' addresses to the gateway's (SNAT): true or false (default).
     #[arg(long, value_name = "WHETHER")]
     pub(super) masquerade: Option<bool>,
-    /// What it listens to, such as 80 or 53/udp, perhaps behind the port of hosts' own addresses that leads there
-    /// from outside, as in 8080:80, or auto:80 for one that heddle chooses; with mode=host, only hosts with a backend
-    /// have that. May be given several times.
+    /// A service port such as 80 or 53/udp; repeatable. To publish it on the hosts' own addresses,
+    /// prefix the published port, as in 8080:80, or use auto:80 to have one allocated. With
+    /// mode=host, only hosts that have a backend publish it.
     #[arg(long, value_name = "[PUBLISHED:]PORT[/PROTOCOL][,mode=MODE]", value_parser = listener)]
     pub(super) port: Vec<Value>,
-    /// Who answers: an endpoint's name, or an address with or without a port, and perhaps its weight, as in
-    /// 10.0.9.66:8000,weight=2. May be given several times; takes the place of all that there are.
+    /// A backend: an endpoint name, or an address with an optional port, and an optional weight, as
+    /// in 10.0.9.66:8000,weight=2. Repeatable; replaces all existing backends.
     #[arg(long, value_name = "BACKEND", value_parser = backend)]
     pub(super) backend: Vec<Backend>,
-    /// One more backend, or another weight for one that there is; may be given several times.
+    /// Add a backend or change its weight; repeatable.
     #[arg(long, value_name = "BACKEND", value_parser = backend, conflicts_with = "backend")]
     pub(super) backend_add: Vec<Backend>,
-    /// A backend that is none any more; may be given several times.
+    /// Remove a backend; repeatable.
     #[arg(long, value_name = "BACKEND", conflicts_with = "backend")]
     pub(super) backend_rm: Vec<String>,
 }

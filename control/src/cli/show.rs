@@ -1,4 +1,4 @@
-//! `heddle show`.
+//! `heddle show`: fetches a topic from the API and prints it once or, with `--watch`, repeatedly.
 
 use std::io::IsTerminal;
 use std::time::Instant;
@@ -12,11 +12,11 @@ use super::{Failure, print};
 use crate::config::units::Interval;
 use crate::show::{Shown, Table, Topic};
 
-/// Goes to the terminal's first place.
+/// ANSI escape that moves the cursor to the top left corner.
 const HOME: &str = "\x1b[H";
-/// Clears the rest of a line, and all below.
+/// ANSI escapes that erase to the end of the line and to the end of the screen.
 const REST: (&str, &str) = ("\x1b[K", "\x1b[J");
-/// Oftener would be for nobody.
+/// Shortest interval that `--watch` accepts.
 const OFTENEST: Interval = Interval::from_millis(100);
 
 /// Shows a topic once, or again and again.
@@ -31,7 +31,7 @@ pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
         (None, true) => print(pretty(&client.fetch(&path)?)?),
         (Some(interval), json) if interval < OFTENEST => {
             let flag = if json { "--json --watch" } else { "--watch" };
-            Err(Failure::wrong(format!("{flag}={interval}: expected {OFTENEST} at least")))
+            Err(Failure::wrong(format!("{flag}={interval}: expected at least {OFTENEST}")))
         }
         (Some(interval), true) => loop {
             print(client.fetch(&path)?)?;
@@ -83,9 +83,7 @@ fn page(title: &str, text: &str, (width, height): (usize, usize)) -> String {
 
 /// A body of the API as people see it.
 pub(super) fn shown(topic: Topic, body: Value) -> Result<Shown, Failure> {
-    topic.shown(body).map_err(|error| {
-        Failure::failed(format!("heddle is of another version than this command: {error}"))
-    })
+    topic.shown(body).map_err(|error| Failure::failed(format!("daemon version mismatch: {error}")))
 }
 
 /// The same as a text.

@@ -1,4 +1,4 @@
-//! `heddle trace`.
+//! `heddle trace`: prints the packet traces that the API streams.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! The picture.
+//! Renders the `heddle top` screen from its state, with ratatui.
 
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -95,7 +95,7 @@ fn widths(sheet: &Sheet, headings: &[String], width: u16) -> Vec<u16> {
 fn follow(state: &State, area: Rect, frame: &mut Frame<'_>) {
     let Some((words, lines)) = &state.trace else { return };
     let which = if words.is_empty() { "all packets" } else { words };
-    let block = Block::new().borders(Borders::TOP).title(format!(" trace: {which} (t ends it) "));
+    let block = Block::new().borders(Borders::TOP).title(format!(" trace: {which} (t to stop) "));
     let room = usize::from(block.inner(area).height);
     let last = lines.iter().skip(lines.len().saturating_sub(room));
     let text: Vec<Line<'_>> = last.map(|line| Line::from(&**line)).collect();
@@ -106,16 +106,16 @@ fn follow(state: &State, area: Rect, frame: &mut Frame<'_>) {
 fn last_line(state: &State) -> Line<'_> {
     if let Some((prompt, text)) = &state.prompt {
         let question = match prompt {
-            Prompt::Sort => "sort by the column",
-            Prompt::Filter => "only rows with",
-            Prompt::Trace => "follow packets (such as tcp port web-1; all without a word)",
+            Prompt::Sort => "sort by column",
+            Prompt::Filter => "filter rows",
+            Prompt::Trace => "trace filter (such as tcp port web-1; empty for all)",
         };
         return Line::from(format!("{question}: {text}_"));
     }
     match &state.problem {
         Some(problem) => Line::styled(&**problem, Style::new().add_modifier(Modifier::REVERSED)),
         None if !state.filter.is_empty() => {
-            Line::from(format!("only with `{}`  {HELP}", state.filter))
+            Line::from(format!("filter `{}`  {HELP}", state.filter))
         }
         None => Line::from(HELP),
     }
@@ -152,9 +152,9 @@ mod tests {
         {
             assert!(shown.contains(text), "{text} is not in\n{shown}");
         }
-        state.trace = Some(("tcp".to_owned(), ["  emit     by web-2".to_owned()].into()));
+        state.trace = Some(("tcp".to_owned(), ["  emit     on web-2".to_owned()].into()));
         let shown = screen(&state, 80, 24);
-        assert!(shown.contains("trace: tcp") && shown.contains("emit     by web-2"), "{shown}");
+        assert!(shown.contains("trace: tcp") && shown.contains("emit     on web-2"), "{shown}");
         for (width, height) in [(1, 1), (7, 3), (20, 5), (300, 100)] {
             screen(&state, width, height);
         }

@@ -1,6 +1,7 @@
-//! `heddle top`: the live view. It asks the API, as all commands do.
+//! `heddle top`: the live terminal view, a client of the API like the other commands.
 //!
-//! One thread draws, asks and follows packets; another one waits for keys, and ends with the process.
+//! One thread draws, polls the API and reads traces. A second one blocks on key presses and ends
+//! with the process.
 
 mod draw;
 mod sheet;
@@ -25,25 +26,25 @@ use state::{State, Wish};
 
 pub(super) use sheet::View;
 
-/// After a first look at a view, the second one comes soon: there are no rates before.
+/// Delay before a view's second sample, which is short because rates need two samples.
 const SOON: Duration = Duration::from_millis(250);
-/// How often what was told of packets is drawn.
+/// Redraw interval of the trace pane.
 const FRAME: Duration = Duration::from_millis(100);
-/// Packets that wait to be drawn; then heddle tells of fewer.
+/// Traced packets queued for drawing. When the queue is full, the daemon reports fewer.
 const WAITING: usize = 256;
 
-/// A look at a view, and when it was taken.
+/// One API response for a view, and when it was requested.
 type Look = (View, Instant, Result<Value, Failure>);
 
 /// Shows the running heddle until somebody has seen enough.
 pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
     if !std::io::stdout().is_terminal() || !std::io::stdin().is_terminal() {
-        let advice = "heddle top needs a terminal; `heddle show TOPIC --watch` needs none";
+        let advice = "heddle top needs a terminal; use `heddle show TOPIC --watch` instead";
         return Err(Failure::wrong(advice));
     }
     // Before the screen is cleared: most likely it is this that goes wrong.
     client.fetch(&arguments.view.path())?;
-    let failed = |error| Failure::failed(format!("the terminal: {error}"));
+    let failed = |error| Failure::failed(format!("terminal error: {error}"));
     // This sees to it that a panic gives the terminal back as well.
     let mut terminal = ratatui::try_init().map_err(failed)?;
     let done = client.block_on(show(client.heddle(), arguments, &mut terminal));
@@ -51,7 +52,7 @@ pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
     done
 }
 
-/// What is going on beside the picture.
+/// The tasks that poll the API and read the trace.
 struct Errands {
     heddle: Heddle,
     view: watch::Sender<View>,
@@ -75,7 +76,7 @@ async fn show(
     loop {
         terminal
             .draw(|frame| draw::draw(&state, frame))
-            .map_err(|error| Failure::failed(format!("the terminal: {error}")))?;
+            .map_err(|error| Failure::failed(format!("terminal error: {error}")))?;
         tokio::select! {
             event = keys.recv() => match event {
                 Some(Event::Key(key)) if key.kind != KeyEventKind::Release => {
@@ -86,7 +87,7 @@ async fn show(
                 }
                 // Others are drawn again, as after another size.
                 Some(_) => {}
-                None => return Err(Failure::failed("the terminal is gone")),
+                None => return Err(Failure::failed("the terminal was closed")),
             },
             Some((view, at, body)) = errands.looks.recv() => {
                 if view == state.view {
@@ -177,7 +178,7 @@ async fn follow(heddle: Heddle, words: String, told: Sender<String>) {
             // Whoever wants no more ends this.
             let _ = told.send(text.to_owned()).await;
         }
-        Ok::<_, Failure>("heddle tells of no more packets".to_owned())
+        Ok::<_, Failure>("the trace has ended".to_owned())
     };
     let end = followed.await.unwrap_or_else(|failure| failure.to_string());
     let _ = told.send(end).await;

@@ -1,4 +1,4 @@
-//! What each view shows: rows of cells that can be sorted, made from two looks at a topic.
+//! The table of each `heddle top` view: sortable rows computed from two successive API responses.
 
 use std::cmp::Ordering;
 use std::collections::HashMap;
@@ -15,21 +15,21 @@ use crate::show::{connections, drops, peers, ports, sas, services, workers};
 pub(in crate::cli) enum View {
     /// Rates and drops of every port.
     Ports,
-    /// Why frames go no further.
+    /// Dropped frames by reason.
     Drops,
-    /// How busy workers are.
+    /// Load of the worker threads.
     Workers,
     /// Other hosts.
     Peers,
-    /// Security associations with them.
+    /// Security associations with peers.
     Sas,
     /// Backends of services.
     Services,
-    /// Connections to services and to the outside.
+    /// Tracked connections to services and external hosts.
     Connections,
 }
 
-/// Rows under headings.
+/// The headings and rows of one view.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Sheet {
     pub(super) headings: &'static [&'static str],
@@ -50,7 +50,7 @@ pub(super) struct Cell {
     pub(super) number: Option<f64>,
 }
 
-/// Connections that are asked for; heddle says how many there are in all.
+/// Maximum number of connections to fetch; the response also gives the total.
 const MOST_CONNECTIONS: usize = 1000;
 
 impl View {
@@ -151,7 +151,7 @@ fn read<V: DeserializeOwned>(body: &Value) -> Result<V, serde_json::Error> {
     V::deserialize(body)
 }
 
-/// A topic now, and some seconds before.
+/// The current and the previous response for a topic.
 struct Looks<V> {
     now: V,
     before: Option<V>,
@@ -223,7 +223,7 @@ fn of_drops(looks: &Looks<drops::View>) -> Sheet {
         Row { cells, detail: drop.sentence.clone() }
     };
     let drops = looks.now.drops.iter().filter(|drop| drop.count > 0);
-    Sheet { headings: &["reason", "drops/s", "in all", "most at"], rows: drops.map(row).collect() }
+    Sheet { headings: &["reason", "drops/s", "total", "top ports"], rows: drops.map(row).collect() }
 }
 
 fn of_workers(looks: &Looks<workers::View>) -> Sheet {
@@ -247,11 +247,11 @@ fn of_workers(looks: &Looks<workers::View>) -> Sheet {
             Cell::amount(per(busy * clocks, packets)),
             Cell::amount(rate(|w| w.sleeps)),
         ];
-        let detail = "Clocks for a packet are all of the time that the worker was awake, also when it waited.";
+        let detail = "Cycles per packet include all time awake, busy polling too.";
         Row { cells, detail: detail.to_owned() }
     };
     Sheet {
-        headings: &["worker", "core", "awake", "pps", "per batch", "clocks/packet", "sleeps/s"],
+        headings: &["worker", "core", "awake", "pps", "per batch", "cycles/packet", "sleeps/s"],
         rows: looks.now.workers.iter().map(row).collect(),
     }
 }
@@ -279,7 +279,7 @@ fn of_peers(looks: &Looks<peers::View>) -> Sheet {
         Row { cells, detail: format!("{endpoints} endpoints in {networks}, mtu {mtu} {why}") }
     };
     Sheet {
-        headings: &["peer", "address", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "trip"],
+        headings: &["peer", "address", "drops/s", "rx pps", "rx bps", "tx pps", "tx bps", "rtt"],
         rows: looks.now.peers.iter().map(row).collect(),
     }
 }
@@ -318,9 +318,9 @@ fn of_services(view: &services::View) -> Sheet {
                 backend.state.clone().into(),
                 health.into(),
             ];
-            let at = backend.address.map_or("nowhere".to_owned(), |at| at.to_string());
+            let at = backend.address.map_or("unresolved".to_owned(), |at| at.to_string());
             let (network, protocol) = (&one.network, &one.protocol);
-            Row { cells, detail: format!("{protocol} in {network}, the backend is at {at}") }
+            Row { cells, detail: format!("{protocol} in {network}, backend address {at}") }
         })
     });
     Sheet {
@@ -341,7 +341,7 @@ fn of_connections(view: connections::View) -> Sheet {
             one.state,
         ];
         let network = one.network;
-        let detail = format!("in {network}; {all} connections of {capacity} that there can be");
+        let detail = format!("in {network}; {all} of at most {capacity} connections");
         Row { cells: texts.map(Cell::from).into(), detail }
     };
     let headings = &["proto", "client", "service", "backend", "state"];

@@ -1,4 +1,4 @@
-//! What is on the screen, and what keys change of it.
+//! UI state of `heddle top`, and its key handling.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::sheet::{Sheet, View};
 
-/// Lines of packets that are kept.
+/// Maximum number of trace lines kept.
 const MOST_LINES: usize = 500;
 
 /// All that is on the screen.
@@ -41,7 +41,7 @@ pub(super) enum Prompt {
     Trace,
 }
 
-/// What a key asks of the program.
+/// The action that a key press requests from the event loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Wish {
     /// Nothing but another picture.
@@ -86,7 +86,7 @@ impl State {
         let Some((now, before)) = &self.looks else { return Ok(Sheet::default()) };
         let before = before.as_ref().map(|(before, seconds)| (before, *seconds));
         let sheet = self.view.sheet(now, before);
-        let mut sheet = sheet.map_err(|error| format!("heddle is of another version: {error}"))?;
+        let mut sheet = sheet.map_err(|error| format!("daemon version mismatch: {error}"))?;
         sheet.filter(&self.filter);
         let (column, is_reversed) = self.sorting();
         sheet.sort(column, is_reversed);
@@ -238,7 +238,7 @@ mod tests {
         press(&mut state, "sreason\n");
         assert_eq!(reasons(&state), ["hairpin", "runt", "storm"]);
         press(&mut state, "snothing\n");
-        assert!(state.problem.as_deref().is_some_and(|problem| problem.contains("in all")));
+        assert!(state.problem.as_deref().is_some_and(|problem| problem.contains("total")));
         press(&mut state, "/r\n>>>>>>>>");
         assert_eq!((reasons(&state).len(), state.sorting()), (3, (3, false)));
         press(&mut state, "/u\nvvvv");
