@@ -1,4 +1,5 @@
-//! Access control lists of files (acl(5)), as the kernel takes them (`linux/posix_acl_xattr.h`).
+//! Sets a POSIX ACL (acl(5)) on the API socket, in the kernel's xattr format
+//! (`linux/posix_acl_xattr.h`).
 
 use std::io;
 use std::path::Path;
@@ -14,7 +15,7 @@ const OWNING_GROUP: u16 = 4;
 const GROUP: u16 = 8;
 const MASK: u16 = 16;
 const OTHERS: u16 = 32;
-/// Of entries that are for nobody by number.
+/// The ID of entries that name no user or group.
 const NOBODY: u32 = u32::MAX;
 const READ_AND_WRITE: u16 = 6;
 

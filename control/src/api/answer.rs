@@ -1,4 +1,4 @@
-//! Answers: a status and JSON.
+//! API responses: a status with JSON or a stream, and the mapping of daemon errors to statuses.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -16,7 +16,7 @@ use super::peer::Role;
 use crate::config::Problem;
 use crate::daemon::Error;
 
-/// What a request is answered with.
+/// The response to an API request.
 pub(super) struct Answer {
     status: StatusCode,
     contents: Contents,
@@ -41,9 +41,10 @@ impl Answer {
     pub(super) fn with(status: StatusCode, body: impl Serialize) -> Self {
         match serde_json::to_value(body) {
             Ok(body) => Self { status, contents: Contents::Json(body) },
-            Err(error) => {
-                Self::refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("the answer: {error}"))
-            }
+            Err(error) => Self::refusal(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                format!("cannot encode response: {error}"),
+            ),
         }
     }
 
@@ -67,12 +68,13 @@ impl Answer {
     /// To someone who may not ask for it, with who may.
     pub(super) fn forbidden(needed: Role) -> Self {
         let error = match needed {
-            Role::Root => "this is for root alone",
+            Role::Root => "permission denied: this request requires root",
             Role::Admin => {
-                "this is for root and members of the group heddle: others may only look, and not at packets"
+                "permission denied: this request requires root or the group heddle; other users \
+                 have read-only access, without packet contents"
             }
             Role::Viewer | Role::Stranger => {
-                "the API is for root and members of the groups heddle and heddle-view"
+                "permission denied: the API requires root or the group heddle or heddle-view"
             }
         };
         Self::refusal(StatusCode::FORBIDDEN, error)

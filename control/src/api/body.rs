@@ -1,4 +1,4 @@
-//! Bodies of requests: JSON, of bounded size, within bounded time.
+//! Reads JSON request bodies, with a size limit and a timeout.
 
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::StatusCode;
@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::PATIENCE;
 use super::answer::Answer;
 
-/// A longer body is refused.
+/// Maximum size of a request body.
 pub(super) const MOST_BYTES: usize = 1 << 20;
 
 /// Reads a body whatever its content type says; nothing is an empty object.
@@ -20,11 +20,11 @@ where
     let collected = tokio::time::timeout(PATIENCE, Limited::new(body, MOST_BYTES).collect()).await;
     let bytes = match collected {
         Err(_) => {
-            let late = format!("the body was not there after {PATIENCE:?}");
+            let late = format!("request body not received within {PATIENCE:?}");
             return Err(Answer::refusal(StatusCode::REQUEST_TIMEOUT, late));
         }
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            let long = format!("the body has more than {MOST_BYTES} bytes");
+            let long = format!("request body exceeds {MOST_BYTES} bytes");
             return Err(Answer::refusal(StatusCode::PAYLOAD_TOO_LARGE, long));
         }
         Ok(Err(error)) => return Err(Answer::refusal(StatusCode::BAD_REQUEST, error.to_string())),

@@ -1,8 +1,7 @@
-//! `/v1/capture`: frames as pcapng, for as long as the client listens.
+//! `/v1/capture`: streams frames as pcapng while the client stays connected.
 //!
-//! The workers' rings are emptied on a timer, and only while there is a client. One capture goes
-//! on at a time. Its client may have it ended in good order by a second request; one that goes
-//! away ends it at once.
+//! The workers' rings are drained on a timer, and only while there is a client. One capture runs at
+//! a time. A second request (`DELETE`) ends it cleanly; a disconnect ends it at once.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -20,7 +19,7 @@ use super::{Api, PATIENCE, query};
 use crate::capture::{BUFFER, Capture, Error, Request, WHOLE};
 use crate::daemon::Daemon;
 
-/// How far a capture has come.
+/// The state of the API's single capture.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Stage {
     /// Nobody captures.
@@ -39,14 +38,14 @@ impl Stage {
     }
 }
 
-/// How often the workers' rings are looked at, when there was nothing.
+/// Polling interval of the workers' rings while they are empty.
 const LOOK: Duration = Duration::from_millis(5);
-/// Bytes that are taken and sent in one go.
+/// Bytes read and sent at a time.
 const PIECE: usize = 256 << 10;
-/// Pieces that wait for the client.
+/// Chunks queued for the client.
 const WAITING: usize = 8;
 
-/// A capture that goes on, until it is dropped.
+/// A running capture. Dropping it stops the capture.
 struct Going {
     daemon: Rc<RefCell<Daemon>>,
     stage: Rc<Cell<Stage>>,
@@ -59,7 +58,7 @@ impl Api {
     pub(super) fn capture(&self, asked: Option<&str>) -> Result<Answer, Answer> {
         let request = request(asked)?;
         if self.capturing.get() != Stage::Off {
-            let error = "somebody captures already, and one can at a time";
+            let error = "a capture is already running; only one can run at a time";
             return Err(Answer::refusal(StatusCode::CONFLICT, error));
         }
         let capture = Capture::start(self.daemon.borrow().switch(), &request)?;
@@ -74,7 +73,7 @@ impl Api {
     /// Ends the capture that goes on.
     pub(super) fn end_capture(&self) -> Result<Answer, Answer> {
         if self.capturing.get() == Stage::Off {
-            return Err(Answer::refusal(StatusCode::NOT_FOUND, "nobody captures"));
+            return Err(Answer::refusal(StatusCode::NOT_FOUND, "no capture is running"));
         }
         self.capturing.set(self.capturing.get().ending());
         Ok(Answer::ok(json!({})))

@@ -1,4 +1,5 @@
-//! What is asked of the cluster. Its managers may take a moment to answer, during which the daemon does other work.
+//! `/v1/cluster/*`: admin commands, passed to the cluster thread. The control thread does other
+//! work while the managers respond.
 
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
@@ -16,7 +17,7 @@ use crate::cluster::{Error, Order, Outcome, Seed};
 #[serde(deny_unknown_fields)]
 pub(super) struct Join {
     token: String,
-    /// Without it, it is those of the configuration file.
+    /// A manager's address. Default: the managers listed in the configuration file.
     manager: Option<Seed>,
 }
 
@@ -72,7 +73,7 @@ impl Api {
         // A manager knows all that the others do, their secrets too.
         let makes_manager = matches!(order, Order::Token(Manager, _) | Order::Appoint(_, Manager));
         if makes_manager && role < Role::Root {
-            let sentence = "who becomes a manager is for root alone to say";
+            let sentence = "permission denied: adding a manager requires root";
             return Err(Answer::refusal(StatusCode::FORBIDDEN, sentence));
         }
         // Nobody else waits for the daemon meanwhile.
@@ -94,7 +95,8 @@ impl Api {
 
     fn order(&self, method: &Method, action: &str, body: Value) -> Result<Order, Answer> {
         let own = || {
-            let sentence = "a cluster needs an [underlay] with an address, by which other hosts reach this one";
+            let sentence =
+                "a cluster needs an [underlay] with an address that other hosts can reach";
             let own = self.daemon.borrow().introduction();
             own.ok_or_else(|| Answer::refusal(StatusCode::CONFLICT, sentence))
         };
@@ -109,7 +111,7 @@ impl Api {
                 let named = || self.daemon.borrow().seeds().to_vec();
                 let seeds = manager.map_or_else(named, |manager| vec![manager]);
                 if seeds.is_empty() {
-                    let sentence = "name a manager: there is none under `join` of [cluster] either";
+                    let sentence = "no manager given: name one, or set `join` in [cluster]";
                     return Err(Answer::refusal(StatusCode::BAD_REQUEST, sentence));
                 }
                 Order::Join(own()?, token.map_err(bad)?, seeds)
@@ -128,7 +130,7 @@ impl Api {
             (&Method::GET, "pools") => Order::Usage,
             (&Method::POST, "pools") => Order::Configure(read::<Pools>(body)?.pools),
             (method, _) => {
-                let error = format!("this path does not take {method}");
+                let error = format!("method {method} is not allowed for this path");
                 return Err(Answer::refusal(StatusCode::METHOD_NOT_ALLOWED, error));
             }
         })

@@ -1,6 +1,6 @@
-//! `/v1/explain`: what would become of a packet.
+//! `/v1/explain`: simulates a packet.
 //!
-//! On the control thread only what the answer depends on is looked up; the packet is tried out on another one.
+//! The control thread only takes a snapshot of the state; the simulation runs on a blocking thread.
 
 use hyper::StatusCode;
 use serde_json::Value;

@@ -1,31 +1,32 @@
-//! The API: HTTP/1.1 and JSON on a Unix socket.
+//! The daemon's API server: HTTP/1.1 and JSON on a Unix socket.
 //!
 //! | request | what it does |
 //! |---|---|
 //! | `GET /v1/ports`, `networks`, `fdb`, `neighbors`, `groups`, `peers`, `sas`, `keys`, `cluster`, `services`, `connections`, `duplicates`, `drops`, `counters`, `workers` | what [`show`](crate::show) shows; `fdb`, `neighbors`, `groups` and `connections` take `?limit=N` |
-//! | `POST /v1/networks`, `endpoints`, `peers`, `remotes`, `services` | makes an object with the keys of `[[network]]`, `[[port]]`, `[[peer]]`, `[[remote]]` or `[[service]]`; a remote needs a `name` here |
+//! | `POST /v1/networks`, `endpoints`, `peers`, `remotes`, `services` | creates an object with the keys of `[[network]]`, `[[port]]`, `[[peer]]`, `[[remote]]` or `[[service]]`; a remote needs a `name` here |
 //! | `GET`, `PATCH`, `DELETE /v1/networks/NAME`, and so on | shows, changes (RFC 7396) or removes one; a remote moves by its `peer`; `backends` of a service may be a table of those that change, `{"web-1": {"weight": 2}, "web-2": null}` |
-//! | `POST /v1/cluster/init`, `leave` | begins a cluster, leaves it; with `{"force": true}` whatever its managers say |
-//! | `POST /v1/cluster/token` | the token by which hosts get a `role`, `worker` or, for root alone, `manager`; a new one with `{"rotate": true}` |
-//! | `POST /v1/cluster/join` | joins by a `token`, at the address of a `manager` |
-//! | `POST /v1/cluster/appoint`, `dismiss` | gives a `host` another `role`, `manager` for root alone; takes a `host` out |
-//! | `POST /v1/cluster/rotate-keys` | other keys for what hosts tell each other by UDP |
-//! | `GET`, `POST /v1/cluster/pools` | how much is `taken` of `all` that the cluster hands out; has new networks get subnets from other `pools`, each with its `base` and the `length` of their prefixes |
-//! | `POST /v1/reload` | takes up the changed configuration file |
-//! | `POST /v1/stop` | ends heddle; with `{"detach": true}` removes its devices |
-//! | `POST /v1/upgrade` | has a new heddle take over without losing a packet: that of the file at `binary`, or of the one that this one was started from; for root alone |
-//! | `GET /v1/trace?filter=WORDS&count=N` | follows packets: a line of JSON for each, with its `steps` and their `text` |
-//! | `GET /v1/capture?port=NAME&filter=WORDS&count=N&snaplen=BYTES&buffer=BYTES` | captures frames of a port, or of `all`, as pcapng; one capture goes on at a time |
-//! | `POST /v1/explain` | what would become of a `packet`, which is not sent: a `flow` of a `protocol` from `source` to `destination`, or a `frame` in hex, that comes `from` a port |
-//! | `GET /v1/secrets` | the keys of all security associations, for root alone |
-//! | `DELETE /v1/capture` | ends the capture that goes on: its client gets what waits, and statistics |
+//! | `POST /v1/cluster/init`, `leave` | creates or leaves a cluster; `{"force": true}` leaves without the managers' consent |
+//! | `POST /v1/cluster/token` | returns the join token for a `role`: `worker`, or `manager` (root only); `{"rotate": true}` generates a new one |
+//! | `POST /v1/cluster/join` | joins with a `token`, at the address of a `manager` |
+//! | `POST /v1/cluster/appoint`, `dismiss` | changes the `role` of a `host` (to `manager`: root only); removes a `host` |
+//! | `POST /v1/cluster/rotate-keys` | rotates the gossip keys |
+//! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
+//! | `POST /v1/reload` | reloads the configuration file |
+//! | `POST /v1/stop` | stops the daemon; `{"detach": true}` also removes its devices |
+//! | `POST /v1/upgrade` | hot restart into `binary`, by default the path that the daemon was started from (root only) |
+//! | `GET /v1/trace?filter=WORDS&count=N` | traces packets: one line of JSON each, with its `steps` and their `text` |
+//! | `GET /v1/capture?port=NAME&filter=WORDS&count=N&snaplen=BYTES&buffer=BYTES` | captures frames of a port, or of `all`, as pcapng; one capture at a time |
+//! | `POST /v1/explain` | simulates a `packet` that arrives `from` a port: a `flow` of a `protocol` from `source` to `destination`, or a `frame` in hex |
+//! | `GET /v1/secrets` | returns the keys of all security associations (root only) |
+//! | `DELETE /v1/capture` | ends the running capture; its client gets the queued frames and statistics |
 //!
-//! Who may ask for what is in `peer.rs`. What is refused is answered with a status and `{"error": TEXT, "problems": [...]}`, each
-//! problem with its `kind`, `key`, `found`, `expected` and `advice`.
+//! Each request is authorized by the client's peer credentials. An error response has a status and
+//! `{"error": TEXT, "problems": [...]}`, each problem with its `kind`, `key`, `found`, `expected`
+//! and `advice`.
 //!
-//! Requests are answered on the control thread, between its other work: each takes what it needs
-//! from the [`Daemon`] in one go. What a client does not take waits in its own task, so a slow
-//! one holds up nobody but itself, and not for longer than [`PATIENCE`].
+//! Requests are handled on the control thread, between its other work; each borrows the [`Daemon`]
+//! once, without waiting. Unread output waits in the client's own task, so a slow client blocks
+//! only itself, and for at most [`PATIENCE`].
 
 mod acl;
 mod answer;
@@ -69,14 +70,14 @@ pub(crate) use openapi::document as openapi;
 pub use peer::Guests;
 pub use socket::{Socket, SocketError};
 
-/// How long a client may take for its request, and for taking an answer.
+/// Timeout for a client to send its request and to read a response.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// Clients that are served at a time; more wait.
+/// Maximum number of concurrent clients; others wait.
 const MOST_CLIENTS: usize = 128;
-/// How long answers that are under way may take when heddle ends.
+/// Time allowed for pending responses at shutdown.
 const FAREWELL: Duration = Duration::from_millis(500);
-/// How long to wait when there is no descriptor for a client.
+/// Retry interval after a failed accept, as when file descriptors run out.
 const BREATH: Duration = Duration::from_millis(100);
 
 /// What requests are answered from.
@@ -134,7 +135,7 @@ impl Api {
                         });
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "a client of the API was not accepted");
+                        tracing::warn!(%error, "cannot accept an API connection");
                         tokio::time::sleep(BREATH).await;
                     }
                 },
@@ -170,7 +171,7 @@ impl Api {
             tokio::select! {
                 ended = connection.as_mut() => {
                     if let Err(error) = ended {
-                        tracing::debug!(%error, "a client of the API went away");
+                        tracing::debug!(%error, "API client disconnected");
                     }
                     return;
                 }

@@ -1,5 +1,6 @@
-//! The API's OpenAPI document: which calls there are, and what goes in and out. Types are described by themselves,
-//! objects by the configuration's tables. A test makes every call and holds its answer to this.
+//! Generates the API's OpenAPI document. Schemas come from the Rust types and, for objects, from
+//! the configuration's tables. A test makes every call and validates its response against the
+//! document.
 
 #[cfg(test)]
 mod tests;
@@ -36,7 +37,7 @@ const JSON: &str = "application/json";
 
 const KINDS: [Kind; 5] = [Kind::Network, Kind::Endpoint, Kind::Peer, Kind::Remote, Kind::Service];
 
-/// Whatever is asked: what is sent is no request, who asks may not, it took too long, or was too much.
+/// Error statuses of every call: bad request, forbidden, timeout and body too large.
 const ALWAYS: &[u16] = &[400, 403, 408, 413];
 
 /// The document, in version 3.1 of OpenAPI.
@@ -50,17 +51,17 @@ pub(crate) fn document() -> Value {
         "info": {
             "title": "heddle",
             "version": "1",
-            "summary": "What a running heddle shows and does.",
-            "description": "HTTP/1.1 on the Unix socket that `api` of [host] names, one request for each connection. \
-                Keys of answers are stable; later versions add to them.",
+            "summary": "Inspect and control a running heddle daemon.",
+            "description": "HTTP/1.1 on the Unix socket set by `api` in [host], one request \
+                per connection. Response keys are stable; later versions only add keys.",
             "license": { "name": "MIT OR Apache-2.0", "identifier": "MIT OR Apache-2.0" },
         },
-        "servers": [{ "url": "http://heddle", "description": "Any name does: the socket says who is meant." }],
+        "servers": [{ "url": "http://heddle", "description": "The host name is ignored." }],
         "paths": paths,
         "components": {
             "schemas": schemas(),
             "responses": { "Refused": {
-                "description": "Why not, for people.",
+                "description": "The request failed.",
                 "content": { JSON: { "schema": { "$ref": "#/components/schemas/Refusal" } } },
             } },
         },
@@ -97,7 +98,7 @@ impl Call {
         let mut responses = Map::new();
         let content = json!({ *kind: { "schema": answer } });
         responses
-            .insert(status.to_string(), json!({ "description": "It is so.", "content": content }));
+            .insert(status.to_string(), json!({ "description": "Success.", "content": content }));
         for status in ALWAYS.iter().chain(self.refusals) {
             let refused = json!({ "$ref": "#/components/responses/Refused" });
             responses.insert(status.to_string(), refused);
@@ -159,7 +160,7 @@ fn view(topic: Topic) -> Value {
 
 fn shown(topic: Topic) -> Call {
     let name = topic.name();
-    let summary = format!("What `heddle show {name}` shows.");
+    let summary = format!("Get the data of `heddle show {name}`.");
     let mut call = Call::new("get", format!("/v1/{name}"), summary, named(name));
     if matches!(
         topic,
@@ -170,7 +171,7 @@ fn shown(topic: Topic) -> Call {
             | Topic::Connections
             | Topic::Dns
     ) {
-        call.query = vec![("limit", "Rows at most; 10000 by default.", number(0))];
+        call.query = vec![("limit", "Maximum number of rows. Default: 10000.", number(0))];
     }
     if topic == Topic::Workers {
         call.refusals = &[500];
@@ -204,20 +205,20 @@ fn of_kind(kind: Kind) -> Vec<Call> {
             body: Some(made),
             answer: (201, JSON, answer.clone()),
             refusals: &[409, 422, 500, 503],
-            ..Call::new("post", &*all, format!("Make a {kind}, which persists."), Value::Null)
+            ..Call::new("post", &*all, format!("Create a persistent {kind}."), Value::Null)
         },
         Call {
             refusals: &[404],
-            ..Call::new("get", &*one, format!("A {kind} with all its defaults."), answer.clone())
+            ..Call::new("get", &*one, format!("Get one {kind}, with defaults."), answer.clone())
         },
         Call {
             body: Some(patch(kind, table)),
             refusals: &[404, 409, 422, 500, 503],
-            ..Call::new("patch", &*one, format!("Change keys of a {kind}, by RFC 7396."), answer)
+            ..Call::new("patch", &*one, format!("Update one {kind} (RFC 7396)."), answer)
         },
         Call {
             refusals: &[404, 409, 500, 503],
-            ..Call::new("delete", &*one, format!("Remove a {kind}."), nothing())
+            ..Call::new("delete", &*one, format!("Remove one {kind}."), nothing())
         },
     ];
     // Others are listed under a topic of the same name.
@@ -239,21 +240,21 @@ fn of_cluster() -> Vec<Call> {
     let token = object("token", json!({ "type": "string" }));
     let usage = object("usage", schema::<Vec<Usage>>());
     vec![
-        order("init", "Begin a cluster, with this host as its first manager.", None),
-        order("join", "Join a cluster by a token.", Some(taken::<Join>())),
+        order("init", "Create a cluster with this host as its first manager.", None),
+        order("join", "Join a cluster with a token.", Some(taken::<Join>())),
         order("leave", "Leave the cluster.", Some(taken::<Leave>())),
         Call {
             answer: (200, JSON, token),
-            ..order("token", "The token by which hosts get a role.", Some(taken::<Token>()))
+            ..order("token", "Get or rotate a role's join token.", Some(taken::<Token>()))
         },
-        order("appoint", "Give a host another role.", Some(taken::<Appoint>())),
-        order("dismiss", "Take a host out that is gone for good.", Some(taken::<Dismiss>())),
-        order("rotate-keys", "Other keys for what hosts tell each other by UDP.", None),
-        order("pools", "Where new networks get their subnets from.", Some(taken::<Pools>())),
+        order("appoint", "Promote or demote a host.", Some(taken::<Appoint>())),
+        order("dismiss", "Remove a host that is permanently gone.", Some(taken::<Dismiss>())),
+        order("rotate-keys", "Rotate the gossip encryption keys.", None),
+        order("pools", "Set the subnet pools for new networks.", Some(taken::<Pools>())),
         Call {
             method: "get",
             answer: (200, JSON, usage),
-            ..order("pools", "How much of what the cluster hands out is taken.", None)
+            ..order("pools", "Get the usage of the cluster's pools.", None)
         },
     ]
 }
@@ -266,7 +267,7 @@ fn of_process() -> Vec<Call> {
             ..Call::new(
                 "post",
                 "/v1/reload",
-                "Take up the changed configuration file.",
+                "Reload the configuration file.",
                 schema::<Reloaded>(),
             )
         },
@@ -276,7 +277,7 @@ fn of_process() -> Vec<Call> {
             ..Call::new(
                 "post",
                 "/v1/stop",
-                "End heddle, and its devices if they are to be detached.",
+                "Stop the daemon; with `detach`, also remove its devices.",
                 Value::Null,
             )
         },
@@ -286,14 +287,14 @@ fn of_process() -> Vec<Call> {
             ..Call::new(
                 "post",
                 "/v1/upgrade",
-                "Have another version take over without losing a packet, for root alone.",
+                "Replace the daemon with a new process without packet loss. Requires root.",
                 schema::<Report>(),
             )
         },
         Call::new(
             "get",
             "/v1/secrets",
-            "The keys of all security associations, for root alone.",
+            "Get the keys of all security associations. Requires root.",
             schema::<Secrets>(),
         ),
     ]
@@ -302,11 +303,11 @@ fn of_process() -> Vec<Call> {
 /// What goes on for as long as the client listens.
 fn of_packets() -> Vec<Call> {
     let text = || json!({ "type": "string" });
-    let filter = || ("filter", "Conditions that must all hold, as of `heddle trace`.", text());
-    let count = || ("count", "The end comes after so many.", number(0));
+    let filter = || ("filter", "Conditions that must all match, as for `heddle trace`.", text());
+    let count = || ("count", "Stop after this many packets.", number(0));
     let line = json!({
         "type": "object",
-        "description": "A packet, on a line of its own.",
+        "description": "One packet per line.",
         "properties": {
             "worker": number(0),
             "steps": { "type": "array", "items": object("step", text()) },
@@ -321,7 +322,7 @@ fn of_packets() -> Vec<Call> {
             ..Call::new(
                 "post",
                 "/v1/explain",
-                "What would become of a packet, which is not sent.",
+                "Simulate a packet without sending it.",
                 schema::<Explanation>(),
             )
         },
@@ -329,38 +330,23 @@ fn of_packets() -> Vec<Call> {
             query: vec![filter(), count()],
             answer: (200, "application/x-ndjson", line),
             refusals: &[409, 500],
-            ..Call::new(
-                "get",
-                "/v1/trace",
-                "Follow packets, for one client at a time.",
-                Value::Null,
-            )
+            ..Call::new("get", "/v1/trace", "Trace packets. One client at a time.", Value::Null)
         },
         Call {
             query: vec![
                 ("port", "A port's name, or `all`.", text()),
                 filter(),
                 count(),
-                ("snaplen", "Bytes of each frame at most.", number(0)),
-                ("buffer", "Bytes that may wait on their way from each worker.", number(0)),
+                ("snaplen", "Maximum bytes per frame.", number(0)),
+                ("buffer", "Capture buffer size per worker, in bytes.", number(0)),
             ],
             answer: (200, "application/x-pcapng", json!({})),
             refusals: &[409, 500],
-            ..Call::new(
-                "get",
-                "/v1/capture",
-                "Capture frames, for one client at a time.",
-                Value::Null,
-            )
+            ..Call::new("get", "/v1/capture", "Capture frames. One client at a time.", Value::Null)
         },
         Call {
             refusals: &[404],
-            ..Call::new(
-                "delete",
-                "/v1/capture",
-                "End the capture that goes on, in good order.",
-                nothing(),
-            )
+            ..Call::new("delete", "/v1/capture", "End the running capture cleanly.", nothing())
         },
     ]
 }
@@ -402,7 +388,7 @@ fn in_force(table: &Schema) -> Value {
     let mut json = table.to_json();
     json["properties"]["origin"] = json!({
         "enum": ["file", "api", "cluster"],
-        "description": "Whom it belongs to: the configuration file, who made it at run time, or another host.",
+        "description": "Where it is defined: the configuration file, the API or another host.",
     });
     json["required"] = json!(["origin"]);
     json["additionalProperties"] = true.into();
@@ -417,7 +403,8 @@ fn patch(kind: Kind, table: &Schema) -> Value {
         *value = json!({ "anyOf": [value.take(), { "type": "null" }] });
     }
     if kind == Kind::Service {
-        let changes = json!({ "type": "object", "description": "Those backends that change, by their names." });
+        let changes =
+            json!({ "type": "object", "description": "The backends to change, by name." });
         let all = json["properties"]["backends"]["anyOf"].as_array_mut();
         all.into_iter().for_each(|all| all.push(changes.clone()));
     }
@@ -428,7 +415,7 @@ fn refusal() -> Value {
     json!({
         "type": "object",
         "properties": {
-            "error": { "type": "string", "description": "A sentence." },
+            "error": { "type": "string", "description": "The error message." },
             "problems": schema::<Vec<Problem>>(),
         },
         "required": ["error", "problems"],

@@ -1,13 +1,14 @@
-//! Who may use the API, and what for.
+//! API authorization by Unix peer credentials.
 //!
-//! | who | may |
+//! | client | access |
 //! |---|---|
-//! | root | everything; secrets, and who becomes a manager of a cluster, are for root alone |
-//! | whoever heddle runs as, and the group `heddle` | everything else |
-//! | the group `heddle-view`, and users that `viewers` of `[host]` names | look at what there is, but not at packets |
+//! | root | everything; only root may read secrets, upgrade, or make a host a cluster manager |
+//! | the daemon's user, and the group `heddle` | everything else |
+//! | the group `heddle-view`, and users listed in `viewers` of `[host]` | read-only, without packet contents |
 //!
-//! The socket's mode and access control list say so already; the kernel's word on who has connected is checked as well,
-//! since these are easily changed. Groups and users are looked up for each client, so that changes count at once.
+//! The socket's mode and ACL already restrict access, but they are easily changed, so the peer
+//! credentials are checked too. Users and groups are looked up per client, so changes apply at
+//! once.
 
 use std::fs;
 
@@ -16,7 +17,7 @@ use tokio::net::UnixStream;
 const ADMINS: &str = "heddle";
 const VIEWERS: &str = "heddle-view";
 
-/// What a client may do. Who may do more may do all that comes before.
+/// What a client may do. Each role includes the rights of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     /// Nothing.
@@ -28,7 +29,7 @@ pub(super) enum Role {
     Root,
 }
 
-/// Who may connect, beside root.
+/// The users and groups that may connect, besides root.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Guests {
     /// The group of those who may change things.
@@ -64,7 +65,11 @@ pub(super) fn role(stream: &UnixStream, viewers: &[String]) -> Role {
     }
     let role = Accounts::of_host().role((peer.uid(), peer.gid()), viewers);
     if role == Role::Stranger {
-        tracing::warn!(uid = peer.uid(), gid = peer.gid(), "a stranger wants to use the API");
+        tracing::warn!(
+            uid = peer.uid(),
+            gid = peer.gid(),
+            "API access denied to unauthorized user"
+        );
     }
     role
 }

@@ -1,4 +1,4 @@
-//! The part of a request's target behind the question mark.
+//! Percent-encoding and decoding of URL query strings.
 
 /// The value of `key`, decoded (RFC 3986, 2.1, and `+` for a space); `None` if it is not there,
 /// or not text.

@@ -1,4 +1,4 @@
-//! Which request does what.
+//! Request routing: maps a method and path to its handler and to the role that it requires.
 
 use hyper::body::Body;
 use hyper::{Method, Request, StatusCode};
@@ -53,7 +53,7 @@ impl Api {
         }
         let Some(target) = Target::of(path) else {
             let status = StatusCode::NOT_FOUND;
-            return Answer::refusal(status, format!("there is nothing at `{path}`"));
+            return Answer::refusal(status, format!("unknown API path `{path}`"));
         };
         let needed = target.role(&head.method);
         if role < needed {
@@ -127,7 +127,7 @@ impl Api {
             }
             (&Method::POST, Target::Stop) => stop(daemon, body),
             (method, _) => {
-                let error = format!("this path does not take {method}");
+                let error = format!("method {method} is not allowed for this path");
                 Err(Answer::refusal(StatusCode::METHOD_NOT_ALLOWED, error))
             }
         }

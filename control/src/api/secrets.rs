@@ -1,4 +1,4 @@
-//! `/v1/secrets`: the keys of all security associations, for root who wants to decrypt a capture.
+//! `/v1/secrets`: the keys of all security associations, so that root can decrypt a capture.
 
 use std::fmt;
 
@@ -6,24 +6,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::ways::{Secret, Ways};
 
-/// The body of the answer.
+/// The body of `/v1/secrets`.
 #[derive(Serialize, Deserialize, schemars::JsonSchema)]
 pub(crate) struct Secrets {
-    /// Of both directions.
+    /// Inbound and outbound security associations.
     associations: Vec<Association>,
 }
 
-/// A key and what it is for.
+/// A security association and its key.
 #[derive(Serialize, Deserialize, schemars::JsonSchema)]
 pub(crate) struct Association {
-    /// In hex.
+    /// The security parameter index, in hex.
     spi: String,
     cipher: String,
-    /// With its salt, in hex.
+    /// The key followed by its salt, in hex.
     key: String,
-    /// Whether sequence numbers have 64 bits.
+    /// Whether extended (64-bit) sequence numbers are used.
     esn: bool,
-    /// The upper half of the last one.
+    /// The upper 32 bits of the last sequence number.
     esn_high: u32,
 }
 

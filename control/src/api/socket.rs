@@ -1,4 +1,5 @@
-//! The API's Unix socket.
+//! The listening Unix socket of the API and the Docker driver: binding, permissions, socket
+//! activation and handoff at a hot restart.
 
 use std::fs::{self, Permissions};
 use std::io;
@@ -25,12 +26,12 @@ pub struct Socket {
 pub enum SocketError {
     /// Someone answers there.
     #[error(
-        "{}: another heddle serves its API there; give each its own [host] api",
+        "{}: socket in use by another heddle; give each its own `api` in [host]",
         .0.display()
     )]
     InUse(PathBuf),
     /// Something else has the name.
-    #[error("{}: there is something that is not a socket", .0.display())]
+    #[error("{}: file exists and is not a socket", .0.display())]
     NotASocket(PathBuf),
     /// The system refuses.
     #[error("cannot {operation} {}: {source}", path.display())]
@@ -64,10 +65,10 @@ impl Socket {
         if let Some(directory) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
             let mut builder = fs::DirBuilder::new();
             let made = builder.recursive(true).mode(DIRECTORY_MODE).create(directory);
-            made.map_err(failed("make", directory))?;
+            made.map_err(failed("create", directory))?;
         }
         clear(path)?;
-        let listener = UnixListener::bind(path).map_err(failed("listen at", path))?;
+        let listener = UnixListener::bind(path).map_err(failed("listen on", path))?;
         let socket = Self { listener, path: path.to_owned() };
         let admins = guests.and_then(|guests| guests.admins);
         if admins.is_some() {
@@ -101,7 +102,7 @@ impl Socket {
         let listener = net::UnixListener::from(socket);
         let listener = listener.set_nonblocking(true).and_then(|()| listener.try_into());
         let failed = |source| SocketError::System {
-            operation: "go on listening at",
+            operation: "take over the socket",
             path: path.to_owned(),
             source,
         };
@@ -157,7 +158,7 @@ fn let_in(Guests { users, groups, .. }: &Guests, path: &Path) {
     }
     if let Err(error) = acl::share(path, users, groups) {
         let path = path.display();
-        tracing::warn!(%path, %error, "who may only look at heddle can't use its API: no access control list is had there");
+        tracing::warn!(%path, %error, "cannot set the API socket's ACL; read-only users cannot connect");
     }
 }
 
@@ -170,7 +171,7 @@ fn clear(path: &Path) -> Result<(), SocketError> {
     };
     match fs::symlink_metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(system("look at")(error)),
+        Err(error) => return Err(system("stat")(error)),
         Ok(metadata) if !metadata.file_type().is_socket() => {
             return Err(SocketError::NotASocket(path.to_owned()));
         }

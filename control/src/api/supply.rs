@@ -1,4 +1,5 @@
-//! What the cluster's managers are asked for before something is made here that all hosts must agree on.
+//! Requests cluster-wide allocations (networks, addresses, published ports) from the managers
+//! before an API request creates or changes an object locally.
 
 use std::time::{Duration, Instant};
 
@@ -12,11 +13,11 @@ use crate::cluster::Denied;
 use crate::cluster::allocations::{Ask, Grant, Refusal};
 use crate::daemon::{Kind, publish};
 
-/// How often the same is asked for in a row.
+/// Maximum number of consecutive retries of the same request.
 const PATIENCE: usize = 8;
-/// An object has no more addresses than that.
+/// Maximum number of allocation requests per object; no object has more addresses.
 const MOST: usize = 64;
-/// How long hosts may take to give a network up that nothing is on any more, and how often managers are asked meanwhile.
+/// How long hosts may take to leave an unused network, and the retry interval meanwhile.
 const LEAVING: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(200);
 
@@ -101,7 +102,7 @@ impl Api {
     async fn request(&self, ask: Ask) -> Result<Grant, Denied> {
         let waiting = self.daemon.borrow().wait();
         let answer = self.daemon.borrow().cluster().ask(ask);
-        let ended = || Denied::Unanswered("the thread of the cluster has ended".to_owned());
+        let ended = || Denied::Unanswered("the cluster thread has exited".to_owned());
         let grant = answer.await.unwrap_or_else(|_| Err(ended()))?;
         self.daemon.borrow_mut().take(grant.clone(), &waiting);
         Ok(grant)

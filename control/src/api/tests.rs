@@ -1,3 +1,5 @@
+//! Tests of the API: requests to a daemon, their responses and authorization.
+
 use std::path::PathBuf;
 
 use http_body_util::Full;

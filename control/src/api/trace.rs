@@ -1,8 +1,8 @@
-//! `/v1/trace`: what traced walks tell, a line of JSON per packet, for as long as the client
-//! listens.
+//! `/v1/trace`: streams packet traces, one line of JSON per packet, while the client stays
+//! connected.
 //!
-//! Each worker tells on a bounded ring of its own and waits for nobody: what does not fit is not
-//! told. The rings are looked at on a timer, and only while there is a client.
+//! Each worker writes to its own bounded ring and never blocks: records that do not fit are lost.
+//! The rings are drained on a timer, and only while there is a client.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -22,19 +22,19 @@ use super::{Api, PATIENCE, query};
 use crate::daemon::Daemon;
 use crate::trace::{Line, Names, parse_filter};
 
-/// Records that wait for their next look, of each worker.
+/// Capacity of each worker's ring, in records.
 const RING: usize = 8192;
-/// How often the rings are looked at.
+/// Polling interval of the rings.
 const LOOK: Duration = Duration::from_millis(5);
-/// Lines that wait for the client.
+/// Lines queued for the client.
 const WAITING: usize = 64;
-/// How old the names of ports and networks may be.
+/// How long port and network names are cached.
 const NAMES: Duration = Duration::from_secs(1);
 
-/// That packets are being followed, until it is dropped.
+/// Marks a trace as active until it is dropped.
 struct Following(Rc<Cell<bool>>);
 
-/// One worker's ring.
+/// The consumer of one worker's trace ring.
 struct Ear {
     worker: u8,
     ring: Consumer<Told>,
@@ -68,7 +68,7 @@ impl Api {
             parse_filter(&[words], model).map_err(|error| refused(error.to_string()))?
         };
         if self.followed.replace(true) {
-            let error = "somebody follows packets already, and one can at a time";
+            let error = "a trace is already running; only one can run at a time";
             return Err(Answer::refusal(StatusCode::CONFLICT, error));
         }
         let following = Following(Rc::clone(&self.followed));

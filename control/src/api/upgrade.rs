@@ -1,4 +1,4 @@
-//! Another heddle is to take over.
+//! `/v1/upgrade`: passes a hot restart request to the control loop and waits for the result.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ use crate::upgrade::Wish;
 #[derive(Debug, Default, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub(super) struct Upgrade {
-    /// The file of the program; without one, that which this heddle was started from.
+    /// Path of the new executable. Default: the path that the daemon was started from.
     binary: Option<PathBuf>,
 }
 
@@ -23,7 +23,7 @@ impl Api {
     /// Has it done, and answers when it is, or why this heddle goes on. Whoever chooses the program does what root can.
     pub(super) async fn upgrade(&self, method: &Method, body: Value) -> Result<Answer, Answer> {
         if method != Method::POST {
-            let error = format!("this path does not take {method}");
+            let error = format!("method {method} is not allowed for this path");
             return Err(Answer::refusal(StatusCode::METHOD_NOT_ALLOWED, error));
         }
         let Upgrade { binary } = serde_json::from_value(body)
@@ -35,7 +35,7 @@ impl Api {
         match outcome.await {
             Ok(Ok(report)) => Ok(Answer::ok(report)),
             Ok(Err(error)) => Err(Answer::refusal(StatusCode::CONFLICT, error.to_string())),
-            Err(_) => Err(Answer::refusal(StatusCode::CONFLICT, "this heddle ends")),
+            Err(_) => Err(Answer::refusal(StatusCode::CONFLICT, "heddle is shutting down")),
         }
     }
 }

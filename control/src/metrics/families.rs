@@ -1,4 +1,4 @@
-//! Which families of metrics there are. Their names, labels and units are stable.
+//! The Prometheus metric families and their HELP text. Names, labels and units are stable.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use crate::show::dns::Questions;
 use crate::show::meanings;
 use crate::show::workers::Worker;
 
-/// What is counted at ports and tunnels: what follows `port_` or `peer_` in the family's name, what `show counters` calls it,
-/// and the number, where there is one.
+/// A port or tunnel counter: the family name after `port_` or `peer_`, the name in `show counters`,
+/// and an accessor for the value, if there is one.
 type Counted = (&'static str, &'static str, fn(&Counts) -> Option<u64>);
 
 const COUNTED: [Counted; 16] = [
@@ -35,21 +35,21 @@ const COUNTED: [Counted; 16] = [
     ("af_xdp_quarantined_frames_total", "af_xdp.quarantined", |c| c.af_xdp.map(|x| x.quarantined)),
 ];
 
-const DROPPED: &str = "Frames that went no further, by reason: `heddle show drops` explains them.";
+const DROPPED: &str = "Dropped frames by reason; `heddle show drops` explains each reason.";
 
-/// What was counted of questions for names.
+/// A DNS counter: the family name, its HELP text and an accessor.
 type Asked = (&'static str, &'static str, fn(&Questions) -> u64);
 
 const ASKED: [Asked; 9] = [
-    ("dns_questions_total", "Questions for names that came.", |q| q.received),
-    ("dns_own_answers_total", "Questions that heddle answered by itself.", |q| q.own),
-    ("dns_cached_answers_total", "Questions whose answer was kept.", |q| q.cached),
-    ("dns_forwarded_total", "Questions that upstreams were asked.", |q| q.forwarded),
-    ("dns_failed_total", "Questions that no upstream answered.", |q| q.failed),
-    ("dns_refused_total", "What was no question, or none that is answered.", |q| q.refused),
-    ("dns_crowded_total", "Questions for which too many were under way.", |q| q.crowded),
-    ("dns_lost_answers_total", "Answers that could not be sent.", |q| q.lost),
-    ("dns_strange_answers_total", "What upstreams sent that answered nothing.", |q| q.strange),
+    ("dns_questions_total", "DNS queries received.", |q| q.received),
+    ("dns_own_answers_total", "Queries answered from heddle's own records.", |q| q.own),
+    ("dns_cached_answers_total", "Queries answered from the cache.", |q| q.cached),
+    ("dns_forwarded_total", "Queries forwarded to upstream resolvers.", |q| q.forwarded),
+    ("dns_failed_total", "Queries that no upstream resolver answered.", |q| q.failed),
+    ("dns_refused_total", "Malformed or unsupported queries.", |q| q.refused),
+    ("dns_crowded_total", "Queries rejected because too many were in flight.", |q| q.crowded),
+    ("dns_lost_answers_total", "Responses that could not be sent.", |q| q.lost),
+    ("dns_strange_answers_total", "Upstream responses that matched no query.", |q| q.strange),
 ];
 
 /// The page of a reading.
@@ -71,15 +71,15 @@ fn host(page: &mut Page, reading: &Reading) {
     let cpu = perf::lab::process::cpu_time(own).unwrap_or_default().as_secs_f64();
     let memory = perf::lab::process::own_memory(own).unwrap_or_default();
     let version = [([("version", env!("CARGO_PKG_VERSION"))], 1)];
-    page.gauges("build_info", "The version that runs.", version);
-    let help = "When heddle started, since the Unix epoch.";
+    page.gauges("build_info", "The running version.", version);
+    let help = "Start time of the process, in seconds since the Unix epoch.";
     page.gauges("start_time_seconds", help, [(NONE, reading.started.as_secs_f64())]);
     page.counters("cpu_seconds_total", "CPU time of all threads.", [(NONE, cpu)]);
-    let help = "Memory of heddle's own, packets and shared tables not included.";
+    let help = "Private memory of the process, excluding packet memory and shared tables.";
     page.gauges("memory_bytes", help, [(NONE, memory)]);
-    let help = "For how long reading these metrics held up the control thread.";
+    let help = "Time that the control thread spent collecting these metrics.";
     page.gauges("metrics_reading_seconds", help, [(NONE, reading.took.as_secs_f64())]);
-    let help = "Objects without series of their own, since there are too many of their kind.";
+    let help = "Objects that have no series because their kind exceeds the series limit.";
     let omitted = reading.omitted.iter().map(|(kind, count)| ([("kind", *kind)], count));
     page.gauges("metrics_omitted", help, omitted);
 }
@@ -88,14 +88,14 @@ fn workers(page: &mut Page, reading: &Reading) {
     let named = reading.workers.iter().map(|worker| (worker.worker.to_string(), worker));
     let all: Vec<(String, &Worker)> = named.collect();
     let each = || all.iter().map(|(name, worker)| ([("worker", &**name)], worker));
-    let help = "Batches taken through the walk.";
+    let help = "Batches processed by the pipeline.";
     page.counters("worker_batches_total", help, each().map(|(l, worker)| (l, worker.batches)));
-    let help = "Packets taken through the walk.";
+    let help = "Packets processed by the pipeline.";
     page.counters("worker_packets_total", help, each().map(|(l, worker)| (l, worker.packets)));
     let help = "Times that the worker went to sleep.";
     page.counters("worker_sleeps_total", help, each().map(|(l, worker)| (l, worker.sleeps)));
     let asleep = each().map(|(labels, worker)| (labels, worker.asleep_seconds));
-    page.counters("worker_asleep_seconds_total", "For how long the worker slept.", asleep);
+    page.counters("worker_asleep_seconds_total", "Time that the worker spent asleep.", asleep);
 }
 
 fn labels(row: &Row) -> [Label<'_>; 2] {
@@ -104,7 +104,7 @@ fn labels(row: &Row) -> [Label<'_>; 2] {
 
 fn ports(page: &mut Page, reading: &Reading) {
     let served = reading.ports.iter().map(|row| (labels(row), row.served));
-    let help = "Whether frames pass: 0 while the port's container or device is not there.";
+    let help = "Whether the port forwards frames: 0 while its container or device is missing.";
     page.gauges("port_served", help, served);
     let rows = reading.ports.iter().map(|row| (labels(row), &row.counts));
     counted(page, "port", &rows.collect::<Vec<_>>());
@@ -135,13 +135,13 @@ fn networks(page: &mut Page, reading: &Reading) {
         let left = one.left.iter();
         left.map(|(range, left)| ([("network", &*one.name), ("range", &**range)], left))
     });
-    let help = "Addresses that are left in a range from which automatic ones come.";
+    let help = "Free addresses in an allocation range.";
     page.gauges("network_free_addresses", help, left);
     let received = each().map(|(labels, one)| (labels, one.received));
-    let help = "Packets that heddle's own host stack got.";
+    let help = "Packets received by heddle's host stack.";
     page.counters("host_stack_received_packets_total", help, received);
     let sent = each().map(|(labels, one)| (labels, one.sent));
-    let help = "Packets that heddle's own host stack sent.";
+    let help = "Packets sent by heddle's host stack.";
     page.counters("host_stack_transmitted_packets_total", help, sent);
     let drops = each().flat_map(|(labels, one)| {
         one.drops.iter().map(move |(reason, count)| (with(&labels, reason), count))
@@ -150,20 +150,20 @@ fn networks(page: &mut Page, reading: &Reading) {
     let stations = [(NONE, reading.stations)];
     page.gauges("learned_addresses", meanings::of("stations"), stations);
     let outcomes = reading.learning.named().map(|(name, count)| ([("outcome", name)], count));
-    let help = "What became of addresses that were not known.";
+    let help = "MAC learning events by outcome.";
     page.counters("address_learning_total", help, outcomes);
-    let help = "Addresses that were seen in two places of late.";
+    let help = "MAC addresses recently seen on more than one port.";
     page.gauges("duplicate_addresses", help, [(NONE, reading.duplicates)]);
-    let help = "Ports and peers that get a multicast group, for each group.";
+    let help = "Multicast memberships of ports and peers, summed over all groups.";
     page.gauges("multicast_listeners", help, [(NONE, reading.listeners)]);
 }
 
 fn peers(page: &mut Page, reading: &Reading) {
     let each = || reading.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
     let reached = each().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
-    page.gauges("peer_routed", "Whether a way to the peer is known.", reached);
+    page.gauges("peer_routed", "Whether there is a route to the peer.", reached);
     let mtus = each().map(|(labels, peer)| (labels, peer.mtu));
-    page.gauges("peer_mtu_bytes", "The largest inner packet that the peer is sent.", mtus);
+    page.gauges("peer_mtu_bytes", "The largest inner packet sent to the peer.", mtus);
     let trips = each().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
     let trips = trips.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
     page.gauges("peer_round_trip_seconds", "The smoothed round-trip time to the peer.", trips);
@@ -180,7 +180,7 @@ fn associations(page: &mut Page, reading: &Reading) {
             .iter()
             .map(|sa| ([("peer", &*sa.peer), ("direction", &*sa.direction), ("spi", &*sa.spi)], sa))
     };
-    let help = "Packets that a security association has sealed or opened.";
+    let help = "Packets that a security association has encrypted or decrypted.";
     page.counters("sa_packets_total", help, each().map(|(labels, sa)| (labels, sa.packets)));
     let help = "Bytes that a security association has encrypted or decrypted.";
     page.counters("sa_bytes_total", help, each().map(|(labels, sa)| (labels, sa.bytes)));
@@ -189,13 +189,13 @@ fn associations(page: &mut Page, reading: &Reading) {
 fn keys(page: &mut Page, reading: &Reading) {
     let each = || reading.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
     let ages = each().filter_map(|(labels, peer)| Some((labels, peer.age?)));
-    let help = "For how long the keys shared with the peer have been in use.";
+    let help = "Age of the keys shared with the peer.";
     page.gauges("key_age_seconds", help, ages);
     let left = each().filter_map(|(labels, peer)| Some((labels, peer.left?)));
-    let help = "For how long they can still be used, if no new ones are agreed on.";
+    let help = "Time until the keys shared with the peer expire unless they are renewed.";
     page.gauges("key_remaining_seconds", help, left);
     let failing = each().map(|(labels, peer)| (labels, u8::from(peer.failure.is_some())));
-    let help = "Whether the last try to agree on keys with the peer has failed.";
+    let help = "Whether the last key negotiation with the peer failed.";
     page.gauges("key_agreement_failing", help, failing);
 }
 
@@ -212,18 +212,18 @@ fn services(page: &mut Page, reading: &Reading) {
         }
     }
     let serves = backends.iter().map(|(labels, (serves, _))| (labels, serves));
-    let help = "Whether the backend gets new connections.";
+    let help = "Whether the backend receives new connections.";
     page.gauges("service_backend_serves", help, serves);
     let connections = backends.iter().map(|(labels, (_, connections))| (labels, connections));
-    let help = "Connections that the backend has from clients of this host.";
+    let help = "Connections from this host's clients to the backend.";
     page.gauges("service_backend_connections", help, connections);
     let connections = reading.connections.iter();
     let connections = connections
         .map(|((protocol, state), count)| ([("protocol", *protocol), ("state", *state)], count));
-    let help = "Connections to services and to the outside.";
+    let help = "Tracked connections to services and external hosts.";
     page.gauges("connections", help, connections);
     let limit = [(NONE, reading.connections_limit)];
-    page.gauges("connections_limit", "How many of them there can be.", limit);
+    page.gauges("connections_limit", "Capacity of the connection table.", limit);
     for (name, count) in reading.balancing.named() {
         let help = meanings::of(&format!("balancing.{name}"));
         page.counters(&format!("connections_{name}_total"), help, [(NONE, count)]);
@@ -235,9 +235,9 @@ fn names(page: &mut Page, reading: &Reading) {
         page.counters(name, help, [(NONE, count(&reading.questions))]);
     }
     let [cached, under_way, containers] = reading.names.map(|count| [(NONE, count)]);
-    page.gauges("dns_cache_entries", "Answers of upstreams that are kept.", cached);
-    page.gauges("dns_under_way", "Questions that upstreams have still to answer.", under_way);
-    let help = "Containers in which heddle answers at 127.0.0.11.";
+    page.gauges("dns_cache_entries", "Upstream responses in the DNS cache.", cached);
+    page.gauges("dns_under_way", "Queries in flight to upstream resolvers.", under_way);
+    let help = "Containers in which heddle serves DNS on 127.0.0.11.";
     page.gauges("dns_containers", help, containers);
 }
 
@@ -249,22 +249,24 @@ fn cluster(page: &mut Page, reading: &Reading) {
         let labels = [("role", member.role.name()), ("state", member.state.name())];
         *hosts.entry(labels).or_default() += 1;
     }
-    page.gauges("cluster_hosts", "Hosts of the cluster, as this one sees them.", &hosts);
+    page.gauges("cluster_hosts", "Cluster members, as seen from this host.", &hosts);
     let leads = members.iter().any(|member| member.host == *own && member.leads);
-    let help = "Whether this host leads the cluster's managers.";
+    let help = "Whether this host is the Raft leader.";
     page.gauges("cluster_leads", help, [(NONE, u8::from(leads))]);
-    let help = "Datagrams that no host of the cluster had sealed, or that said nothing.";
+    let help = "Gossip datagrams that failed authentication or were malformed.";
     page.counters("cluster_refused_datagrams_total", help, [(NONE, refused)]);
     let seconds = |us: u64| [(NONE, Duration::from_micros(us).as_secs_f64())];
-    let help = "From an endpoint's creation on another host to a first packet through from here: half of the last ones took no longer.";
+    let help = "Median time from a remote endpoint's creation to the first packet that reaches it \
+                from this host, over recent endpoints.";
     page.gauges("cluster_convergence_median_seconds", help, seconds(convergence.median_us));
-    let help = "The same of the slowest one.";
+    let help = "Longest time from a remote endpoint's creation to the first packet that reaches it \
+                from this host, over recent endpoints.";
     page.gauges("cluster_convergence_slowest_seconds", help, seconds(convergence.slowest_us));
-    let help = "New endpoints of living hosts to which no packet has got through in ten seconds.";
+    let help = "New endpoints on live hosts that were not reached within ten seconds.";
     page.counters("cluster_unreached_endpoints_total", help, [(NONE, convergence.unreached)]);
     let pools = || reading.pools.iter().map(|pool| ([("pool", &*pool.of)], pool));
-    let help = "What managers have handed out of a pool. Only managers say it.";
+    let help = "Allocated entries of a pool. Reported by managers only.";
     page.gauges("cluster_pool_taken", help, pools().map(|(labels, pool)| (labels, pool.taken)));
-    let help = "How much there is in a pool.";
+    let help = "Total entries of a pool.";
     page.gauges("cluster_pool_size", help, pools().map(|(labels, pool)| (labels, pool.all)));
 }

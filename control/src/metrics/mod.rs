@@ -1,11 +1,12 @@
-//! Metrics for Prometheus, by HTTP.
+//! The Prometheus exporter.
 //!
-//! Control reads the numbers when they are asked for, in one go. All else is done by a thread of its own: it talks with
-//! clients, counts connections in the shared table, and writes the text. So no client holds up control, however slow
-//! or many they are: a page is made once a second at most.
+//! The control thread takes one snapshot of the counters on request. The `metrics` thread does the
+//! rest: it serves HTTP, counts connections in the shared table and formats the text. Slow or
+//! numerous clients therefore cannot stall the control thread: at most one page is built per
+//! second.
 //!
-//! Series are bounded: of each kind of object the first 2,000 have their own, and `heddle_metrics_omitted` says
-//! how many have none. Ports are summed by network once there are more.
+//! Cardinality is bounded: the first 2,000 objects of each kind get their own series, and
+//! `heddle_metrics_omitted` counts the others. Above that limit, ports are summed by network.
 
 mod families;
 mod page;
@@ -29,7 +30,7 @@ use crate::privileges::{Duty, confine};
 use crate::servant::Servant;
 use reading::{Reader, Reading, Rest};
 
-/// Somebody who waits for numbers.
+/// A request from the metrics thread for a snapshot.
 pub(crate) struct Wish(oneshot::Sender<(Reading, Rest)>);
 
 /// The thread, as control sees it. Dropping it ends the thread.

@@ -1,4 +1,4 @@
-//! The text that Prometheus reads: its exposition format, version 0.0.4, which all scrapers know.
+//! Writer for the Prometheus text exposition format, version 0.0.4, which all scrapers support.
 
 use std::fmt::{Display, Write};
 

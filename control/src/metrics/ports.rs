@@ -1,4 +1,4 @@
-//! What ports have counted: each by itself, or by network where there are too many for that.
+//! Port counters for the metrics: per port, or summed by network above the series limit.
 
 use std::collections::{BTreeMap, HashSet};
 use std::mem;

@@ -1,4 +1,4 @@
-//! All that is known as a number, read in one go on the control thread.
+//! The snapshot of all counters that the control thread takes for a scrape.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -21,10 +21,10 @@ use crate::show::workers::Worker;
 use crate::show::{cluster, connections, keys, peers, sas, services, workers};
 use crate::switch::{Switch, since_epoch};
 
-/// Objects of a kind that have series of their own, at most.
+/// Maximum number of objects of one kind that get their own series.
 pub(super) const MOST: usize = 2000;
 
-/// The numbers of a moment.
+/// The values of all metrics at one instant.
 #[derive(Debug, Default)]
 pub(super) struct Reading {
     /// When heddle started, since the Unix epoch.
@@ -72,14 +72,14 @@ pub(super) struct Network {
     pub(super) drops: BTreeMap<String, u64>,
 }
 
-/// What takes longer to find out, and is done elsewhere.
+/// The slow parts of a snapshot, which the metrics thread completes.
 pub(super) struct Rest {
     /// The table, if there were connections.
     connections: Option<(Arc<Table>, Tick)>,
     pools: Option<oneshot::Receiver<Result<Outcome, Error>>>,
 }
 
-/// How long managers may take to say what they have handed out.
+/// Timeout for the managers' report of pool usage.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Who reads.

@@ -1,4 +1,4 @@
-//! Who answers scrapers: HTTP/1.1, one request for each connection.
+//! The HTTP/1.1 server for `/metrics`, on the metrics thread. One request per connection.
 
 use std::convert::Infallible;
 use std::io::{self, ErrorKind};
@@ -24,16 +24,16 @@ use super::{Wish, families};
 
 /// Where the metrics are.
 const PATH: &str = "/metrics";
-/// Who comes within this time gets the same page as the one before.
+/// How long a page is served from the cache.
 const FRESH: Duration = Duration::from_secs(1);
-/// How long a client may take for its request, and for taking the page.
+/// Timeout for a client to send its request and read the page.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// Clients that are served at a time; more wait.
+/// Maximum number of concurrent clients; others wait.
 const MOST_CLIENTS: usize = 16;
-/// When an address is tried again that can't be had, and when more descriptors may be there.
+/// Retry interval after a failed bind or accept.
 const LATER: Duration = Duration::from_secs(2);
 
-/// The latest page, and when it was wished for.
+/// The cached page and the time it was requested.
 struct Pages {
     wish: UnboundedSender<Wish>,
     latest: Mutex<Option<(Instant, Bytes)>>,
@@ -59,7 +59,7 @@ pub(super) async fn serve(
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "a client of the metrics was not accepted");
+                tracing::warn!(%error, "cannot accept a metrics connection");
                 sleep(LATER).await;
             }
         }
@@ -78,11 +78,11 @@ async fn listen(address: SocketAddr, tried: io::Result<std::net::TcpListener>) -
         if !std::mem::replace(&mut is_told, true) {
             let advice = match error.kind() {
                 ErrorKind::AddrInUse => {
-                    "somebody else has the port: give each heddle of a host its own `metrics` in [host], or \"off\""
+                    "the port is in use: set `metrics` in [host] to another address, or to \"off\""
                 }
-                _ => "it is tried again: `metrics` in [host] says where, or \"off\"",
+                _ => "retrying: check `metrics` in [host], or set it to \"off\"",
             };
-            tracing::warn!(%address, %error, advice, "there are no metrics yet");
+            tracing::warn!(%address, %error, advice, "cannot bind the metrics listener");
         }
         sleep(LATER).await;
         tried = TcpListener::bind(address).await;
@@ -97,7 +97,7 @@ async fn converse(pages: &Pages, stream: TcpStream) {
     http.timer(TokioTimer::new()).header_read_timeout(PATIENCE).keep_alive(false);
     let served = timeout(PATIENCE, http.serve_connection(TokioIo::new(stream), service));
     if let Ok(Err(error)) = served.await {
-        tracing::debug!(%error, "a client of the metrics went away");
+        tracing::debug!(%error, "metrics client disconnected");
     }
 }
 
@@ -107,7 +107,7 @@ impl Pages {
             return refusal(StatusCode::NOT_FOUND, "the metrics are at /metrics\n");
         }
         if ![Method::GET, Method::HEAD].contains(method) {
-            let mut refusal = refusal(StatusCode::METHOD_NOT_ALLOWED, "metrics are only read\n");
+            let mut refusal = refusal(StatusCode::METHOD_NOT_ALLOWED, "use GET or HEAD\n");
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
@@ -117,7 +117,7 @@ impl Pages {
                 response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(TEXT));
                 response
             }
-            None => refusal(StatusCode::SERVICE_UNAVAILABLE, "heddle is about to end\n"),
+            None => refusal(StatusCode::SERVICE_UNAVAILABLE, "heddle is shutting down\n"),
         }
     }
 

@@ -1,3 +1,5 @@
+//! Tests of the metrics page and of the exporter's HTTP server.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

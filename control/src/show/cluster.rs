@@ -1,4 +1,4 @@
-//! `show cluster`: the hosts that this one knows by its cluster.
+//! `show cluster`: cluster members, their roles and liveness, and convergence times.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -14,56 +14,57 @@ use crate::daemon::Daemon;
 /// The body of `/v1/cluster`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// This host's number; none if it belongs to no cluster.
+    /// This host's ID; null if it is not in a cluster.
     pub host: Option<HostId>,
-    /// All hosts, by their numbers.
+    /// All members, sorted by ID.
     pub members: Vec<Member>,
-    /// Datagrams that came to this host as a member which no host of the cluster had sealed, or which said nothing.
+    /// Gossip datagrams rejected because they failed authentication or were malformed.
     pub refused: u64,
-    /// How fast new endpoints of others are reached.
+    /// How quickly new endpoints on other hosts become reachable.
     #[serde(default)]
     pub convergence: Convergence,
 }
 
-/// A host of the cluster.
+/// A cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Member {
-    /// Its number, which no other host ever gets.
+    /// The host ID, which is never reused.
     pub host: HostId,
-    /// Its name.
+    /// The host's name.
     pub name: String,
-    /// What it does.
+    /// The host's role.
     pub role: Role,
-    /// Whether it decides with the other managers: one that has just got the role does not yet.
+    /// Whether the host is a Raft voter. A newly promoted manager is not one yet.
     pub decides: bool,
-    /// Whether it led the managers when they last decided something.
+    /// Whether the host was the Raft leader at the last committed change.
     pub leads: bool,
-    /// Whether this host hears it.
+    /// The host's liveness, as seen from this host.
     pub state: Liveness,
-    /// For how many seconds that has been so; none for this host.
+    /// Seconds in that state; null for this host.
     pub state_for: Option<u64>,
-    /// Where it talks with others about the cluster.
+    /// The host's address for cluster traffic.
     pub address: SocketAddr,
-    /// Its addresses on the underlay.
+    /// The host's underlay addresses.
     pub underlay: Vec<IpAddr>,
-    /// What its certificate is known by.
+    /// The host's certificate fingerprint.
     pub fingerprint: Fingerprint,
-    /// The version of the cluster's language that it speaks.
+    /// The host's cluster protocol version.
     pub version: u32,
 }
 
-/// How long it takes from an endpoint's creation on another host until a first packet gets through from this one.
+/// Time from an endpoint's creation on another host until the first packet from this host reaches
+/// it.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct Convergence {
-    /// Of how many new endpoints this is: the last ones, but no more than 256.
+    /// Number of samples: the most recent new endpoints, at most 256.
     pub changes: usize,
-    /// Half of them took no longer, in microseconds.
+    /// The median, in microseconds.
     pub median_us: u64,
-    /// The slowest one.
+    /// The maximum, in microseconds.
     pub slowest_us: u64,
-    /// To how many none has got through in ten seconds, although their hosts were alive.
+    /// New endpoints that were not reached within ten seconds although their hosts were alive.
     #[serde(default)]
     pub unreached: u64,
 }
@@ -119,22 +120,20 @@ impl View {
     pub fn table(&self) -> Table {
         let columns = ["host", "name", "role", "state", "address", "fingerprint"];
         let columns = columns.map(|column| (column, Align::Left));
-        let mut table = Table::new(&columns, "this host belongs to no cluster");
+        let mut table = Table::new(&columns, "this host is not in a cluster");
         let is_dead = |member: &Member| member.state == Liveness::Dead;
         let deciding = self.members.iter().filter(|member| member.decides);
         let (dead, others): (Vec<_>, Vec<_>) = deciding.partition(|member| is_dead(member));
         let can_decide = others.len() > dead.len();
         for member in &self.members {
-            let own = if self.host == Some(member.host) { " (this one)" } else { "" };
+            let own = if self.host == Some(member.host) { " (this host)" } else { "" };
             let role = match (member.role, member.decides, member.leads) {
                 (Role::Worker, false, _) => "worker",
-                (Role::Worker, true, _) => "worker soon",
-                (Role::Manager, false, _) => "manager soon",
-                (Role::Manager, true, _) if !can_decide && !is_dead(member) => {
-                    "manager, no majority"
-                }
+                (Role::Worker, true, _) => "worker (demoting)",
+                (Role::Manager, false, _) => "manager (promoting)",
+                (Role::Manager, true, _) if !can_decide && !is_dead(member) => "manager, no quorum",
                 (Role::Manager, true, false) => "manager",
-                (Role::Manager, true, true) => "manager, leads",
+                (Role::Manager, true, true) => "manager, leader",
             };
             let lasting = member.state_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
             table.row([
@@ -181,17 +180,17 @@ mod tests {
         let lines: Vec<_> =
             text.lines().map(|line| line.split("  sha256").next().unwrap()).collect();
         let expected = [
-            "HOST  NAME               ROLE            STATE      ADDRESS         FINGERPRINT",
-            "1     host-1             manager, leads  alive 67s  192.0.2.1:7946",
-            "2     host-2 (this one)  manager soon    alive      192.0.2.2:7946",
-            "3     host-3             worker          dead 67s   192.0.2.3:7946",
+            "HOST  NAME                ROLE                 STATE      ADDRESS         FINGERPRINT",
+            "1     host-1              manager, leader      alive 67s  192.0.2.1:7946",
+            "2     host-2 (this host)  manager (promoting)  alive      192.0.2.2:7946",
+            "3     host-3              worker               dead 67s   192.0.2.3:7946",
         ];
         assert_eq!(lines, expected);
         let mut parted = view.clone();
         parted.members[1].decides = true;
         parted.members[1].state = Liveness::Dead;
         let text = parted.table().to_string();
-        assert!(text.contains("manager, no majority  alive") && !text.contains("leads"), "{text}");
+        assert!(text.contains("manager, no quorum  alive") && !text.contains("leader"), "{text}");
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(serde_json::from_value::<View>(json).unwrap(), view);
         let alone = View {
@@ -200,6 +199,6 @@ mod tests {
             refused: 0,
             convergence: Convergence::default(),
         };
-        assert_eq!(alone.table().to_string(), "this host belongs to no cluster\n");
+        assert_eq!(alone.table().to_string(), "this host is not in a cluster\n");
     }
 }

@@ -1,4 +1,4 @@
-//! `show connections`: who has a connection to a service or to the outside, and who answers.
+//! `show connections`: the conntrack table, with connections to services and to external hosts.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -15,45 +15,46 @@ use crate::switch::Switch;
 /// The body of `/v1/connections`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// In no order.
+    /// The connections, unsorted.
     pub connections: Vec<Connection>,
-    /// How many more there are.
+    /// Number of connections beyond the limit.
     pub omitted: usize,
-    /// How many there can be.
+    /// Capacity of the connection table.
     pub capacity: usize,
-    /// Who has begun most of them, and how many, from the one with the most on.
+    /// The clients with the most connections, in descending order.
     #[serde(default)]
     pub clients: Vec<Client>,
 }
 
-/// Who has connections.
+/// A client and its connection count.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Client {
-    /// The network that they are in.
+    /// The client's network.
     pub network: String,
-    /// Its address.
+    /// The client's address.
     pub address: IpAddr,
-    /// How many.
+    /// Number of connections.
     pub connections: usize,
 }
 
-/// Clients that are listed.
+/// Maximum number of top clients listed.
 const MOST_CLIENTS: usize = 10;
 
 /// One connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Connection {
-    /// The network that it is in.
+    /// The connection's network.
     pub network: String,
-    /// `tcp` or `udp`; `icmp` for echo requests that go outside.
+    /// `tcp` or `udp`; `icmp` for echo requests to external hosts.
     pub protocol: String,
-    /// Who has begun it.
+    /// The initiator's address and port.
     pub client: SocketAddr,
-    /// What the client knows; of one to the outside, as what the client is known there.
+    /// The service address that the client uses; for an outbound connection, the client's address
+    /// after SNAT.
     pub service: SocketAddr,
-    /// Who answers.
+    /// The responder's address and port.
     pub backend: SocketAddr,
-    /// How far it is.
+    /// The connection's state.
     pub state: String,
 }
 
@@ -125,7 +126,7 @@ impl View {
         });
         let clients = match self.clients.len() {
             0 | 1 => String::new(),
-            _ => format!("most of them by:{}\n", clients.collect::<String>()),
+            _ => format!("top clients:{}\n", clients.collect::<String>()),
         };
         format!("{table}{more}{clients}")
     }
@@ -168,7 +169,7 @@ mod tests {
 NETWORK  PROTOCOL  CLIENT           SERVICE      BACKEND         STATE
 web      tcp       10.0.9.65:40000  10.0.9.2:80  10.0.9.66:8080  open
 and 3 more
-most of them by:
+top clients:
   3  10.0.9.65 in web
   1  10.0.9.67 in web
 ";

@@ -1,4 +1,4 @@
-//! `show counters`: everything that is counted.
+//! `show counters`: all port, MAC learning and load-balancing counters. The metrics reuse them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,108 +17,106 @@ use crate::switch::Switch;
 /// The body of `/v1/counters`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By the port's name, or the peer's. What a peer has is counted at the underlay's port as well,
-    /// but for its drops.
+    /// Counters by port or peer name. A peer's traffic, except its drops, is also counted on the
+    /// underlay port.
     pub ports: BTreeMap<String, Counts>,
-    /// What learning of addresses came to.
+    /// MAC learning counters.
     pub learning: Learned,
-    /// What sharing connections to services out came to.
+    /// Load-balancing and connection counters.
     #[serde(default)]
     pub balancing: Balanced,
-    /// Learned addresses that are kept at the moment.
+    /// Current number of learned MAC addresses.
     pub stations: usize,
-    /// What each counter counts, by its name without the port's: `xdp.taken`, `drops.runt`.
+    /// A description of each counter, by its name without the port: `xdp.taken`, `drops.runt`.
     #[serde(default)]
     pub meanings: BTreeMap<String, String>,
 }
 
-/// What was counted at one port.
+/// The counters of one port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Counts {
-    /// Frames that came in by it.
+    /// Frames received.
     pub rx_packets: u64,
-    /// Their bytes.
+    /// Bytes received.
     pub rx_bytes: u64,
-    /// Frames handed to its device.
+    /// Frames passed to the device for transmission.
     pub tx_packets: u64,
-    /// Their bytes.
+    /// Bytes passed to the device for transmission.
     pub tx_bytes: u64,
-    /// Further copies made of frames that came in here and were flooded.
+    /// Extra copies made when flooding frames received on this port.
     pub copies: u64,
-    /// Further frames made by cutting super-packets that came in here.
+    /// Extra frames made by segmenting GSO packets received on this port.
     pub segments: u64,
-    /// Frames from here that were given to heddle's own host stack.
+    /// Frames from this port that were punted to heddle's host stack.
     pub punted: u64,
-    /// Frames that came in here and went no further, by the reason's name. Reasons that did not
-    /// occur are left out.
+    /// Frames received on this port and dropped, by reason. Reasons with no drops are omitted.
     pub drops: BTreeMap<String, u64>,
-    /// By the XDP program on its device, if it has one.
+    /// Counters of the device's XDP program, if it has one.
     pub xdp: Option<Xdp>,
-    /// At its AF_XDP sockets, if it has had any.
+    /// Counters of the port's AF_XDP sockets, if it has had any.
     pub af_xdp: Option<AfXdp>,
 }
 
-/// What an XDP program did with the frames of its device since it was attached: an earlier heddle
-/// may have done that.
+/// Counters of an XDP program since it was attached, possibly by an earlier heddle process.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct Xdp {
-    /// Frames given to heddle.
+    /// Frames redirected to heddle.
     pub taken: u64,
-    /// Frames left to the host.
+    /// Frames passed to the kernel.
     pub passed: u64,
-    /// heddle's frames that were dropped: no socket was there for them.
+    /// Frames for heddle that were dropped because no socket was bound.
     pub unserved: u64,
-    /// Frames among the passed with a header that is cut short or contradicts itself.
+    /// Passed frames with a truncated or inconsistent header.
     pub malformed: u64,
-    /// Packets from peers among the passed that came in fragments.
+    /// Passed packets from peers that were IP fragments.
     pub fragments: u64,
 }
 
-/// What the kernel and heddle counted at AF_XDP sockets since the port was there. What these lost
-/// is among the drops, as `queue_full`.
+/// AF_XDP socket counters since the port was created. Frames lost at these sockets are counted as
+/// `queue_full` drops.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct AfXdp {
-    /// Times that the kernel found no free frame for arrivals.
+    /// Times the kernel found the fill ring empty.
     pub fill_ring_empty: u64,
-    /// Frames that the kernel refused to send as invalid.
+    /// Transmit descriptors that the kernel rejected as invalid.
     pub tx_invalid: u64,
-    /// Addresses that the kernel returned and had not been lent.
+    /// UMEM addresses that the kernel returned but had never been given.
     pub foreign: u64,
-    /// Frames of packet memory that were not had back.
+    /// UMEM frames that the kernel did not return.
     pub quarantined: u64,
 }
 
-/// How often each outcome of learning came up.
+/// MAC learning outcomes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Learned {
-    /// Addresses inserted.
+    /// MAC addresses inserted.
     pub learned: u64,
-    /// Addresses that appeared behind another port.
+    /// MAC addresses that moved to another port.
     pub moved: u64,
-    /// Addresses that gave way to those of a port with fewer.
+    /// MAC addresses evicted in favour of a port with fewer entries.
     pub evicted: u64,
-    /// Addresses not learned: the port has as many as it may have.
+    /// MAC addresses not learned because the port was at its limit.
     pub refused: u64,
-    /// Addresses not learned: no room.
+    /// MAC addresses not learned because the table was full.
     pub full: u64,
 }
 
-/// New connections, and how often they were special.
+/// Counters of new connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Balanced {
-    /// Connections begun, of services and others.
+    /// Tracked connections created, to services and elsewhere.
     pub begun: u64,
-    /// Those whose backend sees another port of the client.
+    /// Connections whose client port was translated.
     pub other_ports: u64,
-    /// Those from outside whose backend sees the gateway.
+    /// Connections from external clients that were source-translated to the gateway address.
     pub masqueraded: u64,
-    /// Those for which there was no backend.
+    /// Connections for which no backend was available.
     pub without_backend: u64,
-    /// Flows that access rules have allowed.
+    /// Flows allowed by access rules.
     pub allowed: u64,
 }
 
@@ -142,8 +140,8 @@ impl View {
     /// The same for people: one counter that is not zero per line.
     pub fn table(&self) -> Table {
         use Align::{Count, Left};
-        let columns = [("counter", Left), ("value", Count), ("what it means", Left)];
-        let mut table = Table::new(&columns, "nothing was counted");
+        let columns = [("counter", Left), ("value", Count), ("description", Left)];
+        let mut table = Table::new(&columns, "all counters are zero");
         let mut add = |port: &str, name: String, value: u64| {
             if value > 0 {
                 let meaning = self.meanings.get(&name).cloned().unwrap_or_default();
@@ -325,12 +323,12 @@ mod tests {
         let lines: Vec<Vec<&str>> =
             text.lines().map(|line| line.split_whitespace().take(3).collect()).collect();
         let expected = [
-            ["COUNTER", "VALUE", "WHAT"],
+            ["COUNTER", "VALUE", "DESCRIPTION"],
             ["port.a.rx_packets", "257", "Frames"],
             ["port.a.xdp.passed", "17", "Frames"],
-            ["port.a.af_xdp.foreign", "3", "Addresses"],
+            ["port.a.af_xdp.foreign", "3", "UMEM"],
             ["port.a.drops.runt", "67", "The"],
-            ["learning.moved", "1", "Addresses"],
+            ["learning.moved", "1", "MAC"],
         ];
         assert_eq!(lines, expected, "{text}");
     }

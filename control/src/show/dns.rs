@@ -1,4 +1,4 @@
-//! `show dns`: the names of all networks, and what happened to questions for names.
+//! `show dns`: the DNS names of all networks, and query and cache counters.
 
 use std::net::IpAddr;
 
@@ -11,55 +11,55 @@ use crate::switch::Switch;
 /// The body of `/v1/dns`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By network and name, as many as were asked for.
+    /// Names, sorted by network and name, up to the limit.
     pub names: Vec<Name>,
-    /// Whether there are more.
+    /// Whether there are names beyond the limit.
     pub more: bool,
-    /// Questions since heddle started.
+    /// Query counters since heddle started.
     pub questions: Questions,
-    /// Answers of upstreams that are kept.
+    /// Upstream responses in the cache.
     pub cached: usize,
-    /// Questions that upstreams have still to answer.
+    /// Queries in flight to upstream resolvers.
     pub under_way: usize,
-    /// Containers in which heddle answers at 127.0.0.11.
+    /// Containers in which heddle listens on 127.0.0.11.
     pub containers: usize,
 }
 
-/// A name in a network. One that several have is there several times.
+/// A DNS name in a network. A name with several owners is listed once per owner.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct Name {
     /// The network's name.
     pub network: String,
-    /// In lower case.
+    /// The name, in lower case.
     pub name: String,
-    /// What it stands for.
+    /// The addresses that it resolves to.
     pub addresses: Vec<IpAddr>,
 }
 
-/// What happened to questions.
+/// DNS query counters.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct Questions {
-    /// All that came.
+    /// Queries received.
     pub received: u64,
-    /// heddle knew the answer.
+    /// Queries answered from heddle's own records.
     pub own: u64,
-    /// The answer was kept from another time.
+    /// Queries answered from the cache.
     pub cached: u64,
-    /// Upstreams were asked.
+    /// Queries forwarded to upstream resolvers.
     pub forwarded: u64,
-    /// No upstream answered, or none had an answer.
+    /// Queries for which no upstream resolver returned an answer.
     pub failed: u64,
-    /// They were none, or none that is answered.
+    /// Malformed or unsupported queries.
     pub refused: u64,
-    /// Too many were under way.
+    /// Queries rejected because too many were in flight.
     pub crowded: u64,
-    /// Their answers could not be sent.
+    /// Responses that could not be sent.
     pub lost: u64,
-    /// What came from upstreams and answered nothing that was asked.
+    /// Upstream responses that matched no query.
     pub strange: u64,
 }
 
@@ -84,15 +84,15 @@ impl View {
             let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
             table.row([network.clone(), name.clone(), addresses.join(" ")]);
         }
-        let more = if self.more { "and more: --limit shows them\n" } else { "" };
+        let more = if self.more { "and more; raise --limit to show them\n" } else { "" };
         let Questions { received, own, cached, forwarded, failed, refused, crowded, lost, strange } =
             self.questions;
         let (kept, under_way, containers) = (self.cached, self.under_way, self.containers);
         format!(
-            "{table}{more}\n{received} questions: {own} answered by heddle, {cached} from the cache, \
-             {forwarded} by upstreams\n{failed} failed, {refused} refused, {crowded} too many, \
-             {lost} answers lost, {strange} strange answers\n{kept} answers cached, {under_way} questions \
-             under way, 127.0.0.11 in {containers} containers\n"
+            "{table}{more}\n{received} queries: {own} answered by heddle, {cached} from the cache, \
+             {forwarded} forwarded\n{failed} failed, {refused} refused, {crowded} over the limit, \
+             {lost} responses lost, {strange} mismatched responses\n{kept} responses cached, \
+             {under_way} queries in flight, 127.0.0.11 in {containers} containers\n"
         )
     }
 }
@@ -131,11 +131,11 @@ mod tests {
 NETWORK  NAME  ADDRESSES
 web      db    10.0.9.2 fd00:9::2
 web      idle
-and more: --limit shows them
+and more; raise --limit to show them
 
-67 questions: 60 answered by heddle, 0 from the cache, 7 by upstreams
-0 failed, 0 refused, 0 too many, 0 answers lost, 0 strange answers
-5 answers cached, 1 questions under way, 127.0.0.11 in 2 containers
+67 queries: 60 answered by heddle, 0 from the cache, 7 forwarded
+0 failed, 0 refused, 0 over the limit, 0 responses lost, 0 mismatched responses
+5 responses cached, 1 queries in flight, 127.0.0.11 in 2 containers
 ";
         assert_eq!(view.text(), expected);
     }

@@ -1,4 +1,4 @@
-//! `show drops`: why frames went no further, how often, and where.
+//! `show drops`: drop counts by reason, with the ports that have the most.
 
 use dataplane::drops::Reason;
 use serde::{Deserialize, Serialize};
@@ -10,34 +10,34 @@ use crate::switch::Switch;
 /// The body of `/v1/drops`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// Every reason, those that occurred most often first.
+    /// All drop reasons, most frequent first.
     pub drops: Vec<Drop>,
 }
 
-/// One reason.
+/// One drop reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Drop {
-    /// Its stable name.
+    /// The reason's stable name.
     pub reason: String,
-    /// Frames that ended for it, of all ports that there are.
+    /// Frames dropped for this reason, summed over all current ports.
     pub count: u64,
-    /// The ports and peers that most of them came in by; a gateway's is that of heddle's own host
+    /// The ingress ports and peers with the most drops. A gateway entry stands for heddle's host
     /// stack.
     pub ports: Vec<AtPort>,
-    /// What happened, and what to look at.
+    /// What the reason means and what to check.
     pub sentence: String,
 }
 
-/// A port's part of the drops.
+/// One port's drops for a reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct AtPort {
     /// The port's name.
     pub port: String,
-    /// Its drops.
+    /// Number of drops.
     pub count: u64,
 }
 
-/// Ports that are named for each reason.
+/// Maximum number of ports listed per reason.
 const MOST_PORTS: usize = 3;
 
 impl View {
@@ -62,7 +62,7 @@ impl View {
             ("reason", Align::Left),
             ("count", Align::Count),
             ("ports", Align::Left),
-            ("what it means", Align::Left),
+            ("description", Align::Left),
         ];
         let mut table = Table::new(&columns, "nothing was dropped");
         for drop in self.drops.iter().filter(|drop| drop.count > 0) {
@@ -112,7 +112,7 @@ mod tests {
     fn only_what_occurred_is_shown_to_people() {
         let view = View { drops: vec![drop("spoofed_mac", 67), drop("runt", 0)] };
         let expected = "\
-REASON       COUNT  PORTS       WHAT IT MEANS
+REASON       COUNT  PORTS       DESCRIPTION
 spoofed_mac     67  web-1 (67)  It was.
 ";
         assert_eq!(view.table().to_string(), expected);

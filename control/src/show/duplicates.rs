@@ -1,4 +1,4 @@
-//! `show duplicates`: MAC addresses that were seen in two places of late.
+//! `show duplicates`: MAC addresses recently seen on more than one port (moves and damping).
 
 use dataplane::time::Tick;
 use pipelines::duplicates::Outcome;
@@ -11,47 +11,47 @@ use crate::switch::Switch;
 /// The body of `/v1/duplicates`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By network and address.
+    /// The duplicates, sorted by network and MAC address.
     pub duplicates: Vec<Duplicate>,
-    /// Sightings that were not noted, since there were too many at once.
+    /// Events not recorded because too many occurred at once.
     pub missed: u64,
 }
 
-/// An address and another place than its own.
+/// A MAC address seen on a port other than its own.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct Duplicate {
     /// The network's name.
     pub network: String,
-    /// The address.
+    /// The MAC address.
     pub mac: String,
-    /// Where it belongs: the name of the port where it is configured, is held, or was before; `gateway` for
-    /// heddle's own. None if no endpoint of the network has it.
+    /// The port on which the address is configured, is held or was last seen; `gateway` for
+    /// heddle's own address. Null if no endpoint of the network has it.
     pub belongs: Option<String>,
     /// The name of the port where it was seen.
     pub seen_at: String,
-    /// What became of it.
+    /// The action taken.
     pub state: State,
-    /// Frames that moved it there, or were dropped.
+    /// Frames that moved the address or were dropped.
     pub count: u64,
-    /// Seconds since the latest of them.
+    /// Seconds since the last such frame.
     pub age: u32,
-    /// For how many seconds more it is held.
+    /// Remaining hold-down time, in seconds.
     pub held: Option<u32>,
 }
 
-/// What became of an address in two places.
+/// The action taken for a duplicate MAC address.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// It moved.
+    /// The address moved to the new port.
     Moved,
-    /// It moved too often: frames from there are dropped while it is held.
+    /// The address moved too often. Frames from the new port are dropped during the hold-down.
     Damped,
-    /// It is configured elsewhere, or nowhere: frames from there are dropped.
+    /// The address is configured on another port, or on none. Frames from this port are dropped.
     Misplaced,
 }
 
@@ -71,14 +71,14 @@ impl View {
         let columns = [
             ("network", Align::Left),
             ("mac", Align::Left),
-            ("belongs at", Align::Left),
-            ("seen at", Align::Left),
+            ("home port", Align::Left),
+            ("seen on", Align::Left),
             ("state", Align::Left),
             ("count", Align::Right),
             ("age", Align::Right),
-            ("held for", Align::Right),
+            ("hold-down", Align::Right),
         ];
-        let mut table = Table::new(&columns, "no address was seen in two places");
+        let mut table = Table::new(&columns, "no duplicate MAC addresses");
         for duplicate in &self.duplicates {
             let seconds = |seconds: u32| format!("{seconds}s");
             let state = match duplicate.state {
@@ -99,7 +99,7 @@ impl View {
         }
         match self.missed {
             0 => table.to_string(),
-            more => format!("{table}and {more} sightings that were too many to note\n"),
+            more => format!("{table}and {more} events not recorded (too many at once)\n"),
         }
     }
 }
@@ -145,10 +145,10 @@ mod tests {
             duplicate("02:42:0a:00:09:42", State::Misplaced, None, None),
         ];
         let expected = "\
-NETWORK  MAC                BELONGS AT  SEEN AT  STATE      COUNT  AGE  HELD FOR
-web      02:42:0a:00:09:41  web-1       host-c   damped        67   5s       25s
-web      02:42:0a:00:09:42  -           host-c   misplaced     67   5s         -
-and 3 sightings that were too many to note
+NETWORK  MAC                HOME PORT  SEEN ON  STATE      COUNT  AGE  HOLD-DOWN
+web      02:42:0a:00:09:41  web-1      host-c   damped        67   5s        25s
+web      02:42:0a:00:09:42  -          host-c   misplaced     67   5s          -
+and 3 events not recorded (too many at once)
 ";
         assert_eq!(View { duplicates, missed: 3 }.text(), expected);
     }

@@ -1,4 +1,4 @@
-//! `show fdb`: which station is behind which port, configured or learned.
+//! `show fdb`: the forwarding database, with configured and learned MAC addresses and their ports.
 
 use std::collections::HashMap;
 
@@ -8,36 +8,36 @@ use serde::{Deserialize, Serialize};
 use super::table::{Align, Table};
 use crate::switch::Switch;
 
-/// Stations that are shown at most, unless the request says otherwise.
+/// Default row limit.
 pub const LIMIT: usize = 10_000;
 
 /// The body of `/v1/fdb`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By network and address.
+    /// The entries, sorted by network and MAC address.
     pub fdb: Vec<Station>,
-    /// Further stations, beyond the limit.
+    /// Number of entries beyond the limit.
     pub omitted: usize,
 }
 
-/// One address and where it is.
+/// A forwarding database entry.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct Station {
     /// The network's name.
     pub network: String,
-    /// The station's address.
+    /// The MAC address.
     pub mac: String,
-    /// The name of the port that it is behind.
+    /// The port's name.
     pub port: String,
-    /// Why heddle knows it.
+    /// The entry's origin.
     pub kind: Kind,
-    /// Seconds since it was last heard; only of learned ones.
+    /// Seconds since the address was last seen; learned entries only.
     pub age: Option<u32>,
 }
 
-/// Why a station is known.
+/// The origin of a forwarding database entry.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
@@ -45,7 +45,7 @@ pub struct Station {
 pub enum Kind {
     /// An endpoint's own address.
     Configured,
-    /// Heard from the port.
+    /// Learned from a frame received on the port.
     Learned,
 }
 
@@ -71,7 +71,7 @@ impl View {
             ("kind", Align::Left),
             ("age", Align::Right),
         ];
-        let mut table = Table::new(&columns, "no stations");
+        let mut table = Table::new(&columns, "no MAC addresses");
         for station in &self.fdb {
             let kind = match station.kind {
                 Kind::Configured => "configured",
@@ -87,7 +87,7 @@ impl View {
         }
         match self.omitted {
             0 => table.to_string(),
-            more => format!("{table}and {more} more; --limit shows them\n"),
+            more => format!("{table}and {more} more; raise --limit to show them\n"),
         }
     }
 }
@@ -162,7 +162,7 @@ mod tests {
 NETWORK  MAC                PORT   KIND         AGE
 web      02:42:0a:00:09:41  web-1  configured     -
 web      02:42:0a:00:09:42  web-1  learned     257s
-and 3 more; --limit shows them
+and 3 more; raise --limit to show them
 ";
         assert_eq!(View { fdb, omitted: 3 }.text(), expected);
     }

@@ -1,4 +1,4 @@
-//! `show groups`: who gets which multicast group, where that is snooped, and why.
+//! `show groups`: multicast group memberships from IGMP and MLD snooping.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,44 +13,44 @@ use crate::switch::Switch;
 /// The body of `/v1/groups`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By network and group.
+    /// The memberships, sorted by network and group.
     pub groups: Vec<Listener>,
-    /// Further ones, beyond the limit.
+    /// Number of entries beyond the limit.
     pub omitted: usize,
 }
 
-/// A group and a port that gets it.
+/// A multicast group and a port that receives it.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct Listener {
     /// The network's name.
     pub network: String,
-    /// The group; `None` is every group.
+    /// The group address; null means all groups.
     pub group: Option<String>,
     /// The port's name, or the peer's.
     pub port: String,
-    /// Seconds until that is forgotten, unless it is heard again.
+    /// Seconds until the entry expires unless it is refreshed.
     pub expires: Option<u64>,
-    /// Why the port gets it.
+    /// Why the port receives the group.
     pub why: Reason,
 }
 
-/// Why a port gets a group.
+/// Why a port receives a multicast group.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Reason {
-    /// Somebody behind it listens.
+    /// A listener on the port has joined the group.
     Member,
-    /// Somebody has left, and others are asked for.
+    /// A listener has left, and the port is being queried for others.
     Leaving,
-    /// A router is behind it.
+    /// A multicast router is on the port.
     Router,
-    /// What it wants is not known yet.
+    /// The port's memberships are not known yet.
     NotYetKnown,
-    /// More groups are wanted there than are kept.
+    /// The port has joined more groups than can be tracked.
     TooManyGroups,
 }
 
@@ -74,9 +74,9 @@ impl View {
             ("group", Align::Left),
             ("port", Align::Left),
             ("expires", Align::Right),
-            ("why", Align::Left),
+            ("reason", Align::Left),
         ];
-        let mut table = Table::new(&columns, "no listeners: there is no network that is snooped");
+        let mut table = Table::new(&columns, "no listeners: no network uses multicast snooping");
         for row in &self.groups {
             table.row([
                 row.network.clone(),
@@ -88,7 +88,7 @@ impl View {
         }
         match self.omitted {
             0 => table.to_string(),
-            more => format!("{table}and {more} more; --limit shows them\n"),
+            more => format!("{table}and {more} more; raise --limit to show them\n"),
         }
     }
 }
@@ -144,7 +144,7 @@ mod tests {
             row(Some("239.1.2.3"), Some(257), Reason::Member),
         ];
         let expected = "\
-NETWORK  GROUP      PORT   EXPIRES  WHY
+NETWORK  GROUP      PORT   EXPIRES  REASON
 web      all        web-1        -  not yet known
 web      239.1.2.3  web-1     257s  member
 ";

@@ -1,5 +1,5 @@
-//! `show keys`: how this host is known to others, and the keys that it has agreed on with them. No
-//! secrets.
+//! `show keys`: this host's certificate fingerprint and the rekeying state of each peer. Contains
+//! no secrets.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -13,26 +13,26 @@ use crate::keys::{PeerId, Status};
 /// The body of `/v1/keys`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// What peers' configurations say of this host: `sha256:` and 64 digits in hex.
+    /// This host's certificate fingerprint, for peers' configurations: `sha256:` and 64 hex digits.
     pub fingerprint: String,
-    /// Those who share an encrypted network with this host, and agree on keys with it.
+    /// Peers that share an encrypted network with this host and negotiate keys with it.
     pub peers: Vec<Peer>,
 }
 
-/// The keys of one peer.
+/// The key state of one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Peer {
-    /// Its name.
+    /// The peer's name.
     pub name: String,
-    /// What protects the packets that leave for it; none if there is no key to send by.
+    /// The cipher for outbound packets; null if there is no outbound key.
     pub cipher: Option<String>,
-    /// For how many seconds the keys have been in use.
+    /// Age of the current keys, in seconds.
     pub age: Option<u64>,
-    /// In how many seconds new ones are to be agreed on; none while they are.
+    /// Seconds until rekeying; null while rekeying is in progress.
     pub renewal: Option<u64>,
-    /// For how many seconds more the present ones can be used, if there are no new ones.
+    /// Seconds until the current keys expire.
     pub left: Option<u64>,
-    /// Why the last attempt to agree on new ones failed, if it did.
+    /// The error of the last key negotiation, if it failed.
     pub failure: Option<String>,
 }
 
@@ -54,11 +54,11 @@ impl View {
             ("peer", Align::Left),
             ("cipher", Align::Left),
             ("age", Align::Right),
-            ("new in", Align::Right),
-            ("last for", Align::Right),
+            ("rekey in", Align::Right),
+            ("expires in", Align::Right),
             ("problem", Align::Left),
         ];
-        let mut table = Table::new(&columns, "keys are agreed on with nobody");
+        let mut table = Table::new(&columns, "no keys negotiated with any peer");
         for peer in &self.peers {
             let seconds =
                 |time: Option<u64>| time.map_or("-".to_owned(), |seconds| format!("{seconds}s"));
@@ -112,12 +112,12 @@ mod tests {
         let view = View { fingerprint: "sha256:0f".to_owned(), peers: vec![good, bad] };
         let expected = "\
 this host is sha256:0f
-PEER    CIPHER       AGE  NEW IN  LAST FOR  PROBLEM
-host-b  aes-128-gcm  67s  41000s    86333s  -
-host-c  -              -     30s         -  no answer
+PEER    CIPHER       AGE  REKEY IN  EXPIRES IN  PROBLEM
+host-b  aes-128-gcm  67s    41000s      86333s  -
+host-c  -              -       30s           -  no answer
 ";
         assert_eq!(view.text(), expected);
         let none = View { peers: vec![], ..view };
-        assert_eq!(none.text(), "this host is sha256:0f\nkeys are agreed on with nobody\n");
+        assert_eq!(none.text(), "this host is sha256:0f\nno keys negotiated with any peer\n");
     }
 }

@@ -1,64 +1,66 @@
-//! What each counter counts, in a sentence.
+//! One-sentence descriptions of the counters, for `show counters` and the metrics' HELP text.
 
 use std::collections::BTreeMap;
 
-/// Counters by what follows the port's name; drops have their reasons' sentences.
+/// Descriptions by counter name, without the port prefix. Drop reasons have their own.
 const MEANINGS: [(&str, &str); 27] = [
-    ("rx_packets", "Frames that came in by the port, super-packets whole."),
-    ("rx_bytes", "Their bytes, Ethernet header included, FCS not."),
-    ("tx_packets", "Frames handed to the port's device, super-packets whole."),
-    ("tx_bytes", "Their bytes, Ethernet header included, FCS not."),
-    ("copies", "Further copies made of frames that came in here and were flooded."),
-    ("segments", "Further frames made by cutting super-packets that came in here."),
-    ("punted", "Frames from here that were given to heddle's own host stack."),
-    ("xdp.taken", "Frames that the device's XDP program gave to heddle since it was attached."),
-    ("xdp.passed", "Frames that the device's XDP program left to the host since it was attached."),
+    ("rx_packets", "Frames received. A GSO packet counts as one."),
+    ("rx_bytes", "Bytes received, including the Ethernet header, excluding FCS."),
+    ("tx_packets", "Frames passed to the device for transmission. A GSO packet counts as one."),
+    ("tx_bytes", "Bytes transmitted, including the Ethernet header, excluding FCS."),
+    ("copies", "Extra copies made when flooding received frames."),
+    ("segments", "Extra frames made by segmenting received GSO packets."),
+    ("punted", "Received frames punted to heddle's host stack."),
+    ("xdp.taken", "Frames that the XDP program redirected to heddle since it was attached."),
+    ("xdp.passed", "Frames that the XDP program passed to the kernel since it was attached."),
     (
         "xdp.unserved",
-        "Frames for heddle that the XDP program dropped, since no socket was there: heddle did \
-         not run, or the port waited.",
+        "Frames for heddle that the XDP program dropped because no socket was bound: heddle was \
+         not running, or the port was waiting.",
     ),
-    (
-        "xdp.malformed",
-        "Frames among those left to the host with a header that is cut short or contradicts itself.",
-    ),
+    ("xdp.malformed", "Frames passed to the kernel with a truncated or inconsistent header."),
     (
         "xdp.fragments",
-        "Packets from peers that came in fragments and were left to the host: the path's MTU is \
-         less than the underlay's.",
+        "Fragmented packets from peers, passed to the kernel: the path MTU is below the \
+         underlay MTU.",
     ),
     (
         "af_xdp.fill_ring_empty",
-        "Times that the kernel found no free frame for arrivals: the worker was behind, or packet \
-         memory short.",
+        "Times the kernel found the fill ring empty: the worker fell behind, or packet memory \
+         ran low.",
     ),
-    ("af_xdp.tx_invalid", "Frames that the kernel refused to send as invalid: a defect of heddle."),
+    (
+        "af_xdp.tx_invalid",
+        "Transmit descriptors that the kernel rejected as invalid: a bug in heddle.",
+    ),
     (
         "af_xdp.foreign",
-        "Addresses that the kernel returned and had not been lent: a defect of heddle or a driver.",
+        "UMEM addresses that the kernel returned but was never given: a bug in heddle or a driver.",
     ),
     (
         "af_xdp.quarantined",
-        "Frames of packet memory that a device may still use though its socket is closed: they \
-         come back when the next socket is bound to its queue.",
+        "UMEM frames that a device may still use after its socket was closed. They are reclaimed \
+         when the next socket is bound to its queue.",
     ),
-    ("learning.learned", "Addresses inserted."),
-    ("learning.moved", "Addresses that appeared behind another port."),
-    ("learning.evicted", "Addresses that gave way to those of a port with fewer."),
-    ("learning.refused", "Addresses not learned: the port has as many as it may have."),
-    ("learning.full", "Addresses not learned: there was no room."),
-    ("balancing.begun", "Connections begun, to services and others that are followed."),
+    ("learning.learned", "MAC addresses inserted."),
+    ("learning.moved", "MAC addresses that moved to another port."),
+    ("learning.evicted", "MAC addresses evicted in favour of a port with fewer entries."),
+    ("learning.refused", "MAC addresses not learned because the port was at its limit."),
+    ("learning.full", "MAC addresses not learned because the table was full."),
+    ("balancing.begun", "Tracked connections created, to services and elsewhere."),
     (
         "balancing.other_ports",
-        "Connections to services whose backend sees another port of the client, since it has one from his own port.",
+        "Service connections whose client port was translated, because the backend already had a \
+         connection from that port.",
     ),
     (
         "balancing.masqueraded",
-        "Connections from outside whose backend sees the gateway in place of the client, since the service asks for it or the client has an address of its network.",
+        "External connections source-translated to the gateway address, because the service \
+         masquerades or the client's address lies in the service's network.",
     ),
-    ("balancing.without_backend", "New connections to services for which there was no backend."),
-    ("balancing.allowed", "Flows that access rules have allowed, and that are remembered."),
-    ("stations", "Learned addresses that are kept at the moment."),
+    ("balancing.without_backend", "New service connections with no available backend."),
+    ("balancing.allowed", "Flows allowed by access rules and tracked."),
+    ("stations", "Current number of learned MAC addresses."),
 ];
 
 /// What a counter counts that is no drop.

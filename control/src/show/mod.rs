@@ -1,7 +1,8 @@
-//! What `heddle show` shows: one view per topic, each a body of the API and a table for people.
+//! The topics of `heddle show`. Each has a view that the daemon builds on the control thread and
+//! returns as an API response, and that the command line formats as a table.
 //!
-//! Keys of the bodies are stable; later versions add to them. Counters are sums over all
-//! workers since the port was served, read while they go on.
+//! JSON keys are stable; later versions only add keys. Counters are summed over all workers since
+//! the port came up, and are read while the workers run.
 
 pub mod cluster;
 pub mod connections;
@@ -147,7 +148,7 @@ impl Topic {
     }
 }
 
-/// A topic as people see it.
+/// A topic formatted for the terminal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Shown {
     /// Something is counted in it.

@@ -1,5 +1,5 @@
-//! `show neighbors`: which station has which address in overlay networks, here or on which peer: what
-//! ARP and neighbour discovery are answered by.
+//! `show neighbors`: IP-to-MAC bindings in overlay networks, local and on peers. heddle answers ARP
+//! and neighbour discovery from them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,26 +14,26 @@ use crate::model::{Endpoint, Model, Network, Remote};
 /// The body of `/v1/neighbors`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By network and address.
+    /// The bindings, sorted by network and address.
     pub neighbors: Vec<Neighbor>,
-    /// Further ones, beyond the limit.
+    /// Number of entries beyond the limit.
     pub omitted: usize,
 }
 
-/// An address and who has it.
+/// An IP address and its owner.
 #[derive(
     Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
 )]
 pub struct Neighbor {
     /// The network's name.
     pub network: String,
-    /// The address.
+    /// The IP address.
     pub address: String,
-    /// Its station's address.
+    /// The MAC address.
     pub mac: String,
-    /// The endpoint that has it, or the peer that the endpoint is on.
+    /// The local endpoint that has the address, or the peer that hosts the endpoint.
     pub port: String,
-    /// Whether that is on another host.
+    /// Whether the endpoint is on another host.
     pub remote: bool,
 }
 
@@ -49,7 +49,7 @@ impl View {
 
     /// The same for people.
     pub fn text(&self) -> String {
-        let columns = ["network", "address", "mac", "port", "where"];
+        let columns = ["network", "address", "mac", "port", "location"];
         let columns = columns.map(|heading| (heading, Align::Left));
         let mut table = Table::new(&columns, "no neighbours: there is no overlay network");
         for neighbor in &self.neighbors {
@@ -63,7 +63,7 @@ impl View {
         }
         match self.omitted {
             0 => table.to_string(),
-            more => format!("{table}and {more} more; --limit shows them\n"),
+            more => format!("{table}and {more} more; raise --limit to show them\n"),
         }
     }
 }
@@ -122,7 +122,7 @@ mod tests {
         let (desired, _) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
         let plan = Inventory::default().plan(&desired, Duration::ZERO).unwrap();
         let expected = "\
-NETWORK  ADDRESS    MAC                PORT  WHERE
+NETWORK  ADDRESS    MAC                PORT  LOCATION
 web      10.0.9.2   02:42:0a:00:09:02  p     here
 web      10.0.9.70  02:42:0a:00:09:46  b     peer
 ";

@@ -1,4 +1,4 @@
-//! `show networks`: every network, with its addresses and what is on it.
+//! `show networks`: every network with its subnets, parent device and endpoint count.
 
 use std::collections::HashMap;
 
@@ -17,45 +17,45 @@ const CLUSTER: &str = "cluster";
 /// The body of `/v1/networks`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By name.
+    /// The networks, sorted by name.
     pub networks: Vec<Network>,
 }
 
 /// One network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Network {
-    /// Its name.
+    /// The network's name.
     pub name: String,
     /// `file`, `api` or `cluster`.
     pub origin: String,
     /// `bridge` or `vlan`.
     pub driver: String,
-    /// The device that it is plugged into.
+    /// The parent device.
     pub parent: Option<String>,
-    /// The VLANs of that device that belong to it.
+    /// The network's VLANs on the parent device.
     pub vlans: Vec<Vlan>,
-    /// Its subnets, each with heddle's own address in it.
+    /// The subnets, each with its gateway address.
     pub subnets: Vec<Subnet>,
-    /// heddle's own station address.
+    /// The MAC address of heddle's gateway.
     pub gateway_mac: String,
     /// The largest layer 3 packet, in bytes.
     pub mtu: u16,
     /// Endpoints get no default route.
     pub internal: bool,
-    /// Endpoints reach the gateway, not each other.
+    /// Endpoints can reach the gateway but not each other.
     pub isolated: bool,
-    /// Endpoints send only from their own addresses.
+    /// Endpoints may send only from their own addresses.
     pub anti_spoof: bool,
-    /// Endpoints on it.
+    /// Number of endpoints.
     pub endpoints: usize,
 }
 
-/// A VLAN of a network, as the network's endpoints get it.
+/// A VLAN of a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Vlan {
-    /// Its identifier.
+    /// The VLAN ID.
     pub id: u16,
-    /// Whether endpoints get its frames tagged.
+    /// Whether its frames are tagged at the endpoints.
     pub tagged: bool,
 }
 
@@ -64,9 +64,9 @@ pub struct Vlan {
 pub struct Subnet {
     /// Address and prefix length.
     pub prefix: String,
-    /// heddle's own address, if it has one.
+    /// heddle's gateway address, if there is one.
     pub gateway: Option<String>,
-    /// Where automatic addresses come from.
+    /// The range from which addresses are allocated.
     pub range: String,
 }
 
@@ -96,14 +96,14 @@ impl View {
         use Align::{Left, Right};
         let columns = [
             ("network", Left),
-            ("from", Left),
+            ("origin", Left),
             ("driver", Left),
-            ("outside", Left),
+            ("parent", Left),
             ("subnets", Left),
             ("gateways", Left),
             ("mtu", Right),
             ("endpoints", Right),
-            ("traits", Left),
+            ("flags", Left),
         ];
         let mut table = Table::new(&columns, "no networks");
         for network in &self.networks {
@@ -239,11 +239,11 @@ mod tests {
             ..lan.clone()
         };
         let expected = "\
-NETWORK  FROM  DRIVER  OUTSIDE                    SUBNETS                  GATEWAYS             MTU  ENDPOINTS  TRAITS
-plain    api   bridge  -                          -                        -                   9000          0  internal, isolated, any source
-web      file  bridge  -                          10.0.9.0/24 fd00:9::/64  10.0.9.1 fd00:9::1  1500        257  -
-lan10    file  vlan    eth1 vlan 10               10.0.8.0/24              -                   1500        257  -
-all      file  vlan    eth1 vlans 10 20 native 1  -                        -                   1500        257  any source
+NETWORK  ORIGIN  DRIVER  PARENT                     SUBNETS                  GATEWAYS             MTU  ENDPOINTS  FLAGS
+plain    api     bridge  -                          -                        -                   9000          0  internal, isolated, any source
+web      file    bridge  -                          10.0.9.0/24 fd00:9::/64  10.0.9.1 fd00:9::1  1500        257  -
+lan10    file    vlan    eth1 vlan 10               10.0.8.0/24              -                   1500        257  -
+all      file    vlan    eth1 vlans 10 20 native 1  -                        -                   1500        257  any source
 ";
         let networks = vec![plain, web, lan, trunk];
         assert_eq!(View { networks }.table().to_string(), expected);

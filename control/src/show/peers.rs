@@ -1,4 +1,4 @@
-//! `show peers`: the other hosts, how they are reached, and what went there and came from there.
+//! `show peers`: other hosts, their reachability and path MTU, and tunnel counters.
 
 use std::collections::HashMap;
 
@@ -14,38 +14,38 @@ use crate::switch::Switch;
 /// The body of `/v1/peers`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By name.
+    /// The peers, sorted by name.
     pub peers: Vec<Peer>,
 }
 
-/// One other host.
+/// One peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Peer {
-    /// Its name.
+    /// The peer's name.
     pub name: String,
-    /// Its address in the underlay.
+    /// The peer's underlay address.
     pub address: String,
-    /// Networks that it has endpoints in.
+    /// Networks in which the peer has endpoints.
     pub networks: Vec<String>,
-    /// Endpoints that it has.
+    /// Number of endpoints on the peer.
     pub endpoints: usize,
-    /// The largest inner packet that it is sent, in bytes.
+    /// The largest inner packet sent to the peer, in bytes.
     pub mtu: u16,
-    /// The path there, as probes find it; none if there are no sockets to probe with.
+    /// The result of path MTU probing; null if there are no probe sockets.
     pub path: Option<Path>,
-    /// Next hops that lead there; none where a socket finds them.
+    /// Number of next hops to the peer; null if the kernel routes the packets.
     pub next_hops: Option<usize>,
-    /// Why none does, or what the underlay waits for.
+    /// Why the peer is unreachable or the underlay is not ready.
     pub reason: Option<String>,
-    /// Frames that came from it, of its endpoints.
+    /// Frames received from the peer's endpoints.
     pub rx_packets: u64,
-    /// Their bytes, outer headers not included.
+    /// Bytes received, excluding outer headers.
     pub rx_bytes: u64,
-    /// Frames that went to it.
+    /// Frames sent to the peer.
     pub tx_packets: u64,
-    /// Their bytes, outer headers not included.
+    /// Bytes sent, excluding outer headers.
     pub tx_bytes: u64,
-    /// Frames that came from it and went no further.
+    /// Frames received from the peer and dropped.
     pub drops: u64,
 }
 
@@ -112,8 +112,8 @@ impl Peer {
             Some(State::Base) => "new",
             Some(State::Searching) => "searching",
             Some(State::Complete) => "found",
-            Some(State::Error) => "too narrow",
-            Some(State::Unanswered) => "no answer",
+            Some(State::Error) => "mtu too small",
+            Some(State::Unanswered) => "no response",
         };
         self.reason.clone().unwrap_or_else(|| path.to_owned())
     }
@@ -132,7 +132,7 @@ fn waits(switch: &Switch) -> Option<&str> {
 pub(crate) fn counted(switch: &Switch, peer: &Planned) -> Peer {
     let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
     let way = switch.ways().way(peer.id);
-    let waits = waits(switch).map(|reason| format!("the underlay waits: {reason}"));
+    let waits = waits(switch).map(|reason| format!("underlay not ready: {reason}"));
     Peer {
         name: peer.spec.name.clone(),
         address: peer.spec.address.to_string(),

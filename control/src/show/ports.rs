@@ -1,4 +1,4 @@
-//! `show ports`: every port, how it is served, and what it carried.
+//! `show ports`: every port with its device, I/O backend, state and traffic counters.
 
 use std::sync::Arc;
 
@@ -12,56 +12,56 @@ use crate::switch::Switch;
 /// The body of `/v1/ports`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By network and name.
+    /// The ports, sorted by network and name.
     pub ports: Vec<Port>,
 }
 
 /// One port.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Port {
-    /// The endpoint's name, or that of a device which networks are plugged into.
+    /// The name of the endpoint or parent device.
     pub name: String,
-    /// Its network, or all that are plugged into it.
+    /// The port's network; for a parent device, all of its networks.
     pub network: String,
-    /// `file` or `api`; `network` of a device that is there for its networks.
+    /// `file` or `api`; `network` for a parent device.
     pub origin: String,
     /// `tap`, `veth`, `device`, `memory` or `pcap`, `uplink` or `underlay`.
     pub kind: String,
-    /// How its device is driven, and why so, where there is a choice.
+    /// The I/O backend and the reason for it, where there is a choice.
     pub io: Option<String>,
-    /// The device's name in its namespace, by now.
+    /// The device's current name in its namespace.
     pub device: Option<String>,
-    /// The namespace's name or path; none is heddle's own.
+    /// The namespace's name or path; null for heddle's own namespace.
     pub netns: Option<String>,
-    /// Station address; of an uplink, what the host has there.
+    /// The MAC address; for an uplink, that of the host's device.
     pub mac: String,
     /// Addresses with prefix lengths.
     pub addresses: Vec<String>,
-    /// Whether frames pass.
+    /// Whether the port forwards frames.
     pub state: State,
-    /// Why it waits, or what is wrong with a device that is served.
+    /// Why the port is waiting, or a problem with its device.
     pub reason: Option<String>,
-    /// Frames that came in, super-packets whole.
+    /// Frames received. A GSO packet counts as one.
     pub rx_packets: u64,
-    /// Their bytes, FCS not included.
+    /// Bytes received, excluding FCS.
     pub rx_bytes: u64,
-    /// Frames that went out.
+    /// Frames transmitted.
     pub tx_packets: u64,
-    /// Their bytes.
+    /// Bytes transmitted.
     pub tx_bytes: u64,
-    /// Frames that came in by it and went no further.
+    /// Frames received on this port and dropped.
     pub drops: u64,
 }
 
-/// How a port is served.
+/// The state of a port.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum State {
-    /// Frames pass.
+    /// The port forwards frames.
     Serving,
-    /// Its container or device is not there.
+    /// The container or device does not exist.
     #[default]
     Waiting,
 }
@@ -80,7 +80,7 @@ impl View {
         let columns = [
             ("port", Left),
             ("network", Left),
-            ("from", Left),
+            ("origin", Left),
             ("device", Left),
             ("mac", Left),
             ("addresses", Left),
@@ -266,11 +266,11 @@ mod tests {
         let narrow = Port { reason: Some("its MTU is 67".to_owned()), ..driven.clone() };
         let view = View { ports: vec![port("web-1"), waiting, driven, narrow] };
         let expected = "\
-PORT   NETWORK  FROM  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE
-web-1  web      file  eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving
-b      web      file  memory       02:42:0a:00:09:41  -                                    1        98          12      3456      0  waiting: no namespace
-c      web      file  eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet
-c      web      file  eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet, but its MTU is 67
+PORT   NETWORK  ORIGIN  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE
+web-1  web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving
+b      web      file    memory       02:42:0a:00:09:41  -                                    1        98          12      3456      0  waiting: no namespace
+c      web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet
+c      web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet, but its MTU is 67
 ";
         assert_eq!(view.table().to_string(), expected);
     }

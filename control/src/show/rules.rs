@@ -1,4 +1,4 @@
-//! `show rules`: access rules of endpoints and networks, and how often each was the one that counted.
+//! `show rules`: the access rules (ACLs) of endpoints and networks, with hit counts.
 
 use pipelines::policy::Rules;
 use serde::{Deserialize, Serialize};
@@ -10,9 +10,9 @@ use crate::switch::Switch;
 /// The body of `/v1/rules`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// Those of endpoints, by name and in their order, then those of networks.
+    /// Endpoint rules, by endpoint name and in rule order, followed by network rules.
     pub rules: Vec<Row>,
-    /// Further ones, beyond the limit.
+    /// Number of rules beyond the limit.
     pub omitted: usize,
 }
 
@@ -21,13 +21,13 @@ pub struct View {
 pub struct Row {
     /// The network's name.
     pub network: String,
-    /// The endpoint's name; `None` for a rule of the network.
+    /// The endpoint's name; null for a network rule.
     pub endpoint: Option<String>,
-    /// Its place in the list, from 1.
+    /// The rule's position in its list, from 1.
     pub number: usize,
-    /// As it is written.
+    /// The rule's text.
     pub rule: String,
-    /// Flows for which it was the first that they met; of those that it denies, each packet counts.
+    /// Flows for which this rule was the first match. A deny rule counts every packet.
     pub hits: u64,
 }
 
@@ -90,7 +90,7 @@ impl View {
         }
         match self.omitted {
             0 => table.to_string(),
-            more => format!("{table}and {more} more; --limit shows them\n"),
+            more => format!("{table}and {more} more; raise --limit to show them\n"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `show sas`: the security associations with other hosts, and what they have protected. Never a key.
+//! `show sas`: the ESP security associations with peers, and their counters. Contains no keys.
 
 use pipelines::esp::{Inbound, Outbound};
 use serde::{Deserialize, Serialize};
@@ -10,28 +10,29 @@ use crate::switch::Switch;
 /// The body of `/v1/sas`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By peer, those for what comes in first.
+    /// The associations, sorted by peer, inbound first.
     pub sas: Vec<Sa>,
 }
 
 /// One security association.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Sa {
-    /// The other host.
+    /// The peer's name.
     pub peer: String,
     /// `in` or `out`.
     pub direction: String,
-    /// By what the receiver finds it, in hex.
+    /// The security parameter index, in hex.
     pub spi: String,
-    /// What protects its packets.
+    /// The cipher.
     pub cipher: String,
-    /// Whether packets that leave are in UDP; what comes in may be or not.
+    /// Whether outbound packets are UDP-encapsulated; null for inbound associations, which accept
+    /// both forms.
     pub udp_encap: Option<bool>,
-    /// Packets that were sealed, or were authentic and new.
+    /// Packets encrypted, or received packets that passed authentication and the replay check.
     pub packets: u64,
-    /// Bytes that were encrypted or decrypted.
+    /// Bytes encrypted or decrypted.
     pub bytes: u64,
-    /// The highest sequence number so far, zero for none.
+    /// The highest sequence number so far; zero if none.
     pub sequence_number: u64,
 }
 
@@ -48,7 +49,7 @@ impl View {
             ("direction", Align::Left),
             ("spi", Align::Left),
             ("cipher", Align::Left),
-            ("in udp", Align::Left),
+            ("udp encap", Align::Left),
             ("packets", Align::Count),
             ("bytes", Align::Count),
             ("sequence number", Align::Right),
@@ -124,8 +125,8 @@ mod tests {
             sequence_number: 67,
         };
         let expected = "\
-PEER    DIRECTION  SPI         CIPHER       IN UDP  PACKETS  BYTES  SEQUENCE NUMBER
-host-b  out        0x00001001  aes-128-gcm  yes          67  89012               67
+PEER    DIRECTION  SPI         CIPHER       UDP ENCAP  PACKETS  BYTES  SEQUENCE NUMBER
+host-b  out        0x00001001  aes-128-gcm  yes             67  89012               67
 ";
         assert_eq!(View { sas: vec![sa] }.table().to_string(), expected);
         assert_eq!(View { sas: vec![] }.table().to_string(), "no security associations\n");

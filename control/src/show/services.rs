@@ -1,4 +1,4 @@
-//! `show services`: where services are reached, and who answers.
+//! `show services`: each service's addresses and ports, and the state and health of its backends.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -20,64 +20,64 @@ use crate::switch::{Switch, since_epoch};
 /// The body of `/v1/services`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By service, protocol and port, and address.
+    /// The listeners, sorted by service, protocol, port and address.
     pub services: Vec<Listener>,
 }
 
 /// One address and port of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Listener {
-    /// The network that it is in.
+    /// The service's network.
     pub network: String,
     /// Its number here, and that of the protocol: what connections know it by.
     #[serde(skip)]
     pub(crate) numbers: (SegmentId, u8),
-    /// What it is called.
+    /// The service's name.
     pub service: String,
-    /// `file`, `api`, or `cluster` for one of another host.
+    /// `file`, `api`, or `cluster` for a service defined on another host.
     pub origin: String,
-    /// That host's name.
+    /// The name of that other host.
     #[serde(default)]
     pub host: Option<String>,
-    /// Where clients reach it; nothing if its name stands for its backends.
+    /// The address that clients connect to; null if the name resolves to the backends (dnsrr).
     pub address: Option<SocketAddr>,
-    /// `ingress` or `host` for a port of this host's own address, for clients from outside.
+    /// `ingress` or `host` for a port published on this host's own address.
     #[serde(default)]
     pub published: Option<String>,
-    /// The program of this host that has that port, and keeps it.
+    /// The local program that already listens on the published port and keeps it.
     #[serde(default)]
     pub taken_by: Option<String>,
     /// `tcp` or `udp`.
     pub protocol: String,
-    /// All that it is to have, but for those of the other IP version.
+    /// The configured backends, except those of the other IP version.
     pub backends: Vec<Backend>,
 }
 
-/// One that answers.
+/// A backend of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Backend {
-    /// As the service names it: an endpoint, or an address.
+    /// The backend as listed in the service: an endpoint name or an address.
     pub backend: String,
-    /// Where it is; nothing as long as it is nowhere.
+    /// The backend's address; null while it is unresolved.
     pub address: Option<SocketAddr>,
-    /// Its share beside others'; zero for no new connections.
+    /// The relative weight; zero means no new connections.
     pub weight: u16,
     /// `active`, `draining`, `drained` or `down`.
     pub state: String,
-    /// For how long it has drained, in seconds.
+    /// Seconds since draining began.
     pub draining_for: Option<u64>,
-    /// What came of asking it; nothing if this host doesn't.
+    /// The health check result; null if this host does not check the backend.
     pub health: Option<Health>,
-    /// How many connections it has by this address of the service from clients of this host.
+    /// Connections from this host's clients to the backend through this service address.
     pub connections: usize,
 }
 
-/// Whether a backend works.
+/// The health of a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Health {
-    /// Whether it counts as up: as many answers in a row said so.
+    /// Whether the backend is up, after the required number of consecutive check results.
     pub is_up: bool,
-    /// What came of the last question: `answered`, or what was wrong.
+    /// The result of the last check: `answered`, or the failure.
     pub last: String,
 }
 
@@ -123,11 +123,11 @@ impl View {
         let columns = [
             ("network", Align::Left),
             ("service", Align::Left),
-            ("from", Align::Left),
+            ("origin", Align::Left),
             ("address", Align::Left),
             ("protocol", Align::Left),
             ("backend", Align::Left),
-            ("at", Align::Left),
+            ("target", Align::Left),
             ("weight", Align::Right),
             ("state", Align::Left),
             ("health", Align::Left),
@@ -136,7 +136,7 @@ impl View {
         let mut table = Table::new(&columns, "no services");
         for one in &self.services {
             let mode = match (&one.published, &one.taken_by) {
-                (Some(_), Some(program)) => format!(" (taken by {program})"),
+                (Some(_), Some(program)) => format!(" (in use by {program})"),
                 (Some(mode), None) => format!(" {mode}"),
                 (None, _) => String::new(),
             };
@@ -202,7 +202,7 @@ impl fmt::Display for Health {
     }
 }
 
-/// What there is to be seen.
+/// The state from which the rows are built.
 struct Scene<'s> {
     switch: &'s Switch,
     model: &'s Model,
@@ -259,7 +259,7 @@ impl Scene<'_> {
         let own = self.switch.finding(&service.spec.name, place).map(Health::from);
         own.or_else(|| {
             let host = self.model.host(service.segment, place).filter(|_| standing.is_failing)?;
-            Some(Health { is_up: false, last: format!("says {host}") })
+            Some(Health { is_up: false, last: format!("reported by {host}") })
         })
     }
 
@@ -336,10 +336,10 @@ mod tests {
             listener("names", None, vec![]),
         ];
         let expected = "\
-NETWORK  SERVICE   FROM  ADDRESS      PROTOCOL  BACKEND         AT              WEIGHT  STATE         HEALTH        CONNECTIONS
-web      frontend  file  10.0.9.2:80  tcp       10.0.9.65:8080  10.0.9.65:8080       2  active        up (refused)            2
-web      frontend  file  10.0.9.2:80  tcp       web-2           -                    0  draining 12s  -                       0
-web      names     file  -            tcp       none            -                    -  -             -                       -
+NETWORK  SERVICE   ORIGIN  ADDRESS      PROTOCOL  BACKEND         TARGET          WEIGHT  STATE         HEALTH        CONNECTIONS
+web      frontend  file    10.0.9.2:80  tcp       10.0.9.65:8080  10.0.9.65:8080       2  active        up (refused)            2
+web      frontend  file    10.0.9.2:80  tcp       web-2           -                    0  draining 12s  -                       0
+web      names     file    -            tcp       none            -                    -  -             -                       -
 ";
         assert_eq!(View { services }.table().to_string(), expected);
     }

@@ -1,4 +1,4 @@
-//! Aligned text for people.
+//! Prints aligned text tables, with optional rate columns for `--watch`.
 
 use std::collections::HashMap;
 use std::fmt;

@@ -1,4 +1,4 @@
-//! `show workers`: how the workers' time goes.
+//! `show workers`: batch, packet and sleep counters of the worker threads.
 
 use std::time::Duration;
 
@@ -11,33 +11,33 @@ use crate::switch::Switch;
 /// The body of `/v1/workers`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
-    /// By number.
+    /// The workers, sorted by number.
     pub workers: Vec<Worker>,
 }
 
-/// One worker since it was started.
+/// One worker's counters since it started.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Worker {
-    /// Its number.
+    /// The worker's number.
     pub worker: u8,
-    /// The core that it is pinned to; `null` leaves the choice to the scheduler.
+    /// The core that the worker is pinned to; null if it is not pinned.
     pub core: Option<usize>,
-    /// Batches taken through the walk.
+    /// Batches processed.
     pub batches: u64,
-    /// Packets in them.
+    /// Packets processed.
     pub packets: u64,
     /// Packets per batch.
     pub packets_per_batch: f64,
-    /// Times that it went to sleep.
+    /// Times the worker went to sleep.
     pub sleeps: u64,
-    /// The part of its time that it slept, from 0 to 1.
+    /// Fraction of the time spent asleep, from 0 to 1.
     pub asleep_share: f64,
-    /// For how long it slept, in seconds.
+    /// Time spent asleep, in seconds.
     #[serde(default)]
     pub asleep_seconds: f64,
-    /// Whether it tells the steps of packets, to `heddle trace`.
+    /// Whether `heddle trace` is active on the worker.
     pub tracing: bool,
-    /// Whether it copies frames, for `heddle capture`.
+    /// Whether `heddle capture` is active on the worker.
     pub capturing: bool,
 }
 
@@ -108,7 +108,7 @@ impl View {
 impl Worker {
     fn watched_by(&self) -> &'static str {
         match (self.tracing, self.capturing) {
-            (false, false) => "nobody",
+            (false, false) => "-",
             (true, false) => "trace",
             (false, true) => "capture",
             (true, true) => "trace, capture",
@@ -151,7 +151,7 @@ mod tests {
         let expected = "\
 WORKER  CORE  BATCHES  PACKETS  PER BATCH  SLEEPS  ASLEEP  WATCHED BY
      0     3       67      257        3.8       9   99.9%  capture
-     1   any       67      257        0.0       9   99.9%  nobody
+     1   any       67      257        0.0       9   99.9%  -
 ";
         assert_eq!(view.table().to_string(), expected);
     }

@@ -1,3 +1,5 @@
+//! Makes every API call and validates the response against the OpenAPI document.
+
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 
