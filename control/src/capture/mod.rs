@@ -1,7 +1,7 @@
-//! `heddle capture`: frames as they came in and left, and those that went no further, as pcapng.
+//! Packet capture: collects received, transmitted and dropped frames as pcapng, for the API.
 //!
-//! Each worker copies what is wanted into rings of its own and waits for nobody; here they are
-//! emptied, and the records get the names that the model has for their ports.
+//! Each worker copies matching frames into its own rings and never blocks. The control thread
+//! drains the rings here and labels the records with port names from the model.
 
 mod pcapng;
 
@@ -47,7 +47,7 @@ pub enum Error {
     #[error(transparent)]
     Filter(#[from] FilterError),
     /// A buffer that is too small for a frame, or larger than a host should spend on it.
-    #[error("a buffer of {found} bytes: expected {} to {}", BUFFERS.start(), BUFFERS.end())]
+    #[error("invalid buffer size {found}: expected {} to {}", BUFFERS.start(), BUFFERS.end())]
     Buffer {
         /// What was asked for.
         found: usize,
@@ -56,15 +56,15 @@ pub enum Error {
     #[error(transparent)]
     Worker(#[from] WorkerError),
     /// The capture can't be written.
-    #[error("the capture can't be begun: {0}")]
+    #[error("cannot start the capture: {0}")]
     Write(#[from] pcap_file::PcapError),
 }
 
-/// A snap length that cuts nothing.
+/// A snap length that never truncates a frame.
 pub const WHOLE: u32 = 256 << 10;
-/// The buffer of each worker, unless another is asked for: 4 ms of 16 Gbit/s.
+/// Default buffer size per worker: 4 ms at 16 Gbit/s.
 pub const BUFFER: usize = 8 << 20;
-/// Buffers that can be asked for. The longest frame fits into the smallest.
+/// Allowed buffer sizes. The smallest holds the longest frame.
 pub const BUFFERS: std::ops::RangeInclusive<usize> = 128 << 10..=1 << 30;
 /// The word for every port.
 const ALL: &str = "all";
@@ -84,7 +84,7 @@ pub struct Capture {
     frame: Vec<u8>,
 }
 
-/// The one port that is captured.
+/// The selected port of a single-port capture.
 struct Only {
     name: String,
     id: PortId,
@@ -102,7 +102,7 @@ struct Interface {
     refused: [u64; REFUSED.len()],
 }
 
-/// Drops that happen inside a port, where no capture sees the frames.
+/// Drop reasons that occur inside a port, where no capture sees the frames.
 const REFUSED: [Reason; 3] = [PORT_FULL, PORT_FAILED, OVERSIZED];
 
 impl Capture {
@@ -242,7 +242,7 @@ impl Capture {
         let Some(record) = oldest.take(&mut self.frame) else { return false };
         if !self.interfaces.contains_key(&record.port) {
             let name = format!("port {}", record.port);
-            self.name_interface(switch, record.port, &name, "came and went");
+            self.name_interface(switch, record.port, &name, "removed during the capture");
         }
         if let Some(interface) = self.interfaces.get_mut(&record.port) {
             interface.written += 1;

@@ -1,4 +1,4 @@
-//! A capture as pcapng (draft-ietf-opsawg-pcapng): one section, an interface per port, times in
+//! The pcapng writer (draft-ietf-opsawg-pcapng): one section, one interface per port, timestamps in
 //! nanoseconds since 1970.
 
 use std::borrow::Cow;
@@ -148,7 +148,7 @@ fn fate(event: Event) -> Option<String> {
     match event {
         Event::Received | Event::Sent => None,
         Event::Dropped(reason) => say("dropped", reason),
-        Event::Lost(reason) => say("dropped on the way out", reason),
+        Event::Lost(reason) => say("dropped on egress", reason),
     }
 }
 
@@ -157,11 +157,11 @@ fn debt(offload: Offload) -> Option<String> {
     let open = offload.checksum == Checksum::Partial;
     match (offload.is_super(), open) {
         (false, false) => None,
-        (false, true) => Some("checksum left to the device".to_owned()),
+        (false, true) => Some("checksum offloaded".to_owned()),
         (true, _) => {
             let size = offload.gso_size;
-            let checksums = if open { ", checksums left to the device" } else { "" };
-            Some(format!("super-packet of segments of {size} bytes{checksums}"))
+            let checksums = if open { ", checksums offloaded" } else { "" };
+            Some(format!("GSO packet with {size}-byte segments{checksums}"))
         }
     }
 }
@@ -270,15 +270,15 @@ mod tests {
         let comments = [Offload::PLAIN, partial, large].map(debt);
         let owed = [
             None,
-            Some("checksum left to the device".to_owned()),
-            Some("super-packet of segments of 1448 bytes, checksums left to the device".to_owned()),
+            Some("checksum offloaded".to_owned()),
+            Some("GSO packet with 1448-byte segments, checksums offloaded".to_owned()),
         ];
         assert_eq!(comments, owed);
         let reason = pipelines::drops::SPOOFED_MAC;
         let sentence = "The source MAC was not the endpoint's own.";
         for (event, said) in [
             (Event::Dropped(reason), "dropped, spoofed_mac"),
-            (Event::Lost(reason), "dropped on the way out, spoofed_mac"),
+            (Event::Lost(reason), "dropped on egress, spoofed_mac"),
         ] {
             assert_eq!(fate(event), Some(format!("{said}: {sentence}")));
         }

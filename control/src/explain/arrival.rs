@@ -1,4 +1,5 @@
-//! Where a packet comes from, and as what: whatever the question leaves open follows from the model.
+//! Turns an explain request into an ingress port and a frame. Whatever the request omits
+//! (addresses, MACs, VLAN, encapsulation) is derived from the model.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -24,43 +25,43 @@ pub(super) struct Arrival {
     pub(super) note: Option<String>,
 }
 
-/// Why nothing can be explained.
+/// Why an explain request cannot be resolved to a packet.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// A port that there is not.
     #[error("there is no port `{0}`: `heddle show ports` and `heddle show peers` list them")]
     NoPort(String),
     /// Nobody is known who sends so.
-    #[error("nobody is known as `{0}`: say by which port it comes with --from")]
+    #[error("unknown source `{0}`: specify the ingress port with --from")]
     NoSender(String),
     /// Several are.
-    #[error("`{0}` is in several networks: say by which port it comes with --from ({ports})", ports = .1.join(", "))]
+    #[error("`{0}` is in several networks: specify the ingress port with --from ({ports})", ports = .1.join(", "))]
     Ambiguous(String, Vec<String>),
     /// The receiver's name stands for nothing.
     #[error(
-        "the network `{1}` has neither an endpoint nor a service `{0}` with such an address: name an address"
+        "network `{1}` has no endpoint or service `{0}` with an address: specify an IP address"
     )]
     NoReceiver(String, String),
     /// A flow without a port.
-    #[error("`{0}` has no port: say which one, as in `{0}:80`")]
+    #[error("`{0}` has no port: specify one, as in `{0}:80`")]
     NoDestinationPort(String),
     /// Both ends are of different IP versions.
-    #[error("{0} and {1} are of different IP versions")]
+    #[error("{0} and {1} have different IP versions")]
     Versions(IpAddr, IpAddr),
     /// A port that is in no network.
-    #[error("the port `{0}` is in no network now")]
+    #[error("port `{0}` is not in any network")]
     NoNetwork(String),
     /// No frame.
-    #[error("the frame is not in hex, two digits for each byte")]
+    #[error("the frame is not valid hex: expected two digits per byte")]
     NotHex,
 }
 
-/// The port of a flow's sender that has none: one that kernels give.
+/// Default source port of a flow, from the ephemeral range.
 const ANY_PORT: u16 = 40_000;
-/// A station that nobody is: who is outside has one that heddle does not know.
+/// Placeholder for the MAC address of an external host, which heddle does not know.
 const STRANGER: MacAddr = MacAddr([0x02, 0, 0, 0, 0, 0x01]);
 
-/// By what a packet comes.
+/// Where a packet enters the switch.
 #[derive(Clone, Copy)]
 enum Entry<'m> {
     Endpoint(&'m Endpoint),
@@ -211,7 +212,7 @@ fn made(flow: &Flow, ends: [SocketAddr; 2], begins: bool) -> Result<(u16, Vec<u8
     made.ok_or(Refusal::Versions(ends[0].ip(), ends[1].ip()))
 }
 
-/// A sender in a network.
+/// A flow whose sender is inside a network.
 struct Inside<'m> {
     model: &'m Model,
     entry: Entry<'m>,
@@ -223,7 +224,7 @@ struct Inside<'m> {
     mac: MacAddr,
 }
 
-/// Where a frame is sent.
+/// The layer 2 next hop of a frame.
 enum Next {
     Station(MacAddr),
     /// To whoever has this address: the sender has to ask.
@@ -250,7 +251,8 @@ impl<'m> Inside<'m> {
             Next::Station(to) => (frame([self.mac, to], self.vlan, &packet), None),
             Next::Unknown(address) => {
                 let note = format!(
-                    "nobody in {} is known to have {address}: its sender asks for it first, and this is the question",
+                    "no known endpoint in {} has {address}: showing the ARP or ND request that \
+                     the source sends first",
                     self.network.spec.name
                 );
                 let asked = question(self.mac, self.vlan, [self.ends[0], address]);

@@ -1,4 +1,4 @@
-//! What is said of a packet.
+//! The result of `heddle explain`: verdict, drop reasons and remedies, as JSON and as text.
 
 use std::collections::HashSet;
 
@@ -14,33 +14,33 @@ use serde_json::Value;
 use crate::replay::stage::{Story, left_by};
 use crate::trace::{Line, Names, explain};
 
-/// What becomes of a packet.
+/// The result of simulating a packet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Explanation {
-    /// Whether it gets where it is to: by a port, or to heddle itself.
+    /// Whether the packet is delivered, to a port or to heddle itself.
     pub passes: bool,
-    /// The ports that it, or an answer to it, leaves by.
+    /// The egress ports of the packet or of a reply to it.
     pub to: Vec<String>,
-    /// Why it, or a copy of it, goes no further: it is dropped, or refused with an answer.
+    /// Why the packet or a copy of it is dropped or rejected.
     pub drops: Vec<Dropped>,
-    /// What has to be known about the packet, if anything has.
+    /// A remark about the simulated packet, if any.
     pub note: Option<String>,
-    /// Its walk, as `heddle trace --json` has it.
+    /// The pipeline steps, in the format of `heddle trace --json`.
     pub steps: Vec<Value>,
-    /// What heddle's own host stack answers, in the same way.
+    /// The steps of replies from heddle's host stack, in the same format.
     pub answers: Vec<Value>,
-    /// All of it for people.
+    /// The whole explanation as text.
     pub text: String,
 }
 
-/// Why a packet goes no further.
+/// Why a packet is dropped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Dropped {
     /// The reason's stable name.
     pub reason: String,
-    /// What happens.
+    /// What the reason means.
     pub sentence: String,
-    /// What would have to change for it to pass.
+    /// What must change for the packet to pass.
     pub remedy: String,
 }
 
@@ -75,11 +75,13 @@ impl Explanation {
     fn text(&self, verdict: Option<Verdict>, walk: Vec<String>) -> String {
         let to = self.to.join(", ");
         let end = match verdict {
-            _ if !self.passes => "it does not pass".to_owned(),
-            Some(Verdict::Reply(_)) => "it is answered".to_owned(),
-            Some(Verdict::Punt(_)) if to.is_empty() => "it is for heddle itself".to_owned(),
-            Some(Verdict::Punt(_)) => format!("heddle itself answers, by {to}"),
-            _ => format!("it passes, and leaves by {to}"),
+            _ if !self.passes => "result: not delivered".to_owned(),
+            Some(Verdict::Reply(_)) => "result: answered by heddle".to_owned(),
+            Some(Verdict::Punt(_)) if to.is_empty() => {
+                "result: delivered to the host stack".to_owned()
+            }
+            Some(Verdict::Punt(_)) => format!("result: answered by the host stack via {to}"),
+            _ => format!("result: forwarded to {to}"),
         };
         let note = self.note.iter().map(|note| format!("note: {note}"));
         let advice = self.drops.iter().flat_map(|Dropped { reason, sentence, remedy }| {
@@ -104,24 +106,24 @@ fn ended(told: &Told) -> Option<Dropped> {
             Some((*reason).into())
         }
         Told::TooBig { .. } | Told::Returned(Offence::TooBig(_)) => {
-            let sentence = "The packet exceeds the MTU on its way, and its sender is told so.";
+            let sentence = "The packet exceeds the path MTU; the sender gets an ICMP error.";
             refused("too_big", sentence, remedy(drops::TOO_BIG))
         }
         Told::Returned(Offence::NoRoute) => {
-            let sentence = "The gateway has no way to the destination, and says so.";
+            let sentence = "The gateway has no route to the destination and returns an ICMP error.";
             refused("no_route", sentence, remedy(drops::NO_ROUTE))
         }
         Told::Returned(Offence::NoHost) => {
-            let sentence = "Nobody in the network has the address, and the gateway says so.";
-            refused("no_host", sentence, "An endpoint of the network has to have the address.")
+            let sentence = "No endpoint has the address; the gateway returns an ICMP error.";
+            refused("no_host", sentence, "Assign the address to an endpoint of the network.")
         }
         Told::Returned(Offence::NoPort) | Told::Reset => {
-            let sentence = "Nobody serves there, and the sender is told so.";
+            let sentence = "No backend serves this port; the sender gets a reset or an ICMP error.";
             refused("no_backend", sentence, remedy(drops::NO_BACKEND))
         }
         Told::Returned(Offence::Expired) => {
-            let sentence = "The packet has passed as many routers as it may.";
-            refused("expired", sentence, "Its sender has to give it a higher TTL or hop limit.")
+            let sentence = "The packet's TTL or hop limit has expired.";
+            refused("expired", sentence, "Send the packet with a higher TTL or hop limit.")
         }
         _ => None,
     }

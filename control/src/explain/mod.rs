@@ -1,9 +1,11 @@
-//! `heddle explain`: what becomes of a packet that nobody sends, and what would have to change for it to pass.
+//! `heddle explain`: simulates one packet and reports its verdict and what must change for it to
+//! pass.
 //!
-//! The packet is made (`arrival.rs`), and goes through the same walk as all others, on an engine of its own
-//! (`Stage`). Of a running heddle that has copies of all that walks write to: learned addresses and connections that the
-//! packet has to do with, limits, and counts of keys. So nothing changes, and nothing leaves. What depends on how much
-//! came lately (storm limits, addresses that move to and fro) is taken as quiet.
+//! The packet is built from the request and runs through the normal pipeline on a private offline
+//! engine. For a running daemon, that engine gets copies of all state that the pipeline writes: the
+//! relevant learned MAC addresses and connections, rate limiters and SA counters. Nothing changes
+//! and nothing is sent. State that depends on recent traffic (storm control, MAC-move damping) is
+//! treated as idle.
 
 mod arrival;
 mod explanation;
@@ -56,17 +58,18 @@ pub enum Error {
     #[error(transparent)]
     Plane(#[from] PlaneError),
     /// No memory for a copy of connections.
-    #[error("memory for connections: {0}")]
+    #[error("cannot allocate the connection table: {0}")]
     Connections(#[from] SharedError),
     /// No port to try it out with.
-    #[error("a port: {0}")]
+    #[error("cannot create a simulated port: {0}")]
     Port(#[from] io::Error),
 }
 
-/// The port of questions for names (RFC 1035, 4.2).
+/// The DNS port (RFC 1035, 4.2).
 const NAMES: u16 = 53;
 
-/// What packets are tried out on. To take one from a running heddle costs that little; all else is done elsewhere.
+/// A snapshot of the switch on which packets are simulated. Taking one from a running daemon is
+/// cheap; the simulation runs elsewhere.
 pub struct Scene {
     model: Model,
     ways: Ways,
@@ -76,7 +79,7 @@ pub struct Scene {
     live: Option<Live>,
 }
 
-/// What a running heddle has beside its model.
+/// The run-time state of a daemon, in addition to its model.
 struct Live {
     tables: Arc<Tables>,
     fdb: Arc<fdb::Table>,
@@ -86,7 +89,7 @@ struct Live {
     flows: Option<Arc<connections::Table>>,
 }
 
-/// Copies of what is known of a packet's flow.
+/// Copies of the conntrack entries that concern a packet.
 struct Known {
     connections: Option<connections::Table>,
     flows: Option<connections::Table>,
@@ -212,7 +215,7 @@ fn is_of(connection: &Connection, [source, destination]: [SocketAddr; 2]) -> boo
     connection.protocol == protocol::TCP && ways.contains(&[source, destination])
 }
 
-/// All that is `N` bytes long in a frame: whichever header an address is in, it is there.
+/// Every `N`-byte window of a frame, which includes every address in any of its headers.
 struct Mentioned<const N: usize>(HashSet<[u8; N]>);
 
 impl<const N: usize> Mentioned<N> {

@@ -1,4 +1,4 @@
-//! The making of frames.
+//! Builds the frames that `heddle explain` simulates: TCP, UDP, SCTP, ICMP, ARP, ND and VXLAN.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 

@@ -1,4 +1,4 @@
-//! What is asked about: a flow as people know it, or a whole frame.
+//! The request of `heddle explain`: a flow given by protocol and addresses, or a raw frame.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -7,58 +7,58 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-/// The packet that is to be explained.
+/// The packet to explain.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Question {
-    /// The name of the port by which it comes; without one it is where the sender is.
+    /// The ingress port's name. Default: derived from the source.
     #[serde(default)]
     pub from: Option<String>,
-    /// What it is.
+    /// The packet.
     pub packet: Packet,
 }
 
-/// What a packet is.
+/// A packet, given as a flow or as a raw frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Packet {
-    /// One that is made.
+    /// A packet built from a flow description.
     Flow(Flow),
-    /// A frame from its Ethernet header on, in hex.
+    /// A frame in hex, starting at the Ethernet header.
     Frame(String),
 }
 
-/// Who speaks to whom.
+/// A protocol, a source and a destination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Flow {
-    /// By what.
+    /// The protocol.
     pub protocol: Protocol,
-    /// Who.
+    /// The source.
     pub source: End,
-    /// To whom.
+    /// The destination.
     pub destination: End,
-    /// Bytes behind the last header.
+    /// Payload length in bytes.
     #[serde(default)]
     pub payload: u16,
-    /// The VLAN that the sender tags it with; where it has to, that is found.
+    /// The VLAN ID with which the sender tags the frame. Default: derived, if a tag is required.
     #[serde(default)]
     pub vlan: Option<u16>,
 }
 
-/// What is above IP.
+/// The protocol above IP.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, schemars::JsonSchema,
 )]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
-    /// The first segment of a connection, or a further one if there is that connection.
+    /// A TCP SYN, or a later segment if the connection is already tracked.
     Tcp,
-    /// A datagram.
+    /// A UDP datagram.
     Udp,
-    /// The same of SCTP.
+    /// An SCTP packet.
     Sctp,
-    /// An echo request, of IPv4 or IPv6.
+    /// An ICMP or ICMPv6 echo request.
     Icmp,
 }
 
@@ -66,9 +66,9 @@ pub enum Protocol {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(try_from = "String", into = "String")]
 pub struct End {
-    /// Who it is.
+    /// The address or name.
     pub host: Host,
-    /// Its port.
+    /// The port.
     pub port: Option<u16>,
 }
 
@@ -81,10 +81,11 @@ pub enum Host {
     Name(String),
 }
 
-/// A text that is no end.
+/// Text that is not a valid source or destination.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error(
-    "`{0}` is neither an address nor a name, perhaps with a port: 10.0.9.65:80, [fd00:9::65]:80, web-1:80"
+    "`{0}` is not an address or name with an optional port, such as \
+     10.0.9.65:80, [fd00:9::65]:80, web-1:80"
 )]
 pub struct BadEnd(String);
 

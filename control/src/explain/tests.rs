@@ -1,4 +1,4 @@
-//! Questions to a configuration, and what is answered.
+//! Tests of `heddle explain` against configurations and running daemons.
 
 use serde_json::json;
 
@@ -93,18 +93,18 @@ fn ask(scene: &Scene, words: &str) -> Explanation {
 fn packets_are_followed_to_their_end() {
     let scene = scene(FILE);
     for (words, to, line) in [
-        ("tcp web-1 web-2:80", "web-2", "  locate   configured at web-2"),
+        ("tcp web-1 web-2:80", "web-2", "  locate   configured on web-2"),
         ("udp 10.0.9.65:67 10.0.9.66:257", "web-2", "udp 67 > 257"),
         ("icmp fd00:9::65 fd00:9::66", "web-2", "icmp6 type 128"),
         ("tcp web-1 web-3:80", "host-b", "  encap    vxlan 4096"),
         ("tcp web-3 web-1:80", "web-1", "  decap    vxlan 4096 from host-b: web"),
-        ("tcp web-1 front:80", "web-2", "  service  10.0.9.2:80 by 10.0.9.66:80"),
+        ("tcp web-1 front:80", "web-2", "  service  10.0.9.2:80 to backend 10.0.9.66:80"),
         (
             "tcp 198.51.100.7:4000 192.0.2.11:8080",
             "web-2",
-            "  service  192.0.2.11:8080 by 10.0.9.66:80",
+            "  service  192.0.2.11:8080 to backend 10.0.9.66:80",
         ),
-        ("icmp web-1 10.0.9.1", "web-1", "  answer   the gateway answers in ip"),
+        ("icmp web-1 10.0.9.1", "web-1", "  answer   gateway replies (ip)"),
         ("udp web-1 10.0.9.255:67", "web-2", "  verdict  flood web"),
         ("tcp lan-1 192.168.10.9:22", "eth8", "lan-1 in lan"),
         ("tcp 192.168.10.9 lan-1:22 from eth8", "lan-1", "  vlan     10: lan"),
@@ -122,7 +122,11 @@ fn encrypted_networks_are_sealed_and_opened() {
     let file = FILE.replace("\"192.0.2.12\"", &known);
     let scene = scene(&file.replace("\"overlay\"", "\"overlay\"\nencrypted = true"));
     let out = ask(&scene, "tcp web-1 web-3:80");
-    assert!(out.passes && out.text.contains("  seal     esp 0x00000100, number 1"), "{}", out.text);
+    assert!(
+        out.passes && out.text.contains("  encrypt  esp 0x00000100, sequence 1"),
+        "{}",
+        out.text
+    );
     let back = ask(&scene, "tcp web-3 web-1:80");
     assert_eq!((back.passes, &*back.to), (true, &["web-1".to_owned()][..]), "{}", back.text);
 }
@@ -131,9 +135,9 @@ fn encrypted_networks_are_sealed_and_opened() {
 fn what_is_for_heddle_itself_is_answered_or_not() {
     let scene = scene(FILE);
     let end = |words| ask(&scene, words).text.lines().last().unwrap().to_owned();
-    assert_eq!(end("udp web-1 10.0.9.1:53"), "it is for heddle itself");
-    assert_eq!(end("tcp web-1 10.0.9.1:22"), "heddle itself answers, by web-1");
-    assert_eq!(end("icmp web-1 10.0.9.1"), "it is answered");
+    assert_eq!(end("udp web-1 10.0.9.1:53"), "result: delivered to the host stack");
+    assert_eq!(end("tcp web-1 10.0.9.1:22"), "result: answered by the host stack via web-1");
+    assert_eq!(end("icmp web-1 10.0.9.1"), "result: answered by heddle");
 }
 
 #[test]
@@ -176,11 +180,11 @@ fn questions_without_an_answer_say_what_is_missing() {
     let scene = scene(FILE);
     for (words, said) in [
         ("tcp web-1 web-2", "`web-2` has no port"),
-        ("tcp web-9 web-2:80", "nobody is known as `web-9`"),
+        ("tcp web-9 web-2:80", "unknown source `web-9`"),
         ("tcp web-1 web-2:80 from web-9", "there is no port `web-9`"),
-        ("tcp web-1 alone-1:80", "neither an endpoint nor a service `alone-1`"),
+        ("tcp web-1 alone-1:80", "no endpoint or service `alone-1`"),
         ("tcp 10.0.9.65 [fd00:9::66]:80", "different IP versions"),
-        ("tcp 203.0.113.9 10.0.9.65:80", "say by which port it comes with --from"),
+        ("tcp 203.0.113.9 10.0.9.65:80", "specify the ingress port with --from"),
     ] {
         let refused = scene.explain(&question(words)).unwrap_err().to_string();
         assert!(refused.contains(said), "{words}: {refused}");

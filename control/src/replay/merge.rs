@@ -1,4 +1,4 @@
-//! The frames of all captures, in the order of their times.
+//! Merges the input captures of a replay into one stream, in timestamp order.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};

@@ -1,13 +1,13 @@
-//! `heddle replay`: the walk, offline. Captures come in, captures and verdicts go out.
+//! `heddle replay`: runs the pipeline offline, from input captures to output captures and verdicts.
 //!
-//! Every port of the configuration is a capture, whatever its kind, and no device is opened; the
-//! uplink of networks with a parent is the port that is called like that device. The
-//! captures' times are the clock: learned addresses age by it, and once in each of its
-//! seconds old ones are swept out, as the running switch does it. One worker without a thread takes one frame at
-//! a time, and seeds are fixed, so that the same captures give the same bytes again; but for what is
-//! encrypted, by `[[sa]]` tables, since no two packets may be encrypted alike.
+//! Every configured port is backed by a capture, whatever its kind, and no device is opened. The
+//! uplink of networks with a parent is the port named after that device. Capture timestamps drive
+//! the clock: learned MAC addresses age by it and are swept once per second, as in the running
+//! switch. One engine processes one frame at a time on the calling thread, with fixed seeds, so the
+//! same input gives the same output. The exception is traffic encrypted with `[[sa]]` tables,
+//! because an IV must never repeat.
 //!
-//! Endpoints without a fixed address get the ones that a first start would give them.
+//! Endpoints without a static address get the addresses that a first start would allocate.
 
 mod merge;
 mod report;

@@ -1,4 +1,4 @@
-//! What a replay says: a line per frame for programs, a summary for people.
+//! Output of a replay: one line of JSON per frame, and a text summary.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -107,7 +107,7 @@ impl fmt::Display for Summary {
             writeln!(f, "{name:width$} {frames_in:>10} {frames_out:>10}")?;
         }
         if self.punted > 0 {
-            writeln!(f, "{} for heddle's own host stack", self.punted)?;
+            writeln!(f, "{} punted to the host stack", self.punted)?;
         }
         for (&reason, count) in &self.dropped {
             let (symbol, sentence) = explain(reason);

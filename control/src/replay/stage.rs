@@ -1,4 +1,5 @@
-//! The data plane of a replay: one worker's engine without the worker.
+//! The offline engine behind `heddle replay` and `heddle explain`: one worker's engine, driven on
+//! the calling thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +29,7 @@ use crate::model::Model;
 use crate::plane::{self, PlaneError};
 use crate::ways::Ways;
 
-/// What was told of one frame.
+/// The trace records of one frame.
 #[derive(Debug, Default)]
 pub(crate) struct Story {
     /// By its walk, and of its copies.
@@ -39,7 +40,7 @@ pub(crate) struct Story {
     pub(crate) answers: Vec<Told>,
 }
 
-/// What became of one frame.
+/// The outcome of one frame.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Fate {
     /// What was decided; a drop as well if nothing of the frame went on in the end.
@@ -52,7 +53,7 @@ pub(super) struct Fate {
     pub(super) answers: Vec<PortId>,
 }
 
-/// An engine and everything around it that control and a worker's thread would do.
+/// An offline engine, with the work that the control thread and a worker thread would do for it.
 pub(crate) struct Stage {
     engine: Engine<Switch>,
     tables: Publication<Tables>,

@@ -1,4 +1,4 @@
-//! The words of `heddle trace [FILTER]`, and of `heddle capture PORT [FILTER]`.
+//! Parser for the packet filters of `heddle trace`, `heddle capture` and port mirrors.
 //!
 //! ```text
 //! FILTER     = CONDITION { ["and"] CONDITION }
@@ -20,10 +20,10 @@ use crate::model::Model;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FilterError {
     /// A word that begins no condition.
-    #[error("`{0}` begins no condition: expected {ALLOWED}")]
+    #[error("unknown filter condition `{0}`: expected {ALLOWED}")]
     Unknown(String),
     /// A condition without its value.
-    #[error("`{word}` is followed by nothing: expected {expected}")]
+    #[error("`{word}` needs a value: expected {expected}")]
     Missing {
         /// The condition.
         word: String,
@@ -44,7 +44,7 @@ pub enum FilterError {
     #[error("there is no port `{0}`: `heddle show ports` lists them")]
     NoPort(String),
     /// Two conditions that no packet meets, or one that says what another one has said.
-    #[error("`{0}` can't hold beside the conditions before it: all of them must hold at once")]
+    #[error("`{0}` conflicts with an earlier condition: all conditions must match")]
     Contradiction(String),
 }
 
@@ -213,19 +213,19 @@ mod tests {
     #[test]
     fn mistakes_say_what_is_allowed() {
         for (text, message) in [
-            ("web-1", "`web-1` begins no condition: expected `port NAME`, `mac MAC`,"),
-            ("and tcp", "`and` begins no condition: expected `port NAME`"),
-            ("tcp and", "`and` is followed by nothing: expected `port NAME`"),
-            ("port", "`port` is followed by nothing: expected the name of a port"),
+            ("web-1", "unknown filter condition `web-1`: expected `port NAME`, `mac MAC`,"),
+            ("and tcp", "unknown filter condition `and`: expected `port NAME`"),
+            ("tcp and", "`and` needs a value: expected `port NAME`"),
+            ("port", "`port` needs a value: expected the name of a port"),
             ("port web-9", "there is no port `web-9`: `heddle show ports` lists them"),
             ("mac 02:42", "`mac 02:42`: expected a MAC address like"),
             ("host 10.0.9", "`host 10.0.9`: expected an IPv4 or IPv6 address"),
             ("l4 443", "`l4 443`: expected `l4 port NUMBER`"),
             ("l4 port 65536", "`l4 port 65536`: expected `l4 port NUMBER`, from 0 to 65535"),
-            ("tcp udp", "`udp` can't hold beside the conditions before it"),
-            ("arp tcp", "`tcp` can't hold beside the conditions before it"),
-            ("icmp6 ip", "`ip` can't hold beside"),
-            ("arp arp", "`arp` can't hold beside"),
+            ("tcp udp", "`udp` conflicts with an earlier condition"),
+            ("arp tcp", "`tcp` conflicts with an earlier condition"),
+            ("icmp6 ip", "`ip` conflicts with"),
+            ("arp arp", "`arp` conflicts with"),
         ] {
             let error = parse(text).unwrap_err().to_string();
             assert!(error.starts_with(message), "{text}: {error}");

@@ -1,4 +1,4 @@
-//! A frame's headers in a few words: who speaks to whom.
+//! Formats a frame's headers as a one-line summary, for traces and captures.
 
 use std::fmt;
 

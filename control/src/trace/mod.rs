@@ -1,6 +1,7 @@
-//! `heddle trace`: what traced walks tell, as lines for people and as JSON for programs.
+//! Formats the pipeline's trace records as text and as JSON, for `heddle trace` and `heddle
+//! explain`.
 //!
-//! A walk knows numbers; here they get the names that the model has for them.
+//! Records contain port and network numbers; this module resolves them to names from the model.
 
 mod filter;
 mod head;
@@ -27,7 +28,7 @@ use crate::model::Model;
 pub use filter::{FilterError, parse_filter};
 pub(crate) use head::Head;
 
-/// The names of ports and networks, by number, as they are at the moment.
+/// The current names of ports and networks, by number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names {
     ports: HashMap<PortId, String>,
@@ -66,8 +67,8 @@ impl Names {
     }
 }
 
-/// One thing that a walk has told, with names. Its `Display` is one line: a frame that enters stands
-/// at the left, what happened to it is indented below.
+/// One trace record with its names resolved. `Display` gives one line: a frame's arrival starts at
+/// the left margin, and its steps are indented below.
 #[derive(Debug, Clone, Copy)]
 pub struct Line<'a> {
     /// What was told.
@@ -196,7 +197,7 @@ impl Line<'_> {
             Verdict::Flood(segment, _) => {
                 write!(f, "forward to listeners in {}", names.network(segment))
             }
-            Verdict::Punt(_) => write!(f, "punt to heddle's own host stack"),
+            Verdict::Punt(_) => write!(f, "punt to the host stack"),
             Verdict::Handoff(worker) => write!(f, "hand off to worker {worker}"),
             Verdict::Drop(reason) => {
                 let (symbol, sentence) = explain(reason);
@@ -230,52 +231,52 @@ impl fmt::Display for Line<'_> {
             Told::Vlan { vid, segment } => {
                 write!(f, "  vlan     {vid}: {}", names.network(segment))
             }
-            Told::Opened(tunnel) => write!(f, "  open     sealed by {}", names.port(tunnel)),
+            Told::Opened(tunnel) => write!(f, "  decrypt  esp from {}", names.port(tunnel)),
             Told::Decapsulated { tunnel, vni, segment } => {
                 let (peer, network) = (names.port(tunnel), names.network(segment));
                 write!(f, "  decap    vxlan {vni} from {peer}: {network}")
             }
-            Told::Admitted => write!(f, "  admit    the sender may send this"),
+            Told::Admitted => write!(f, "  admit    source allowed"),
             Told::Ruled { number, of_network, allows } => {
                 let verdict = if allows { "allows" } else { "denies" };
                 let whose = if of_network { "the network" } else { "the endpoint" };
                 match number {
                     Some(number) => {
-                        write!(f, "  rules    number {} of {whose} {verdict} it", number + 1)
+                        write!(f, "  rules    rule {} of {whose} {verdict} it", number + 1)
                     }
-                    None => write!(f, "  rules    none allows it"),
+                    None => write!(f, "  rules    no rule allows it"),
                 }
             }
-            Told::Followed => write!(f, "  rules    of a flow that is allowed"),
+            Told::Followed => write!(f, "  rules    part of an allowed flow"),
             Told::Learned(learned) => self.show_learned(f, learned),
-            Told::Station(port) => write!(f, "  locate   configured at {}", names.port(port)),
-            Told::Heard(port) => write!(f, "  locate   heard behind {}", names.port(port)),
-            Told::Unknown(mac) => write!(f, "  locate   nobody knows {mac}"),
+            Told::Station(port) => write!(f, "  locate   configured on {}", names.port(port)),
+            Told::Heard(port) => write!(f, "  locate   learned on {}", names.port(port)),
+            Told::Unknown(mac) => write!(f, "  locate   unknown destination {mac}"),
             Told::Group { group, known } => {
                 let group = IpAddr::from(group);
-                write!(f, "  group    {}", if known { "" } else { "nobody asked for " })?;
+                write!(f, "  group    {}", if known { "" } else { "no listeners for " })?;
                 write!(f, "{group}")
             }
-            Told::Answered(kind) => write!(f, "  answer   the gateway answers in {}", word(kind)),
+            Told::Answered(kind) => write!(f, "  answer   gateway replies ({})", word(kind)),
             Told::Resolved { kind, mac } => {
-                write!(f, "  resolve  answered in {}: it is at {mac}", word(kind))
+                write!(f, "  resolve  proxy reply ({}): target is at {mac}", word(kind))
             }
             Told::Balanced { service, backend } => {
                 let [service, backend] = [service, backend].map(SocketAddr::from);
-                write!(f, "  service  {service} by {backend}")
+                write!(f, "  service  {service} to backend {backend}")
             }
             Told::TooBig { port, mtu } => {
-                write!(f, "  too big  answered in icmp: {mtu} bytes fit {}", names.port(port))
+                write!(f, "  too big  icmp error: mtu {mtu} on {}", names.port(port))
             }
             Told::Routed(mac) => write!(f, "  route    to {mac}"),
             Told::Masqueraded { new: Ends { source, destination }, .. } => {
                 let [source, destination] = [source, destination].map(SocketAddr::from);
-                write!(f, "  outside  {source} to {destination}")
+                write!(f, "  nat      {source} to {destination}")
             }
             Told::Returned(offence) => {
-                write!(f, "  return   answered in icmp: {}", reason(offence))
+                write!(f, "  return   icmp error: {}", reason(offence))
             }
-            Told::Reset => write!(f, "  reset    nobody serves the connection"),
+            Told::Reset => write!(f, "  reset    no backend for the connection"),
             Told::Clamped(mss) => write!(f, "  clamp    mss {mss}"),
             Told::Decided(verdict) => {
                 write!(f, "  verdict  ")?;
@@ -286,12 +287,12 @@ impl fmt::Display for Line<'_> {
                 None => write!(f, "  tag      none, the vlan is native"),
             },
             Told::Encapsulated { vni, source_port } => {
-                write!(f, "  encap    vxlan {vni}, from port {source_port}")
+                write!(f, "  encap    vxlan {vni}, source port {source_port}")
             }
-            Told::Sealed { spi, number } => write!(f, "  seal     esp {spi}, number {number}"),
-            Told::Emitted(way) => write!(f, "  emit     by {}", names.port(way.port)),
+            Told::Sealed { spi, number } => write!(f, "  encrypt  esp {spi}, sequence {number}"),
+            Told::Emitted(way) => write!(f, "  emit     on {}", names.port(way.port)),
             Told::Refused(way, verdict) => {
-                write!(f, "  emit     not by {}: ", names.port(way.port))?;
+                write!(f, "  emit     not on {}: ", names.port(way.port))?;
                 self.show_verdict(f, verdict)
             }
         }
@@ -410,12 +411,12 @@ mod tests {
             ),
             (Told::Vlan { vid: 67, segment: SegmentId(1) }, "  vlan     67: web"),
             (Told::Vlan { vid: 0, segment: SegmentId(1) }, "  vlan     none: web"),
-            (Told::Admitted, "  admit    the sender may send this"),
+            (Told::Admitted, "  admit    source allowed"),
             (
                 Told::Ruled { number: Some(1), of_network: true, allows: false },
-                "  rules    number 2 of the network denies it",
+                "  rules    rule 2 of the network denies it",
             ),
-            (Told::Followed, "  rules    of a flow that is allowed"),
+            (Told::Followed, "  rules    part of an allowed flow"),
             (Told::Tagged(Tagging::Tagged(Vid::new(67).unwrap())), "  tag      vlan 67"),
             (Told::Tagged(Tagging::Native(None)), "  tag      none, the vlan is native"),
             (
@@ -423,32 +424,32 @@ mod tests {
                 "  learn    source moved from port 9",
             ),
             (Told::Learned(Learned::New), "  learn    source new"),
-            (Told::Station(PortId(2)), "  locate   configured at web-2"),
-            (Told::Heard(PortId(2)), "  locate   heard behind web-2"),
-            (Told::Unknown(mac), "  locate   nobody knows 02:00:00:00:07:07"),
-            (Told::Answered(Kind::Arp), "  answer   the gateway answers in arp"),
+            (Told::Station(PortId(2)), "  locate   configured on web-2"),
+            (Told::Heard(PortId(2)), "  locate   learned on web-2"),
+            (Told::Unknown(mac), "  locate   unknown destination 02:00:00:00:07:07"),
+            (Told::Answered(Kind::Arp), "  answer   gateway replies (arp)"),
             (
                 Told::Balanced {
                     service: end([10, 0, 9, 2], 80),
                     backend: end([10, 0, 9, 66], 8080),
                 },
-                "  service  10.0.9.2:80 by 10.0.9.66:8080",
+                "  service  10.0.9.2:80 to backend 10.0.9.66:8080",
             ),
             (
                 Told::TooBig { port: PortId(2), mtu: Mtu::ETHERNET },
-                "  too big  answered in icmp: 1500 bytes fit web-2",
+                "  too big  icmp error: mtu 1500 on web-2",
             ),
             (Told::Routed(MacAddr([2, 0, 0, 0, 9, 67])), "  route    to 02:00:00:00:09:43"),
-            (Told::Returned(Offence::Expired), "  return   answered in icmp: time exceeded"),
-            (Told::Reset, "  reset    nobody serves the connection"),
+            (Told::Returned(Offence::Expired), "  return   icmp error: time exceeded"),
+            (Told::Reset, "  reset    no backend for the connection"),
             (Told::Clamped(1410), "  clamp    mss 1410"),
             (Told::Decided(Verdict::Forward(WAY)), "  verdict  forward to web-2"),
             (Told::Decided(Verdict::Flood(SegmentId(1), List::ALL)), "  verdict  flood web"),
-            (Told::Decided(Verdict::Punt(PortId(3))), "  verdict  punt to heddle's own host stack"),
-            (Told::Emitted(WAY), "  emit     by web-2"),
+            (Told::Decided(Verdict::Punt(PortId(3))), "  verdict  punt to the host stack"),
+            (Told::Emitted(WAY), "  emit     on web-2"),
             (
                 Told::Refused(WAY, Verdict::Drop(drops::TOO_BIG)),
-                "  emit     not by web-2: drop, \
+                "  emit     not on web-2: drop, \
                 too_big: The packet exceeds the MTU of the port that it was to leave by, \
                 and its sender could not be told.",
             ),
