@@ -322,8 +322,8 @@ mod tests {
     fn what_no_capture_sees_is_said_at_the_end() {
         assert_eq!(comment([1, 2, 3], [1, 2, 3]), None);
         let said = comment([1, 2, 3], [1, 69, 3]);
-        let expected = "dropped inside the port, port_failed (67): The device refused the frame: \
-                        it is down, gone, or smaller than the frame.";
+        let expected = "dropped inside the port, port_failed (67): The device rejected the frame: \
+                        it is down or removed, or its MTU is too small.";
         assert_eq!(said.as_deref(), Some(expected));
     }
 }

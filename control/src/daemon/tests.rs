@@ -136,12 +136,12 @@ fn networks_are_plugged_in_at_run_time() {
     world.daemon.create(Kind::Endpoint, behind).unwrap();
     let again = json!({ "name": "again", "driver": "vlan", "parent": parent, "vlan": 10 });
     let refused = world.daemon.create(Kind::Network, again).unwrap_err().to_string();
-    assert!(refused.contains("that is not network `ten`'s"), "{refused}");
+    assert!(refused.contains("not used by network `ten`"), "{refused}");
 
     world.daemon.update(Kind::Network, "ten", json!({ "vlan": 11 })).unwrap();
     let by = |io: &str| json!({ "native": null, "io": io });
     let refused = world.daemon.update(Kind::Network, "all", by("af_xdp")).unwrap_err().to_string();
-    assert!(refused.contains("any station may be behind this network"), "{refused}");
+    assert!(refused.contains("any MAC address may appear on this network"), "{refused}");
     world.daemon.update(Kind::Network, "all", by("af_packet")).unwrap();
     let all = world.daemon.inspect(Kind::Network, "all").unwrap();
     assert_eq!(
@@ -384,7 +384,7 @@ fn services_have_their_addresses_for_as_long_as_they_live() {
     assert!(matches!(in_use, Error::OwnedByFile { .. }));
     next.daemon.remove(Kind::Service, "s").unwrap();
     let refused = next.daemon.create(Kind::Endpoint, wants).unwrap_err().to_string();
-    assert!(refused.contains("rests"), "{refused}");
+    assert!(refused.contains("is quarantined"), "{refused}");
 
     // The file's own comes first.
     next.daemon.create(Kind::Service, service).unwrap();

@@ -144,9 +144,9 @@ fn what_is_for_heddle_itself_is_answered_or_not() {
 fn what_does_not_pass_says_what_would_have_to_change() {
     let scene = scene(FILE);
     for (words, reason, remedy) in [
-        ("tcp alone-1 alone-2:80", "isolated", "must not be `isolated`"),
+        ("tcp alone-1 alone-2:80", "isolated", "Turn off `isolated`"),
         ("tcp web-1 web-2:80 from web-2", "spoofed_ip", "`anti_spoof = false`"),
-        ("tcp alone-1 198.51.100.7:80", "no_route", "not `internal`"),
+        ("tcp alone-1 198.51.100.7:80", "no_route", "must not be `internal`"),
         ("tcp web-3 web-3:80 from web-1", "spoofed_ip", "heddle show ports"),
         ("tcp 198.51.100.7 192.0.2.11:22", "not_tunneled", "`published`"),
         ("udp 10.0.9.71 web-1:67 from host-b", "spoofed_remote", "[[remote]]"),

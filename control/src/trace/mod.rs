@@ -450,8 +450,8 @@ mod tests {
             (
                 Told::Refused(WAY, Verdict::Drop(drops::TOO_BIG)),
                 "  emit     not on web-2: drop, \
-                too_big: The packet exceeds the MTU of the port that it was to leave by, \
-                and its sender could not be told.",
+                too_big: The packet exceeds the egress port's MTU, \
+                and no ICMP error could be sent.",
             ),
         ];
         for (told, line) in story {

@@ -157,7 +157,7 @@ fn traffic_is_seen_in_both_directions_at_both_ports() {
     let large: Vec<_> = frames.iter().filter(|frame| frame.length > 1514).collect();
     assert!(!large.is_empty(), "super-packets are seen whole");
     for frame in large {
-        assert!(frame.comment.starts_with("super-packet of segments of "), "{frame:?}");
+        assert!(frame.comment.starts_with("GSO packet with "), "{frame:?}");
     }
     let now = since_epoch();
     for frame in &frames {
@@ -251,7 +251,7 @@ fn a_reader_that_does_not_read_harms_nobody_but_itself() {
     let missed = said.split(" and ").nth(1).and_then(|rest| rest.split(' ').next());
     let missed: u64 = missed.and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("{said}"));
     assert!(missed > 0);
-    let written = format!("{} frames, and {missed} that were missed", frames.len());
+    let written = format!("{} frames, {missed} missed", frames.len());
     assert!(said.starts_with(&written), "{said}");
 }
 
@@ -260,7 +260,7 @@ fn a_client_that_is_killed_ends_its_capture() {
     let world = World::start(Plan::pair(""));
     let capture = Capture::start(&world, WHOLE);
     let refused = world.call(&["capture", "a"]).unwrap_err();
-    assert!(refused.contains("somebody captures already"), "{refused}");
+    assert!(refused.contains("a capture is already running"), "{refused}");
     capture.signal(Signal::KILL);
     world.wait_until_watched("capturing", false);
     assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);

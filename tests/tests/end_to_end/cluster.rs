@@ -212,7 +212,7 @@ fn a_network_is_made_on_one_host_and_used_on_all() {
     let again =
         ["endpoint", "create", "again", "--network", "app", "--netns", netns, "--address", &taken];
     let taken = refusal(&sites, 1, &again);
-    assert!(taken.contains("is for `host-1` to give"), "{taken}");
+    assert!(taken.contains("is allocated to `host-1`"), "{taken}");
     let in_use = refusal(&sites, 0, &["network", "rm", "app"]);
     assert!(in_use.contains("(app-0)"), "{in_use}");
 
@@ -467,7 +467,7 @@ fn hosts_that_get_other_addresses_stay_in_their_cluster() {
     let token = run(&sites, 0, &["cluster", "token"]);
     let join = ["cluster", "join", token.trim()];
     let refused = sites.command(1, &join).output().unwrap();
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("name a manager"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("specify a manager"), "{refused:?}");
     // The only manager is the last one to move: others find it where the configuration says.
     let others = [8, 7, 6].map(|number| plan.underlay.address(number));
     let seeds = format!("join = [\"{}\", \"{}\"]", plan.host_address(0), others[2]);
@@ -613,7 +613,7 @@ fn a_manager_whose_disk_is_full_loses_nothing() {
     disk.fill();
     let mut made = Vec::new();
     // This host's own, and the cluster's. There is some room left in the files of either.
-    for (driver, reason) in [("bridge", "heddle.redb"), ("overlay", "decides nothing now")] {
+    for (driver, reason) in [("bridge", "heddle.redb"), ("overlay", "has no quorum")] {
         let refused = loop {
             let name = format!("{driver}-{}", made.len());
             let answer = create(&sites, &name, driver);

@@ -23,7 +23,7 @@ use serde_json::Value;
 use tests::{DEVICE, End, Family, Kind, PATIENCE, Plan, World, eventually, near_end, plug};
 
 /// heddle says this when it serves a device that was gone.
-const THERE: &str = "its device is there";
+const THERE: &str = "device is available";
 
 #[test]
 fn links_go_down_and_up() {
@@ -40,7 +40,7 @@ fn links_go_down_and_up() {
 
 #[test]
 fn mtus_change_and_are_compared_with_the_networks() {
-    const NARROW: &str = "its MTU is 1280, its network's is 1500: larger packets are lost";
+    const NARROW: &str = "its MTU is 1280, its network's is 1500: larger packets are dropped";
     for kind in [Kind::DevicePacket, Kind::DeviceXdp] {
         let mut world = World::start(plan(kind));
         for (mtu, reason) in [(9000, None), (1280, Some(NARROW)), (1500, None)] {

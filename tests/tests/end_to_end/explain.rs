@@ -24,14 +24,14 @@ fn what_is_explained_is_what_happens_and_changes_nothing() {
 
     let text = world.call(&["explain", "tcp", "a", &format!("{b}:80")]).unwrap();
     assert!(text.contains("  learn    source known") || text.contains("refreshed"), "{text}");
-    assert!(text.ends_with("it passes, and leaves by b\n"), "{text}");
+    assert!(text.ends_with("result: forwarded to b\n"), "{text}");
     let text = world.call(&["explain", "icmp", "c", &d.to_string()]).unwrap();
-    assert!(text.contains("it does not pass\n  to pass: Their network "), "{text}");
+    assert!(text.contains("result: not delivered\n  to pass: Their network "), "{text}");
     let json = world.call(&["explain", "--json", "tcp", "c", "d:80"]).unwrap();
     let json: Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&json["passes"], &json["drops"][0]["reason"]), (&false.into(), &"isolated".into()));
     let refused = world.call(&["explain", "tcp", "a", "nobody:80"]).unwrap_err();
-    assert!(refused.contains("neither an endpoint nor a service `nobody`"), "{refused}");
+    assert!(refused.contains("no endpoint or service `nobody`"), "{refused}");
 
     let after = (world.show("drops"), world.show("fdb")["fdb"].as_array().unwrap().len());
     let isolated = |drops: &Value| {
@@ -60,7 +60,7 @@ fn a_connection_that_is_there_is_known() {
     let own = client.local_addr().unwrap();
     let explain = |source: SocketAddr| {
         let text = world.call(&["explain", "tcp", &source.to_string(), "front:80"]).unwrap();
-        assert!(text.contains("  service  10.200.1.200:80 by 10.200.1.3:80"), "{text}");
+        assert!(text.contains("  service  10.200.1.200:80 to backend 10.200.1.3:80"), "{text}");
         world.show("connections")["connections"].as_array().unwrap().len()
     };
     assert_eq!((explain(own), explain(SocketAddr::new(own.ip(), 67))), (1, 1));
@@ -79,14 +79,14 @@ fn the_rule_that_decides_is_named() {
     let plan = Plan::new().network("web", "").port("a", acl).port("b", "").port("c", "acl = []");
     let world = World::start(plan);
     let cases = [
-        ("a", "b:25", "  rules    number 1 of the endpoint denies it", false),
-        ("a", "b:80", "  rules    number 2 of the endpoint allows it", true),
-        ("b", "c:80", "  rules    none allows it", false),
+        ("a", "b:25", "  rules    rule 1 of the endpoint denies it", false),
+        ("a", "b:80", "  rules    rule 2 of the endpoint allows it", true),
+        ("b", "c:80", "  rules    no rule allows it", false),
     ];
     for (from, to, rule, passes) in cases {
         let text = world.call(&["explain", "tcp", from, to]).unwrap();
         assert!(text.contains(rule), "{text}");
-        assert_eq!(text.contains("it does not pass"), !passes, "{text}");
+        assert_eq!(text.contains("result: not delivered"), !passes, "{text}");
         assert_eq!(text.contains("`heddle show rules`"), !passes, "{text}");
     }
 }

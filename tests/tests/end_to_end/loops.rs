@@ -48,7 +48,7 @@ fn a_loop_is_borne_and_told_of() {
         find(&world, of_b, "misplaced").filter(|seen| seen["belongs"] == "b")
     });
     for said in [
-        format!("MAC {GUEST} (network `web`) moves to and fro"),
+        format!("MAC {GUEST} (network `web`) is flapping"),
         format!("MAC {of_b} of endpoint `b` (network `web`) was seen at endpoint"),
     ] {
         eventually(&said, PATIENCE, || world.switch().log_tail().contains(&said).then_some(()));

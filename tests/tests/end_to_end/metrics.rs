@@ -56,7 +56,7 @@ fn an_address_that_somebody_has_is_waited_for() {
     world.launch();
     world.wait_until_running();
     assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
-    let said = "give each heddle of a host its own `metrics`";
+    let said = "set `metrics` in [host] to another address";
     eventually("a warning", PATIENCE, || world.switch().log_tail().contains(said).then_some(()));
     drop(other);
     eventually("metrics", PATIENCE, || scrape(world.host().netns()));

@@ -113,7 +113,7 @@ fn users_may_look_if_they_are_named() {
         "cluster token",
     ] {
         let said = call(NOBODY, refused).unwrap_err();
-        assert!(said.contains("root and members of the group heddle"), "{refused}: {said}");
+        assert!(said.contains("requires root or the group heddle"), "{refused}: {said}");
     }
     let said = call(STRANGER, "show ports").unwrap_err();
     assert!(said.contains("Permission denied") && said.contains("heddle-view"), "{said}");

@@ -161,7 +161,7 @@ fn networks_go_on_where_published_ports_have_to_wait() {
     let other = host.run(attach).unwrap();
     sites.reconfigure(0, |text| text + &service("frontend", &[port], &[backend]));
     let shown = sites.show(0, "ports").to_string();
-    assert!(shown.contains("published ports wait: "), "{shown}");
+    assert!(shown.contains("published ports unavailable: "), "{shown}");
     assert_eq!(sites.lost([1, 0], Family::V4, 56), 0);
     host.run(|| other.detach().unwrap()).unwrap();
     let entry = plan.host_address(0).to_string();

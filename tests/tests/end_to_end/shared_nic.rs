@@ -36,7 +36,7 @@ fn the_host_keeps_its_network_beside_af_xdp() {
 
 #[test]
 fn a_parent_is_driven_by_what_suits_it() {
-    share("auto", "af_packet (auto: only sockets take super-packets whole from a veth)");
+    share("auto", "af_packet (auto: only sockets receive GSO packets from a veth unsegmented)");
 }
 
 /// What is heddle's and what is the host's is counted where the program tells them apart.
@@ -68,7 +68,7 @@ fn what_is_taken_and_what_is_passed_is_counted() {
     for line in [
         format!("port.{NIC}.xdp.taken "),
         format!("port.{NIC}.xdp.passed "),
-        "  Frames that the device's XDP program left to the host".to_owned(),
+        "  Frames that the XDP program passed to the kernel".to_owned(),
     ] {
         assert!(text.contains(&line), "{text}");
     }

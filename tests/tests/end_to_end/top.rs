@@ -90,7 +90,7 @@ fn top_shows_traffic_and_gives_the_terminal_back() {
     terminal.wait_for(&world, "b before a", |s| order(s).is_some_and(|(a, b)| a > b));
     terminal.keys(&["3"]);
     terminal.wait_for(&world, "workers", |screen| {
-        screen.contains("clocks/packet") && line(screen, "0").get(3).is_some_and(|pps| *pps != "0")
+        screen.contains("cycles/packet") && line(screen, "0").get(3).is_some_and(|pps| *pps != "0")
     });
     terminal.keys(&["t", "icmp port a", "Enter"]);
     terminal.wait_for(&world, "packets", |screen| screen.contains("verdict  forward to b"));
@@ -140,7 +140,7 @@ fn watched_tables_have_rates() {
     child.kill().unwrap();
     child.wait().unwrap();
     let refused = world.call(&["show", "ports", "--watch=1ms"]).unwrap_err();
-    assert!(refused.contains("100ms at least"), "{refused}");
+    assert!(refused.contains("at least 100ms"), "{refused}");
     let refused = world.call(&["top"]).unwrap_err();
     assert!(refused.contains("needs a terminal"), "{refused}");
 }

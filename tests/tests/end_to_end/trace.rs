@@ -27,7 +27,7 @@ fn the_walk_of_a_frame_is_told_step_by_step() {
     }
     let text = trace(&world, &["icmp", "port", "b", "--count", "1"]);
     let last = text.lines().last().unwrap();
-    assert_eq!(last, "  emit     by a", "{text}");
+    assert_eq!(last, "  emit     on a", "{text}");
 }
 
 #[test]

@@ -50,7 +50,7 @@ fn a_bridge_is_served_on_its_port_while_it_has_only_one() {
     check_published(&sites, &plan);
 
     sites.run(0, "ip link add second master br0 type veth");
-    wait_for_mode(&sites, "published ports wait: `br0` is a bridge with 2 ports");
+    wait_for_mode(&sites, "published ports unavailable: `br0` is a bridge with 2 ports");
     check_overlay(&sites);
 
     sites.run(0, "ip link del second");
@@ -67,7 +67,7 @@ fn a_service_does_not_cut_off_a_peer_behind_another_device() {
     sites.run(0, &format!("ip route add {route}"));
     check_overlay(&sites);
     sites.reconfigure(0, |text| text + &service(&plan));
-    wait_for_mode(&sites, "its route leads by another device, side");
+    wait_for_mode(&sites, "the route uses another device, side");
     check_overlay(&sites);
 
     sites.run(0, &format!("ip route del {route}"));
@@ -75,7 +75,7 @@ fn a_service_does_not_cut_off_a_peer_behind_another_device() {
     check_published(&sites, &plan);
 
     sites.run(0, &format!("ip route add {route}"));
-    wait_for_mode(&sites, "published ports wait: AF_XDP would not reach peer");
+    wait_for_mode(&sites, "published ports unavailable: AF_XDP would not reach peer");
     check_overlay(&sites);
 }
 

@@ -43,7 +43,7 @@ fn late(io: &str, family: Family) {
     eventually("it waits for an address", PATIENCE, || {
         reason(&sites, "ports").contains("has no address yet").then_some(())
     });
-    assert!(reason(&sites, "peers").contains("the underlay waits: its device has no address"));
+    assert!(reason(&sites, "peers").contains("underlay not ready: its device has no address"));
     give_address(&sites, 0);
     eventually("containers reach each other", PATIENCE, || {
         (sites.lost([0, 1], Family::V4, 56) == 0).then_some(())

@@ -194,7 +194,7 @@ fn talk(family: Family, other: By) {
 #[test]
 fn a_veth_is_led_by_sockets_unless_asked() {
     let hosts = Hosts::start(Family::V4, "auto", By::Heddle);
-    assert_eq!(hosts.driven(), "udp (auto: only sockets take super-packets whole from a veth)");
+    assert_eq!(hosts.driven(), "udp (auto: only sockets receive GSO packets from a veth unsegmented)");
     hosts.check_containers();
 }
 

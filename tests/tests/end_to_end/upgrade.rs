@@ -68,9 +68,9 @@ fn who_refuses_has_changed_nothing() {
     let directory = world.lab().directory().to_owned();
     let program = |name: &str, text: &str| program(&directory.join(name), text);
     let refusals = [
-        ("/nonexistent".to_owned(), "can't be started"),
+        ("/nonexistent".to_owned(), "cannot start /nonexistent"),
         (program("ends", "exit 3"), "exit status: 3"),
-        (program("hangs", "exec sleep 60"), "has said nothing"),
+        (program("hangs", "exec sleep 60"), "did not respond"),
         (program("wraps", &format!("'{}' \"$@\"; exit $?", heddle().display())), "`exec` it"),
     ];
     for (binary, why) in &refusals {

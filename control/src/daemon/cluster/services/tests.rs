@@ -222,7 +222,7 @@ fn a_backend_that_fails_on_its_host_is_nowhere_asked() {
     );
     let shown = crate::show::services::View::of(first.daemon.switch());
     let health = shown.services[0].backends[1].health.clone().unwrap();
-    assert_eq!(health.to_string(), "down (says host-2)");
+    assert_eq!(health.to_string(), "down (reported by host-2)");
     // What changes otherwise changes nothing of that.
     first.daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" })).unwrap();
     assert_eq!(backends(&first).len(), 1);
@@ -350,7 +350,7 @@ fn many_services_come_and_go_at_once() {
     let mut taken = body("taken", 0, 9000);
     // One clashes with what was asked for, and one with what heddle has chosen.
     for (address, owner) in
-        [("10.9.0.10".to_owned(), "port `web-1`"), (chosen.to_string(), "`x`'s on this host")]
+        [("10.9.0.10".to_owned(), "port `web-1`"), (chosen.to_string(), "used by `x` on this host")]
     {
         taken["vip"] = json!(address);
         say(&mut world, 2, &many(taken.clone()));

@@ -69,7 +69,7 @@ pub(super) fn run_parent(lan: &Lan) {
 pub(super) fn run_without_af_xdp(lan: &Lan) {
     let heddle = lan.start_overlay_then_publish();
     lan.expect_mode(&heddle, |mode| {
-        mode.starts_with("udp") && mode.contains("published ports wait")
+        mode.starts_with("udp") && mode.contains("published ports unavailable")
     });
     lan.check_overlay();
     heddle.stop();
