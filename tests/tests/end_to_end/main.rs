@@ -50,6 +50,7 @@ mod tcp;
 mod top;
 mod trace;
 mod trunks;
+mod tutorial;
 mod udp;
 mod underlay_devices;
 mod underlay_follows;
