@@ -18,6 +18,9 @@ use crate::tables::{Port, Role, Tables};
 const MAX_TAGS: usize = 2;
 
 /// A frame's MAC addresses, as words: see [`MacAddr::to_u64`](dataplane::ids::MacAddr::to_u64).
+/// A `MacAddr` passed by value is split into octets and reassembled, at about 30 instructions each
+/// time. Steps also pass these words on instead of reading them again, because an acquire load in
+/// the FDB keeps the compiler from reusing earlier loads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Addresses {
     /// The destination MAC.

@@ -79,6 +79,8 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
 
     /// An empty table. The seed is to be random: whoever may name keys must not be able to choose
     /// ones that share a bucket.
+    /// It must also use all 64 bits, in tests too. Keys are multiplied by it, so a small seed makes
+    /// insertion quadratic.
     pub fn new(seed: u64) -> Self {
         Self { buckets: Pages::default(), bits: 1, seed: seed | 1, len: 0 }
     }

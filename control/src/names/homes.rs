@@ -30,6 +30,7 @@ const AT_ONCE: usize = 32;
 /// Connections that may wait until they are taken.
 const BACKLOG: i32 = 1024;
 /// Bytes of questions that may wait in one container, as the kernel counts them.
+/// The kernel's default of 208 KiB loses part of a burst of 200 queries.
 const BUFFER: usize = 1 << 20;
 
 /// The namespaces that should have a DNS listener, and those that have one.

@@ -204,6 +204,8 @@ impl Plane {
     /// # Errors
     ///
     /// [`WorkerError`] when a worker is gone.
+    // At normal priority, workers paused for up to 8 ms, and the host stack waited up to 110 ms for
+    // a core behind them.
     pub fn urgently<R>(&self, work: impl FnOnce() -> R) -> Result<R, WorkerError> {
         let own = Scheduling::FIRST.begin();
         // Before workers, which may never pause.

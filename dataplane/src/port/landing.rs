@@ -13,6 +13,7 @@ use crate::wire::vnet::{HEADER_LEN, Header};
 
 /// Bytes after which a batch is handed on: what was read is then still in the second-level cache
 /// when it is written.
+/// At 64 KiB the system calls cost more, and 1 MiB does not fit that cache.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
 
 /// Two slots for one read: short frames land in the small one; a longer one fills that and goes

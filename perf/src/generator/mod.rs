@@ -3,6 +3,10 @@
 //! A [`Stream`] produces an endless sequence of frames, each ending in a [`Stamp`](stamp::Stamp). A
 //! [`Tester`] sends them on one port on schedule, and verifies what arrives on the others. Ports
 //! are AF_XDP devices ([`ends`]) or the in-memory ports of a heddle pipeline ([`memory`]).
+//!
+//! One thread sends and receives, because on two cores a second one would share the core of the
+//! system under test. Frames that are verified are sent singly: GSO would offer a higher rate, but
+//! in bursts.
 
 mod bench;
 pub mod ends;

@@ -126,6 +126,8 @@ pub(super) fn slots(line: &Line) -> impl Iterator<Item = Slot<'_>> {
 /// The slot that has `key`. In a table with as many lines as keys, four of five keys are in the
 /// first slot, so that is asked first. The others are compared without branches: which of them
 /// it is can't be predicted, that there is one can.
+/// Testing the first slot first saves 16 instructions. It is a loss in a table filled to capacity
+/// (1.6 keys per line), where half of the keys are in other slots.
 #[inline(always)]
 pub(super) fn find(line: &Line, key: Key) -> Option<Slot<'_>> {
     if line.0[0].load(Ordering::Acquire) == key.0 {

@@ -34,6 +34,8 @@ use socket::{Frames, Socket};
 const AUDIT: usize = 64;
 
 /// One worker's socket on a device.
+/// RPS and GRO are left off on the veths. Both lowered TCP throughput, RPS most: it adds an inter-
+/// processor interrupt per batch, and retransmissions did not occur without it.
 #[derive(Debug)]
 pub struct Queue {
     port: PortId,

@@ -28,6 +28,9 @@ const TRAIN_BYTES: usize = 65_000;
 
 /// The sockets that a worker sends by. Each has a source port of its own, by which the paths of a
 /// network and the queues of a receiver are chosen.
+/// It does not use `MSG_ZEROCOPY`. Between veths that is 5 to 10 % slower, because the receiving
+/// side copies instead (`skb_orphan_frags_rx`). On a NIC it would save a copy, but slots would have
+/// to stay allocated until the kernel reports completion.
 #[derive(Debug)]
 pub(super) struct Sender {
     sockets: Vec<OwnedFd>,
