@@ -35,6 +35,7 @@ mod perf;
 mod policy;
 mod privileges;
 mod published;
+mod released;
 mod reload;
 mod restart;
 mod rolling;

@@ -1,0 +1,150 @@
+//! Writes the fixtures of this folder with the released binary. README.md says how to run it.
+
+#[path = "../tests/end_to_end/released/interface.rs"]
+mod interface;
+#[expect(dead_code, reason = "the tests use the rest")]
+#[path = "../tests/end_to_end/released/site.rs"]
+mod site;
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use interface::{Names, output};
+use serde_json::Value;
+use site::{Host, SECOND_ADDRESS, Site};
+
+const AFTER_SNAPSHOT: &str = "\
+network create late --driver overlay
+endpoint create late --network late --kind memory
+service create late --network late --port 9090:90 --backend late
+service create removed --network late --port 9091:90
+service rm removed
+network create removed --driver overlay
+network rm removed
+cluster pools --set 10.128.0.0/11=24
+cluster token --rotate
+cluster rotate-keys
+cluster demote host-b";
+/// After this time, ports are up and every metric has a sample.
+const SETTLE: Duration = Duration::from_secs(10);
+
+fn main() {
+    let binary = std::env::args_os().nth(1).expect("usage: generate-released BINARY");
+    let binary = fs::canonicalize(binary).unwrap();
+    std::env::set_current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("released")).unwrap();
+    let backdated = backdate(&binary);
+
+    write_names("commands.txt", &interface::commands(&binary));
+    write_schemas(&binary);
+    write_standalone(&backdated);
+    write_manager(&backdated);
+
+    let site = Site::new();
+    reopen("standalone", &site, &binary).stop();
+    drop(site);
+    let site = Site::new();
+    let host = reopen("manager", &site, &binary);
+    let (token, settled) = (host.token(), Instant::now() + 2 * SETTLE);
+    let wait = |_: &Names| if Instant::now() < settled { Err(String::new()) } else { Ok(()) };
+    write_names("metrics.txt", &site.metrics_in_use(&host, &token, wait));
+    fs::write("manager-token.txt", token + "\n").unwrap();
+}
+
+/// A script that runs the binary with its clock ten years back. Every certificate, key and timer in the
+/// fixtures has then expired already, so the tests do the same on any date.
+fn backdate(binary: &Path) -> PathBuf {
+    let script = binary.with_extension("backdated");
+    let library =
+        format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
+    assert!(Path::new(&library).exists(), "install the package libfaketime");
+    let clock = format!("LD_PRELOAD={library} FAKETIME=-10y FAKETIME_DONT_FAKE_MONOTONIC=1");
+    fs::write(&script, format!("#!/bin/sh\n{clock} exec '{}' \"$@\"\n", binary.display())).unwrap();
+    fs::set_permissions(&script, PermissionsExt::from_mode(0o755)).unwrap();
+    script
+}
+
+fn write_schemas(binary: &Path) {
+    for name in ["config", "api"] {
+        let (file, text) =
+            (format!("schema-{name}.json"), output(Command::new(binary).args(["schema", name])));
+        fs::write(&file, &text).unwrap();
+        output(Command::new("gzip").args(["-9", "--no-name", "--force", &file]));
+        if name == "config" {
+            check_every_key(binary, &serde_json::from_str(&text).unwrap());
+        }
+    }
+}
+
+/// The released binary accepts every-key.toml, and its schema has no other key.
+fn check_every_key(binary: &Path, schema: &Value) {
+    output(Command::new(binary).args(["check", "--config", "every-key.toml"]));
+    let file = toml::from_str(&fs::read_to_string("every-key.toml").unwrap()).unwrap();
+    let used = interface::keys(&file, "");
+    let keys = interface::schema(schema).into_iter().filter(|name| !name.contains(' '));
+    let unused: Vec<_> = keys.filter(|key| !used.contains(&key.replace("[]", ""))).collect();
+    assert!(unused.is_empty(), "every-key.toml lacks {unused:?}");
+}
+
+fn write_standalone(binary: &Path) {
+    let site = Site::new();
+    let host = site.start_first(binary);
+    host.create_objects();
+    sleep(SETTLE);
+    host.stop();
+    archive("standalone", &site);
+}
+
+/// A host takes a Raft snapshot when it becomes a manager. `host-a` is promoted late, so that both its
+/// snapshot and the log after it hold members, networks, addresses and published ports.
+fn write_manager(binary: &Path) {
+    let site = Site::new();
+    let (host, founder) =
+        (site.start_first(binary), site.start_second("host-b", SECOND_ADDRESS, binary));
+    host.join(&founder.init(), SECOND_ADDRESS);
+    host.create_objects();
+    site.attach_client(&founder);
+    founder.run("cluster pools --set 10.128.0.0/12=24");
+    founder.run("cluster promote host-a");
+    host.wait_for_members(|member| member.decides);
+    sleep(SETTLE);
+    for command in AFTER_SNAPSHOT.lines() {
+        host.run_until_accepted(command);
+    }
+    sleep(SETTLE);
+    host.stop();
+    founder.stop();
+    archive("manager", &site);
+}
+
+fn archive(name: &str, site: &Site) {
+    let options = ["--sort=name", "--mtime=@0", "--use-compress-program=gzip -9 --no-name", "-cf"];
+    output(
+        Command::new("tar")
+            .args(options)
+            .arg(format!("{name}.tar.gz"))
+            .arg("-C")
+            .arg(site.state())
+            .arg("."),
+    );
+}
+
+/// Starts the released binary from an archive, as the tests start today's, and records its objects.
+fn reopen<'s>(name: &str, site: &'s Site, binary: &Path) -> Host<'s> {
+    fs::create_dir(site.state()).unwrap();
+    output(Command::new("tar").args(["-xzf", &format!("{name}.tar.gz"), "-C"]).arg(site.state()));
+    let host = site.start_first(binary);
+    sleep(SETTLE);
+    let objects = host.objects().unwrap();
+    let lines: Vec<_> =
+        objects.iter().map(|(route, body)| format!("\"{route}\": {body}")).collect();
+    fs::write(format!("{name}.json"), format!("{{\n{}\n}}\n", lines.join(",\n"))).unwrap();
+    host
+}
+
+fn write_names(file: &str, names: &Names) {
+    fs::write(file, names.iter().flat_map(|name| [name, "\n"]).collect::<String>()).unwrap();
+}

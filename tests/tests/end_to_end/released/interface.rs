@@ -1,0 +1,185 @@
+//! Turns help texts, schemas and a metrics page into sets of names, so that two versions can be compared.
+//! Descriptions are left out, because they may change.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+
+pub(crate) type Names = BTreeSet<String>;
+
+/// Labels whose values heddle defines. The values of other labels name objects or depend on the traffic.
+const FIXED_LABELS: [&str; 7] =
+    ["direction", "kind", "outcome", "pool", "protocol", "role", "state"];
+
+/// Runs a command and returns its standard output. Panics if it fails.
+pub(crate) fn output(command: &mut Command) -> String {
+    let output = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+/// Every command and alias, with its flags, its arguments and their fixed values.
+pub(crate) fn commands(binary: &Path) -> Names {
+    let mut names = Names::new();
+    let mut pending = vec!["heddle".to_owned()];
+    while let Some(command) = pending.pop() {
+        let help = output(Command::new(binary).args(command.split(' ').skip(1)).arg("-h"));
+        let mut arguments = 0;
+        for entry in help_entries(&help) {
+            let (syntax, text) = entry.split_once("  ").unwrap_or((&entry, ""));
+            let spellings = match syntax.chars().next() {
+                Some('-') => flags(syntax),
+                Some('<' | '[') => {
+                    arguments += 1;
+                    vec![format!("ARGUMENT{arguments}")]
+                }
+                _ if syntax == "help" => continue,
+                _ => {
+                    pending.push(format!("{command} {syntax}"));
+                    let aliases = annotation(text, "aliases").chain(annotation(text, "alias"));
+                    aliases.chain([syntax]).map(str::to_owned).collect()
+                }
+            };
+            for spelling in spellings {
+                let values = annotation(text, "possible values");
+                names.extend(values.map(|value| format!("{command} {spelling}={value}")));
+                names.insert(format!("{command} {spelling}"));
+            }
+        }
+    }
+    names
+}
+
+/// The commands, arguments and options in clap's short help, each joined into one line.
+fn help_entries(help: &str) -> Vec<String> {
+    let mut entries: Vec<String> = Vec::new();
+    let sections = help.lines().skip_while(|line| !line.starts_with("Usage:"));
+    for line in sections.skip_while(|line| !line.is_empty()) {
+        let text = line.trim_start();
+        match (line.len() - text.len(), entries.last_mut()) {
+            (2 | 6, _) => entries.push(text.to_owned()),
+            (7.., Some(entry)) => entry.extend(["  ", text]),
+            _ => {}
+        }
+    }
+    entries
+}
+
+/// `-w VALUE` and `--write VALUE` for `-w, --write <FILE>`.
+fn flags(syntax: &str) -> Vec<String> {
+    let value = match syntax.find(['<', '[']).map(|at| &syntax[at..=at]) {
+        Some("<") => " VALUE",
+        Some(_) => " [VALUE]",
+        None => "",
+    };
+    let words = syntax.split([' ', ',', '[', '.']).filter(|word| word.starts_with('-'));
+    words.map(|flag| format!("{flag}{value}")).collect()
+}
+
+/// The items of `[label: one, two]` in a description.
+fn annotation<'t>(text: &'t str, label: &str) -> impl Iterator<Item = &'t str> + use<'t> {
+    let list = text.split_once(&format!("[{label}: ")).and_then(|(_, rest)| rest.split_once(']'));
+    list.into_iter().flat_map(|(list, _)| list.split(", "))
+}
+
+/// Every route, parameter, status, key, type and fixed value of a JSON schema or an OpenAPI document.
+/// References are followed, so the names of definitions may change.
+pub(crate) fn schema(document: &Value) -> Names {
+    let mut walk = SchemaWalk { document, references: Vec::new(), names: Names::new() };
+    walk.visit(document, "");
+    walk.names
+}
+
+struct SchemaWalk<'d> {
+    document: &'d Value,
+    /// The references that lead to the current node, to stop at a recursive type.
+    references: Vec<&'d str>,
+    names: Names,
+}
+
+impl<'d> SchemaWalk<'d> {
+    fn visit(&mut self, node: &'d Value, path: &str) {
+        for (keyword, value) in node.as_object().into_iter().flatten() {
+            match keyword.as_str() {
+                "$ref" => self.follow(value.as_str().unwrap(), path),
+                "properties" | "paths" | "responses" | "content" => {
+                    let separator = if keyword == "properties" { '.' } else { ' ' };
+                    for (name, inner) in value.as_object().unwrap() {
+                        self.enter(inner, &format!("{path}{separator}{name}"));
+                    }
+                }
+                "get" | "put" | "post" | "patch" | "delete" | "requestBody" => {
+                    self.enter(value, &format!("{path} {keyword}"));
+                }
+                "parameters" => {
+                    for parameter in each(value) {
+                        self.enter(parameter, &format!("{path} ?{}", parameter["name"]));
+                    }
+                }
+                "enum" | "const" => {
+                    self.names.extend(each(value).iter().map(|one| format!("{path} = {one}")));
+                }
+                "type" => self.names.extend(each(value).iter().map(|one| format!("{path}: {one}"))),
+                "items" => self.visit(value, &format!("{path}[]")),
+                "additionalProperties" => self.visit(value, &format!("{path}.*")),
+                "schema" | "allOf" | "anyOf" | "oneOf" => {
+                    each(value).iter().for_each(|inner| self.visit(inner, path));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn enter(&mut self, node: &'d Value, path: &str) {
+        self.names.insert(path.to_owned());
+        self.visit(node, path);
+    }
+
+    fn follow(&mut self, reference: &'d str, path: &str) {
+        if !self.references.contains(&reference) {
+            let target = self.document.pointer(reference.trim_start_matches('#'));
+            self.references.push(reference);
+            self.visit(target.unwrap_or_else(|| panic!("{reference} is not defined")), path);
+            self.references.pop();
+        }
+    }
+}
+
+/// The items of an array, or any other value by itself.
+fn each(value: &Value) -> &[Value] {
+    value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice)
+}
+
+/// The paths of all keys in a document, without array indices.
+pub(crate) fn keys(document: &Value, path: &str) -> Names {
+    let mut names = Names::new();
+    for object in each(document).iter().filter_map(Value::as_object) {
+        for (key, value) in object {
+            let path = format!("{path}.{key}");
+            names.extend(keys(value, &path));
+            names.insert(path);
+        }
+    }
+    names
+}
+
+/// Every metric of a Prometheus page with its type, its labels and the values of its fixed labels.
+pub(crate) fn metrics(page: &str) -> Names {
+    let mut names = Names::new();
+    for line in page.lines().filter(|line| !line.starts_with("# HELP")) {
+        if let Some(family) = line.strip_prefix("# TYPE ") {
+            names.insert(family.to_owned());
+        } else if let Some((family, labels)) = line.split_once('{') {
+            let labels = labels.rsplit_once("\"}").unwrap().0.split("\",");
+            for (label, value) in labels.map(|label| label.split_once("=\"").unwrap()) {
+                names.insert(match FIXED_LABELS.contains(&label) {
+                    true => format!("{family} {label}={value}"),
+                    false => format!("{family} {label}="),
+                });
+            }
+        }
+    }
+    names
+}

@@ -1,0 +1,74 @@
+//! The released binary and today's in one cluster, and `heddle upgrade` from the one to the other.
+
+use std::path::{Path, PathBuf};
+
+use tests::greeter::speak;
+use tests::heddle;
+
+use super::differing;
+use super::site::{FIRST_ADDRESS, Host, SECOND_ADDRESS, Site, retry};
+
+#[test]
+#[ignore = "it needs the released binary: tests/run released"]
+fn the_manager_is_upgraded_first() {
+    upgrade_in_order([0, 1]);
+}
+
+#[test]
+#[ignore = "it needs the released binary: tests/run released"]
+fn the_worker_is_upgraded_first() {
+    upgrade_in_order([1, 0]);
+}
+
+#[test]
+#[ignore = "it needs the released binary: tests/run released"]
+fn each_version_joins_a_cluster_of_the_other() {
+    for (manager, worker) in [(released(), heddle()), (heddle(), released())] {
+        let site = Site::new();
+        let hosts = cluster(&site, &manager, &worker);
+        speak(&mut site.attach_client(&hosts[1]));
+        hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
+    }
+}
+
+/// Objects, membership and an open TCP connection over the encrypted overlay survive each upgrade.
+fn upgrade_in_order(order: [usize; 2]) {
+    let site = Site::new();
+    let mut hosts = cluster(&site, &released(), &released());
+    let mut stream = site.attach_client(&hosts[1]);
+    for upgraded in order {
+        let before = hosts[0].objects().unwrap();
+        let restarted = hosts[upgraded].upgrade(&heddle());
+        assert!(restarted.is_empty(), "not taken over: {restarted:?}");
+        speak(&mut stream);
+        speak(&mut site.connect());
+        retry("the objects", || differing(&before, &hosts[0].objects()?));
+        hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
+        if upgraded == order[0] {
+            replicate(&hosts);
+        }
+    }
+}
+
+/// Makes both hosts managers. Each change then needs both versions to accept it into the Raft log.
+fn replicate(hosts: &[Host<'_>; 2]) {
+    hosts[0].run_until_accepted("cluster promote host-b");
+    hosts.iter().for_each(|host| host.wait_for_members(|member| member.decides));
+    for (from, to) in [(0, 1), (1, 0)] {
+        hosts[from].run_until_accepted(&format!("network create from-{from} --driver overlay"));
+        hosts[from].run_until_accepted("cluster rotate-keys");
+        let endpoint = format!("endpoint create on-{to} --network from-{from} --kind memory");
+        hosts[to].run_until_accepted(&endpoint);
+    }
+}
+
+fn cluster<'s>(site: &'s Site, manager: &Path, worker: &Path) -> [Host<'s>; 2] {
+    let hosts = [site.start_first(manager), site.start_second("host-b", SECOND_ADDRESS, worker)];
+    hosts[1].join(&hosts[0].init(), FIRST_ADDRESS);
+    hosts[0].create_objects();
+    hosts
+}
+
+fn released() -> PathBuf {
+    std::env::var_os("HEDDLE_RELEASED").expect("HEDDLE_RELEASED names the released binary").into()
+}

@@ -1,0 +1,119 @@
+//! Compatibility with the released commit: today's binary offers its interface and opens its state.
+//! `tests/released/README.md` describes the fixtures.
+
+mod interface;
+mod mixed;
+mod site;
+mod state;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde_json::Value;
+use tests::heddle;
+
+use interface::{Names, output};
+
+#[test]
+fn every_command_and_flag_is_offered() {
+    lacking(&names("commands.txt"), &interface::commands(&heddle())).unwrap_or_else(fail);
+}
+
+/// clap rejects a wrong word before it reaches `--help`.
+#[test]
+fn words_that_the_help_does_not_list_are_accepted() {
+    // The released binary starts its successor with this flag.
+    output(Command::new(heddle()).args(["run", "--take-over", "1", "--help"]));
+    for scenario in ["bridge", "ports", "overlay", "secure", "services", "cluster"] {
+        output(Command::new(heddle()).args(["lab", scenario, "--help"]));
+    }
+}
+
+#[test]
+fn every_configuration_key_is_in_the_schema() {
+    compare_schema("config");
+}
+
+#[test]
+fn every_configuration_key_is_accepted() {
+    let file = fixture("every-key.toml");
+    output(Command::new(heddle()).arg("check").arg("--config").arg(file));
+}
+
+#[test]
+fn every_api_route_field_and_value_is_in_the_schema() {
+    compare_schema("api");
+}
+
+fn compare_schema(name: &str) {
+    let [released, today] = [
+        output(Command::new("gzip").arg("-dc").arg(fixture(&format!("schema-{name}.json.gz")))),
+        output(Command::new(heddle()).args(["schema", name])),
+    ]
+    .map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
+    lacking(&released, &today).unwrap_or_else(fail);
+}
+
+fn fixture(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(name)
+}
+
+fn names(name: &str) -> Names {
+    fs::read_to_string(fixture(name)).unwrap().lines().map(str::to_owned).collect()
+}
+
+/// Fails with the released names that today's lack.
+fn lacking(released: &Names, today: &Names) -> Result<(), String> {
+    assert!(!released.is_empty());
+    report(released.difference(today).map(|name| format!("{name} is gone")).collect())
+}
+
+/// Fails with the places where today's responses differ from the released ones.
+fn differing(released: &site::Objects, today: &site::Objects) -> Result<(), String> {
+    report(
+        released.iter().flat_map(|(route, old)| differences(old, &today[route], route)).collect(),
+    )
+}
+
+/// Responses may gain keys. The lists in a report may also gain items and change their order; those in an object may not.
+fn differences(released: &Value, today: &Value, path: &str) -> Vec<String> {
+    match (released, today) {
+        (Value::Object(old), Value::Object(new)) => {
+            let compare = |(key, old)| match new.get(key) {
+                Some(new) => differences(old, new, &format!("{path}.{key}")),
+                None => vec![format!("{path}.{key} is gone")],
+            };
+            old.iter().flat_map(compare).collect()
+        }
+        (Value::Array(old), Value::Array(new)) if !is_object(path) => {
+            let is_kept =
+                |old: &&Value| new.iter().any(|new| differences(old, new, path).is_empty());
+            old.iter()
+                .filter(|old| !is_kept(old))
+                .map(|old| format!("{path} lacks {old}"))
+                .collect()
+        }
+        (Value::Array(old), Value::Array(new)) if old.len() == new.len() => {
+            old.iter().zip(new).flat_map(|(old, new)| differences(old, new, path)).collect()
+        }
+        _ if released == today => Vec::new(),
+        _ => vec![format!("{path} was {released} and is {today}")],
+    }
+}
+
+fn is_object(path: &str) -> bool {
+    site::OBJECT_ROUTES.iter().any(|route| path.starts_with(route))
+}
+
+fn report(breaks: Vec<String>) -> Result<(), String> {
+    if breaks.is_empty() {
+        Ok(())
+    } else {
+        Err(format!("differs from the release:\n{}", breaks.join("\n")))
+    }
+}
+
+fn fail(report: String) {
+    panic!("{report}");
+}

@@ -1,0 +1,397 @@
+//! Two hosts on one link, each with any version of heddle, and the objects that the fixtures hold.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::net::{TcpStream, UdpSocket};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use dataplane::device::netns::Netns;
+use perf::lab::Cancel;
+use perf::lab::host::{Container, Lab};
+use perf::lab::switch::Switch;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tests::{Turn, greeter};
+
+use super::interface::{self, Names, output};
+
+/// Long enough for a Raft election with an unoptimised binary on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The state names these namespaces, so they cannot have a lab's unique prefix.
+const STORED_NAMESPACES: [&str; 2] = ["heddle-released-web", "heddle-released-db"];
+pub(crate) const FIRST_ADDRESS: &str = "192.0.2.11";
+pub(crate) const SECOND_ADDRESS: &str = "192.0.2.12";
+/// The service `front`.
+const FRONT: (&str, u16) = ("10.66.0.201", 80);
+pub(crate) const DOCKER_NETWORK: &str = "0123456789abcdef";
+
+/// The commands that create one object of every kind. The objects named `first` are removed again, so that
+/// allocating anew would give the others different addresses, VNIs and ports.
+const OBJECTS: &str = "\
+network create first --driver overlay --subnet 10.65.0.0/24
+network create secure --driver overlay --encrypted --subnet 10.66.0.0/24 --ip-range 10.66.0.0/25
+network create plain --driver overlay --subnet 10.67.0.0/24 --unknown-neighbor drop
+network create local --driver bridge --subnet 10.68.0.0/24 --subnet fd00:68::/64 \
+    --reserved printer=10.68.0.9 --ageing 60s --mac-limit 67 --mtu 1400
+network create tagged --driver vlan --parent eth1 --vlan 10 --subnet 10.69.0.0/24 --isolated
+network create trunk --driver vlan --parent eth1 --trunk 20 --trunk 30 --native 40
+endpoint create first --network local --kind memory
+endpoint create web --network secure --netns heddle-released-web --address 10.66.0.200 --alias www \
+    --acl deny~udp~from~any~port~25 --acl allow~any
+endpoint create db --network local --netns heddle-released-db --kind veth --rate 1Gbps --burst 1MiB \
+    --storm 1000pps --dscp af41 --acl deny~udp~to~any~port~25 --acl allow~any
+endpoint create queue --network plain --kind memory --mac 02:00:00:00:00:67
+peer create static --address 192.0.2.99
+remote create far --network plain --peer static --address 10.67.0.250 --alias distant
+service create first --network local --port auto:80
+service create front --network secure --vip 10.66.0.201 --port 8080:80 --backend web \
+    --balance least_connections --affinity client_ip~3h --idle tcp=1h
+service create back --network local --port auto:5432 --port 53/udp --backend db \
+    --backend 10.68.0.66 --drain 50m
+service create names --network local --mode dnsrr --port 80 --backend db
+service drain back 10.68.0.66
+service rm first
+endpoint rm first
+network rm first";
+
+/// Where the API returns those objects. Each comes before the objects that it depends on.
+pub(crate) const OBJECT_ROUTES: [&str; 13] = [
+    "/v1/services/front",
+    "/v1/services/back",
+    "/v1/services/names",
+    "/v1/remotes/far",
+    "/v1/peers/static",
+    "/v1/endpoints/web",
+    "/v1/endpoints/db",
+    "/v1/endpoints/queue",
+    "/v1/networks/secure",
+    "/v1/networks/plain",
+    "/v1/networks/local",
+    "/v1/networks/tagged",
+    "/v1/networks/trunk",
+];
+
+/// Reports that mix stored facts with counters and times, and the keys that hold the facts.
+const REPORTS: [(&str, &[&str]); 5] = [
+    ("/v1/networks/docker-0123456789ab", &["name", "driver", "subnets"]),
+    ("/v1/ports", &["ports", "name", "network", "kind", "addresses", "state"]),
+    ("/v1/services", &["services", "service", "published", "backends", "backend", "state"]),
+    ("/v1/drops", &["drops", "reason"]),
+    ("/v1/cluster", &["host", "members", "name", "role", "address", "underlay", "fingerprint"]),
+];
+
+/// API responses by route.
+pub(crate) type Objects = BTreeMap<String, Value>;
+
+/// The namespaces of two hosts and their containers. Dropping it removes them.
+pub(crate) struct Site {
+    /// The container of the endpoint `web` on the first host.
+    pub(crate) web: Netns,
+    db: Netns,
+    /// The container of the endpoint that [`Site::attach_client`] creates on the second host.
+    pub(crate) client: Container,
+    hosts: [Container; 2],
+    lab: Lab,
+    _stored_namespaces: File,
+    _turn: Turn,
+}
+
+impl Site {
+    pub(crate) fn new() -> Self {
+        let turn = Turn::take();
+        let lock = File::create(std::env::temp_dir().join("heddle-released.lock")).unwrap();
+        lock.lock().unwrap();
+        let [web, db] = STORED_NAMESPACES.map(|name| {
+            // A test that was killed has left it behind.
+            let _ = Netns::remove(name);
+            Netns::create(name).unwrap()
+        });
+        let lab = Lab::new(Cancel::new()).unwrap();
+        let hosts = ["first", "second"].map(|name| lab.container(name).unwrap());
+        let [first, second] = hosts.each_ref().map(Container::netns_name);
+        for command in [
+            format!("-n {first} link add eth0 type veth peer name eth0 netns {second}"),
+            format!("-n {first} link add eth1 up type veth peer name wire1 netns {second}"),
+            format!("-n {second} link set wire1 up"),
+            format!("-n {first} link set eth0 up"),
+            format!("-n {second} link set eth0 up"),
+            format!("-n {first} link set lo up"),
+            format!("-n {second} link set lo up"),
+        ] {
+            output(Command::new("ip").args(command.split(' ')));
+        }
+        let client = lab.container("client").unwrap();
+        Self { web, db, client, hosts, lab, _stored_namespaces: lock, _turn: turn }
+    }
+
+    /// The state directory of `host-a`, which is the first host.
+    pub(crate) fn state(&self) -> PathBuf {
+        self.lab.directory().join("host-a")
+    }
+
+    pub(crate) fn start_first(&self, binary: &Path) -> Host<'_> {
+        self.start(&self.hosts[0], "host-a", FIRST_ADDRESS, binary)
+    }
+
+    /// Starts the second host under a name and an address that the first one's cluster may or may not know.
+    pub(crate) fn start_second(&self, name: &str, address: &str, binary: &Path) -> Host<'_> {
+        self.start(&self.hosts[1], name, address, binary)
+    }
+
+    fn start<'s>(&'s self, host: &'s Container, name: &str, at: &str, binary: &Path) -> Host<'s> {
+        let prefix = format!("{at}/24");
+        let assign = ["-n", host.netns_name(), "address", "replace", &prefix, "dev", "eth0"];
+        output(Command::new("ip").args(assign));
+        let state = self.lab.directory().join(name);
+        let configuration = format!(
+            "[host]\nname = \"{name}\"\nmemory = \"128MiB\"\nnetns = \"{own}\"\nstate = \"{path}\"\n\
+             api = \"{path}.api\"\ndocker = \"{path}.docker\"\n[underlay]\ndevice = \"eth0\"\n",
+            own = host.own_netns(),
+            path = state.display(),
+        );
+        let switch = Switch::start(&self.lab, host, binary, &configuration);
+        let switch = switch.unwrap_or_else(|error| panic!("{name}: {error}"));
+        Host { switch, lab: &self.lab, netns: host.netns(), state, client: binary.to_owned() }
+    }
+
+    /// Creates an endpoint on the second host, and connects from it to the service `front` over the encrypted overlay.
+    pub(crate) fn attach_client(&self, second: &Host<'_>) -> TcpStream {
+        greeter::serve(&self.web, 80, 1);
+        let netns = self.client.netns_name();
+        second.run_until_accepted(&format!(
+            "endpoint create client --network secure --netns {netns}"
+        ));
+        self.connect()
+    }
+
+    /// Opens another such connection.
+    pub(crate) fn connect(&self) -> TcpStream {
+        let connect = || greeter::connect(self.client.netns(), FRONT);
+        let mut stream =
+            retry("a connection to the service", || connect().map_err(|e| e.to_string()));
+        greeter::greeted(&mut stream);
+        stream
+    }
+
+    /// Has a second host join with a token and sends traffic, so that the first host has a sample of every metric.
+    /// Returns the first host's metrics as soon as `missing` accepts them.
+    pub(crate) fn metrics_in_use(
+        &self,
+        first: &Host<'_>,
+        token: &str,
+        missing: impl Fn(&Names) -> Result<(), String>,
+    ) -> Names {
+        let second = self.start_second("host-c", "192.0.2.13", &first.client);
+        second.join(token, FIRST_ADDRESS);
+        let _inbound = self.attach_client(&second);
+        let _local = retry("a connection on the first host", || {
+            greeter::connect(&self.web, FRONT).map_err(|error| error.to_string())
+        });
+        let probes = [
+            (&self.db, "10.68.0.1:25"),              // dropped at a port, by its ACL
+            (&self.db, "10.68.0.1:9"),               // dropped by the host stack
+            (self.client.netns(), "10.66.0.200:25"), // dropped at a peer, by the ACL of `web`
+        ]
+        .map(|(netns, to)| (netns.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap(), to));
+        retry("the metrics", || {
+            for (socket, destination) in &probes {
+                let _ = socket.send_to(b"probe", destination);
+            }
+            let names = first.metrics();
+            missing(&names).map(|()| names)
+        })
+    }
+}
+
+impl Drop for Site {
+    fn drop(&mut self) {
+        STORED_NAMESPACES.iter().for_each(|name| _ = Netns::remove(name));
+    }
+}
+
+/// A running heddle.
+pub(crate) struct Host<'s> {
+    switch: Switch,
+    lab: &'s Lab,
+    netns: &'s Netns,
+    state: PathBuf,
+    /// The command line stays at the version that the host was started with.
+    client: PathBuf,
+}
+
+/// What `heddle upgrade --json` prints.
+#[derive(Deserialize)]
+struct Upgraded {
+    pid: u32,
+    anew: Vec<String>,
+}
+
+#[derive(Deserialize)]
+struct Cluster {
+    members: Vec<Member>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Member {
+    pub(crate) state: String,
+    pub(crate) decides: bool,
+}
+
+impl Host<'_> {
+    /// Creates one object of every kind.
+    pub(crate) fn create_objects(&self) {
+        OBJECTS.lines().for_each(|command| _ = self.run(command));
+        let network = json!({
+            "NetworkID": DOCKER_NETWORK,
+            "Options": { "com.docker.network.generic": { "port": "veth" } },
+            "IPv4Data": [{ "Pool": "10.70.0.0/24", "Gateway": "10.70.0.1/24" }],
+        });
+        self.docker("NetworkDriver.CreateNetwork", &network);
+    }
+
+    /// What the API returns of them.
+    pub(crate) fn objects(&self) -> Result<Objects, String> {
+        let mut objects = Objects::new();
+        for route in OBJECT_ROUTES {
+            objects.insert(route.to_owned(), self.api("GET", route, &Value::Null)?);
+        }
+        for (route, keys) in REPORTS {
+            let mut report = self.api("GET", route, &Value::Null)?;
+            retain(&mut report, keys);
+            objects.insert(route.to_owned(), report);
+        }
+        Ok(objects)
+    }
+
+    /// Founds a cluster and returns its token for workers.
+    pub(crate) fn init(&self) -> String {
+        self.run("cluster init");
+        self.token()
+    }
+
+    pub(crate) fn token(&self) -> String {
+        self.run_until_accepted("cluster token").trim().to_owned()
+    }
+
+    pub(crate) fn join(&self, token: &str, manager: &str) {
+        self.run_until_accepted(&format!("cluster join {token} {manager}"));
+    }
+
+    /// Waits until the cluster has two members, both of which meet a condition.
+    pub(crate) fn wait_for_members(&self, condition: impl Fn(&Member) -> bool) {
+        retry("the members", || {
+            let Cluster { members } =
+                serde_json::from_str(&self.run("cluster status --json")).unwrap();
+            let is_met = members.len() == 2 && members.iter().all(&condition);
+            if is_met { Ok(()) } else { Err(format!("{members:?}")) }
+        });
+    }
+
+    /// Runs `heddle upgrade`. Returns what the new process could not take over.
+    pub(crate) fn upgrade(&mut self, binary: &Path) -> Vec<String> {
+        let report = self.run(&format!("upgrade --json --binary {}", binary.display()));
+        let Upgraded { pid, anew } = serde_json::from_str(&report).unwrap();
+        self.switch.follow(self.lab, pid).unwrap();
+        anew
+    }
+
+    pub(crate) fn stop(self) {
+        self.switch.stop().unwrap();
+    }
+
+    /// Runs a command. Spaces separate its words, and `~` is a space within a word.
+    pub(crate) fn run(&self, words: &str) -> String {
+        self.try_run(words).unwrap_or_else(|error| panic!("{error}\n{}", self.switch.log_tail()))
+    }
+
+    /// The same for a command that fails until the cluster has a leader, or until an update has arrived.
+    pub(crate) fn run_until_accepted(&self, words: &str) -> String {
+        retry("a command", || self.try_run(words))
+    }
+
+    fn try_run(&self, words: &str) -> Result<String, String> {
+        let mut command = Command::new(&self.client);
+        command.arg("--api").arg(self.state.with_extension("api"));
+        let done =
+            command.args(words.split_whitespace().map(|word| word.replace('~', " "))).output();
+        match done.unwrap() {
+            done if done.status.success() => Ok(String::from_utf8(done.stdout).unwrap()),
+            done => Err(format!("heddle {words}: {}", String::from_utf8_lossy(&done.stderr))),
+        }
+    }
+
+    pub(crate) fn api(&self, method: &str, route: &str, body: &Value) -> Result<Value, String> {
+        self.request("api", method, route, body)
+    }
+
+    /// Calls the network plugin as Docker Engine does.
+    pub(crate) fn docker(&self, method: &str, body: &Value) {
+        self.request("docker", "POST", &format!("/{method}"), body).unwrap();
+    }
+
+    fn request(
+        &self,
+        socket: &str,
+        method: &str,
+        route: &str,
+        body: &Value,
+    ) -> Result<Value, String> {
+        let stream = UnixStream::connect(self.state.with_extension(socket)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        http(stream, method, route, &body).map(|body| serde_json::from_str(&body).unwrap())
+    }
+
+    fn metrics(&self) -> Names {
+        let stream = self.netns.run(|| TcpStream::connect("127.0.0.1:9477")).unwrap().unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        interface::metrics(&http(stream, "GET", "/metrics", "").unwrap())
+    }
+}
+
+/// Sends one request. Returns the body of a successful response, or else the whole response.
+fn http(
+    mut stream: impl Read + Write,
+    method: &str,
+    route: &str,
+    body: &str,
+) -> Result<String, String> {
+    let head = format!("{method} {route} HTTP/1.1\r\nhost: heddle\r\nconnection: close");
+    let request = format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    match response.split_once("\r\n\r\n") {
+        Some((head, body)) if head.starts_with("HTTP/1.1 2") => Ok(body.to_owned()),
+        _ => Err(format!("{method} {route}: {response}")),
+    }
+}
+
+/// Removes all other keys, at every depth.
+fn retain(value: &mut Value, keys: &[&str]) {
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(|item| retain(item, keys)),
+        Value::Object(object) => {
+            object.retain(|key, _| keys.contains(&key.as_str()));
+            object.values_mut().for_each(|item| retain(item, keys));
+        }
+        _ => {}
+    }
+}
+
+/// Repeats an attempt until it succeeds. After [`TIMEOUT`], panics with the last error.
+pub(crate) fn retry<T>(what: &str, mut attempt: impl FnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match attempt() {
+            Ok(result) => return result,
+            Err(error) => assert!(Instant::now() < deadline, "{what}, after {TIMEOUT:?}: {error}"),
+        }
+        sleep(Duration::from_millis(50));
+    }
+}

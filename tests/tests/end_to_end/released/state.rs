@@ -1,0 +1,157 @@
+//! Today's binary starts from state directories that the released one wrote.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::thread::sleep;
+use std::time::Duration;
+
+use redb::{
+    Database, ReadOnlyDatabase, ReadableDatabase, ReadableTableMetadata, TableDefinition,
+    TableHandle,
+};
+use serde_json::{Value, json};
+use tests::heddle;
+
+use super::interface::{self, Names, output};
+use super::site::{DOCKER_NETWORK, Host, OBJECT_ROUTES, Objects, Site, retry};
+use super::{differing, fail, fixture, lacking, names};
+
+/// Files and tables that were added after the release, as `FILE` or `FILE TABLE`. Any other new name
+/// is taken for a released one that was renamed.
+const ADDED: [&str; 0] = [];
+/// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
+const NEVER_EMPTY: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
+
+#[test]
+fn a_standalone_host_keeps_its_objects_and_can_remove_them() {
+    let site = Site::new();
+    let before = unpack("standalone", &site);
+    let host = start("standalone", &site);
+    host.docker("NetworkDriver.DeleteNetwork", &json!({ "NetworkID": DOCKER_NETWORK }));
+    for route in OBJECT_ROUTES {
+        host.api("DELETE", route, &Value::Null).unwrap();
+    }
+    host.stop();
+
+    // Rows stay behind in a table that today's binary does not know.
+    let after = Contents::of(&site.state());
+    after.assert_nothing_renamed(&before);
+    for (table, rows) in &before.tables {
+        assert!(*rows > 0, "the fixture has no row in {table}");
+        assert!(after.tables[table] == 0 || NEVER_EMPTY.contains(&&**table), "{table} keeps rows");
+    }
+}
+
+#[test]
+fn a_manager_keeps_its_cluster_and_exports_every_metric() {
+    let site = Site::new();
+    let before = unpack("manager", &site);
+    let host = start("manager", &site);
+    let token = fs::read_to_string(fixture("manager-token.txt")).unwrap();
+    assert_eq!(host.token(), token.trim());
+    let metrics = names("metrics.txt");
+    site.metrics_in_use(&host, token.trim(), |today| lacking(&metrics, today));
+    // Rewrites docker.json. The cluster's files were rewritten when the second host joined.
+    host.docker("NetworkDriver.CreateNetwork", &json!({ "NetworkID": "fedcba9876543210" }));
+    host.stop();
+
+    let after = Contents::of(&site.state());
+    after.assert_nothing_renamed(&before);
+    lacking(&before.keys, &after.keys).unwrap_or_else(fail);
+}
+
+/// A manager that has no snapshot replays its log and takes one, which shows today's keys.
+#[test]
+fn a_raft_snapshot_keeps_its_keys() {
+    let site = Site::new();
+    unpack("manager", &site);
+    let released = take_snapshot(&site).unwrap();
+    let today = retry("a new snapshot", || {
+        let host = site.start_first(&heddle());
+        host.token();
+        // The manager looks once a second whether it has one, and the file is locked while it runs.
+        sleep(Duration::from_millis(1200));
+        host.stop();
+        take_snapshot(&site).ok_or_else(|| "there is none".to_owned())
+    });
+    // These depend on the last request of each host, and on what is in quarantine.
+    let is_lasting = |key: &String| !key.contains(".answers.") && !key.contains(".rests_until.");
+    let [released, today] = [released, today].map(|snapshot| {
+        let keys = interface::keys(&snapshot, "snapshot").into_iter().filter(is_lasting);
+        keys.map(|key| key.replace(|c: char| c.is_ascii_digit(), "")).collect()
+    });
+    lacking(&released, &today).unwrap_or_else(fail);
+}
+
+/// Removes the Raft snapshot from the manager's database and returns it.
+fn take_snapshot(site: &Site) -> Option<Value> {
+    let database = Database::open(site.state().join("managers.redb")).unwrap();
+    let write = database.begin_write().unwrap();
+    let mut table = write.open_table(TableDefinition::<&str, &[u8]>::new("rest")).unwrap();
+    let row = table.remove("snapshot").unwrap();
+    let snapshot = row.map(|json| serde_json::from_slice(json.value()).unwrap());
+    drop(table);
+    write.commit().unwrap();
+    snapshot
+}
+
+fn unpack(name: &str, site: &Site) -> Contents {
+    fs::create_dir(site.state()).unwrap();
+    let archive = fixture(&format!("{name}.tar.gz"));
+    output(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(site.state()));
+    Contents::of(&site.state())
+}
+
+/// Starts today's binary and waits until it returns the objects as the released one did.
+fn start<'s>(name: &str, site: &'s Site) -> Host<'s> {
+    let released = fs::read_to_string(fixture(&format!("{name}.json"))).unwrap();
+    let released: Objects = serde_json::from_str(&released).unwrap();
+    let host = site.start_first(&heddle());
+    retry("the objects", || differing(&released, &host.objects()?));
+    host
+}
+
+/// What a state directory holds.
+#[derive(Default)]
+struct Contents {
+    files: Names,
+    /// The number of rows of each `FILE TABLE`.
+    tables: BTreeMap<String, u64>,
+    /// The keys in JSON files. A key that has a default could be renamed without an error.
+    keys: Names,
+}
+
+impl Contents {
+    fn of(directory: &Path) -> Self {
+        let mut contents = Self::default();
+        for entry in fs::read_dir(directory).unwrap().map(Result::unwrap) {
+            let file = entry.file_name().into_string().unwrap();
+            if file.ends_with(".redb") {
+                let database = ReadOnlyDatabase::open(entry.path()).unwrap();
+                let read = database.begin_read().unwrap();
+                for table in read.list_tables().unwrap() {
+                    let name = format!("{file} {}", table.name());
+                    contents
+                        .tables
+                        .insert(name, read.open_untyped_table(table).unwrap().len().unwrap());
+                }
+            } else if file.ends_with(".json") {
+                let document = serde_json::from_slice(&fs::read(entry.path()).unwrap()).unwrap();
+                contents.keys.extend(interface::keys(&document, &file));
+            }
+            contents.files.insert(file);
+        }
+        contents
+    }
+
+    fn assert_nothing_renamed(&self, released: &Self) {
+        let all = |of: &Self| of.files.iter().chain(of.tables.keys()).cloned().collect::<Names>();
+        let mut expected = all(released);
+        expected.extend(ADDED.map(str::to_owned));
+        lacking(&all(released), &all(self)).unwrap_or_else(fail);
+        let new: Vec<_> = all(self).difference(&expected).cloned().collect();
+        assert!(new.is_empty(), "renamed, or missing from ADDED: {new:?}");
+    }
+}
