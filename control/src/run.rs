@@ -7,8 +7,22 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
+#[doc(hidden)]
+pub use crate::released::run::*;
+use api::Api;
+use api::metrics::Metrics;
+use base::privileges;
+use base::systemd::tell_systemd;
+use base::unix_socket::access::AllowedClients;
+use base::unix_socket::{Socket, SocketError};
+use config::Host;
+use daemon::hot_restart::{self, OldProcess, TakenOver, UpgradeRequest};
+use daemon::{Daemon, ShutdownMode};
+use plugins::docker::{Plugin, Scope, Watcher};
+use protocols::pmtu::{PathChange, Prober};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
+use switch::{Switch, SwitchError};
 use thiserror::Error;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::Notify;
@@ -16,16 +30,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::{JoinHandle, JoinSet, LocalSet, spawn_local};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 
-use crate::api::{Api, Guests, Socket, SocketError};
 use crate::cli::Failure;
-use crate::config::Host;
-use crate::daemon::{self, Daemon, End, Reloaded};
-use crate::docker::{Plugin, Scope, Watcher};
-use crate::metrics::Metrics;
-use crate::pmtu::{Changed, Prober};
-use crate::privileges;
-use crate::switch::{Switch, SwitchError};
-use crate::upgrade::{self, Predecessor, Succeeded, Wish};
 
 /// Why the switch has ended, or never began.
 #[derive(Debug, Error)]
@@ -41,7 +46,7 @@ pub enum RunError {
     Docker(Failure),
     /// Another heddle is the one that runs.
     #[error(transparent)]
-    Upgrade(#[from] upgrade::Error),
+    Upgrade(#[from] hot_restart::Error),
     /// The data plane failed.
     #[error(transparent)]
     Switch(#[from] SwitchError),
@@ -53,18 +58,28 @@ pub enum RunError {
     System(&'static str, std::io::Error),
 }
 
+impl From<RunError> for Failure {
+    fn from(error: RunError) -> Self {
+        match error {
+            RunError::Daemon(daemon::Error::Config(report)) => report.into(),
+            RunError::Daemon(error @ daemon::Error::Plan(_)) => Self::wrong(error.to_string()),
+            other => Self::failed(other.to_string()),
+        }
+    }
+}
+
 /// File descriptors needed regardless of the ports, including some for API clients.
-const FILES: usize = 64;
+const BASE_OPEN_FILES: usize = 64;
 /// Interval at which containers and their devices are reconciled.
-const CONTAINERS: Duration = Duration::from_millis(200);
+const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between passes over IGMP and MLD reports, so that a burst of them causes one
 /// table update.
-const LISTENERS: Duration = Duration::from_millis(5);
+const SNOOPING_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval at which expired entries are removed.
-const AGEING: Duration = Duration::from_secs(1);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Subdirectory of the state directory that records which services belong to a swarm.
-const SERVICES: &str = "services";
+const SWARM_SERVICES_DIR: &str = "services";
 
 /// Runs the switch with the configuration at `path` until it is told to stop. With the version of the protocol that the
 /// running one speaks, it takes over from that.
@@ -73,8 +88,8 @@ const SERVICES: &str = "services";
 ///
 /// [`RunError`] when it can't start, or a worker is gone.
 pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
-    privileges::give_up();
-    let mut before = take_over.map(Predecessor::meet).transpose()?;
+    privileges::harden_process();
+    let mut before = take_over.map(OldProcess::meet).transpose()?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -86,29 +101,29 @@ pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
     done
 }
 
-async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), RunError> {
+async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), RunError> {
     let mut signals = Signals::listen()?;
     let most_files = raise_open_files();
     // Containers first: they may be waiting for their traffic to go on.
     let takes_over = before.is_some();
-    let Succeeded { daemon, api, docker } = match before {
+    let TakenOver { daemon, api, docker } = match before {
         Some(before) => before.succeed(&path)?,
-        None => Succeeded { daemon: Daemon::start(&path)?, api: None, docker: None },
+        None => TakenOver { daemon: Daemon::start(&path)?, api: None, docker: None },
     };
     warn_of_few_files(daemon.switch(), most_files);
     let mut api = serve(daemon, api)?;
-    let doors = match Doors::open(api.daemon.borrow().host(), docker) {
+    let doors = match DockerTasks::open(api.daemon.borrow().host(), docker) {
         // Nobody else is left who could forward.
         Err(error) if takes_over => {
             tracing::error!(%error, "the Docker network driver could not start");
-            Doors::default()
+            DockerTasks::default()
         }
         doors => doors?,
     };
     let metrics = Metrics::start(api.daemon.borrow().host().metrics);
     let mut metrics = metrics.map_err(|error| RunError::System("serving metrics", error))?;
     let (daemon, ending) = (Rc::clone(&api.daemon), api.daemon.borrow().ending());
-    let (mut containers, mut second) = (interval(CONTAINERS), interval(AGEING));
+    let (mut containers, mut second) = (interval(RECONCILE_INTERVAL), interval(EXPIRY_INTERVAL));
     containers.set_missed_tick_behavior(MissedTickBehavior::Delay);
     second.set_missed_tick_behavior(MissedTickBehavior::Delay);
     tell_systemd(&[NotifyState::Ready]);
@@ -125,15 +140,15 @@ async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), 
         let due = daemon.borrow().next_greeting();
         tokio::select! {
             end = ending.wished() => break end,
-            _ = signals.terminate.recv() => break End::Leave,
-            _ = signals.interrupt.recv() => break End::Leave,
+            _ = signals.terminate.recv() => break ShutdownMode::Leave,
+            _ = signals.interrupt.recv() => break ShutdownMode::Leave,
             _ = signals.hangup.recv() => {
-                if let Err(error) = reload(&mut daemon.borrow_mut()) {
+                if let Err(error) = daemon::reload::reload(&mut daemon.borrow_mut()) {
                     tracing::error!("reload failed, configuration unchanged: {error}");
                 }
             }
             _ = containers.tick() => daemon.borrow_mut().look_after()?,
-            changed = sounded(prober) => daemon.borrow_mut().switch_mut().resize(changed)?,
+            changed = next_path_change(prober) => daemon.borrow_mut().switch_mut().resize(changed)?,
             Some(agreed) = agreements.recv() => {
                 // Of many peers at once, for one change of the tables.
                 let more = std::iter::from_fn(|| agreements.try_recv().ok());
@@ -145,10 +160,10 @@ async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), 
                 daemon.borrow_mut().follow_cluster(std::iter::once(first).chain(more));
             }
             Some(wish) = metrics.wish() => metrics.fulfil(wish, &daemon.borrow()),
-            Some(Wish { binary, answer }) = api.upgrades.recv() => {
+            Some(UpgradeRequest { binary, answer }) = api.upgrades.recv() => {
                 let daemon = &mut *daemon.borrow_mut();
                 let sockets = (api.socket.as_fd(), doors.docker.as_ref());
-                let done = upgrade::hand_over(daemon, &mut agreements, sockets, binary);
+                let done = hot_restart::hand_over(daemon, &mut agreements, sockets, binary);
                 let successor = done.as_ref().ok().map(|report| report.pid);
                 if let Err(error) = &done {
                     tracing::error!(%error, "upgrade failed; this process keeps running");
@@ -157,23 +172,23 @@ async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), 
                 let _ = answer.send(done);
                 if let Some(pid) = successor {
                     tell_systemd(&[NotifyState::MainPid(pid)]);
-                    break End::Succeeded;
+                    break ShutdownMode::Succeeded;
                 }
                 agreements = daemon.agreements().unwrap_or(agreements);
                 news = daemon.news_of_cluster().unwrap_or(news);
             }
-            () = greeted(&greetings, due) => daemon.borrow_mut().greet(Instant::now().into_std()),
+            () = next_convergence_probe(&greetings, due) => daemon.borrow_mut().greet(Instant::now().into_std()),
             () = examined.notified() => daemon.borrow_mut().examine()?,
-            () = overheard(&said, heard + LISTENERS) => {
+            () = next_membership_report(&said, heard + SNOOPING_INTERVAL) => {
                 heard = Instant::now();
                 if daemon.borrow_mut().switch_mut().listen()? {
                     said.notify_one();
                 }
             }
-            _ = second.tick() => tend(&mut daemon.borrow_mut())?,
+            _ = second.tick() => housekeeping(&mut daemon.borrow_mut())?,
         }
     };
-    if end == End::Succeeded {
+    if end == ShutdownMode::Succeeded {
         doors.docker.into_iter().for_each(Socket::leave);
     } else {
         tell_systemd(&[NotifyState::Stopping]);
@@ -183,7 +198,7 @@ async fn control(path: PathBuf, before: Option<&mut Predecessor>) -> Result<(), 
 }
 
 /// The next path of which something else is known.
-async fn sounded(prober: Option<Rc<Prober>>) -> Changed {
+async fn next_path_change(prober: Option<Rc<Prober>>) -> PathChange {
     match prober {
         Some(prober) => prober.next().await,
         None => std::future::pending().await,
@@ -191,7 +206,7 @@ async fn sounded(prober: Option<Rc<Prober>>) -> Changed {
 }
 
 /// The next greeting that comes, or the time to send one.
-async fn greeted(greetings: &Notify, due: Option<std::time::Instant>) {
+async fn next_convergence_probe(greetings: &Notify, due: Option<std::time::Instant>) {
     match due {
         Some(due) => _ = timeout_at(due.into(), greetings.notified()).await,
         None => greetings.notified().await,
@@ -199,7 +214,7 @@ async fn greeted(greetings: &Notify, due: Option<std::time::Instant>) {
 }
 
 /// The next thing that somebody says of multicast groups, not before a moment.
-async fn overheard(said: &Notify, not_before: Instant) {
+async fn next_membership_report(said: &Notify, not_before: Instant) {
     sleep_until(not_before).await;
     said.notified().await;
 }
@@ -218,27 +233,13 @@ fn raise_open_files() -> Option<u64> {
 /// its own: two sockets for each worker, a program's two maps and lock, and two sockets for names.
 fn warn_of_few_files(switch: &Switch, most: Option<u64>) {
     let ports = switch.ports.iter().count();
-    let wanted = FILES + ports * (5 + 2 * switch.plane.workers().len());
+    let wanted = BASE_OPEN_FILES + ports * (5 + 2 * switch.plane.workers().len());
     if let Some(most) = most.filter(|&most| u64::try_from(wanted).is_ok_and(|n| n > most)) {
         tracing::warn!(most, wanted, ports, "the open file limit (RLIMIT_NOFILE) may be too low");
     }
 }
 
-/// Takes up the changed configuration file, and tells systemd meanwhile.
-///
-/// # Errors
-///
-/// [`enum@daemon::Error`]; a file that is wrong changes nothing.
-pub fn reload(daemon: &mut Daemon) -> Result<Reloaded, daemon::Error> {
-    if let Ok(now) = NotifyState::monotonic_usec_now() {
-        tell_systemd(&[NotifyState::Reloading, now]);
-    }
-    let reloaded = daemon.reload();
-    tell_systemd(&[NotifyState::Ready]);
-    reloaded
-}
-
-fn tend(daemon: &mut Daemon) -> Result<(), SwitchError> {
+fn housekeeping(daemon: &mut Daemon) -> Result<(), SwitchError> {
     if let Err(error) = daemon.expire() {
         tracing::error!(%error, "expired addresses could not be stored");
     }
@@ -248,26 +249,20 @@ fn tend(daemon: &mut Daemon) -> Result<(), SwitchError> {
     daemon.switch_mut().tend()
 }
 
-pub(crate) fn tell_systemd(states: &[NotifyState<'_>]) {
-    if let Err(error) = sd_notify::notify(states) {
-        tracing::debug!(%error, "cannot notify systemd");
-    }
-}
-
 /// The running API server.
-struct Served {
+struct ApiServer {
     daemon: Rc<RefCell<Daemon>>,
     end: Rc<Notify>,
     task: JoinHandle<Socket>,
     /// A copy of its socket.
     socket: OwnedFd,
     /// Who wants another heddle to take over.
-    upgrades: UnboundedReceiver<Wish>,
+    upgrades: UnboundedReceiver<UpgradeRequest>,
 }
 
 /// Serves the API, at the socket of the heddle before if there was one.
-fn serve(daemon: Daemon, before: Option<OwnedFd>) -> Result<Served, RunError> {
-    let (guests, path) = (Guests::of_host(&daemon.host().viewers), &daemon.host().api);
+fn serve(daemon: Daemon, before: Option<OwnedFd>) -> Result<ApiServer, RunError> {
+    let (guests, path) = (AllowedClients::of_host(&daemon.host().viewers), &daemon.host().api);
     let listening = match before {
         Some(socket) => Socket::taken_over(path, socket)?,
         None => Socket::bind(path, Some(&guests))?,
@@ -278,18 +273,18 @@ fn serve(daemon: Daemon, before: Option<OwnedFd>) -> Result<Served, RunError> {
     let (wishes, upgrades) = unbounded_channel();
     let api = Api::new(Rc::clone(&daemon)).with_upgrades(wishes);
     let task = spawn_local(api.serve(listening, Rc::clone(&end)));
-    Ok(Served { daemon, end, task, socket, upgrades })
+    Ok(ApiServer { daemon, end, task, socket, upgrades })
 }
 
 /// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
 #[derive(Default)]
-struct Doors {
+struct DockerTasks {
     /// The engine's socket. Who answers there has a copy, which leaves its name alone.
     docker: Option<Socket>,
     tasks: JoinSet<()>,
 }
 
-impl Doors {
+impl DockerTasks {
     /// By the socket of the heddle before, if that is where the engine is to find this one.
     fn open(host: &Host, before: Option<(PathBuf, OwnedFd)>) -> Result<Self, RunError> {
         let mut doors = Self::default();
@@ -302,21 +297,25 @@ impl Doors {
                 copied.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
             let answers = Socket::taken_over(Path::new(""), copied)?;
             let plugin = Plugin::open(&host.api, answers, &host.state, Scope::Local);
-            doors.tasks.spawn_local(plugin.map_err(RunError::Docker)?.serve());
+            doors
+                .tasks
+                .spawn_local(plugin.map_err(|error| RunError::Docker(error.into()))?.serve());
             doors.docker = Some(socket);
         }
         if let Some(engine) = &host.swarm {
-            let watcher = Watcher::open(engine, &host.api, &host.state.join(SERVICES));
-            doors.tasks.spawn_local(watcher.map_err(RunError::Docker)?.watch());
+            let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));
+            doors
+                .tasks
+                .spawn_local(watcher.map_err(|error| RunError::Docker(error.into()))?.watch());
         }
         Ok(doors)
     }
 }
 
-impl Served {
+impl ApiServer {
     /// Ends the API, and the switch as it was wished.
-    async fn close(self, end: End) -> Result<(), RunError> {
-        if end == End::Detach {
+    async fn close(self, end: ShutdownMode) -> Result<(), RunError> {
+        if end == ShutdownMode::Detach {
             self.daemon.borrow_mut().switch_mut().remove_devices()?;
         }
         self.end.notify_one();
@@ -324,11 +323,11 @@ impl Served {
         drop((self.daemon, self.socket));
         tracing::info!("stopped");
         match socket {
-            Ok(socket) if end == End::Succeeded => socket.leave(),
+            Ok(socket) if end == ShutdownMode::Succeeded => socket.leave(),
             // Whoever waits for its end may start another one now, with the same state.
             socket => drop(socket),
         }
-        if end == End::Failed { Err(RunError::Failed) } else { Ok(()) }
+        if end == ShutdownMode::Failed { Err(RunError::Failed) } else { Ok(()) }
     }
 }
 

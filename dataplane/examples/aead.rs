@@ -11,7 +11,7 @@ use std::error::Error;
 use std::time::Instant;
 
 use core_affinity::CoreId;
-use dataplane::aead::{Backend, Cipher, Damaged, Key};
+use dataplane::aead::{AuthError, Backend, Cipher, Key};
 use dataplane::cpu::tsc;
 
 const TURNS: usize = 4001;
@@ -62,7 +62,7 @@ fn compare(cipher: Cipher, length: usize) -> Result<(), Box<dyn Error>> {
 }
 
 /// Clocks per packet to seal all of them, and to open them again.
-fn turn(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], Damaged> {
+fn turn(key: &Key, packets: &mut [Vec<u8>]) -> Result<[u64; 2], AuthError> {
     let mut icvs = [[0; 16]; PACKETS];
     let begin = tsc();
     for (packet, icv) in packets.iter_mut().zip(&mut icvs) {

@@ -7,8 +7,6 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use crate::wire::esp;
-
 /// A 48-bit IEEE 802 address, in wire order.
 #[derive(
     Clone,
@@ -185,10 +183,13 @@ pub struct Spi(u32);
 pub struct Reserved(pub u32);
 
 impl Spi {
+    /// The lowest number that is not reserved.
+    pub(crate) const FIRST: u32 = 256;
+
     /// The index `number`, or `None` if it is reserved.
     #[inline(always)]
     pub const fn new(number: u32) -> Option<Self> {
-        if number < esp::FIRST_SPI { None } else { Some(Self(number)) }
+        if number < Self::FIRST { None } else { Some(Self(number)) }
     }
 
     /// The number, at least 256.

@@ -12,10 +12,10 @@
 //! | `memory/ledger.rs` | makes the token of a slot that the kernel returns | its last token was consumed when it was lent; an entry is cleared once, by its borrower |
 //! | `memory/frame.rs` | the bytes of a slot | a frame is the only token of its slot, and is never copied |
 //! | `memory/packet.rs` | the bytes of a packet without a bounds check; moves packets out of a batch | `start + len` stays inside the slot |
-//! | `shared.rs` | maps lines of atomics | a file sealed against resizing, mapped until the value goes |
+//! | `shm.rs` | maps lines of atomics | a file sealed against resizing, mapped until the value goes |
 //! | `port/tap/device.rs` | ioctls of `/dev/net/tun` | arguments outlive the call |
 //! | `port/af_xdp/socket.rs` | maps the rings of a socket; one socket option | offsets checked against the mapping, which lives as long as its view |
-//! | `port/sockopt.rs` | options of sockets | arguments outlive the call, lengths are those of what they point to |
+//! | `sockopt.rs` | options of sockets | arguments outlive the call, lengths are those of what they point to |
 //! | `port/af_packet/system.rs` | options, addresses and messages of packet sockets | as above |
 //! | `port/udp/system.rs` | options and messages of UDP sockets | as above |
 //! | `port/steering.rs` | loads the steering program by bpf(2) | attributes outlive the call |
@@ -24,13 +24,11 @@
 //! | `aead/vaes.rs` | AES-GCM by instructions that not all processors have | there is a key only where they are |
 //! | `aead/ipsec_mb.rs` | AES-GCM by Intel's library | a key has the size and the processor the instructions that the calls need |
 //! | `cpu.rs` | prefetch and time-stamp counter; how a thread is scheduled | neither touches memory; arguments outlive the call |
-//! | `activated.rs` | borrows descriptors that systemd has opened | they stay open |
-//! | `trapped.rs` | a handler for SIGSYS | does only what a signal's may |
+//! | `socket_activation.rs` | borrows descriptors that systemd has opened | they stay open |
+//! | `sigsys.rs` | a handler for SIGSYS | does only what a signal's may |
 //! | `alloc.rs` | counts allocations | hands every call to the system's allocator |
 #![deny(unsafe_code)]
 
-#[cfg(not(loom))]
-pub mod activated;
 pub mod aead;
 pub mod alloc;
 pub mod counters;
@@ -46,10 +44,16 @@ pub mod offload;
 pub mod pipeline;
 pub mod port;
 pub mod publish;
-pub mod shared;
+pub mod shm;
+pub mod sigsys;
 pub mod sleep;
+#[cfg(not(loom))]
+pub mod socket_activation;
+pub mod sockopt;
 pub mod sync;
 pub mod time;
-pub mod trapped;
 pub mod wire;
 pub mod worker;
+#[doc(hidden)]
+pub use crate::released::*;
+mod released;

@@ -2,7 +2,7 @@
 
 use std::sync::LazyLock;
 
-use dataplane::aead::{Backend, BadKey, Cipher, Damaged, ICV_LENGTH, Key, UnknownCipher};
+use dataplane::aead::{AuthError, Backend, BadKey, Cipher, ICV_LENGTH, Key, UnknownCipher};
 use dataplane::alloc::{Counting, allocations, is_counting};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -125,7 +125,7 @@ fn no_flipped_bit_opens() {
             let mut packet = packet;
             packet[bit / 8] ^= 1 << (bit % 8);
             let (aad, iv, text, icv) = parts(&mut packet);
-            assert_eq!(key.open(*iv, aad, text, icv), Err(Damaged), "{key:?}, bit {bit}");
+            assert_eq!(key.open(*iv, aad, text, icv), Err(AuthError), "{key:?}, bit {bit}");
             assert_eq!(text, [0; TEXT], "nothing of it is left");
         }
         let (aad, iv, text, icv) = parts(&mut packet);
@@ -189,6 +189,6 @@ fn sealing_and_opening_allocate_nothing() {
         let opened = key.open([0; 8], &[1; 8], &mut text, &sealed);
         let damaged = key.open([1; 8], &[1; 8], &mut text, &sealed);
         assert_eq!(allocations(), before, "{key:?}");
-        assert_eq!((opened, damaged), (Ok(()), Err(Damaged)));
+        assert_eq!((opened, damaged), (Ok(()), Err(AuthError)));
     }
 }

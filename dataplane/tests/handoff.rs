@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use dataplane::engine::{Errand, Neighbours, Place, Way};
+use dataplane::engine::{Placement, RingSender, Rings, WorkerMessage};
 use dataplane::ids::{PortId, SegmentId, WorkerId};
 use dataplane::memory::{Arena, Geometry, Packet, Pool, Size};
 use dataplane::offload::Capabilities;
 use dataplane::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
 use dataplane::port::memory::{FarEnd, Memory};
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, Policy, Seat, Worker};
+use dataplane::worker::{Handle, Policy, Worker, WorkerSlot};
 use rtrb::RingBuffer;
 
 const IN: PortId = PortId(0);
@@ -79,11 +79,11 @@ impl Bench {
     fn new(home: WorkerId) -> Self {
         let mut pools = Arena::create(Geometry { owners: 3, small: 257, runs: 1 }).unwrap();
         let pool = pools.pop().unwrap();
-        let seats = [0, 1].map(|n| Seat::new(WorkerId(n)).unwrap());
-        let (ring, errands) = RingBuffer::<Errand>::new(64);
-        let way = Way::new(ring, Some(Arc::clone(seats[1].bell())));
-        let first = Neighbours { to: vec![None, Some(way)], ..Neighbours::default() };
-        let second = Neighbours { from: vec![errands], ..Neighbours::default() };
+        let seats = [0, 1].map(|n| WorkerSlot::new(WorkerId(n)).unwrap());
+        let (ring, errands) = RingBuffer::<WorkerMessage>::new(64);
+        let way = RingSender::new(ring, Some(Arc::clone(seats[1].bell())));
+        let first = Rings { to: vec![None, Some(way)], ..Rings::default() };
+        let second = Rings { from: vec![errands], ..Rings::default() };
         let workers: Vec<_> = seats
             .into_iter()
             .zip(pools)
@@ -96,9 +96,9 @@ impl Bench {
             .collect();
         let (into, input) = Memory::pair(IN, 64, Capabilities::VNET);
         let (out, output) = Memory::pair(OUT, 64, Capabilities::VNET);
-        workers[0].attach(IN, Place::Here(Box::new(into)), Arc::default()).unwrap();
-        workers[0].attach(OUT, Place::At(WorkerId(1)), Arc::default()).unwrap();
-        workers[1].attach(OUT, Place::Here(Box::new(out)), Arc::default()).unwrap();
+        workers[0].attach(IN, Placement::Here(Box::new(into)), Arc::default()).unwrap();
+        workers[0].attach(OUT, Placement::At(WorkerId(1)), Arc::default()).unwrap();
+        workers[1].attach(OUT, Placement::Here(Box::new(out)), Arc::default()).unwrap();
         Self { workers, pool, input, output }
     }
 

@@ -4,11 +4,12 @@ mod packets;
 
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::gro::Run;
-use dataplane::wire::gso::{Cut, Finish};
+use dataplane::wire::gso::{Finish, Segmentation};
 use dataplane::wire::layers::Layers;
 use dataplane::wire::{checksum, vnet};
-use packets::{Shape, any_shape};
 use proptest::prelude::*;
+
+use packets::{Shape, any_shape};
 
 proptest! {
     #[test]
@@ -56,7 +57,7 @@ fn survive(mut frame: Vec<u8>, mut offload: Offload) {
         assert!(layers.l3 < layers.l4 && layers.l4 <= layers.end && layers.end <= frame.len());
         checksum::verify(&frame, &layers);
     }
-    if let Ok(plan) = Cut::plan(&frame, offload) {
+    if let Ok(plan) = Segmentation::plan(&frame, offload) {
         let mut slot = vec![0; plan.segment_len()];
         for index in 0..plan.count() {
             plan.write(index, &frame, &mut slot, Finish::Complete).unwrap();

@@ -17,13 +17,14 @@ use std::{io, mem};
 
 use dataplane::offload::Offload;
 use dataplane::wire::gro::Run;
-use dataplane::wire::gso::{Cut, Finish};
+use dataplane::wire::gso::{Finish, Segmentation};
 use dataplane::wire::vnet;
-use packets::{SOURCE, Shape, any_shape};
 use proptest::strategy::{Strategy, ValueTree};
 use proptest::test_runner::TestRunner;
-use wire_end::{in_a_namespace, packet_socket};
 use zerocopy::IntoBytes;
+
+use packets::{SOURCE, Shape, any_shape};
+use wire_end::{in_a_namespace, packet_socket};
 
 /// Super-packets of any shape that are compared.
 const CASES: usize = 257;
@@ -92,7 +93,7 @@ fn shape(runner: &mut TestRunner) -> Shape {
 
 /// All segments of a super-packet, complete.
 fn cut(frame: &[u8], offload: Offload) -> Vec<Vec<u8>> {
-    let plan = Cut::plan(frame, offload).unwrap();
+    let plan = Segmentation::plan(frame, offload).unwrap();
     let segment = |index| {
         let mut slot = vec![0; plan.segment_len()];
         let (length, _) = plan.write(index, frame, &mut slot, Finish::Complete).unwrap();

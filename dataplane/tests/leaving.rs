@@ -7,14 +7,14 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dataplane::counters::PortCounters;
-use dataplane::engine::{Neighbours, Place};
+use dataplane::engine::{Placement, Rings};
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::{Arena, Frame, Geometry, Packet, Pool, Size};
 use dataplane::offload::Capabilities;
 use dataplane::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
-use dataplane::port::{Intake, Port, Refused};
+use dataplane::port::{Port, ReceiveStatus, Refused};
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, Policy, Seat};
+use dataplane::worker::{Handle, Policy, WorkerSlot};
 
 const PORT: PortId = PortId(67);
 const GEOMETRY: Geometry = Geometry { owners: 1, small: 257, runs: 5 };
@@ -64,12 +64,12 @@ impl Port for Slow {
         _budget: usize,
         _now: Nanos,
         _counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         if self.frames.is_empty() {
             self.frames.extend((0..67).filter_map(|_| pool.take(Size::Small)));
             self.frames.extend(pool.take(Size::Run));
         }
-        Intake::Empty
+        ReceiveStatus::Empty
     }
 
     fn transmit(&mut self, _pool: &mut Pool, _packets: &mut Vec<Packet>) -> Refused {
@@ -102,13 +102,12 @@ struct Bench {
 impl Bench {
     fn new() -> Self {
         let pool = Arena::create(GEOMETRY).unwrap().remove(0);
-        let seat = Seat::new(pool.owner()).unwrap();
+        let seat = WorkerSlot::new(pool.owner()).unwrap();
         let (policy, now) = (Policy::default(), Instant::now());
-        let worker =
-            Handle::start(seat, Nothing, pool, Neighbours::default(), policy, now).unwrap();
+        let worker = Handle::start(seat, Nothing, pool, Rings::default(), policy, now).unwrap();
         let ((closes, closing), (close, may_close)) = (channel(), channel());
         let port = Slow { frames: Vec::new(), closing: closes, may_close };
-        worker.attach(PORT, Place::Here(Box::new(port)), Default::default()).unwrap();
+        worker.attach(PORT, Placement::Here(Box::new(port)), Default::default()).unwrap();
         let bench = Self { worker, closing, close };
         bench.until_free(GEOMETRY.small - 67, GEOMETRY.runs - 1);
         bench

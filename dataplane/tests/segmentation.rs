@@ -5,19 +5,20 @@ mod packets;
 
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::gro::Run;
-use dataplane::wire::gso::{Cut, CutError, Finish, WriteError};
+use dataplane::wire::gso::{Finish, Segmentation, SegmentationError, WriteError};
 use dataplane::wire::layers::Version;
 use dataplane::wire::{checksum, ipv4, tcp};
 use etherparse::{LaxNetSlice, LaxSlicedPacket, TransportSlice};
-use packets::{Shape, any_shape, naive_sum};
 use proptest::prelude::*;
+
+use packets::{Shape, any_shape, naive_sum};
 
 /// Datagrams that coalesce at most.
 const UDP_SEGMENTS: usize = 64;
 
 /// All segments of a super-packet, with what each owes.
 fn cut(frame: &[u8], offload: Offload, finish: Finish) -> Vec<(Vec<u8>, Offload)> {
-    let plan = Cut::plan(frame, offload).unwrap();
+    let plan = Segmentation::plan(frame, offload).unwrap();
     let mut slot = vec![0xee; plan.segment_len()];
     (0..plan.count())
         .map(|index| {
@@ -203,16 +204,19 @@ proptest! {
 #[test]
 fn what_is_no_super_packet_is_refused() {
     let (frame, offload) = bulk(false, false, 3).build();
-    let plan = |offload| Cut::plan(&frame, offload).map(|_| ()).unwrap_err();
-    assert_eq!(plan(Offload { gso: Gso::None, ..offload }), CutError::NotSuper);
-    assert_eq!(plan(Offload { gso_size: 0, ..offload }), CutError::NoSize);
-    let mismatch = |gso| CutError::Mismatch { gso, version: Version::V4, protocol: 6 };
+    let plan = |offload| Segmentation::plan(&frame, offload).map(|_| ()).unwrap_err();
+    assert_eq!(plan(Offload { gso: Gso::None, ..offload }), SegmentationError::NotSuper);
+    assert_eq!(plan(Offload { gso_size: 0, ..offload }), SegmentationError::NoSize);
+    let mismatch = |gso| SegmentationError::Mismatch { gso, version: Version::V4, protocol: 6 };
     assert_eq!(plan(Offload { gso: Gso::Tcp6, ..offload }), mismatch(Gso::Tcp6));
     assert_eq!(plan(Offload { gso: Gso::Udp, ..offload }), mismatch(Gso::Udp));
-    let elsewhere = CutError::Checksum { start: 34, offset: 6, l4: 34 };
+    let elsewhere = SegmentationError::Checksum { start: 34, offset: 6, l4: 34 };
     assert_eq!(plan(Offload { csum_offset: 6, ..offload }), elsewhere);
     let short = &frame[..frame.len() - 1];
-    assert_eq!(Cut::plan(short, offload).map(|_| ()), Err(CutError::NotIp(short.len())));
+    assert_eq!(
+        Segmentation::plan(short, offload).map(|_| ()),
+        Err(SegmentationError::NotIp(short.len()))
+    );
 }
 
 #[test]
@@ -220,20 +224,20 @@ fn bad_headers_are_refused() {
     let refuse = |at: usize, value: u8, udp| {
         let (mut frame, offload) = bulk(udp, false, 3).build();
         frame[at] = value;
-        Cut::plan(&frame, offload).map(|_| ()).unwrap_err()
+        Segmentation::plan(&frame, offload).map(|_| ()).unwrap_err()
     };
     let layer4 = |udp| if udp { 8 + 1448 * 3 + 67 } else { 32 + 1448 * 3 + 67 };
-    assert_eq!(refuse(20, 0x20, false), CutError::Fragment);
-    assert_eq!(refuse(46, 0x40, false), CutError::BadHeader(layer4(false)));
-    assert_eq!(refuse(39, 9, true), CutError::BadHeader(layer4(true)), "UDP's own length");
+    assert_eq!(refuse(20, 0x20, false), SegmentationError::Fragment);
+    assert_eq!(refuse(46, 0x40, false), SegmentationError::BadHeader(layer4(false)));
+    assert_eq!(refuse(39, 9, true), SegmentationError::BadHeader(layer4(true)), "UDP's own length");
     let (frame, offload) = Shape { payload: 0, ..bulk(true, true, 0) }.build();
-    assert_eq!(Cut::plan(&frame, offload).map(|_| ()), Err(CutError::Empty));
+    assert_eq!(Segmentation::plan(&frame, offload).map(|_| ()), Err(SegmentationError::Empty));
 }
 
 #[test]
 fn a_segment_that_cant_be_written_leaves_the_slot_alone() {
     let (frame, offload) = bulk(false, true, 3).build();
-    let plan = Cut::plan(&frame, offload).unwrap();
+    let plan = Segmentation::plan(&frame, offload).unwrap();
     let needed = 14 + 40 + 32 + 1448;
     assert_eq!((plan.count(), plan.segment_len()), (4, needed));
     let mut slot = vec![0xee; needed - 1];

@@ -10,4 +10,5 @@ mod headers;
 pub mod lab;
 pub mod peers;
 pub mod pipeline;
+mod released;
 pub mod search;

@@ -9,7 +9,7 @@ use dataplane::pipeline::{Egress, Step, Verdict};
 use dataplane::wire::{ethernet, tcp, udp};
 
 use crate::drops;
-use crate::guard::layer4;
+use crate::packet::headers::layer4;
 use crate::tables::{Port, Role};
 
 /// A port of one segment must still be in the one in which it was chosen: a number that is used

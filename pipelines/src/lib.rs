@@ -1,50 +1,43 @@
-//! heddle's forwarding decisions: the packet pipeline ([`walk`]), its steps, and their tables.
+//! heddle's forwarding decisions: the packet pipeline ([`walk`]), its stages, and their tables.
 //!
 //! Nothing here does I/O, reads a clock, draws a random number, allocates, locks or logs.
+//!
+//! Start at [`walk`]. Each module imports only from those below it:
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`worker`], [`switch`] | the entry points of the worker loop, and the passes over a batch |
+//! | [`walk`] | the steps of one packet, in order |
+//! | [`overlay`] | VXLAN decapsulation and encapsulation |
+//! | [`ipsec`] | ESP decryption and encryption |
+//! | [`acl`] | access rules and DSCP marking |
+//! | [`gateway`] | replies of the gateway, and routing |
+//! | [`nat`] | load balancing, published ports and SNAT |
+//! | [`bridge`] | VLANs, anti-spoofing, MAC learning, forwarding, ARP suppression, multicast |
+//! | [`icmp`], [`egress`] | ICMP errors and TCP resets; the MTU check |
+//! | [`context`] | the worker's state, a packet's origin, the parse pass |
+//! | [`observe`] | tracing and capture |
+//! | [`tables`] | the configured snapshot, the FDB, conntrack, security associations |
+//! | [`packet`] | parsing, header access and rewriting |
+//! | [`drops`] | drop reasons and their remedies |
 #![forbid(unsafe_code)]
 
-pub mod address;
+pub mod acl;
 pub mod bridge;
-pub mod capture;
-pub mod class;
-pub mod classify;
-pub mod connections;
+pub mod context;
 pub mod drops;
-pub mod duplicates;
 pub mod egress;
-pub mod esp;
-pub mod exact;
-pub mod fdb;
-pub mod filter;
-pub mod flow;
 pub mod gateway;
-pub mod groups;
-pub mod guard;
-pub mod hops;
-mod locks;
-pub mod maglev;
-pub mod mss;
-pub mod neighbor;
-pub mod origin;
-pub mod outer;
-pub mod pages;
-pub mod policy;
-pub mod readdress;
-pub mod remedies;
-pub mod report;
-pub mod reset;
-pub mod route;
-pub mod service;
-pub mod state;
-pub mod stations;
-pub mod storm;
+pub mod icmp;
+pub mod ipsec;
+pub mod nat;
+pub mod observe;
+pub mod overlay;
+pub mod packet;
 pub mod switch;
 pub mod tables;
-pub mod too_big;
-pub mod trace;
-pub mod trunk;
-pub mod tunnel;
-pub mod vlan;
 pub mod walk;
-pub mod watch;
 pub mod worker;
+#[doc(hidden)]
+pub use crate::released::*;
+mod released;

@@ -1,7 +1,6 @@
 //! The pipeline as the worker loop calls it: runs the decrypt, parse, prefetch and walk passes over
 //! a batch, with one worker's state and table snapshot.
 
-use dataplane::sync::Arc;
 use std::ops::ControlFlow;
 
 use dataplane::drops::Reason;
@@ -9,16 +8,19 @@ use dataplane::ids::SegmentId;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
 use dataplane::publish::Subscriber;
+use dataplane::sync::Arc;
 use dataplane::time::Nanos;
 
-use crate::capture::Recorder;
-use crate::classify::{self, Addresses};
-use crate::origin::Origin;
-use crate::state::WorkerState;
+use crate::context::classify;
+use crate::context::origin::Origin;
+use crate::context::state::WorkerState;
+use crate::observe::capture::Recorder;
+use crate::observe::observers::Observers;
+use crate::observe::trace::Tracer;
+use crate::packet::parse::MacAddresses;
 use crate::tables::Tables;
-use crate::trace::Teller;
-use crate::watch::Watch;
-use crate::{bridge, esp, service, tunnel, walk};
+use crate::{bridge, walk};
+use crate::{ipsec, nat, overlay};
 
 /// Packets to be walked, and behind them one whose way has ended, with those that follow it.
 type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
@@ -42,7 +44,7 @@ impl Switch {
     }
 
     /// Follows packets, or no longer.
-    pub fn follow(&mut self, teller: Option<Teller>) {
+    pub fn follow(&mut self, teller: Option<Tracer>) {
         self.watch(|watch| watch.teller = teller);
     }
 
@@ -52,7 +54,7 @@ impl Switch {
         self.watch(|watch| std::mem::replace(&mut watch.recorder, recorder))
     }
 
-    fn watch<R>(&mut self, change: impl FnOnce(&mut Watch) -> R) -> R {
+    fn watch<R>(&mut self, change: impl FnOnce(&mut Observers) -> R) -> R {
         let watch = self.state.watch.get_or_insert_default();
         let result = change(watch);
         self.state.watch.take_if(|watch| watch.is_empty());
@@ -70,7 +72,7 @@ impl Switch {
     fn open<'p, T: Trace>(&mut self, part: &'p mut [Packet]) -> Run<'p> {
         for open in 0..part.len() {
             let tables = self.tables.current();
-            let step = esp::open::<T>(&mut self.state, tables, &mut part[open]);
+            let step = ipsec::open::<T>(&mut self.state, tables, &mut part[open]);
             if let ControlFlow::Break(verdict) = step {
                 let (run, rest) = part.split_at_mut(open);
                 return (run, Some((verdict, &mut rest[1..])));
@@ -98,7 +100,7 @@ impl Switch {
         }));
         let looks = origin.services.is_some() && !origin.has_turned();
         if looks {
-            service::look_ahead(state, &origin, part, &addresses);
+            nat::prefetch(state, &origin, part, &addresses);
         }
         if origin.is_ruled() {
             walk_ruled::<T>(state, tables, &mut origin, (part, &addresses, looks), verdicts);
@@ -110,7 +112,7 @@ impl Switch {
 }
 
 /// Packets with what classifying has left of them, and whether hints for their connections are there.
-type Classified<'p> = (&'p mut [Packet], &'p [Addresses], bool);
+type Classified<'p> = (&'p mut [Packet], &'p [MacAddresses], bool);
 
 /// Packets of which some come from ports with a policy. On its own, so that the others pay nothing for it.
 /// Testing for a policy per packet instead costs every port 2 to 4 % more instructions, because
@@ -201,7 +203,7 @@ impl Pipeline for Switch {
         if self.state.seals {
             // Encrypting after the whole batch has its headers saves about 75 cycles per short
             // packet: the cipher does not wait for stores that are still in flight.
-            tunnel::complete(&mut self.state, self.tables.current(), packets);
+            overlay::complete(&mut self.state, self.tables.current(), packets);
         }
     }
 

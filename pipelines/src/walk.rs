@@ -9,24 +9,24 @@ use std::ops::ControlFlow::{Break, Continue};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 
-use crate::classify::Addresses;
-use crate::origin::Origin;
-use crate::policy::Policy;
-use crate::service::{ingress, outside};
-use crate::state::WorkerState;
+use crate::bridge::{anti_spoof, neighbor, vlan};
+use crate::context::origin::Origin;
+use crate::context::state::WorkerState;
+use crate::icmp::too_big;
+use crate::nat::{published, snat};
+use crate::packet::parse::MacAddresses;
+use crate::tables::policy::Policy;
+use crate::tables::trunk::Trunk;
 use crate::tables::{Role, Tables};
-use crate::trunk::Trunk;
-use crate::{
-    bridge, drops, egress, gateway, guard, neighbor, policy, service, too_big, tunnel, vlan,
-};
+use crate::{acl, bridge, drops, egress, gateway, nat, overlay};
 
-/// Decides, once per packet. Only if `RULED` may its port have a [policy].
+/// Decides, once per packet. Only if `RULED` may its port have a [`Policy`].
 #[inline(always)]
 pub fn walk<T: Trace, const RULED: bool>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    addresses: Addresses,
+    addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<Verdict> {
     // 1. Where does the frame come from, and which network does it belong to? From here on it has
@@ -38,15 +38,15 @@ pub fn walk<T: Trace, const RULED: bool>(
     }
 
     // 2. May its sender send it, and where is that?
-    guard::admit::<T>(state, tables, from, addresses, packet)?;
+    anti_spoof::admit::<T>(state, tables, from, addresses, packet)?;
     bridge::learn::<T>(state, tables, from, addresses)?;
     if RULED && let Some(policy) = &from.port.policy {
-        policy::send::<T>(state, tables, (from, policy), packet)?;
+        acl::send::<T>(state, tables, (from, policy), packet)?;
     }
 
-    // 3. Inside the network: what is for a service goes to a backend; what is for heddle itself is
-    //    answered or routed, and who has an address is answered; the rest finds its way out.
-    let addresses = service::translate::<T>(state, tables, from, addresses, packet)?;
+    // 3. Inside the network: a packet for a service goes to a backend; one for the gateway is
+    //    answered or routed; ARP and neighbour discovery are answered; the rest is bridged.
+    let addresses = nat::translate::<T>(state, tables, from, addresses, packet)?;
     gateway::answer::<T>(state, tables, from, addresses, packet)?;
     neighbor::answer::<T>(state, tables, from, addresses, packet)?;
     let (egress, to) = bridge::forward::<T>(state, tables, from, addresses, packet)?;
@@ -63,11 +63,11 @@ fn enter<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    addresses: Addresses,
+    addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step {
     match from.port.role {
-        Role::Tunnel(_) => tunnel::enter::<T>(state, tables, from, addresses, packet),
+        Role::Tunnel(_) => overlay::enter::<T>(state, tables, from, addresses, packet),
         Role::Underlay(_) => arrive::<T>(state, tables, from, addresses, packet),
         Role::Host(_) => Continue(()),
         _ => Break(Verdict::Drop(drops::NO_NETWORK)),
@@ -80,12 +80,12 @@ fn arrive<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
-    addresses: Addresses,
+    addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step {
-    ingress::enter::<T>(state, tables, from, packet)?;
-    outside::enter::<T>(state, tables, from, packet)?;
-    tunnel::enter::<T>(state, tables, from, addresses, packet)
+    published::enter::<T>(state, tables, from, packet)?;
+    snat::enter::<T>(state, tables, from, packet)?;
+    overlay::enter::<T>(state, tables, from, addresses, packet)
 }
 
 /// Gives a trunk with a policy what it may get. On its own, so that others have nothing to keep over the first call.
@@ -97,7 +97,7 @@ fn leave_ruled<T: Trace>(
     (trunk, policy, way): (&Trunk, &Policy, Egress),
     packet: &mut Packet,
 ) -> Step {
-    policy::deliver::<T>(state, tables, (policy, way), packet)?;
+    acl::deliver::<T>(state, tables, (policy, way), packet)?;
     vlan::leave::<T>(state, trunk, way, packet)
 }
 
@@ -116,13 +116,13 @@ pub fn emit<T: Trace>(
             egress::confine(*segment, way)?;
             match &port.policy {
                 None => Continue(()),
-                Some(policy) => policy::deliver::<T>(state, tables, (policy, way), packet),
+                Some(policy) => acl::deliver::<T>(state, tables, (policy, way), packet),
             }
         }
         Role::Trunk(trunk) => match &port.policy {
             None => vlan::leave::<T>(state, trunk, way, packet),
             Some(policy) => leave_ruled::<T>(state, tables, (trunk, policy, way), packet),
         },
-        other => tunnel::leave::<T>(state, other, way, packet),
+        other => overlay::leave::<T>(state, other, way, packet),
     }
 }

@@ -6,11 +6,11 @@
 
 use std::time::Instant;
 
-use dataplane::engine::{Engine, Neighbours};
+use dataplane::engine::{Engine, Rings};
 use dataplane::ids::PortId;
 use dataplane::memory::{Packet, Pool};
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, Policy, Seat, WorkerError};
+use dataplane::worker::{Handle, Policy, WorkerError, WorkerSlot};
 
 use crate::switch::Switch;
 
@@ -21,10 +21,10 @@ use crate::switch::Switch;
 /// [`WorkerError::Start`] when the system has no thread or descriptor left.
 #[inline(never)]
 pub fn start(
-    seat: Seat,
+    seat: WorkerSlot,
     switch: Switch,
     pool: Pool,
-    neighbours: Neighbours,
+    neighbours: Rings,
     policy: Policy,
     origin: Instant,
 ) -> Result<Handle<Switch>, WorkerError> {

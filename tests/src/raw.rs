@@ -11,7 +11,7 @@ use dataplane::memory::{Arena, Geometry, Packet, Pool};
 use dataplane::offload::Offload;
 use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::{self, Options, Socket};
-use dataplane::port::{Intake, Port};
+use dataplane::port::{Port, ReceiveStatus};
 use dataplane::time::Nanos;
 use dataplane::wire::vnet::Header;
 use zerocopy::IntoBytes;
@@ -110,7 +110,7 @@ impl Raw {
                 }
                 pool.give(packet.into_frame());
             }
-            if intake != Intake::More {
+            if intake != ReceiveStatus::More {
                 return found;
             }
         }

@@ -6,7 +6,7 @@ use dataplane::device::netlink::{self, Netlink};
 use perf::lab::Cancel;
 use perf::lab::host::{Container, Lab};
 use perf::lab::overlay::{DEVICE, Family, Plan, Topology};
-use perf::lab::traffic::multicast::Station;
+use perf::lab::traffic::multicast::GroupMember;
 use perf::lab::traffic::ping::ping;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use serde_json::Value;
@@ -159,11 +159,11 @@ impl Sites {
     }
 
     /// A container as a member of multicast groups.
-    pub fn station(&self, member: usize, family: Family) -> Station<'_> {
+    pub fn station(&self, member: usize, family: Family) -> GroupMember<'_> {
         let container = self.container(member);
         let link = container.netlink(|netlink| netlink.link(DEVICE)).unwrap();
         let address = self.topology.plan().addresses(member)[usize::from(family == Family::V6)];
-        Station { netns: container.netns(), device: link.expect("the device").index, address }
+        GroupMember { netns: container.netns(), device: link.expect("the device").index, address }
     }
 
     /// A command for a host's heddle.

@@ -2,17 +2,17 @@
 
 use std::path::PathBuf;
 
+use api::show::Topic;
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use config::units::{Interval, Size};
+use diagnostics::explain::{End, Protocol};
+use diagnostics::replay::Input;
 use perf::lab::Scenario;
+use plugins::cni::netavark::Netavark;
 
 use super::cluster::Cluster;
 use super::hosts::{PeerKeys, Remotes};
 use super::services::Services;
-use crate::cni::netavark::Netavark;
-use crate::config::units::{Interval, Size};
-use crate::explain::{End, Protocol};
-use crate::replay::Input;
-use crate::show::Topic;
 
 /// A userspace virtual switch for containers, with one process per host.
 ///

@@ -7,23 +7,22 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use api::query;
+use api::secrets::Secrets;
+use client::Client;
+use diagnostics::trace::FrameSummary;
 use pcap_file::pcapng::blocks::enhanced_packet::{EnhancedPacketBlock, EnhancedPacketOption};
 use pcap_file::pcapng::blocks::interface_description::InterfaceDescriptionOption;
 use pcap_file::pcapng::blocks::interface_statistics::InterfaceStatisticsOption;
 use pcap_file::pcapng::{Block, PcapNgParser};
-use pipelines::classify;
 
 use super::args::Capture;
-use super::client::Client;
 use super::{Failure, print};
-use crate::api::query;
-use crate::api::secrets::Secrets;
-use crate::trace::Head;
 
 /// Snap length when printing one line per frame.
-const FOR_A_LINE: u32 = 128;
+const SUMMARY_SNAPLEN: u32 = 128;
 /// Upper bound on a frame's original length, which comes from untrusted input.
-const LONGEST: u32 = 1 << 18;
+const MAX_FRAME_LEN: u32 = 1 << 18;
 
 /// Captures frames until they are enough, or Ctrl-C.
 pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
@@ -42,7 +41,7 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
         write_keys(client, path)?;
     }
     let (mut blocks, mut reader) = (Blocks::default(), Reader::default());
-    let done = client.until_interrupted("/v1/capture", &asked(arguments), |piece| {
+    let done = client.until_interrupted("/v1/capture", &query_string(arguments), |piece| {
         blocks.add(piece);
         while let Some(block) = blocks.next() {
             reader.read(block, &mut sink)?;
@@ -71,11 +70,11 @@ fn write_keys(client: &Client, path: &Path) -> Result<(), Failure> {
 }
 
 /// What the API is asked for.
-fn asked(arguments: &Capture) -> String {
+fn query_string(arguments: &Capture) -> String {
     let Capture { port, filter, write, count, snaplen, buffer, keys: _ } = arguments;
     let (port, filter) = (query::encode(port), query::encode(&filter.join(" ")));
     let mut asked = format!("port={port}&filter={filter}");
-    let snaplen = snaplen.or(write.is_none().then_some(FOR_A_LINE));
+    let snaplen = snaplen.or(write.is_none().then_some(SUMMARY_SNAPLEN));
     for (key, value) in [
         ("count", *count),
         ("snaplen", snaplen.map(u64::from)),
@@ -245,8 +244,11 @@ fn line(frame: &EnhancedPacketBlock<'_>, port: &str) -> String {
     }
     // What was cut off does not change where headers are.
     let mut bytes = frame.data.to_vec();
-    bytes.resize(bytes.len().max(usize::try_from(frame.original_len.min(LONGEST)).unwrap_or(0)), 0);
-    let head = Head { layers: classify::parse(&bytes), bytes: &bytes };
+    bytes.resize(
+        bytes.len().max(usize::try_from(frame.original_len.min(MAX_FRAME_LEN)).unwrap_or(0)),
+        0,
+    );
+    let head = FrameSummary { layers: pipelines::packet::parse::parse(&bytes), bytes: &bytes };
     let (time, length) = (time_of_day(frame.timestamp), frame.original_len);
     format!("{time} {port} {direction}, {length} bytes: {head}{comments}")
 }
@@ -326,11 +328,11 @@ mod tests {
             write: None,
             count: Some(67),
             snaplen: None,
-            buffer: Some(crate::config::units::Size(1 << 20)),
+            buffer: Some(config::units::Size(1 << 20)),
             keys: None,
         };
         let expected =
             "port=web-1&filter=tcp%20l4%20port%20443&count=67&snaplen=128&buffer=1048576";
-        assert_eq!(asked(&arguments), expected);
+        assert_eq!(query_string(&arguments), expected);
     }
 }

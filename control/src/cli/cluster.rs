@@ -1,15 +1,16 @@
 //! `heddle cluster`: cluster administration through `/v1/cluster`.
 
+use super::Failure;
+use super::print;
+use api::show::{Align, Table, Topic};
 use clap::{Subcommand, ValueEnum};
+use client::Client;
+use cluster::ipam::allocator::Pool;
+use config::seed::Seed;
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::client::Client;
 use super::show::{pretty, text};
-use super::{Failure, print};
-use crate::cluster::Seed;
-use crate::cluster::allocations::Pool;
-use crate::show::{Align, Table, Topic};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
@@ -95,7 +96,9 @@ impl Role {
 /// Does what a command asks for.
 pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
     let ask = |action: &str, body: Value| {
-        client.call(Method::POST, &format!("/v1/cluster/{action}"), Some(&body))
+        client
+            .call(Method::POST, &format!("/v1/cluster/{action}"), Some(&body))
+            .map_err(Failure::from)
     };
     match command {
         Cluster::Init => ask("init", json!({})).map(drop),

@@ -2,14 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
+use super::Failure;
+use super::print;
 use clap::{CommandFactory, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use serde_json::Value;
 
 use super::args::Arguments;
 use super::show::pretty;
-use super::{Failure, print};
-use crate::{api, config};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Contract {

@@ -3,14 +3,15 @@
 
 use std::path::{PathBuf, absolute};
 
+use super::Failure;
+use super::print;
+use client::Client;
+use daemon::Reloaded;
+use daemon::hot_restart::Report;
 use hyper::Method;
 use serde_json::json;
 
-use super::client::Client;
 use super::show::pretty;
-use super::{Failure, print};
-use crate::daemon::Reloaded;
-use crate::upgrade::Report;
 
 /// Has the changed configuration taken up, and says what came of it.
 pub(super) fn reload(client: &Client, json: bool) -> Result<(), Failure> {
@@ -26,7 +27,7 @@ pub(super) fn reload(client: &Client, json: bool) -> Result<(), Failure> {
 /// Has heddle stop, and waits for its end.
 pub(super) fn stop(client: &Client, detach: bool) -> Result<(), Failure> {
     client.call(Method::POST, "/v1/stop", Some(&json!({ "detach": detach })))?;
-    client.wait_until_gone()
+    Ok(client.wait_until_gone()?)
 }
 
 /// Has another heddle take over, and says how that went.

@@ -4,15 +4,16 @@
 use std::fs::File;
 use std::path::Path;
 
+use super::Failure;
+use super::print;
+use client::Client;
 use dataplane::port::pcap::Reader;
+use diagnostics::explain::{Error, Explanation, Flow, Packet, Question, Simulator};
 use hyper::Method;
 use serde_json::json;
 
 use super::args::Explain;
-use super::client::Client;
 use super::show::pretty;
-use super::{Failure, print};
-use crate::explain::{Error, Explanation, Flow, Packet, Question, Scene};
 
 /// Says what becomes of a packet: by the running heddle, which is only asked for if it is needed, or by a configuration.
 pub(super) fn run(
@@ -22,7 +23,7 @@ pub(super) fn run(
     let (json, config) = (arguments.json, arguments.config.clone());
     let question = question(arguments)?;
     let explanation = match config {
-        Some(file) => Scene::planned(&file)?.explain(&question)?,
+        Some(file) => Simulator::planned(&file)?.explain(&question)?,
         None => ask(&heddle()?, &question)?,
     };
     if json { print(pretty(&json!(explanation))?) } else { print(explanation.text) }

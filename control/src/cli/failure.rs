@@ -4,45 +4,31 @@ use std::fmt;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 
-use crate::config::Report;
-use crate::daemon;
-use crate::run::RunError;
+use config::Report;
 
 /// Why a command did not do what it was asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     message: String,
     code: u8,
-    /// Whether what was asked for is not there.
-    is_missing: bool,
 }
 
 /// Exit code for success.
-const DONE: u8 = 0;
+const EXIT_SUCCESS: u8 = 0;
 /// Exit code for a failed operation.
-const FAILED: u8 = 1;
+const EXIT_FAILURE: u8 = 1;
 /// Exit code for a usage or configuration error.
-const WRONG: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 
 impl Failure {
     /// What was tried and did not work: exit code 1.
     pub fn failed(message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: FAILED, is_missing: false }
+        Self { message: message.into(), code: EXIT_FAILURE }
     }
 
     /// What is wrong in usage or configuration: exit code 2.
     pub fn wrong(message: impl Into<String>) -> Self {
-        Self { message: message.into(), code: WRONG, is_missing: false }
-    }
-
-    /// What was asked for is not there.
-    pub(super) fn missing(message: impl Into<String>) -> Self {
-        Self { is_missing: true, ..Self::failed(message) }
-    }
-
-    /// Whether it is that.
-    pub(crate) fn is_missing(&self) -> bool {
-        self.is_missing
+        Self { message: message.into(), code: EXIT_USAGE }
     }
 
     /// A failure that its output has shown already.
@@ -52,7 +38,7 @@ impl Failure {
 
     /// No failure, but a reason to end: whoever reads the output has seen enough.
     pub fn enough() -> Self {
-        Self { message: String::new(), code: DONE, is_missing: false }
+        Self { message: String::new(), code: EXIT_SUCCESS }
     }
 
     /// Prints the message and gives the exit code.
@@ -80,12 +66,18 @@ impl From<Report> for Failure {
     }
 }
 
-impl From<RunError> for Failure {
-    fn from(error: RunError) -> Self {
-        match error {
-            RunError::Daemon(daemon::Error::Config(report)) => report.into(),
-            RunError::Daemon(error @ daemon::Error::Plan(_)) => Self::wrong(error.to_string()),
-            other => Self::failed(other.to_string()),
+impl From<client::Error> for Failure {
+    fn from(error: client::Error) -> Self {
+        if error.is_invalid() {
+            Self::wrong(error.to_string())
+        } else {
+            Self::failed(error.to_string())
         }
+    }
+}
+
+impl From<plugins::Error> for Failure {
+    fn from(error: plugins::Error) -> Self {
+        Self::failed(error.to_string())
     }
 }

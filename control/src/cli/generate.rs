@@ -1,23 +1,25 @@
 //! `heddle perf gen`: options of the traffic generator, which `heddle perf search` shares.
 
-use std::fmt;
 use std::fs::File;
 use std::io::BufReader;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::thread;
 use std::time::Duration;
+use std::{fmt, thread};
 
+use super::Failure;
+use super::print;
 use ::perf::document::Document;
 use ::perf::generator::replay::Replay;
 use ::perf::generator::{
-    Amount, Bench, By, Flows, Order, Place, Plan, Rate, Run, Shape, Source, Stations, Stream,
-    Transport, Tunnel, pktgen,
+    AddressRange, Amount, Bench, DeviceRef, Flows, Order, Plan, Rate, Run, SendBackend, Source,
+    Stream, StreamSpec, Transport, Tunnel, pktgen,
 };
 use ::perf::lab::Cancel;
 use ::perf::pipeline::measure;
 use clap::{Args, ValueEnum};
+use config::units::{BitRate, Interval, PacketRate};
 use dataplane::device::netlink::Netlink;
 use dataplane::device::netns::Netns;
 use dataplane::device::xdp::{MOUNT_POINT, Pins};
@@ -26,15 +28,13 @@ use dataplane::wire::vlan::{Marking, Tag, Vid};
 
 use super::lab::cancel_on_signals;
 use super::perf::Output;
-use super::{Failure, print};
-use crate::config::units::{BitRate, Interval, PacketRate};
 
 #[derive(Debug, Args)]
 pub(super) struct Generate {
     #[command(flatten)]
-    ways: Ways,
+    ways: DeviceArgs,
     #[command(flatten)]
-    stream: StreamKeys,
+    stream: StreamArgs,
     /// The rate, in frames or frame bits: 100kpps, 1Gbps. Default: as fast as possible.
     #[arg(long, value_name = "RATE")]
     rate: Option<Speed>,
@@ -59,7 +59,7 @@ pub(super) struct Generate {
 
 /// The generator's engine, devices and core.
 #[derive(Debug, Args)]
-pub(super) struct Ways {
+pub(super) struct DeviceArgs {
     /// The transmit engine.
     #[arg(long, value_enum, default_value_t = EngineName::AfXdp)]
     engine: EngineName,
@@ -96,7 +96,7 @@ enum EngineName {
 
 /// Contents of the generated frames.
 #[derive(Debug, Args)]
-pub(super) struct StreamKeys {
+pub(super) struct StreamArgs {
     /// Frame size in bytes, excluding FCS and tunnel headers: one size, weighted sizes such as
     /// 60:7,590:4,1514:1, or imix for that same mix.
     #[arg(long, value_name = "SIZES", default_value = "64")]
@@ -174,7 +174,7 @@ enum Protocol {
 }
 
 /// Default for `--time`.
-const TIME: Duration = Duration::from_secs(10);
+const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 
 /// What tells this process's frames from those of others: as good as random, and never zero.
 fn run_number() -> u16 {
@@ -189,7 +189,7 @@ pub(super) fn run(arguments: &Generate) -> Result<(), Failure> {
     let Generate { ways, stream, rate, burst, output, .. } = arguments;
     let amount = match (arguments.count, arguments.time) {
         (Some(count), _) => Amount::Frames(count),
-        (None, time) => Amount::Time(time.map_or(TIME, Interval::duration)),
+        (None, time) => Amount::Time(time.map_or(DEFAULT_DURATION, Interval::duration)),
     };
     if ways.engine == EngineName::Kernel {
         return by_kernel(arguments, amount);
@@ -226,7 +226,7 @@ fn by_kernel(arguments: &Generate, amount: Amount) -> Result<(), Failure> {
     print(format!("{} frames sent, {} rejected by the device", sent.frames, sent.errors))
 }
 
-impl Ways {
+impl DeviceArgs {
     /// Opens the ports, sends, and gives devices back.
     pub(super) fn send(
         &self,
@@ -250,11 +250,15 @@ impl Ways {
         let pins = Pins::open(MOUNT_POINT, &pins).map_err(failed)?;
         let mut bench = match &self.to {
             Some(device) if self.engine != EngineName::Memory => {
-                let by =
-                    if self.engine == EngineName::AfPacket { By::PacketSocket } else { By::AfXdp };
+                let by = if self.engine == EngineName::AfPacket {
+                    SendBackend::PacketSocket
+                } else {
+                    SendBackend::AfXdp
+                };
                 let (to, from) = (netns(self.to_netns.as_ref())?, netns(self.from_netns.as_ref())?);
-                let receiver = self.from.as_deref().map(|device| Place { netns: &from, device });
-                Bench::between(&pins, (Place { netns: &to, device }, by), receiver, source)
+                let receiver =
+                    self.from.as_deref().map(|device| DeviceRef { netns: &from, device });
+                Bench::between(&pins, (DeviceRef { netns: &to, device }, by), receiver, source)
             }
             _ => Bench::in_memory(other, source),
         }
@@ -294,19 +298,19 @@ fn failed(error: impl fmt::Display) -> Failure {
     Failure::failed(error.to_string())
 }
 
-impl StreamKeys {
+impl StreamArgs {
     /// The frames, from the first one on.
-    pub(super) fn stream(&self, ways: &Ways) -> Result<Stream, Failure> {
+    pub(super) fn stream(&self, ways: &DeviceArgs) -> Result<Stream, Failure> {
         Stream::new(self.shape(ways)?, run_number())
             .map_err(|error| Failure::wrong(error.to_string()))
     }
 
-    fn shape(&self, ways: &Ways) -> Result<Shape, Failure> {
+    fn shape(&self, ways: &DeviceArgs) -> Result<StreamSpec, Failure> {
         let devices = ways.macs()?;
         let tunnel = self.tunnel(devices)?;
         // What is inside a tunnel does not say which devices lead there.
         let inner = if tunnel.is_some() || ways.engine == EngineName::Memory {
-            STATIONS.map(Some)
+            DEFAULT_MACS.map(Some)
         } else {
             devices
         };
@@ -315,8 +319,9 @@ impl StreamKeys {
                 Failure::wrong("destination MAC unknown: use --destination-mac or --from")
             })
         };
-        let station = |mac, address, count| Stations { mac, address, count, routed: self.routed };
-        Ok(Shape {
+        let station =
+            |mac, address, count| AddressRange { mac, address, count, routed: self.routed };
+        Ok(StreamSpec {
             flows: Flows {
                 sources: station(mac(self.source_mac, inner[0])?, self.source, self.sources),
                 destinations: station(
@@ -358,7 +363,7 @@ impl StreamKeys {
 }
 
 /// Locally administered MAC addresses for a source and a destination that have no device.
-const STATIONS: [MacAddr; 2] = [MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 1, 0, 1])];
+const DEFAULT_MACS: [MacAddr; 2] = [MacAddr([2, 0, 0, 0, 0, 1]), MacAddr([2, 0, 0, 1, 0, 1])];
 
 fn tags(vlans: &[Vid]) -> Vec<Tag> {
     vlans.iter().map(|vid| Tag::new(*vid, Marking::NONE)).collect()

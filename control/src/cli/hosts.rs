@@ -2,14 +2,15 @@
 
 use std::net::IpAddr;
 
+use super::Failure;
+use api::show::Topic;
 use clap::{Args, Subcommand};
+use client::Client;
+use client::service_flags::{given, some_list};
 use serde_json::{Map, Value, json};
 
-use super::Failure;
 use super::args::Object;
-use super::client::Client;
-use super::objects::{self, Keys, given, some_list};
-use crate::show::Topic;
+use super::objects::{self, Keys};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Remotes {

@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use super::Failure;
+use super::print;
 use perf::lab::{self, Cancel, Error, Options, Report};
 
 use super::args::Lab;
-use super::{Failure, print};
 
 /// Runs a scenario with this very binary in each host, and shows what came out.
 pub(super) fn run(arguments: Lab) -> Result<(), Failure> {

@@ -3,7 +3,6 @@
 
 mod args;
 mod capture;
-mod client;
 mod cluster;
 mod contracts;
 mod control;
@@ -14,10 +13,11 @@ mod hosts;
 mod lab;
 mod log;
 mod objects;
+mod output;
 mod perf;
 mod replay;
 mod search;
-mod services;
+pub mod services;
 mod show;
 mod top;
 mod trace;
@@ -27,16 +27,15 @@ use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::Parser;
-
-use crate::cni::netavark::Netavark;
-use crate::docker::{self, Scope};
-use crate::{cni, config};
-use args::{Arguments, Command};
-use perf::Perf;
-
-pub(crate) use client::{Client, Heddle};
+use client::Client;
 pub use failure::Failure;
-pub(crate) use services::keys as service_keys;
+use plugins::cni;
+use plugins::cni::netavark::Netavark;
+use plugins::docker::{self, Scope};
+
+use args::{Arguments, Command};
+use output::{print, print_reply};
+use perf::Perf;
 
 /// Runs the process: reads its arguments, does what they say, and reports how it went.
 pub fn main() -> ExitCode {
@@ -62,13 +61,13 @@ fn words() -> Vec<OsString> {
 }
 
 fn run(arguments: Arguments) -> Result<(), Failure> {
-    let heddle = || Client::new(&arguments.api);
+    let heddle = || Client::new(&arguments.api).map_err(Failure::from);
     match arguments.command {
         Command::Run { config, take_over } => {
             log::start();
             Ok(crate::run::run(&config, take_over)?)
         }
-        Command::Check { config } => print(config::check(&config)?),
+        Command::Check { config } => print(model::check::check(&config)?),
         Command::Lab(options) => lab::run(options),
         Command::Replay(options) => replay::run(options),
         Command::Show(options) => show::run(&heddle()?, &options),
@@ -86,15 +85,15 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Service(command) => services::run(&heddle()?, command),
         Command::Cluster(command) => cluster::run(&heddle()?, command),
         Command::DockerPlugin { managed: Some(directory), state, .. } => {
-            docker::managed::write(&directory, &arguments.api, &state.join("swarm"))
+            Ok(docker::managed::write(&directory, &arguments.api, &state.join("swarm"))?)
         }
         Command::DockerPlugin { socket, state, swarm, managed: None } => {
             log::start();
             let scope = if swarm { Scope::Swarm } else { Scope::Local };
-            docker::run(&arguments.api, &socket, &state, scope)
+            Ok(docker::run(&arguments.api, &socket, &state, scope)?)
         }
-        Command::Cni => cni::run(&arguments.api),
-        Command::Netavark(command) => cni::netavark::run(&arguments.api, &command),
+        Command::Cni => print_reply(cni::run(&arguments.api)),
+        Command::Netavark(command) => print_reply(cni::netavark::run(&arguments.api, &command)),
         Command::Perf(Perf::Pipeline(options)) => perf::pipeline(options),
         Command::Perf(Perf::Search(options)) => search::run(&options),
         Command::Perf(Perf::Compare(options)) => perf::compare(options),
@@ -102,15 +101,5 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
         Command::Perf(Perf::Diff(options)) => perf::diff(&options),
         Command::Perf(Perf::Gen(options)) => generate::run(&options),
         Command::Contract(contract) => contracts::run(&contract),
-    }
-}
-
-/// Writes to standard output. Whoever closes it early, such as `head`, ends the command with it.
-pub(crate) fn print(text: impl std::fmt::Display) -> Result<(), Failure> {
-    use std::io::Write;
-    let mut out = std::io::stdout().lock();
-    match writeln!(out, "{}", text.to_string().trim_end()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::enough()),
-        written => written.map_err(|error| Failure::failed(format!("standard output: {error}"))),
     }
 }

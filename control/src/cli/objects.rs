@@ -1,15 +1,15 @@
 //! `create`, `update`, `rm`, `ls` and `inspect` for every kind of object, and the mapping of
 //! network and endpoint flags to API requests.
 
+use api::show::Topic;
+use client::Client;
+use client::service_flags::{given, some_list};
 use hyper::Method;
-use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use super::args::{EndpointKeys, NetworkKeys, Object};
-use super::client::Client;
 use super::show::{pretty, text};
 use super::{Failure, print};
-use crate::show::Topic;
 
 /// The command-line flags of one kind of object.
 pub(super) trait Keys {
@@ -48,7 +48,8 @@ pub(super) fn run<K: Keys + clap::Args>(
         }
         Object::Rm { names } => names
             .iter()
-            .try_for_each(|name| client.call(Method::DELETE, &path(name), None).map(drop)),
+            .try_for_each(|name| client.call(Method::DELETE, &path(name), None).map(drop))
+            .map_err(Failure::from),
         Object::Ls { json } => {
             let body = client.fetch(&format!("/v1/{}", K::LIST.name()))?;
             print(if json { pretty(&body)? } else { text(K::LIST, body)? })
@@ -119,13 +120,4 @@ impl Keys for EndpointKeys {
             ),
         ])
     }
-}
-
-pub(super) fn some_list<T: Serialize>(values: &[T]) -> Option<Value> {
-    (!values.is_empty()).then(|| json!(values))
-}
-
-pub(super) fn given<const N: usize>(keys: [(&str, Option<Value>); N]) -> Map<String, Value> {
-    let given = keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
-    given.collect()
 }

@@ -4,6 +4,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Instant;
 
+use super::Failure;
+use super::print;
 use ::perf::compare;
 use ::perf::document::diff::Diff;
 use ::perf::document::{self, Document};
@@ -13,8 +15,7 @@ use clap::{Args, Subcommand};
 
 use super::generate::Generate;
 use super::lab::{cancel_on_signals, own_path};
-use super::search::SearchKeys;
-use super::{Failure, print};
+use super::search::SearchArgs;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Perf {
@@ -30,7 +31,7 @@ pub(super) enum Perf {
     ///
     /// Uses the method of RFC 9971 (MLRsearch): each trial's rate depends on earlier results, until
     /// the bounds converge.
-    Search(Box<SearchKeys>),
+    Search(Box<SearchArgs>),
     /// Compare heddle with the alternatives, and measure every figure that has a target.
     ///
     /// Runs the same topology and traffic alternately through heddle and through each baseline
@@ -52,7 +53,7 @@ pub(super) enum Perf {
     ///
     /// Exit codes: 0 no regression, 1 regression, 2 a file is not a report that this version can
     /// read.
-    Diff(DiffKeys),
+    Diff(DiffArgs),
 }
 
 #[derive(Debug, Args)]
@@ -83,7 +84,7 @@ fn table(name: &str) -> Result<String, String> {
 }
 
 #[derive(Debug, Args)]
-pub(super) struct DiffKeys {
+pub(super) struct DiffArgs {
     /// The report.json of the earlier run.
     #[arg(value_name = "OLD.json")]
     pub(super) old: PathBuf,
@@ -186,7 +187,7 @@ pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
 }
 
 /// Shows what differs between two reports; fails if anything got worse.
-pub(super) fn diff(arguments: &DiffKeys) -> Result<(), Failure> {
+pub(super) fn diff(arguments: &DiffArgs) -> Result<(), Failure> {
     let read = |path| Document::read(path).map_err(|error| Failure::wrong(error.to_string()));
     let diff = Diff::between(&read(&arguments.old)?, &read(&arguments.new)?);
     if arguments.json {

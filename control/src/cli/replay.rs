@@ -2,9 +2,11 @@
 
 use std::io::BufWriter;
 
+use super::Failure;
+use super::print;
+use diagnostics::replay::{self, Error, Options};
+
 use super::args::Replay;
-use super::{Failure, print};
-use crate::replay::{self, Error, Options};
 
 /// Replays captures, and says what came of them.
 pub(super) fn run(arguments: Replay) -> Result<(), Failure> {

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
+use super::Failure;
 use ::perf::document::{Better, Document, Figure, HEDDLE, Key};
 use ::perf::generator::{Source, Trials};
 use ::perf::lab::Cancel;
 use ::perf::search::{Error, Goal, Search, Throughput};
 use clap::Args;
+use config::units::{Interval, PacketRate};
 
-use super::Failure;
-use super::generate::{StreamKeys, Ways};
+use super::generate::{DeviceArgs, StreamArgs};
 use super::lab::cancel_on_signals;
 use super::perf::Output;
-use crate::config::units::{Interval, PacketRate};
 
 #[derive(Debug, Args)]
-pub(super) struct SearchKeys {
+pub(super) struct SearchArgs {
     #[command(flatten)]
-    ways: Ways,
+    ways: DeviceArgs,
     #[command(flatten)]
-    stream: StreamKeys,
+    stream: StreamArgs,
     /// Allowed loss ratio per trial, from 0 to below 1; repeatable. Default: 0 and 0.005.
     #[arg(long, value_name = "RATIO")]
     loss: Vec<f64>,
@@ -50,7 +50,7 @@ pub(super) struct SearchKeys {
 }
 
 /// Searches, and shows what was found.
-pub(super) fn run(arguments: &SearchKeys) -> Result<(), Failure> {
+pub(super) fn run(arguments: &SearchArgs) -> Result<(), Failure> {
     let cancel = Cancel::new();
     cancel_on_signals(&cancel)?;
     let search = arguments.search();
@@ -97,7 +97,7 @@ fn figures(loss_ratio: f64, found: Option<Throughput>) -> Vec<Figure> {
     figures
 }
 
-impl SearchKeys {
+impl SearchArgs {
     fn search(&self) -> Search {
         let usual = Goal::no_drop();
         let final_trial = self.trial.map_or(usual.final_trial, Interval::duration);

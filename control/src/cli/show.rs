@@ -3,21 +3,22 @@
 use std::io::IsTerminal;
 use std::time::Instant;
 
+use super::Failure;
+use super::print;
+use api::show::{Shown, Table, Topic};
+use client::Client;
+use config::units::Interval;
 use ratatui::crossterm::terminal;
 use serde_json::Value;
 
 use super::args::Show;
-use super::client::Client;
-use super::{Failure, print};
-use crate::config::units::Interval;
-use crate::show::{Shown, Table, Topic};
 
 /// ANSI escape that moves the cursor to the top left corner.
-const HOME: &str = "\x1b[H";
+const CURSOR_HOME: &str = "\x1b[H";
 /// ANSI escapes that erase to the end of the line and to the end of the screen.
-const REST: (&str, &str) = ("\x1b[K", "\x1b[J");
+const ERASE: (&str, &str) = ("\x1b[K", "\x1b[J");
 /// Shortest interval that `--watch` accepts.
-const OFTENEST: Interval = Interval::from_millis(100);
+const MIN_WATCH_INTERVAL: Interval = Interval::from_millis(100);
 
 /// Shows a topic once, or again and again.
 pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
@@ -29,9 +30,11 @@ pub(super) fn run(client: &Client, arguments: &Show) -> Result<(), Failure> {
     match (arguments.watch, arguments.json) {
         (None, false) => print(text(topic, client.fetch(&path)?)?),
         (None, true) => print(pretty(&client.fetch(&path)?)?),
-        (Some(interval), json) if interval < OFTENEST => {
+        (Some(interval), json) if interval < MIN_WATCH_INTERVAL => {
             let flag = if json { "--json --watch" } else { "--watch" };
-            Err(Failure::wrong(format!("{flag}={interval}: expected at least {OFTENEST}")))
+            Err(Failure::wrong(format!(
+                "{flag}={interval}: expected at least {MIN_WATCH_INTERVAL}"
+            )))
         }
         (Some(interval), true) => loop {
             print(client.fetch(&path)?)?;
@@ -77,8 +80,8 @@ fn page(title: &str, text: &str, (width, height): (usize, usize)) -> String {
     let more = hidden.then(|| format!("and {} more lines", all - shown));
     let lines = [title].into_iter().chain(text.lines().take(shown)).chain(more.as_deref());
     let cut = |line: &str| line.chars().take(width).collect::<String>();
-    let lines: Vec<String> = lines.map(|line| format!("{}{}", cut(line), REST.0)).collect();
-    format!("{HOME}{}{}", lines.join("\n"), REST.1)
+    let lines: Vec<String> = lines.map(|line| format!("{}{}", cut(line), ERASE.0)).collect();
+    format!("{CURSOR_HOME}{}{}", lines.join("\n"), ERASE.1)
 }
 
 /// A body of the API as people see it.
@@ -104,8 +107,8 @@ mod tests {
     fn a_page_is_no_larger_than_the_terminal() {
         let text = "one two\nthree\nfour\nfive\n";
         let lines = |size| {
-            let page = page("title", text, size).replace(REST.0, "").replace(REST.1, "");
-            page.strip_prefix(HOME).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
+            let page = page("title", text, size).replace(ERASE.0, "").replace(ERASE.1, "");
+            page.strip_prefix(CURSOR_HOME).unwrap().lines().map(str::to_owned).collect::<Vec<_>>()
         };
         assert_eq!(lines((80, 24)), ["title", "one two", "three", "four", "five"]);
         assert_eq!(lines((80, 6)), ["title", "one two", "three", "four", "five"]);

@@ -1,11 +1,12 @@
 //! `heddle trace`: prints the packet traces that the API streams.
 
+use super::Failure;
+use super::print;
+use api::query;
+use client::Client;
 use serde_json::Value;
 
 use super::args::Trace;
-use super::client::Client;
-use super::{Failure, print};
-use crate::api::query;
 
 /// Prints what the walks of packets tell, as they are walked.
 pub(super) fn run(client: &Client, arguments: &Trace) -> Result<(), Failure> {

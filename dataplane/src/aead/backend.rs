@@ -5,7 +5,7 @@ use std::sync::OnceLock;
 
 #[cfg(feature = "ipsec-mb")]
 use super::ipsec_mb;
-use super::known::PACKETS;
+use super::known_answers::PACKETS;
 #[cfg(target_arch = "x86_64")]
 use super::vaes;
 use super::{Cipher, ICV_LENGTH, Key, Nonce, aws_lc};

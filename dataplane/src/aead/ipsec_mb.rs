@@ -1,10 +1,10 @@
-//! Intel's Multi-Buffer Crypto for IPsec without its buffers: the calls that seal or open one packet,
-//! in the variant for AVX2 with VAES and VPCLMULQDQ.
+//! Intel's Multi-Buffer Crypto for IPsec without its buffers: the calls that seal or open one
+//! packet, in the variant for AVX2 with VAES and VPCLMULQDQ.
 //!
 //! The library picks this code only where there is GFNI too, which the code doesn't use and AMD's
-//! Zen 3 doesn't have, and its shared object hides the names. So heddle links the static archive: some
-//! 230 kB of it stay in the binary, which then needs no package where it runs. The names are not
-//! promised to stay, nor is the length of a key: `build.rs` takes versions 2.0 only.
+//! Zen 3 doesn't have, and its shared object hides the names. So heddle links the static archive:
+//! some 230 kB of it stay in the binary, which then needs no package where it runs. The names are
+//! not promised to stay, nor is the length of a key: `build.rs` takes versions 2.0 only.
 #![allow(unsafe_code)]
 
 use zeroize::Zeroize;

@@ -17,13 +17,15 @@ use zeroize::Zeroizing;
 
 use backend::Expanded;
 
+#[doc(hidden)]
+pub use crate::released::aead::*;
 pub use backend::Backend;
 
 mod aws_lc;
 mod backend;
 #[cfg(feature = "ipsec-mb")]
 mod ipsec_mb;
-mod known;
+mod known_answers;
 #[cfg(target_arch = "x86_64")]
 mod vaes;
 
@@ -95,7 +97,7 @@ pub struct BadKey {
 /// Authentication failed: the input was not sealed with this key, IV and AAD.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("integrity check failed")]
-pub struct Damaged;
+pub struct AuthError;
 
 /// By its name.
 impl TryFrom<String> for Cipher {
@@ -160,19 +162,19 @@ impl Key {
     ///
     /// # Errors
     ///
-    /// [`Damaged`] if not; then `text` is all zeros.
+    /// [`AuthError`] if not; then `text` is all zeros.
     pub fn open(
         &self,
         iv: [u8; 8],
         aad: &[u8],
         text: &mut [u8],
         icv: &[u8; ICV_LENGTH],
-    ) -> Result<(), Damaged> {
+    ) -> Result<(), AuthError> {
         if self.expanded.sealer().open(self.nonce(iv), aad, text, icv) {
             return Ok(());
         }
         text.fill(0);
-        Err(Damaged)
+        Err(AuthError)
     }
 
     /// Written in the pieces in which it is read, 8 bytes and 4: a read that takes from two writes waits

@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 
 use rustix::ioctl::{Opcode, Setter, ioctl};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
-use thiserror::Error;
+pub use thiserror::Error;
 
 /// `linux/sockios.h`.
 const SIOCETHTOOL: Opcode = 0x8946;
@@ -26,7 +26,7 @@ const CHANNELS_WORDS: usize = 9;
 /// Bytes of one feature's name with its padding (`ETH_GSTRING_LEN`).
 const STRING_BYTES: usize = 32;
 /// More features than any kernel has; it had 60 in 2025.
-const MOST_FEATURES: u32 = 4096;
+const MAX_FEATURES: u32 = 4096;
 /// Words of `struct ethtool_get_features_block`: available, requested, active, never changed.
 const GET_WORDS: usize = 4;
 /// Words of `struct ethtool_set_features_block`: valid, requested.
@@ -269,7 +269,7 @@ impl<'a> Request<'a> {
         let (first, second) = (u32::from_ne_bytes([a, b, c, d]), u32::from_ne_bytes([e, f, g, h]));
         let mut words = [ETHTOOL_GSSET_INFO, 0, first, second, 0];
         self.exchange("count the features of", &mut words)?;
-        Ok(words[4].min(MOST_FEATURES))
+        Ok(words[4].min(MAX_FEATURES))
     }
 
     /// Gives the kernel a command with its arguments, and takes its answer in the same place.

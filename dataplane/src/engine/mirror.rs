@@ -4,7 +4,7 @@ use std::fmt;
 
 use rtrb::{Consumer, Producer, PushError, RingBuffer};
 
-use super::{BATCH, Engine, Errand};
+use super::{BATCH, Engine, WorkerMessage};
 use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
@@ -13,7 +13,7 @@ use crate::offload::Offload;
 use crate::pipeline::{Egress, Pipeline};
 
 /// Returns a packet's layers if it is to be mirrored.
-pub type Pick = Box<dyn Fn(&Packet) -> Option<Layers> + Send>;
+pub type MirrorFilter = Box<dyn Fn(&Packet) -> Option<Layers> + Send>;
 
 /// What of a port's packets is copied, and where to.
 pub struct Mirror {
@@ -22,7 +22,7 @@ pub struct Mirror {
     /// Bytes of a copy, at most.
     pub snaplen: usize,
     /// Which packets are.
-    pub pick: Pick,
+    pub pick: MirrorFilter,
 }
 
 impl fmt::Debug for Mirror {
@@ -34,12 +34,12 @@ impl fmt::Debug for Mirror {
 /// A mirror at a queue. Copies are messages from the worker to itself, so they leave after their
 /// originals.
 #[derive(Debug)]
-pub(super) struct Reflector {
+pub(super) struct QueueMirror {
     mirror: Mirror,
-    ring: Producer<Errand>,
+    ring: Producer<WorkerMessage>,
 }
 
-impl Reflector {
+impl QueueMirror {
     /// Copies those of `packets` that are wanted.
     pub(super) fn reflect(&mut self, packets: &[Packet], pool: &mut Pool, counters: &PortCounters) {
         for packet in packets {
@@ -62,8 +62,8 @@ impl Reflector {
             // Nobody can complete the rest of it.
             copy.offload = Offload::PLAIN;
         }
-        match self.ring.push(Errand::Transmit(self.mirror.to, copy)) {
-            Err(PushError::Full(Errand::Transmit(_, copy) | Errand::Walk(copy))) => {
+        match self.ring.push(WorkerMessage::Transmit(self.mirror.to, copy)) {
+            Err(PushError::Full(WorkerMessage::Transmit(_, copy) | WorkerMessage::Walk(copy))) => {
                 pool.give(copy.into_frame());
                 Err(drops::HANDOFF_FULL)
             }
@@ -75,13 +75,14 @@ impl Reflector {
 impl<P: Pipeline> Engine<P> {
     /// Has copies made of what comes in and leaves by our queue of a port, or no longer.
     pub fn mirror(&mut self, port: PortId, mirror: Option<Mirror>) {
-        let is_in_use = |ring: &mut Consumer<Errand>| !(ring.is_abandoned() && ring.is_empty());
+        let is_in_use =
+            |ring: &mut Consumer<WorkerMessage>| !(ring.is_abandoned() && ring.is_empty());
         self.neighbours.from.retain_mut(is_in_use);
         let Some(queue) = self.own_queue(port) else { return };
         queue.reflector = None;
         if let Some(mirror) = mirror {
             let (ring, copies) = RingBuffer::new(2 * BATCH);
-            queue.reflector = Some(Box::new(Reflector { mirror, ring }));
+            queue.reflector = Some(Box::new(QueueMirror { mirror, ring }));
             self.neighbours.from.push(copies);
         }
     }

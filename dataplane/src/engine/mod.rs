@@ -4,11 +4,11 @@
 //! arrays, other workers, the host stack and back to the pool; it replicates floods and segments
 //! GSO packets. The worker loop around it does the waiting.
 
-mod leaving;
 mod mirror;
-mod neighbours;
 mod queue;
-mod settle;
+mod restart;
+mod rings;
+mod transmit;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,13 +19,15 @@ use crate::ids::{PortId, WorkerId};
 use crate::memory::{Packet, Pool, drain_each};
 use crate::offload::Capabilities;
 use crate::pipeline::{Egress, Pipeline, Trace, Traced, Untraced, Verdict};
-use crate::port::{Intake, Port};
+use crate::port::{Port, ReceiveStatus};
 use crate::time::Nanos;
 
-pub use leaving::Bequest;
-pub use mirror::{Mirror, Pick};
-pub use neighbours::{Errand, Neighbours, Punted, Way};
+#[doc(hidden)]
+pub use crate::released::engine::*;
+pub use mirror::{Mirror, MirrorFilter};
 use queue::{Queue, Sender, Slot};
+pub use restart::QueueHandoff;
+pub use rings::{Punted, RingSender, Rings, WorkerMessage};
 
 /// Packets of one batch at most, and of one transmit array before it is flushed.
 pub const BATCH: usize = 256;
@@ -35,7 +37,7 @@ pub const BATCH: usize = 256;
 const PART: usize = 64;
 
 /// Which worker transmits by a port.
-pub enum Place {
+pub enum Placement {
     /// This worker, by this queue.
     Here(Box<dyn Port>),
     /// The one worker that has the port's only queue.
@@ -53,7 +55,7 @@ pub struct Engine<P> {
     slots: Vec<Option<Slot>>,
     /// Ports whose transmit array is not empty.
     dirty: Vec<PortId>,
-    neighbours: Neighbours,
+    neighbours: Rings,
     /// The port that tunnels lead through, if there are any.
     underlay: Option<PortId>,
     /// Of the batch at hand, in its order; empty between batches.
@@ -62,7 +64,7 @@ pub struct Engine<P> {
 
 impl<P: Pipeline> Engine<P> {
     /// An engine without ports.
-    pub fn new(pipeline: P, pool: Pool, neighbours: Neighbours) -> Self {
+    pub fn new(pipeline: P, pool: Pool, neighbours: Rings) -> Self {
         Self {
             pipeline,
             pool,
@@ -75,11 +77,11 @@ impl<P: Pipeline> Engine<P> {
     }
 
     /// Puts a port in its place. An earlier holder of the number must have been detached.
-    pub fn attach(&mut self, port: PortId, place: Place, counters: Arc<PortCounters>) {
+    pub fn attach(&mut self, port: PortId, place: Placement, counters: Arc<PortCounters>) {
         if self.slots.len() <= port.index() {
             self.slots.resize_with(port.index() + 1, || None);
         }
-        if let Place::Through(underlay) = place {
+        if let Placement::Through(underlay) = place {
             self.underlay = Some(underlay);
         }
         self.slots[port.index()] = Some(Slot { counters, place: place.into() });
@@ -139,7 +141,7 @@ impl<P: Pipeline> Engine<P> {
         batch: &mut Vec<Packet>,
         budget: usize,
         now: Nanos,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         match self.slots.get_mut(port.index()) {
             Some(Some(Slot { counters, place: Sender::Queue(queue) })) => {
                 let intake = queue.port.receive(&mut self.pool, batch, budget, now, counters);
@@ -148,7 +150,7 @@ impl<P: Pipeline> Engine<P> {
                 }
                 intake
             }
-            _ => Intake::Gone,
+            _ => ReceiveStatus::Gone,
         }
     }
 
@@ -174,11 +176,13 @@ impl<P: Pipeline> Engine<P> {
                 let Ok(errand) = self.neighbours.from[index].pop() else { break };
                 busy = true;
                 match errand {
-                    Errand::Walk(packet) => batch.push(packet),
-                    Errand::Transmit(egress, packet) if traced => {
+                    WorkerMessage::Walk(packet) => batch.push(packet),
+                    WorkerMessage::Transmit(egress, packet) if traced => {
                         self.send::<Traced>(egress, packet);
                     }
-                    Errand::Transmit(egress, packet) => self.send::<Untraced>(egress, packet),
+                    WorkerMessage::Transmit(egress, packet) => {
+                        self.send::<Untraced>(egress, packet)
+                    }
                 }
             }
             self.run(batch);
@@ -302,7 +306,7 @@ impl<P: Pipeline> Engine<P> {
             Verdict::Forward(egress) | Verdict::Reply(egress) => self.send::<T>(egress, packet),
             Verdict::Flood(segment, list) => self.replicate::<T>((segment, list), packet),
             Verdict::Punt(port) => self.punt::<T>(port, packet),
-            Verdict::Handoff(worker) => self.hand_off::<T>(worker, Errand::Walk(packet)),
+            Verdict::Handoff(worker) => self.hand_off::<T>(worker, WorkerMessage::Walk(packet)),
             Verdict::Drop(reason) => self.discard(reason, packet),
         }
     }
@@ -349,7 +353,9 @@ impl<P: Pipeline> Engine<P> {
         };
         match slot.place {
             Sender::Queue(_) => self.settle::<T>(egress, packet),
-            Sender::At(worker) => self.hand_off::<T>(worker, Errand::Transmit(egress, packet)),
+            Sender::At(worker) => {
+                self.hand_off::<T>(worker, WorkerMessage::Transmit(egress, packet))
+            }
             Sender::Host => self.punt::<T>(egress.port, packet),
             Sender::Through(port) => self.tunnel::<T>(port, egress, packet),
         }
@@ -379,7 +385,7 @@ impl<P: Pipeline> Engine<P> {
             Sender::Queue(_) => self.settle::<T>(egress, packet),
             Sender::At(worker) => {
                 let worker = *worker;
-                self.hand_off::<T>(worker, Errand::Transmit(egress, packet));
+                self.hand_off::<T>(worker, WorkerMessage::Transmit(egress, packet));
             }
             Sender::Host | Sender::Through(_) => self.lose::<T>(drops::NO_QUEUE, packet),
         }
@@ -409,9 +415,9 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    fn hand_off<T: Trace>(&mut self, worker: WorkerId, errand: Errand) {
+    fn hand_off<T: Trace>(&mut self, worker: WorkerId, errand: WorkerMessage) {
         let refused = self.neighbours.hand_off(worker, errand);
-        if let Err(Errand::Walk(packet) | Errand::Transmit(_, packet)) = refused {
+        if let Err(WorkerMessage::Walk(packet) | WorkerMessage::Transmit(_, packet)) = refused {
             self.lose::<T>(drops::HANDOFF_FULL, packet);
         }
     }

@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
+use super::mirror::QueueMirror;
+use super::{BATCH, Placement};
 use crate::counters::PortCounters;
 use crate::ids::{PortId, WorkerId};
 use crate::memory::{Packet, Pool};
 use crate::offload::{Accepted, Capabilities};
 use crate::pipeline::Pipeline;
 use crate::port::Port;
-
-use super::mirror::Reflector;
-use super::{BATCH, Place};
 
 /// A port's place and counters.
 pub(super) struct Slot {
@@ -26,13 +25,13 @@ pub(super) enum Sender {
     Through(PortId),
 }
 
-impl From<Place> for Sender {
-    fn from(place: Place) -> Self {
+impl From<Placement> for Sender {
+    fn from(place: Placement) -> Self {
         match place {
-            Place::Here(port) => Self::Queue(Box::new(Queue::new(port))),
-            Place::At(worker) => Self::At(worker),
-            Place::Host => Self::Host,
-            Place::Through(port) => Self::Through(port),
+            Placement::Here(port) => Self::Queue(Box::new(Queue::new(port))),
+            Placement::At(worker) => Self::At(worker),
+            Placement::Host => Self::Host,
+            Placement::Through(port) => Self::Through(port),
         }
     }
 }
@@ -51,7 +50,7 @@ pub(super) struct Queue {
     /// Whether the port is listed as dirty.
     pub(super) dirty: bool,
     /// Who copies what comes in and leaves, if anybody does.
-    pub(super) reflector: Option<Box<Reflector>>,
+    pub(super) reflector: Option<Box<QueueMirror>>,
 }
 
 impl Queue {

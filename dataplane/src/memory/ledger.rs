@@ -28,9 +28,9 @@ use std::sync::Arc;
 use super::arena::Arena;
 use super::frame::Frame;
 use crate::ids::WorkerId;
-use crate::shared::SharedLines;
+use crate::shm::SharedLines;
 #[cfg(not(loom))]
-use crate::shared::{Layout, SharedError};
+use crate::shm::{Layout, SharedError};
 use crate::sync::{AtomicU64, Ordering};
 
 /// What the lines are: one word for each slot. To be raised as well when a slot has other bytes.
@@ -64,7 +64,7 @@ pub struct Borrower(u64);
 
 /// Which slots of the old process to take over.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Left {
+pub enum Reclaim {
     /// Those that it has set free: it may still use others.
     Free,
     /// All that are not lent: it has ended.
@@ -204,13 +204,13 @@ impl Ledger {
 
     /// Takes the slots of an owner that another process has left, each only once. Of one that still runs nothing but
     /// what it has set free may be taken: it would write into the rest.
-    pub fn take(&self, owner: WorkerId, left: Left, mut give: impl FnMut(Frame)) {
+    pub fn take(&self, owner: WorkerId, left: Reclaim, mut give: impl FnMut(Frame)) {
         for slot in self.arena.slots_of(owner).into_iter().flatten() {
             let Some(entry) = self.at(slot) else { return };
             let value = entry.load(Ordering::Relaxed);
             let is_left = match left {
-                Left::Free => value == FREE,
-                Left::All => value & PARTS_MASK == 0 && value != self.home,
+                Reclaim::Free => value == FREE,
+                Reclaim::All => value & PARTS_MASK == 0 && value != self.home,
             };
             if is_left {
                 entry.store(self.home, Ordering::Relaxed);
@@ -408,12 +408,12 @@ mod tests {
         let mut pools = Arena::take_over(arena, GEOMETRY).unwrap();
         let next = Arc::clone(pools[0].arena());
         let next = Ledger::take_over(next, copy(ledger.file().unwrap())).unwrap();
-        pools.iter_mut().for_each(|pool| pool.take_over(&next, Left::Free));
+        pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::Free));
         assert_eq!(home(&mut pools), 0, "nothing is free yet");
         before.iter_mut().for_each(|pool| pool.leave(&ledger));
         assert_eq!(home(&mut before), 0);
         for _ in 0..2 {
-            pools.iter_mut().for_each(|pool| pool.take_over(&next, Left::Free));
+            pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::Free));
             assert_eq!(home(&mut pools), SLOTS - 3, "but what is lent or in use");
         }
 
@@ -425,7 +425,7 @@ mod tests {
         pools[0].give(frame);
         // The first process ends.
         let _ = in_use;
-        pools.iter_mut().for_each(|pool| pool.take_over(&next, Left::All));
+        pools.iter_mut().for_each(|pool| pool.take_over(&next, Reclaim::All));
         assert_eq!(home(&mut pools), SLOTS - 1);
         let run = std::iter::from_fn(|| pools[1].take(Size::Run)).any(|run| run.bytes()[0] == 67);
         assert!(run, "the same memory");

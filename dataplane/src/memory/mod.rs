@@ -10,9 +10,12 @@ mod frame;
 mod ledger;
 mod packet;
 mod pool;
+pub mod vlan;
 
+#[doc(hidden)]
+pub use crate::released::memory::*;
 pub use arena::{Arena, ArenaError, Geometry};
 pub use frame::{Frame, RUN_BYTES, SMALL_BYTES, Size};
-pub use ledger::{Borrower, Ledger, Left, Lent, Purpose, Return};
+pub use ledger::{Borrower, Ledger, Lent, Purpose, Reclaim, Return};
 pub use packet::{HEADROOM, Kind, Layers, Packet, TAILROOM, drain_each};
 pub use pool::Pool;

@@ -6,7 +6,7 @@ use rtrb::{Consumer, Producer, RingBuffer};
 
 use super::arena::Arena;
 use super::frame::{Frame, Size};
-use super::ledger::{Ledger, Left};
+use super::ledger::{Ledger, Reclaim};
 use super::packet::Packet;
 use crate::drops::Reason;
 use crate::ids::WorkerId;
@@ -106,7 +106,7 @@ impl Pool {
     }
 
     /// Takes what another process has left to this owner.
-    pub fn take_over(&mut self, ledger: &Ledger, left: Left) {
+    pub fn take_over(&mut self, ledger: &Ledger, left: Reclaim) {
         let (small, runs) = (&mut self.small, &mut self.runs);
         ledger.take(self.owner, left, |frame| keep(small, runs, frame));
     }

@@ -3,7 +3,7 @@
 
 use std::os::fd::BorrowedFd;
 
-use super::{Intake, Port, Refused};
+use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
 use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
@@ -37,20 +37,22 @@ impl Port for Bundle {
         budget: usize,
         now: Nanos,
         counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         let (before, first, count) = (batch.len(), self.next, self.queues.len());
         self.next = (first + 1) % count;
-        let mut intake = Intake::Gone;
+        let mut intake = ReceiveStatus::Gone;
         for index in (first..count).chain(0..first) {
             let left = budget.saturating_sub(batch.len() - before);
             if left == 0 {
                 // The queues that were not polled may have frames.
-                return Intake::More;
+                return ReceiveStatus::More;
             }
             match self.queues[index].receive(pool, batch, left, now, counters) {
-                Intake::More => intake = Intake::More,
-                Intake::Empty if intake == Intake::Gone => intake = Intake::Empty,
-                Intake::Empty | Intake::Gone => {}
+                ReceiveStatus::More => intake = ReceiveStatus::More,
+                ReceiveStatus::Empty if intake == ReceiveStatus::Gone => {
+                    intake = ReceiveStatus::Empty
+                }
+                ReceiveStatus::Empty | ReceiveStatus::Gone => {}
             }
         }
         intake
@@ -121,7 +123,8 @@ mod tests {
         }
         let (mut bundle, mut batch) = (Bundle::new(queues), Vec::new());
         let counters = PortCounters::default();
-        while bundle.receive(&mut pool, &mut batch, 2, Nanos(0), &counters) == Intake::More {}
+        while bundle.receive(&mut pool, &mut batch, 2, Nanos(0), &counters) == ReceiveStatus::More {
+        }
         let order: Vec<_> = batch.iter().map(|packet| packet.data()[0]).collect();
         assert_eq!(order, [0, 0, 1, 1, 2, 2, 0, 1, 2]);
         assert_eq!(bundle.transmit(&mut pool, &mut batch), Refused::default());

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
 
-use super::{Intake, Port, Refused};
+use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
 use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
@@ -73,7 +73,7 @@ impl<P: Port> Port for Impaired<P> {
         budget: usize,
         now: Nanos,
         counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         let before = batch.len();
         let intake = self.port.receive(pool, batch, budget, now, counters);
         let arrival = Nanos(now.0.saturating_add(self.impairment.delay.0));
@@ -87,7 +87,7 @@ impl<P: Port> Port for Impaired<P> {
         while self.held.front().is_some_and(|(at, _)| *at <= now) && batch.len() - before < budget {
             batch.extend(self.held.pop_front().map(|(_, packet)| packet));
         }
-        if self.held.is_empty() { intake } else { Intake::More }
+        if self.held.is_empty() { intake } else { ReceiveStatus::More }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {

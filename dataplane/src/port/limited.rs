@@ -18,20 +18,20 @@ use rustix::time::{
     timerfd_settime,
 };
 
-use super::{Intake, Port, Refused};
+use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
 use crate::drops;
 use crate::memory::{Frame, Lent, Packet, Pool, drain_each};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
-use crate::wire::gso::Cut;
+use crate::wire::gso::Segmentation;
 
 pub use meter::{Meter, Rate, Rates};
 
 /// Packets that wait in one direction on one worker, at most; the rest waits in the device.
-const HELD: usize = 512;
+const MAX_QUEUED: usize = 512;
 /// The minimum time between two checks for due packets: those due meanwhile go together.
-const PAUSE: Nanos = Nanos(100_000);
+const MIN_TIMER_INTERVAL: Nanos = Nanos(100_000);
 
 /// What may pass by a port. Shared by its queues, and changed while they are in use.
 #[derive(Debug, Default)]
@@ -53,8 +53,8 @@ pub struct Limited {
     timer: Timer,
     /// When the timer goes off, or went off without the port having been asked since.
     wakes: Option<Nanos>,
-    received: Held,
-    transmitted: Held,
+    received: DelayQueue,
+    transmitted: DelayQueue,
     /// What the device has just given; empty between calls.
     fresh: Vec<Packet>,
 }
@@ -84,11 +84,11 @@ impl Timer {
 }
 
 /// Packets that wait, in their order, each with the time at which it may go on, by the rates of this edition.
-struct Held(VecDeque<(Nanos, Packet)>, u64);
+struct DelayQueue(VecDeque<(Nanos, Packet)>, u64);
 
-impl Held {
+impl DelayQueue {
     fn new() -> Self {
-        Self(VecDeque::with_capacity(HELD), 0)
+        Self(VecDeque::with_capacity(MAX_QUEUED), 0)
     }
 
     /// Has what waits by other rates than the meter's wait no longer.
@@ -101,7 +101,7 @@ impl Held {
     }
 
     fn room(&self) -> usize {
-        HELD - self.0.len().min(HELD)
+        MAX_QUEUED - self.0.len().min(MAX_QUEUED)
     }
 
     fn next(&self) -> Option<Nanos> {
@@ -118,8 +118,8 @@ impl Limited {
     /// `port` with these limits, on a worker whose time begins at `origin`.
     pub fn new(port: Box<dyn Port>, limits: Arc<Limits>, timer: Timer, origin: Instant) -> Self {
         let is_watched = !port.readiness().is_empty();
-        let (wakes, fresh) = (None, Vec::with_capacity(HELD));
-        let (received, transmitted) = (Held::new(), Held::new());
+        let (wakes, fresh) = (None, Vec::with_capacity(MAX_QUEUED));
+        let (received, transmitted) = (DelayQueue::new(), DelayQueue::new());
         Self { port, limits, origin, is_watched, timer, wakes, received, transmitted, fresh }
     }
 
@@ -146,7 +146,10 @@ impl Limited {
     /// Has the timer go off when the next packet is due. One that has gone off is left alone: setting it takes back that
     /// the port is readable, and a busy worker would never hear of it.
     fn wake(&mut self, now: Nanos) {
-        let Some(next) = self.next().map(|next| next.max(Nanos(now.0 + PAUSE.0))) else { return };
+        let Some(next) = self.next().map(|next| next.max(Nanos(now.0 + MIN_TIMER_INTERVAL.0)))
+        else {
+            return;
+        };
         if self.wakes.is_none_or(|wakes| next < wakes) {
             self.wakes = Some(next);
             self.timer.set(next.since(now).into());
@@ -162,7 +165,7 @@ impl Port for Limited {
         budget: usize,
         now: Nanos,
         counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         self.wakes.take_if(|wakes| *wakes <= now);
         self.received.follow(&self.limits.received);
         self.transmitted.follow(&self.limits.transmitted);
@@ -170,7 +173,7 @@ impl Port for Limited {
         let mut fresh = std::mem::take(&mut self.fresh);
         let mut intake = match budget.min(self.received.room()) {
             // What waits here makes the port readable again.
-            0 => Intake::Empty,
+            0 => ReceiveStatus::Empty,
             room => self.port.receive(pool, &mut fresh, room, now, counters),
         };
         let (meter, held) = (&self.limits.received, &mut self.received.0);
@@ -184,8 +187,8 @@ impl Port for Limited {
         self.fresh = fresh;
         batch.extend(std::iter::from_fn(|| self.received.take(now)).take(budget));
         self.wake(now);
-        if intake == Intake::Empty && !self.is_watched && self.next().is_some() {
-            intake = Intake::More;
+        if intake == ReceiveStatus::Empty && !self.is_watched && self.next().is_some() {
+            intake = ReceiveStatus::More;
         }
         intake
     }
@@ -269,7 +272,8 @@ impl Port for Limited {
 
 /// Bytes and packets as they are on a wire: a super-packet counts as its segments.
 fn size(packet: &Packet) -> (u64, u64) {
-    let cut = packet.offload.is_super().then(|| Cut::plan(packet.data(), packet.offload).ok());
+    let cut =
+        packet.offload.is_super().then(|| Segmentation::plan(packet.data(), packet.offload).ok());
     match cut.flatten() {
         Some(cut) => (cut.total_len() as u64, cut.count() as u64),
         None => (packet.len() as u64, 1),

@@ -7,7 +7,7 @@ use std::os::fd::BorrowedFd;
 
 use rtrb::{Consumer, Producer, RingBuffer};
 
-use super::{Intake, Port, Refused};
+use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
 use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool};
@@ -50,7 +50,7 @@ impl Port for Memory {
         budget: usize,
         _now: Nanos,
         _counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         let waiting = self.rx.slots();
         let taken = waiting.min(budget);
         if let Ok(chunk) = self.rx.read_chunk(taken) {
@@ -60,7 +60,7 @@ impl Port for Memory {
                 packet
             }));
         }
-        if taken > 0 { Intake::More } else { Intake::Empty }
+        if taken > 0 { ReceiveStatus::More } else { ReceiveStatus::Empty }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {

@@ -6,13 +6,12 @@ pub mod af_xdp;
 pub mod bundle;
 mod coalesce;
 pub mod impaired;
-mod landing;
 #[cfg(not(loom))]
 pub mod limited;
 pub mod memory;
 pub mod pcap;
+mod scatter;
 pub mod shared;
-pub mod sockopt;
 mod steering;
 pub mod tap;
 pub mod udp;
@@ -30,6 +29,8 @@ use crate::counters::PortCounters;
 use crate::drops;
 use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
+#[doc(hidden)]
+pub use crate::released::port::*;
 use crate::time::Nanos;
 
 /// One worker's queue of one port.
@@ -45,7 +46,7 @@ pub trait Port: Send {
         budget: usize,
         now: Nanos,
         counters: &PortCounters,
-    ) -> Intake;
+    ) -> ReceiveStatus;
 
     /// Hands all of `packets` to the device, in order, and returns to the pool the frames that it
     /// is done with. Afterwards `packets` is empty; what the device did not take is the answer.
@@ -93,7 +94,7 @@ pub trait Port: Send {
 
 /// What is left after a [`Port::receive`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Intake {
+pub enum ReceiveStatus {
     /// There may be more: ask again.
     More,
     /// Nothing is left: wait until the device says that it is readable.

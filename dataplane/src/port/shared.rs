@@ -3,7 +3,7 @@
 
 use std::os::fd::BorrowedFd;
 
-use super::{Intake, Port, Refused};
+use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
 use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
@@ -31,16 +31,16 @@ impl<U: Port, G: Port> Port for Shared<U, G> {
         budget: usize,
         now: Nanos,
         counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         // Half of the budget each at first, so that neither keeps the other waiting.
         let before = batch.len();
         let groups = self.groups.receive(pool, batch, budget / 2, now, counters);
         let rest = budget.saturating_sub(batch.len() - before);
         let unicast = self.unicast.receive(pool, batch, rest, now, counters);
         match (unicast, groups) {
-            (Intake::Gone, Intake::Gone) => Intake::Gone,
-            (Intake::More, _) | (_, Intake::More) => Intake::More,
-            _ => Intake::Empty,
+            (ReceiveStatus::Gone, ReceiveStatus::Gone) => ReceiveStatus::Gone,
+            (ReceiveStatus::More, _) | (_, ReceiveStatus::More) => ReceiveStatus::More,
+            _ => ReceiveStatus::Empty,
         }
     }
 

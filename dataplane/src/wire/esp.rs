@@ -25,7 +25,7 @@ pub const ALIGNMENT: usize = 4;
 pub const UDP_PORT: u16 = 4500;
 
 /// SPIs below are reserved (RFC 4303, 2.1). In UDP, zero says that it is no ESP but IKE (RFC 3948, 2.2).
-pub const FIRST_SPI: u32 = 256;
+pub const FIRST_SPI: u32 = crate::ids::Spi::FIRST;
 
 /// What is in front of the encrypted part.
 #[derive(

@@ -1,8 +1,8 @@
 //! Generic segmentation offload (GSO) in software: segments a packet as a device with TSO or USO
 //! does (`net/ipv4/tcp_offload.c` and `udp_offload.c` of Linux are the reference for each field).
 //!
-//! [`Cut::plan`] validates the packet once, and sums what all segments have in common.
-//! [`Cut::write`] then produces any segment, in any order, in one pass over its payload.
+//! [`Segmentation::plan`] validates the packet once, and sums what all segments have in common.
+//! [`Segmentation::write`] then produces any segment, in any order, in one pass over its payload.
 
 use std::ops::Range;
 
@@ -14,6 +14,8 @@ use super::checksum::{self, Sum};
 use super::layers::{Layers, Version};
 use super::{ipv4, ipv6, protocol, tcp, udp};
 use crate::offload::{Checksum, Gso, Offload};
+#[doc(hidden)]
+pub use crate::released::wire::gso::*;
 
 /// What a segment's layer 4 checksum is to be.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -26,7 +28,7 @@ pub enum Finish {
 
 /// Why a frame cannot be segmented as its offload state asks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum CutError {
+pub enum SegmentationError {
     /// The frame is not a super-packet.
     #[error("the packet is not a GSO packet")]
     NotSuper,
@@ -95,7 +97,7 @@ pub enum WriteError {
 
 /// A segmentation plan: what the segments of one GSO packet have in common.
 #[derive(Clone, Copy, Debug)]
-pub struct Cut {
+pub struct Segmentation {
     network: Network,
     transport: Transport,
     l3: usize,
@@ -128,27 +130,27 @@ enum Transport {
     Udp { pseudo: Sum, rest: Sum },
 }
 
-impl Cut {
+impl Segmentation {
     /// Plans the cutting of `frame`, a super-packet from its Ethernet header on.
     ///
     /// # Errors
-    /// If the frame is not what `offload` says, see [`CutError`]. Whatever bytes it holds, a
+    /// If the frame is not what `offload` says, see [`SegmentationError`]. Whatever bytes it holds, a
     /// planned frame can be cut.
-    pub fn plan(frame: &[u8], offload: Offload) -> Result<Self, CutError> {
+    pub fn plan(frame: &[u8], offload: Offload) -> Result<Self, SegmentationError> {
         if !offload.is_super() {
-            return Err(CutError::NotSuper);
+            return Err(SegmentationError::NotSuper);
         }
-        let layers = Layers::of(frame).ok_or(CutError::NotIp(frame.len()))?;
+        let layers = Layers::of(frame).ok_or(SegmentationError::NotIp(frame.len()))?;
         check_protocol(offload.gso, &layers)?;
         check_checksum(offload, &layers)?;
         let (transport, header) = Transport::plan(frame, &layers)?;
         let payload = layers.l4 + header;
         let gso_size = usize::from(offload.gso_size);
         if gso_size == 0 {
-            return Err(CutError::NoSize);
+            return Err(SegmentationError::NoSize);
         }
         if payload >= layers.end {
-            return Err(CutError::Empty);
+            return Err(SegmentationError::Empty);
         }
         Ok(Self {
             network: Network::plan(frame, &layers)?,
@@ -236,7 +238,7 @@ impl Cut {
             return;
         };
         self.network.patch(network, index, layer4);
-        let place = Place { index, last: index + 1 == self.count, gso_size: self.gso_size };
+        let place = Position { index, last: index + 1 == self.count, gso_size: self.gso_size };
         self.transport.patch(transport, place, layer4, payload);
     }
 
@@ -256,20 +258,20 @@ impl Cut {
 
 /// Which of the segments one is.
 #[derive(Clone, Copy)]
-struct Place {
+struct Position {
     index: usize,
     last: bool,
     gso_size: usize,
 }
 
 impl Network {
-    fn plan(frame: &[u8], layers: &Layers) -> Result<Self, CutError> {
+    fn plan(frame: &[u8], layers: &Layers) -> Result<Self, SegmentationError> {
         if layers.version == Version::V6 {
             return Ok(Self::V6);
         }
         let whole = frame.get(layers.l3..layers.l4).unwrap_or_default();
-        let (header, _) =
-            ipv4::Header::ref_from_prefix(whole).map_err(|_| CutError::NotIp(frame.len()))?;
+        let (header, _) = ipv4::Header::ref_from_prefix(whole)
+            .map_err(|_| SegmentationError::NotIp(frame.len()))?;
         let rest = Sum::of(whole)
             .without(Sum::word(header.total_length.get()))
             .without(Sum::word(header.identification.get()))
@@ -300,14 +302,14 @@ impl Network {
 
 impl Transport {
     /// The plan, and the header's length in bytes.
-    fn plan(frame: &[u8], layers: &Layers) -> Result<(Self, usize), CutError> {
+    fn plan(frame: &[u8], layers: &Layers) -> Result<(Self, usize), SegmentationError> {
         let layer4 = frame.get(layers.l4..layers.end).unwrap_or_default();
         let pseudo = checksum::pseudo(frame, layers, 0);
         let planned = match layers.protocol {
             protocol::TCP => Self::plan_tcp(layer4, pseudo),
             _ => Self::plan_udp(layer4, pseudo),
         };
-        planned.ok_or(CutError::BadHeader(layer4.len()))
+        planned.ok_or(SegmentationError::BadHeader(layer4.len()))
     }
 
     fn plan_tcp(layer4: &[u8], pseudo: Sum) -> Option<(Self, usize)> {
@@ -342,7 +344,7 @@ impl Transport {
 
     /// Patches the layer 4 header of a segment of `length` bytes, header included.
     #[inline(always)]
-    fn patch(&self, header: &mut [u8], place: Place, length: u16, payload: Option<Sum>) {
+    fn patch(&self, header: &mut [u8], place: Position, length: u16, payload: Option<Sum>) {
         match *self {
             Self::Tcp { sequence_number, data_offset, flags, pseudo, rest } => {
                 let Ok((header, _)) = tcp::Header::mut_from_prefix(header) else { return };
@@ -376,7 +378,7 @@ impl Transport {
     }
 }
 
-impl Place {
+impl Position {
     /// Payload bytes before this segment.
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "below 65,536: it lies in an IP packet")]
@@ -401,7 +403,7 @@ const fn word(value: usize) -> u16 {
     value as u16
 }
 
-fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), CutError> {
+fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), SegmentationError> {
     let Layers { version, protocol, .. } = *layers;
     let fits = match gso {
         Gso::Tcp4 => (version, protocol) == (Version::V4, protocol::TCP),
@@ -410,19 +412,19 @@ fn check_protocol(gso: Gso, layers: &Layers) -> Result<(), CutError> {
         Gso::None => false,
     };
     match (fits, layers.fragment) {
-        (false, _) => Err(CutError::Mismatch { gso, version, protocol }),
-        (true, true) => Err(CutError::Fragment),
+        (false, _) => Err(SegmentationError::Mismatch { gso, version, protocol }),
+        (true, true) => Err(SegmentationError::Fragment),
         (true, false) => Ok(()),
     }
 }
 
 /// A partial checksum of another layer would be left wrong in every segment.
-fn check_checksum(offload: Offload, layers: &Layers) -> Result<(), CutError> {
+fn check_checksum(offload: Offload, layers: &Layers) -> Result<(), SegmentationError> {
     let Offload { checksum, gso, csum_start: start, csum_offset: offset, .. } = offload;
     let expected = if gso == Gso::Udp { udp::CHECKSUM_OFFSET } else { tcp::CHECKSUM_OFFSET };
     let ours = usize::from(start) == layers.l4 && offset == expected;
     if checksum == Checksum::Partial && !ours {
-        return Err(CutError::Checksum { start, offset, l4: layers.l4 });
+        return Err(SegmentationError::Checksum { start, offset, l4: layers.l4 });
     }
     Ok(())
 }

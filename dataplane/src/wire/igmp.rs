@@ -8,8 +8,10 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use super::checksum::Sum;
 use super::membership::{
-    Message, Query, Record, Tail, Wish, decode, group_v4, read_report, write_report,
+    Interest, Message, Query, Record, Tail, decode, group_v4, read_report, write_report,
 };
+#[doc(hidden)]
+pub use crate::released::wire::igmp::*;
 
 /// Type: who listens?
 pub const QUERY: u8 = 0x11;
@@ -30,7 +32,7 @@ pub const ALL_SYSTEMS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
 pub const V3_ROUTERS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 22);
 
 /// Records that fit into a packet of any Ethernet.
-pub const MOST_RECORDS: usize = 140;
+pub const MAX_RECORDS: usize = 140;
 
 /// What every message of versions 1 and 2 is, and every query begins with.
 #[derive(
@@ -63,8 +65,8 @@ pub fn parse(message: &[u8]) -> Option<Message> {
     };
     match header.kind {
         QUERY => parse_query(header, rest).map(Message::Query),
-        REPORT_V1 | REPORT_V2 => report(Wish::Wanted),
-        LEAVE => report(Wish::Left),
+        REPORT_V1 | REPORT_V2 => report(Interest::Wanted),
+        LEAVE => report(Interest::Left),
         REPORT_V3 => read_report(message, group_v4).map(Message::Report),
         _ => None,
     }
@@ -96,13 +98,13 @@ pub fn query(group: Option<Ipv4Addr>, patience: Duration, interval: u8) -> Vec<u
 }
 
 /// A report of version 3: of what changed, or of how things are. Groups of IPv6 are left out, and
-/// what is beyond [`MOST_RECORDS`].
+/// what is beyond [`MAX_RECORDS`].
 pub fn report(records: &[Record], changed: bool) -> Vec<u8> {
     let groups = records.iter().filter_map(|record| match record.group {
         IpAddr::V4(group) => Some((record.wish, group.octets())),
         IpAddr::V6(_) => None,
     });
-    sealed(write_report(REPORT_V3, groups.take(MOST_RECORDS), changed))
+    sealed(write_report(REPORT_V3, groups.take(MAX_RECORDS), changed))
 }
 
 /// The message with its checksum, over all of it.
@@ -121,7 +123,7 @@ mod tests {
     const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
 
     fn records(count: u8) -> Vec<Record> {
-        let wish = |n| if n % 2 == 0 { Wish::Wanted } else { Wish::Left };
+        let wish = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
         let record = |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: wish(n) };
         (0..count).map(record).collect()
     }
@@ -133,9 +135,9 @@ mod tests {
             Header { kind, max_resp, checksum: U16::ZERO, group }.as_bytes().to_vec()
         };
         let report = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
-        assert_eq!(parse(&message(REPORT_V1, 0)), report(Wish::Wanted));
-        assert_eq!(parse(&message(REPORT_V2, 0)), report(Wish::Wanted));
-        assert_eq!(parse(&message(LEAVE, 0)), report(Wish::Left));
+        assert_eq!(parse(&message(REPORT_V1, 0)), report(Interest::Wanted));
+        assert_eq!(parse(&message(REPORT_V2, 0)), report(Interest::Wanted));
+        assert_eq!(parse(&message(LEAVE, 0)), report(Interest::Left));
         let query = |seconds| {
             let patience = Duration::from_secs(seconds);
             Some(Message::Query(Query { group: Some(GROUP.into()), patience }))
@@ -166,7 +168,7 @@ mod tests {
         message.extend_from_slice(&[1; 12]);
         message.extend_from_slice(&[2, 0, 0, 0, 239, 0, 0, 9]);
         let group = Ipv4Addr::new(239, 0, 0, 9).into();
-        let expected = [records(1)[0], Record { group, wish: Wish::Wanted }];
+        let expected = [records(1)[0], Record { group, wish: Interest::Wanted }];
         assert_eq!(parse(&message), Some(Message::Report(expected.to_vec())));
         message.pop();
         assert_eq!(parse(&message), None, "cut short");

@@ -12,6 +12,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 use super::checksum::{Sum, pseudo_v6};
 use super::layers::{Layers, Version};
 use super::{ethernet, igmp, ipv4, ipv6, mld, protocol};
+#[doc(hidden)]
+pub use crate::released::wire::membership::*;
 
 /// What a message says.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,12 +39,12 @@ pub struct Record {
     /// The group.
     pub group: IpAddr,
     /// Whether somebody listens.
-    pub wish: Wish,
+    pub wish: Interest,
 }
 
 /// Whether a host listens to a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wish {
+pub enum Interest {
     /// Somebody does.
     Wanted,
     /// One listener does no more, or to fewer sources; others may go on.
@@ -89,7 +91,7 @@ struct GroupRecord<const OCTETS: usize> {
 
 /// A message and its sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Heard {
+pub struct ReceivedMessage {
     /// The sender's address.
     pub source: IpAddr,
     /// What it says.
@@ -108,7 +110,7 @@ pub const fn is_link_scoped(group: IpAddr) -> bool {
 
 /// Reads the message in a frame without a tag; `None` if there is none, or it is damaged, or has
 /// come from elsewhere than this link. The router alert is not asked for (RFC 4541, 2.1.1).
-pub fn parse(frame: &[u8]) -> Option<Heard> {
+pub fn parse(frame: &[u8]) -> Option<ReceivedMessage> {
     let layers = Layers::of(frame)?;
     if layers.l3 != ethernet::HEADER_LEN || layers.fragment {
         return None;
@@ -120,7 +122,7 @@ pub fn parse(frame: &[u8]) -> Option<Heard> {
     }
 }
 
-fn parse_v4(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<Heard> {
+fn parse_v4(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessage> {
     let (ip, _) = ipv4::Header::ref_from_prefix(packet).ok()?;
     let header = packet.get(..ip.length()?)?;
     let right = protocol == protocol::IGMP
@@ -128,12 +130,12 @@ fn parse_v4(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<Heard> {
         && Sum::of(header).is_right()
         && Sum::of(payload).is_right();
     let message = right.then(|| igmp::parse(payload))??;
-    Some(Heard { source: ip.source().into(), message })
+    Some(ReceivedMessage { source: ip.source().into(), message })
 }
 
 /// Messages are from link-local addresses (RFC 3810, 5); reports also from hosts that have none yet
 /// (RFC 3590, 4).
-fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<Heard> {
+fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<ReceivedMessage> {
     let (ip, _) = ipv6::Header::ref_from_prefix(packet).ok()?;
     let length = u32::try_from(payload.len()).ok()?;
     let (source, destination) = (&ip.source_address, &ip.destination_address);
@@ -145,7 +147,7 @@ fn parse_v6(packet: &[u8], protocol: u8, payload: &[u8]) -> Option<Heard> {
     let source = ip.source();
     let reports = matches!(message, Message::Report(_));
     let local = source.is_unicast_link_local() || source.is_unspecified() && reports;
-    local.then_some(Heard { source: source.into(), message })
+    local.then_some(ReceivedMessage { source: source.into(), message })
 }
 
 /// The value of an 8-bit code of the newer versions: from 128 on, a floating-point number (RFC 3376,
@@ -179,7 +181,7 @@ pub(super) fn read_report<const OCTETS: usize>(
 /// is still to be computed.
 pub(super) fn write_report<const OCTETS: usize>(
     kind: u8,
-    records: impl Iterator<Item = (Wish, [u8; OCTETS])>,
+    records: impl Iterator<Item = (Interest, [u8; OCTETS])>,
     changed: bool,
 ) -> Vec<u8> {
     let (mut body, mut count) = (Vec::new(), 0);
@@ -196,22 +198,22 @@ pub(super) fn write_report<const OCTETS: usize>(
 
 /// Whether a record says that a group is wanted, by its type and the number of sources (RFC 3376,
 /// 4.2.12; RFC 3810, 5.2.12): `None` where it says nothing, or nothing known.
-fn wish(kind: u8, sources: u16) -> Option<Wish> {
+fn wish(kind: u8, sources: u16) -> Option<Interest> {
     match (kind, sources) {
-        (IS_EXCLUDE | TO_EXCLUDE, _) => Some(Wish::Wanted),
-        (IS_INCLUDE | TO_INCLUDE | ALLOW_NEW, 1..) => Some(Wish::Wanted),
-        (TO_INCLUDE, 0) | (BLOCK_OLD, 1..) => Some(Wish::Left),
+        (IS_EXCLUDE | TO_EXCLUDE, _) => Some(Interest::Wanted),
+        (IS_INCLUDE | TO_INCLUDE | ALLOW_NEW, 1..) => Some(Interest::Wanted),
+        (TO_INCLUDE, 0) | (BLOCK_OLD, 1..) => Some(Interest::Left),
         _ => None,
     }
 }
 
 /// The type of a record that says a group is wanted (or is not, except from some sources).
-const fn record_kind(wish: Wish, changed: bool) -> u8 {
+const fn record_kind(wish: Interest, changed: bool) -> u8 {
     match (wish, changed) {
-        (Wish::Wanted, false) => IS_EXCLUDE,
-        (Wish::Wanted, true) => TO_EXCLUDE,
-        (Wish::Left, false) => IS_INCLUDE,
-        (Wish::Left, true) => TO_INCLUDE,
+        (Interest::Wanted, false) => IS_EXCLUDE,
+        (Interest::Wanted, true) => TO_EXCLUDE,
+        (Interest::Left, false) => IS_INCLUDE,
+        (Interest::Left, true) => TO_INCLUDE,
     }
 }
 
@@ -243,8 +245,8 @@ mod tests {
     #[test]
     fn records_that_want_nothing_are_no_wishes() {
         assert_eq!([wish(1, 0), wish(5, 0), wish(6, 0), wish(9, 1)], [None; 4]);
-        assert_eq!([wish(1, 1), wish(3, 1), wish(5, 1), wish(2, 0)], [Some(Wish::Wanted); 4]);
-        assert_eq!([wish(3, 0), wish(6, 1)], [Some(Wish::Left); 2]);
+        assert_eq!([wish(1, 1), wish(3, 1), wish(5, 1), wish(2, 0)], [Some(Interest::Wanted); 4]);
+        assert_eq!([wish(3, 0), wish(6, 1)], [Some(Interest::Left); 2]);
     }
 
     #[test]
@@ -254,7 +256,8 @@ mod tests {
 
     /// An IPv4 packet with a report of this many groups.
     fn frame(groups: u8) -> Vec<u8> {
-        let record = |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: Wish::Wanted };
+        let record =
+            |n| Record { group: Ipv4Addr::new(239, 1, 2, n).into(), wish: Interest::Wanted };
         let message = igmp::report(&(0..groups).map(record).collect::<Vec<_>>(), true);
         let length = u16::try_from(ipv4::HEADER_LEN + message.len()).unwrap();
         let mut header = ipv4::Header {

@@ -6,7 +6,11 @@ use std::time::Duration;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-use super::membership::{Message, Query, Record, Tail, Wish, group_v6, read_report, write_report};
+use super::membership::{
+    Interest, Message, Query, Record, Tail, group_v6, read_report, write_report,
+};
+#[doc(hidden)]
+pub use crate::released::wire::mld::*;
 
 /// Type: who listens?
 pub const QUERY: u8 = 130;
@@ -25,7 +29,7 @@ pub const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 pub const V2_ROUTERS: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0x16);
 
 /// Records that fit into a packet of any Ethernet.
-pub const MOST_RECORDS: usize = 56;
+pub const MAX_RECORDS: usize = 56;
 
 /// What every message of version 1 is, and every query begins with.
 #[derive(
@@ -65,8 +69,8 @@ pub fn parse(message: &[u8]) -> Option<Message> {
     };
     match header.kind {
         QUERY => parse_query(header, rest).map(Message::Query),
-        REPORT_V1 => report(Wish::Wanted),
-        DONE => report(Wish::Left),
+        REPORT_V1 => report(Interest::Wanted),
+        DONE => report(Interest::Left),
         _ => None,
     }
 }
@@ -105,13 +109,13 @@ pub fn query(group: Option<Ipv6Addr>, patience: Duration, interval: u8) -> Vec<u
 }
 
 /// A report of version 2: of what changed, or of how things are. Groups of IPv4 are left out, and
-/// what is beyond [`MOST_RECORDS`]. Its checksum is still to be computed.
+/// what is beyond [`MAX_RECORDS`]. Its checksum is still to be computed.
 pub fn report(records: &[Record], changed: bool) -> Vec<u8> {
     let groups = records.iter().filter_map(|record| match record.group {
         IpAddr::V6(group) => Some((record.wish, group.octets())),
         IpAddr::V4(_) => None,
     });
-    write_report(REPORT_V2, groups.take(MOST_RECORDS), changed)
+    write_report(REPORT_V2, groups.take(MAX_RECORDS), changed)
 }
 
 #[cfg(test)]
@@ -123,7 +127,7 @@ mod tests {
     const GROUP: Ipv6Addr = Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, 0x67);
 
     fn records(count: u16) -> Vec<Record> {
-        let wish = |n| if n % 2 == 0 { Wish::Wanted } else { Wish::Left };
+        let wish = |n| if n % 2 == 0 { Interest::Wanted } else { Interest::Left };
         let group = |n| Ipv6Addr::new(0xff05, 0, 0, 0, 0, 0, 0, n).into();
         (0..count).map(|n| Record { group: group(n), wish: wish(n) }).collect()
     }
@@ -137,8 +141,8 @@ mod tests {
             header.as_bytes().to_vec()
         };
         let report = |wish| Some(Message::Report(vec![Record { group: GROUP.into(), wish }]));
-        assert_eq!(parse(&message(REPORT_V1, 0)), report(Wish::Wanted));
-        assert_eq!(parse(&message(DONE, 0)), report(Wish::Left));
+        assert_eq!(parse(&message(REPORT_V1, 0)), report(Interest::Wanted));
+        assert_eq!(parse(&message(DONE, 0)), report(Interest::Left));
         let patience = Duration::from_millis(1000);
         let query = Message::Query(Query { group: Some(GROUP.into()), patience });
         assert_eq!(parse(&message(QUERY, 1000)), Some(query));

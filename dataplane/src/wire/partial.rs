@@ -1,7 +1,7 @@
 //! Detects partial checksums that the device does not report, and validates those that it does.
 //!
-//! A kernel that sends into a veth leaves the layer 4 checksum to the device, and the veth leaves it
-//! undone: the field holds the sum of the pseudo-header only. A virtio-net header would say so;
+//! A kernel that sends into a veth leaves the layer 4 checksum to the device, and the veth leaves
+//! it undone: the field holds the sum of the pseudo-header only. A virtio-net header would say so;
 //! AF_XDP and UDP sockets say nothing. So the field is compared with that sum. Paravirtual devices
 //! (virtio-net, Xen's netfront) pass such packets between the guests of one hypervisor as well.
 
@@ -13,7 +13,7 @@ use super::{ethernet, protocol, tcp, udp, vxlan};
 use crate::offload::{Checksum, Offload};
 
 /// VLAN tags in front of a packet at most: a trunk's, a service tag and a customer tag.
-const MOST_TAGS: usize = 3;
+const MAX_TAGS: usize = 3;
 
 /// The state of a frame whose sender may have left the checksum of TCP or UDP to the device.
 ///
@@ -102,7 +102,7 @@ pub fn is_in_place(frame: &[u8], offload: Offload) -> bool {
         let (header, _) = ethernet::Header::ref_from_prefix(frame.get(skipped..)?).ok()?;
         Some((skipped, header.ethertype.get())).filter(|(_, own)| !ethernet::is_tag(*own))
     };
-    let mut behind_tags = (0..=MOST_TAGS).filter_map(|tags| ethertype(tags * ethernet::TAG_LEN));
+    let mut behind_tags = (0..=MAX_TAGS).filter_map(|tags| ethertype(tags * ethernet::TAG_LEN));
     let Some((skipped, ethertype)) = behind_tags.next() else { return false };
     let (l4, protocol) = match (ethertype, Layers::of(&frame[skipped..])) {
         (_, Some(Layers { l4, protocol, fragment: false, .. })) => (l4, protocol),

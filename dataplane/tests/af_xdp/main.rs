@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use dataplane::counters::PortCounters;
 use dataplane::device::netlink::Netlink;
 use dataplane::drops;
-use dataplane::port::Intake;
+use dataplane::port::ReceiveStatus;
 use dataplane::port::af_xdp::{AfXdp, Queue, Settings};
 use rustix::io::Errno;
+
 use scene::{ALL, Namespace, PATIENCE, Scene, until, v4, v6};
 
 /// Bytes of one stream: many windows, and not a multiple of anything.
@@ -152,7 +153,7 @@ fn a_device_that_is_down_is_not_gone() {
     scene.open();
     let device = scene.sides[0].device;
     scene.switch.run(|| Netlink::open().unwrap().set_down(device).unwrap());
-    assert_eq!(scene.ask(0), Intake::Empty);
+    assert_eq!(scene.ask(0), ReceiveStatus::Empty);
     scene.switch.run(|| Netlink::open().unwrap().set_up(device).unwrap());
     stream(&scene, v4(2));
     scene.close();
@@ -166,7 +167,7 @@ fn a_device_that_is_deleted_is_gone_and_its_frames_come_home() {
     stream(&scene, v6(2));
     let device = scene.sides[0].device;
     scene.switch.run(|| Netlink::open().unwrap().delete(device).unwrap());
-    until(|| (scene.ask(0) == Intake::Gone).then_some(()));
+    until(|| (scene.ask(0) == ReceiveStatus::Gone).then_some(()));
     scene.close();
     at_rest(&scene);
 }

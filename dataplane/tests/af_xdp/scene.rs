@@ -12,14 +12,14 @@ use dataplane::counters::PortCounters;
 use dataplane::device::netlink::Netlink;
 use dataplane::device::netns::Netns;
 use dataplane::device::xdp::{Pins, Program};
-use dataplane::engine::{Neighbours, Place};
+use dataplane::engine::{Placement, Rings};
 use dataplane::ids::{PortId, SegmentId, WorkerId};
 use dataplane::memory::{Arena, Geometry, Ledger, Packet, Pool};
 use dataplane::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
-use dataplane::port::Intake;
+use dataplane::port::ReceiveStatus;
 use dataplane::port::af_xdp::{AfXdp, Error, Meter, Mode, Peer, Queue, Settings, Umem};
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, Policy, Seat, Worker};
+use dataplane::worker::{Handle, Policy, Worker, WorkerSlot};
 use rustix::io::Errno;
 
 /// How long anything may take.
@@ -160,12 +160,12 @@ impl Scene {
         let side = &mut self.sides[number];
         side.meter = Some(Arc::clone(queue.meter()));
         side.program.as_mut().unwrap().insert_socket(0, queue.socket()).unwrap();
-        let (place, counters) = (Place::Here(Box::new(queue)), Arc::clone(&side.counters));
+        let (place, counters) = (Placement::Here(Box::new(queue)), Arc::clone(&side.counters));
         self.worker().attach(port, place, counters).unwrap();
     }
 
     /// What a port answers when it is asked for frames; those are lost.
-    pub(crate) fn ask(&self, number: usize) -> Intake {
+    pub(crate) fn ask(&self, number: usize) -> ReceiveStatus {
         let port = self.settings(number).port;
         let ask = move |worker: &mut Worker<Across>| {
             let mut batch = Vec::new();
@@ -244,8 +244,8 @@ impl Side {
 }
 
 fn start(pool: Pool) -> Handle<Across> {
-    let seat = Seat::new(WorkerId(0)).unwrap();
-    let (neighbours, policy) = (Neighbours::default(), Policy::default());
+    let seat = WorkerSlot::new(WorkerId(0)).unwrap();
+    let (neighbours, policy) = (Rings::default(), Policy::default());
     Handle::start(seat, Across, pool, neighbours, policy, Instant::now()).unwrap()
 }
 

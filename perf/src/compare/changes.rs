@@ -5,22 +5,22 @@ use std::fmt::Write;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::Lineup;
+use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
-use crate::generator::{Amount, By, Plan};
+use crate::generator::{Amount, Plan, SendBackend};
 use crate::lab::network::Kind;
 use crate::lab::switch::Switch;
 use crate::lab::traffic::ping;
 use crate::lab::{Error, process};
-use crate::peers::{Heddle, NETWORK, Site};
+use crate::peers::{Heddle, NETWORK, Testbed};
 use crate::pipeline::measure::on_core;
 
 /// Frames per second while tables change: one each 10 µs, so that a pause of that length shows.
 const RATE: f64 = 100_000.0;
 
 /// Time between two configuration reloads.
-const BETWEEN: Duration = Duration::from_millis(50);
+const RELOAD_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Endpoints that come and go with each change. They are in memory: devices would be the kernel's work.
 const ENDPOINTS: usize = 50;
@@ -29,12 +29,12 @@ const ENDPOINTS: usize = 50;
 ///
 /// # Errors
 /// If the lab fails or is cancelled.
-pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(format!(
         "Blocked: frames lost while {ENDPOINTS} endpoints are added or removed every {} ms, \
          divided by the rate of {RATE} frames per second. Start: time from process start to the \
          first ping reply between two containers whose devices already exist.",
-        BETWEEN.as_millis()
+        RELOAD_INTERVAL.as_millis()
     ));
     for _ in 0..lineup.effort.repeats {
         blocked(lineup, table)?;
@@ -43,12 +43,12 @@ pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), 
     Ok(())
 }
 
-fn blocked(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+fn blocked(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let [tester, core] = lineup.cores;
-    let site = Site::new(lineup.lab, &lineup.options.heddle, &lineup.name("changes"), core)?;
+    let site = Testbed::new(lineup.lab, &lineup.options.heddle, &lineup.name("changes"), core)?;
     let heddle = Heddle { kind: Kind::VethByAfXdp, pinned: true };
     let mut running = heddle.start(&site)?;
-    let mut wire = site.wire(64, By::AfXdp)?;
+    let mut wire = site.wire(64, SendBackend::AfXdp)?;
     let plan = Plan { rate: Some(RATE), burst: 1, amount: Amount::Time(lineup.effort.time * 5) };
     let texts = [running.configuration.clone(), with_more(&running.configuration)];
     let run = thread::scope(|scope| {
@@ -59,7 +59,7 @@ fn blocked(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
             }
             running.switch.configure(text)?;
             running.switch.reload()?;
-            thread::sleep(BETWEEN);
+            thread::sleep(RELOAD_INTERVAL);
         }
         let run = run.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         Ok::<_, Error>(run?)
@@ -79,9 +79,9 @@ fn blocked(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
 }
 
 /// heddle is started again where its devices are.
-fn starts(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+fn starts(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let site =
-        Site::new(lineup.lab, &lineup.options.heddle, &lineup.name("starts"), lineup.cores[1])?;
+        Testbed::new(lineup.lab, &lineup.options.heddle, &lineup.name("starts"), lineup.cores[1])?;
     let running = Heddle { kind: Kind::Tap, pinned: false }.start(&site)?;
     running.switch.stop()?;
     let started = Instant::now();

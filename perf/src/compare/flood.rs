@@ -12,7 +12,7 @@ use dataplane::device::netlink;
 use dataplane::ids::MacAddr;
 use dataplane::wire::{ethernet, ipv4, protocol};
 
-use super::Lineup;
+use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
 use crate::headers::{over_ethernet, over_ipv4, over_udp};
@@ -23,7 +23,7 @@ use crate::lab::spread::Spread;
 use crate::lab::traffic::inject::Injector;
 use crate::lab::traffic::ping::until_answered;
 use crate::lab::traffic::tcp::{self, Bulk};
-use crate::peers::{Heddle, NETWORK, Site};
+use crate::peers::{Heddle, NETWORK, Testbed};
 use crate::pipeline::traffic::Random;
 
 /// The loss that the other containers may have while the flooding one has [`LIMITS`], in percent.
@@ -42,20 +42,20 @@ const MEMBER: u8 = 2;
 
 /// Frames that are sent in a loop.
 type Frames = Vec<Vec<u8>>;
-type Station = (MacAddr, Ipv4Addr);
+type HostAddresses = (MacAddr, Ipv4Addr);
 
 /// Measures each flood, without and with limits.
 ///
 /// # Errors
 /// If the lab fails or is cancelled.
-pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
         "One TCP stream between two containers while a third floods heddle, relative to the same frames sent to its \
          loopback device. Nothing is pinned.",
     );
     for (label, limits) in [("unlimited", ""), ("limited to 20 kpps", LIMITS)] {
         let name = lineup.name("flood");
-        let site = Site::new(lineup.lab, &lineup.options.heddle, &name, lineup.cores[1])?;
+        let site = Testbed::new(lineup.lab, &lineup.options.heddle, &name, lineup.cores[1])?;
         let attacker = lineup.lab.container(&format!("{name}-3"))?;
         let port = network::port(&NETWORK, Kind::Tap, MEMBER, &attacker) + limits;
         let running = Heddle { kind: Kind::Tap, pinned: false }.start_with(&site, &port)?;
@@ -98,8 +98,8 @@ fn sample_until_clear(sample: impl Fn() -> Result<f64, Error>) -> Result<Vec<f64
 
 /// One sample, in percent.
 fn loss(
-    lineup: &Lineup<'_>,
-    site: &Site<'_>,
+    lineup: &Comparison<'_>,
+    site: &Testbed<'_>,
     attacker: &Container,
     frames: &Frames,
 ) -> Result<f64, Error> {
@@ -122,8 +122,8 @@ fn loss(
 
 /// The floods, by name.
 fn floods(
-    lineup: &Lineup<'_>,
-    site: &Site<'_>,
+    lineup: &Comparison<'_>,
+    site: &Testbed<'_>,
     attacker: &Container,
 ) -> Result<[(&'static str, Frames); 5], Error> {
     let own = resolve(lineup, &site.containers[0], site.address(MEMBER, false))?;
@@ -142,7 +142,11 @@ fn floods(
 }
 
 /// Resolves an IPv4 address by ARP from a container.
-fn resolve(lineup: &Lineup<'_>, container: &Container, address: IpAddr) -> Result<Station, Error> {
+fn resolve(
+    lineup: &Comparison<'_>,
+    container: &Container,
+    address: IpAddr,
+) -> Result<HostAddresses, Error> {
     let within = netlink::TIMEOUT;
     until_answered(container.netns(), address, within, lineup.cancel)?;
     let read = || std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
@@ -155,7 +159,12 @@ fn resolve(lineup: &Lineup<'_>, container: &Container, address: IpAddr) -> Resul
     }
 }
 
-fn datagram(source: Station, destination: Station, port: u16, payload: &[u8]) -> Vec<u8> {
+fn datagram(
+    source: HostAddresses,
+    destination: HostAddresses,
+    port: u16,
+    payload: &[u8],
+) -> Vec<u8> {
     let mut packet = over_ipv4(protocol::UDP, &over_udp(4000, port, payload));
     packet[12..16].copy_from_slice(&source.1.octets());
     packet[16..20].copy_from_slice(&destination.1.octets());

@@ -1,11 +1,11 @@
 //! Cross-host benchmark: heddle's overlay against kernel VXLAN, with and without ESP, on an
 //! underlay without offloads.
 
-use super::Lineup;
+use super::Comparison;
 use super::table::Table;
-use super::tcp::{THROUGHPUT, Work};
+use super::tcp::{SocketWorkload, THROUGHPUT};
 use crate::document::HEDDLE;
-use crate::lab::overlay::{By, Encryption, Family, Plan, Topology};
+use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
 use crate::lab::underlay::Underlay;
 use crate::lab::{Error, esp};
 
@@ -13,10 +13,10 @@ use crate::lab::{Error, esp};
 const KERNEL: &str = "kernel VXLAN";
 
 /// Subject name of kernel VXLAN inside ESP.
-const SEALED: &str = "kernel VXLAN in ESP";
+const KERNEL_ESP: &str = "kernel VXLAN in ESP";
 
 /// Subject name of heddle with encryption.
-const OURS_SEALED: &str = "heddle, encrypted";
+const HEDDLE_ENCRYPTED: &str = "heddle, encrypted";
 
 /// What heddle is to reach beside the kernel's.
 const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.2), ("TCP v4, 8 streams", 0.8)];
@@ -25,22 +25,22 @@ const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.2), ("TCP v4, 8 stream
 ///
 /// # Errors
 /// If the lab fails or is cancelled.
-pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
         "Two hosts as namespaces, joined by a veth with segmentation and checksum offloads \
          disabled. CPU seconds cover both hosts.",
     );
     let mut contestants = vec![
-        (HEDDLE, start(lineup, "ours", By::Heddle, None)?),
-        (KERNEL, start(lineup, "kernel", By::Kernel, None)?),
-        (OURS_SEALED, start(lineup, "secret", By::Heddle, Some(Encryption::Agreed))?),
+        (HEDDLE, start(lineup, "ours", HostKind::Heddle, None)?),
+        (KERNEL, start(lineup, "kernel", HostKind::Kernel, None)?),
+        (HEDDLE_ENCRYPTED, start(lineup, "secret", HostKind::Heddle, Some(Encryption::Agreed))?),
     ];
-    let sealed = start(lineup, "sealed", By::Kernel, None)?;
+    let sealed = start(lineup, "sealed", HostKind::Kernel, None)?;
     match esp::seal(&sealed) {
-        Ok(()) => contestants.push((SEALED, sealed)),
-        Err(error) => table.lacks(SEALED, format!("cannot configure kernel ESP: {error}")),
+        Ok(()) => contestants.push((KERNEL_ESP, sealed)),
+        Err(error) => table.lacks(KERNEL_ESP, format!("cannot configure kernel ESP: {error}")),
     }
-    for work in Work::ALL {
+    for work in SocketWorkload::ALL {
         for _ in 0..lineup.effort.repeats {
             for (name, topology) in &contestants {
                 lineup.begin(&format!("{}: {name}", work.name()));
@@ -57,9 +57,9 @@ pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), 
 }
 
 fn start(
-    lineup: &Lineup<'_>,
+    lineup: &Comparison<'_>,
     name: &str,
-    by: By,
+    by: HostKind,
     encryption: Option<Encryption>,
 ) -> Result<Topology, Error> {
     lineup.begin(&format!("building two hosts: {name}"));

@@ -3,14 +3,14 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use super::Lineup;
+use super::Comparison;
 use super::table::{Reading, Table};
 use super::tcp::THROUGHPUT;
 use crate::document::{Better, HEDDLE};
 use crate::lab::Error;
 use crate::lab::network::Kind;
 use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
-use crate::peers::{Heddle, Site};
+use crate::peers::{Heddle, Testbed};
 
 /// The kind of the limited port, and its egress and ingress limits in Mbit/s.
 const CASES: [(Kind, Option<[u32; 2]>); 5] = [
@@ -32,11 +32,11 @@ const DURATION: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// If the lab fails or is cancelled.
-pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note("Payload of two TCP streams while both send. Limits also count headers.");
     for (kind, limits) in CASES {
         let name = lineup.name("limits");
-        let site = Site::new(lineup.lab, &lineup.options.heddle, &name, lineup.cores[1])?;
+        let site = Testbed::new(lineup.lab, &lineup.options.heddle, &name, lineup.cores[1])?;
         // The configuration ends with the table of the server's port, so this key belongs to it.
         let key = limits.map_or(String::new(), |[egress, ingress]| {
             format!(
@@ -65,7 +65,11 @@ pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), 
 
 /// The rate of two streams while both send, in Mbit/s. The tail is excluded, because the stream that ends last does not
 /// speed up to use the whole limit.
-fn steady_rate(lineup: &Lineup<'_>, site: &Site<'_>, direction: Direction) -> Result<f64, Error> {
+fn steady_rate(
+    lineup: &Comparison<'_>,
+    site: &Testbed<'_>,
+    direction: Direction,
+) -> Result<f64, Error> {
     let time = if lineup.options.quick { lineup.effort.time } else { DURATION };
     let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
     let (started, received) = (Instant::now(), [0, 0].map(AtomicU64::new));

@@ -19,7 +19,7 @@ use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use crate::document::{Better, Document, Figure, Key};
 use crate::lab::host::Lab;
 use crate::lab::{Cancel, Error};
-use crate::peers::{Connection, Peer, Site};
+use crate::peers::{Connection, Subject, Testbed};
 use crate::pipeline::{self, measure};
 use crate::search::{Goal, Search};
 use table::Table;
@@ -36,7 +36,7 @@ pub struct Options {
 }
 
 /// A table by its name on the command line.
-type Measure = fn(&Lineup<'_>, &mut Table<'_>) -> Result<(), Error>;
+type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 
 /// All tables: the command line's name, the heading, and who fills it.
 const TABLES: [(&str, &str, Measure); 5] = [
@@ -58,7 +58,7 @@ pub fn tables() -> impl Iterator<Item = &'static str> {
 /// If the lab can't be made, heddle fails, or `cancel` was set. A peer that can't be had is in the document.
 pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<(), Error> {
     let lab = Lab::new(cancel.clone())?;
-    let lineup = Lineup::new(&lab, options)?;
+    let lineup = Comparison::new(&lab, options)?;
     let is_wanted = |name: &str| {
         options.tables.is_empty() || options.tables.iter().any(|wanted| wanted == name)
     };
@@ -92,7 +92,7 @@ pub fn limits(
     document: &mut Document,
 ) -> Result<Vec<String>, Error> {
     let lab = Lab::new(cancel.clone())?;
-    let lineup = Lineup::new(&lab, options)?;
+    let lineup = Comparison::new(&lab, options)?;
     limits::measure(&lineup, &mut Table::new("TCP under a rate limit", document))?;
     flood::measure(&lineup, &mut Table::new("TCP during a flood", document))?;
     Ok(document.figures.iter().filter_map(missed_target).collect())
@@ -116,7 +116,7 @@ const PIPELINE: &str = "pipeline";
 
 /// The number and duration of measurements.
 #[derive(Clone, Copy, Debug)]
-struct Effort {
+struct RunLength {
     repeats: usize,
     /// How often a repeat is made, at most, until nobody is disturbed.
     attempts: usize,
@@ -130,7 +130,7 @@ struct Effort {
     width: f64,
 }
 
-impl Effort {
+impl RunLength {
     const FULL: Self = Self {
         repeats: 5,
         attempts: 3,
@@ -173,10 +173,10 @@ impl Effort {
 }
 
 /// The lab, options and cores that all benchmarks of a run share.
-struct Lineup<'a> {
+struct Comparison<'a> {
     lab: &'a Lab,
     options: &'a Options,
-    effort: Effort,
+    effort: RunLength,
     cancel: &'a Cancel,
     /// For testers, and for who is measured; the same one twice where there is no other.
     cores: [usize; 2],
@@ -185,13 +185,13 @@ struct Lineup<'a> {
     sites: AtomicU32,
 }
 
-impl<'a> Lineup<'a> {
+impl<'a> Comparison<'a> {
     fn new(lab: &'a Lab, options: &'a Options) -> Result<Self, Error> {
         let last = thread::available_parallelism().map_or(0, |cores| cores.get() - 1);
         Ok(Self {
             lab,
             options,
-            effort: if options.quick { Effort::QUICK } else { Effort::FULL },
+            effort: if options.quick { RunLength::QUICK } else { RunLength::FULL },
             cancel: lab.cancel(),
             cores: measure::pair(last)?,
             bar: progress_bar(),
@@ -212,14 +212,14 @@ impl<'a> Lineup<'a> {
     /// Two containers that a peer connects.
     fn connect(
         &self,
-        peer: &dyn Peer,
+        peer: &dyn Subject,
         kind: &str,
-    ) -> Result<(Site<'_>, Box<dyn Connection>), Error> {
+    ) -> Result<(Testbed<'_>, Box<dyn Connection>), Error> {
         self.begin(&format!("building {}", peer.name()));
         if let Some(lacks) = peer.lacks() {
             return Err(Error::Unavailable(lacks));
         }
-        let site = Site::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])?;
+        let site = Testbed::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])?;
         let connection = peer.connect(&site)?;
         Ok((site, connection))
     }

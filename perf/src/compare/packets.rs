@@ -1,13 +1,14 @@
 //! Packet rate benchmark between two containers: zero-loss throughput and latency.
 
-use super::Lineup;
+use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, PERCENTILE, Point};
-use crate::generator::{By, PERCENTILES, Run, Trials};
+use crate::generator::{PERCENTILES, Run, SendBackend, Trials};
 use crate::lab::Error;
 use crate::lab::network::Kind;
 use crate::peers::{
-    BareForwarder, Connection, Heddle, Interface, LinuxBridge, OpenVSwitch, Peer, Site, Wire,
+    AttachedTester, BareForwarder, Connection, Heddle, Interface, LinuxBridge, OpenVSwitch,
+    Subject, Testbed,
 };
 use crate::pipeline::measure::on_core;
 
@@ -21,7 +22,7 @@ const BURST: u64 = 16;
 const LOADS: [(&str, f64); 3] = [("10 %", 0.1), ("50 %", 0.5), ("90 %", 0.9)];
 
 /// Who competes.
-fn peers() -> Vec<Box<dyn Peer>> {
+fn peers() -> Vec<Box<dyn Subject>> {
     vec![
         Box::new(Heddle { kind: Kind::VethByAfXdp, pinned: true }),
         Box::new(BareForwarder),
@@ -35,7 +36,7 @@ fn peers() -> Vec<Box<dyn Peer>> {
 ///
 /// # Errors
 /// If the lab fails or is cancelled. A peer that can't be had is told in the table.
-pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let [tester, worker] = lineup.cores;
     table.note(format!(
         "One thread on core {tester} sends and verifies frames in bursts of {BURST}, with AF_XDP \
@@ -45,7 +46,7 @@ pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), 
     for (workload, size) in SIZES.into_iter().take(lineup.effort.sizes) {
         let mut contestants = Vec::new();
         for peer in peers() {
-            match Contestant::new(lineup, &*peer, size) {
+            match SystemUnderTest::new(lineup, &*peer, size) {
                 Ok(contestant) => contestants.push(contestant),
                 Err(Error::Cancelled) => return Err(Error::Cancelled),
                 Err(error) => table.lacks(peer.name(), error.to_string()),
@@ -72,23 +73,23 @@ const ZERO_LOSS: &str = "zero-loss rate";
 const HALF_PERCENT: &str = "0.5 %-loss rate";
 
 /// A switch between two containers, with a tester attached to their devices.
-struct Contestant<'a> {
+struct SystemUnderTest<'a> {
     name: &'static str,
     connection: Box<dyn Connection>,
-    wire: Wire,
-    _site: Site<'a>,
+    wire: AttachedTester,
+    _site: Testbed<'a>,
 }
 
-impl<'a> Contestant<'a> {
-    fn new(lineup: &'a Lineup<'a>, peer: &dyn Peer, size: u16) -> Result<Self, Error> {
+impl<'a> SystemUnderTest<'a> {
+    fn new(lineup: &'a Comparison<'a>, peer: &dyn Subject, size: u16) -> Result<Self, Error> {
         let (site, mut connection) = lineup.connect(peer, "packets")?;
-        let wire = site.wire(size, By::PacketSocket)?;
+        let wire = site.wire(size, SendBackend::PacketSocket)?;
         connection.rest(true)?;
         Ok(Self { name: peer.name(), connection, wire, _site: site })
     }
 
     /// One repeat of everything, and again where somebody was kept from working.
-    fn compete(&mut self, lineup: &Lineup<'_>, workload: &str) -> Result<Readings, Error> {
+    fn compete(&mut self, lineup: &Comparison<'_>, workload: &str) -> Result<Readings, Error> {
         let mut readings = Vec::new();
         for _ in 0..lineup.effort.attempts {
             self.connection.rest(false)?;
@@ -101,7 +102,7 @@ impl<'a> Contestant<'a> {
         Ok(readings)
     }
 
-    fn measure(&mut self, lineup: &Lineup<'_>, workload: &str) -> Result<Readings, Error> {
+    fn measure(&mut self, lineup: &Comparison<'_>, workload: &str) -> Result<Readings, Error> {
         let mut readings = Vec::new();
         let mut add = |workload: &str, reading| readings.push((workload.to_owned(), reading));
         let mut trials = self.wire.trials(self.connection.worker(), BURST, lineup.cancel);
@@ -128,7 +129,7 @@ impl<'a> Contestant<'a> {
 type Readings = Vec<(String, Reading)>;
 
 /// What gets through without a loss and with half a percent, in frames per second; zero where even the least load loses more.
-fn throughputs(lineup: &Lineup<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2], Error> {
+fn throughputs(lineup: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2], Error> {
     let found = lineup.effort.search().run(trials);
     lineup.cancel.check()?;
     let found = found.map_err(|error| Error::Search(error.to_string()))?;

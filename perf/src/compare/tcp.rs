@@ -2,14 +2,14 @@
 //! round-trip time, directly and through a virtual IP.
 
 use super::table::{Reading, Table};
-use super::{Effort, Lineup};
+use super::{Comparison, RunLength};
 use crate::document::{Better, Cost, PERCENTILE, Point};
 use crate::lab::cpu::{self, Meter};
 use crate::lab::network::Kind;
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
 use crate::lab::{Cancel, Error};
-use crate::peers::{Heddle, Interface, LinuxBridge, OpenVSwitch, Peer, VirtualIp};
+use crate::peers::{Heddle, Interface, LinuxBridge, OpenVSwitch, Subject, VirtualIp};
 
 /// What heddle is to reach beside the Linux bridge.
 const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 0.97), ("TCP v4, 8 streams", 1.15)];
@@ -18,14 +18,14 @@ const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 0.97), ("TCP v4, 8 strea
 ///
 /// # Errors
 /// If the lab fails or is cancelled. A peer that can't be had is told in the table.
-pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
         "Kernel sockets in both containers, with separate threads for each end. Nothing is \
          pinned, as in a default installation. CPU seconds cover the whole machine.",
     );
     let heddle = Heddle { kind: Kind::Tap, pinned: false };
-    let peers: [&dyn Peer; 3] = [&heddle, &LinuxBridge, &OpenVSwitch(Interface::System)];
-    by_turns(lineup, table, &peers, &Work::ALL)?;
+    let peers: [&dyn Subject; 3] = [&heddle, &LinuxBridge, &OpenVSwitch(Interface::System)];
+    run_interleaved(lineup, table, &peers, &SocketWorkload::ALL)?;
     for (workload, ratio) in TARGETS {
         table.target(workload, THROUGHPUT, LinuxBridge.name(), ratio);
     }
@@ -36,23 +36,25 @@ pub(super) fn measure(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), 
 ///
 /// # Errors
 /// As [`measure`].
-pub(super) fn services(lineup: &Lineup<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let v4 = Work::ALL.into_iter().filter(|work| !work.is_v6() && *work != Work::RoundTrips);
+pub(super) fn services(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let v4 = SocketWorkload::ALL
+        .into_iter()
+        .filter(|work| !work.is_v6() && *work != SocketWorkload::RoundTrips);
     let works: Vec<_> = v4.collect();
-    let peers: [&dyn Peer; 3] = [&VirtualIp::Heddle, &VirtualIp::Nftables, &VirtualIp::Ipvs];
-    by_turns(lineup, table, &peers, &works)?;
+    let peers: [&dyn Subject; 3] = [&VirtualIp::Heddle, &VirtualIp::Nftables, &VirtualIp::Ipvs];
+    run_interleaved(lineup, table, &peers, &works)?;
     for work in works {
-        let quantity = if work == Work::Connections { CONNECTIONS } else { THROUGHPUT };
+        let quantity = if work == SocketWorkload::Connections { CONNECTIONS } else { THROUGHPUT };
         table.target(work.name(), quantity, VirtualIp::Nftables.name(), 1.0);
     }
     Ok(())
 }
 
-fn by_turns(
-    lineup: &Lineup<'_>,
+fn run_interleaved(
+    lineup: &Comparison<'_>,
     table: &mut Table<'_>,
-    peers: &[&dyn Peer],
-    works: &[Work],
+    peers: &[&dyn Subject],
+    works: &[SocketWorkload],
 ) -> Result<(), Error> {
     let mut contestants = Vec::new();
     for peer in peers {
@@ -85,7 +87,7 @@ const CONNECTIONS: &str = "connections";
 
 /// The traffic between two containers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Work {
+pub(super) enum SocketWorkload {
     /// So many streams, over IPv6 or not.
     Bulk {
         streams: usize,
@@ -95,7 +97,7 @@ pub(super) enum Work {
     RoundTrips,
 }
 
-impl Work {
+impl SocketWorkload {
     pub(super) const ALL: [Self; 6] = [
         Self::Bulk { streams: 1, v6: false },
         Self::Bulk { streams: 8, v6: false },
@@ -125,7 +127,7 @@ impl Work {
         self,
         pair: &Pair<'_>,
         (subject, table): (&str, &mut Table<'_>),
-        (effort, cancel): (Effort, &Cancel),
+        (effort, cancel): (RunLength, &Cancel),
     ) -> Result<(), Error> {
         let mut add = |reading| table.add(self.name(), subject, reading);
         match self {

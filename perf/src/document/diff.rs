@@ -80,7 +80,7 @@ pub struct Incomparable {
 }
 
 /// The highest accepted probability of reporting a change that is only noise.
-const CHANCE: f64 = 0.05;
+const SIGNIFICANCE_LEVEL: f64 = 0.05;
 
 /// Units of what is counted, not measured: one value says all.
 const EXACT: [&str; 3] = ["instructions", "allocations", "bytes"];
@@ -164,7 +164,7 @@ fn ratio(heddle: &Figure, peer: &Figure) -> Option<Sample> {
 /// What changed between two samples of what `figure` is about.
 fn change(figure: &Figure, peer: Option<&str>, [old, new]: [Sample; 2]) -> Comparison {
     let counted = old.repeats == 1 && new.repeats == 1 && EXACT.contains(&&*figure.unit);
-    if !counted && chance(old.repeats, new.repeats) > CHANCE {
+    if !counted && chance(old.repeats, new.repeats) > SIGNIFICANCE_LEVEL {
         return Err(format!("too few repeats: {} and {}", old.repeats, new.repeats));
     }
     let (old, new) = (old.spread, new.spread);

@@ -20,6 +20,8 @@ use serde::{Deserialize, Serialize};
 use crate::lab::report::Machine;
 use crate::lab::spread::Spread;
 
+#[doc(hidden)]
+pub use crate::released::document::*;
 pub use file::Error;
 pub(crate) use origin::disturbance;
 pub use pair::Pair;
@@ -28,7 +30,7 @@ pub use pair::Pair;
 pub const SCHEMA: &str = "heddle-perf/1";
 
 /// A thread that got less than this share of its core counts as disturbed.
-pub const UNDISTURBED: f64 = 0.98;
+pub const MIN_CPU_SHARE: f64 = 0.98;
 
 /// The axis of latency's distribution: [`Point::value`] is 99.9 for what 999 of 1,000 are below.
 pub const PERCENTILE: &str = "percentile";

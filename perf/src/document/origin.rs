@@ -4,7 +4,7 @@ use std::fmt;
 use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use super::{Conditions, Origin, UNDISTURBED};
+use super::{Conditions, MIN_CPU_SHARE, Origin};
 use crate::lab::report::Machine;
 
 impl Origin {
@@ -61,7 +61,7 @@ impl Conditions {
 
     /// Whether the thread had its core to itself.
     pub fn undisturbed(self) -> bool {
-        self.share >= UNDISTURBED
+        self.share >= MIN_CPU_SHARE
     }
 
     /// What disturbed it, if anything did.
@@ -70,7 +70,7 @@ impl Conditions {
     }
 }
 
-/// The sentence about a thread that had less than [`UNDISTURBED`] of its core.
+/// The sentence about a thread that had less than [`MIN_CPU_SHARE`] of its core.
 pub(crate) fn disturbance(share: f64) -> String {
     format!("the measured thread had {share:.3} of its core")
 }

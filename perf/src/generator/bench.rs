@@ -4,8 +4,8 @@
 use dataplane::device::xdp::Pins;
 use thiserror::Error;
 
-use super::ends::{self, By, EndError, Ends, Place};
-use super::memory::{self, Inside};
+use super::devices::{self, DeviceError, DeviceRef, OpenDevices, SendBackend};
+use super::memory::{self, MemoryWorker};
 use super::tester::{Plan, Run, Source, Tester};
 use crate::lab::cancel::Cancel;
 use crate::pipeline;
@@ -15,7 +15,7 @@ use crate::pipeline;
 pub enum BenchError {
     /// A device can't be used.
     #[error(transparent)]
-    End(#[from] EndError),
+    End(#[from] DeviceError),
     /// A pipeline in memory can't be started.
     #[error(transparent)]
     Inside(#[from] pipeline::Error),
@@ -25,12 +25,12 @@ pub enum BenchError {
 pub struct Bench {
     tester: Tester,
     /// Ends with the bench, behind the tester.
-    way: Way,
+    way: BenchPorts,
 }
 
-enum Way {
-    Devices(Box<Ends>),
-    Memory { _worker: Inside },
+enum BenchPorts {
+    Devices(Box<OpenDevices>),
+    Memory { _worker: MemoryWorker },
 }
 
 impl Bench {
@@ -41,12 +41,12 @@ impl Bench {
     /// [`BenchError::End`].
     pub fn between(
         pins: &Pins,
-        sender: (Place<'_>, By),
-        receiver: Option<Place<'_>>,
+        sender: (DeviceRef<'_>, SendBackend),
+        receiver: Option<DeviceRef<'_>>,
         source: Source,
     ) -> Result<Self, BenchError> {
-        let (ends, wiring) = ends::open(pins, sender, receiver)?;
-        Ok(Self { tester: Tester::new(wiring, source), way: Way::Devices(Box::new(ends)) })
+        let (ends, wiring) = devices::open(pins, sender, receiver)?;
+        Ok(Self { tester: Tester::new(wiring, source), way: BenchPorts::Devices(Box::new(ends)) })
     }
 
     /// Through heddle's own pipeline, by a worker on `core`, with in-memory ports.
@@ -56,7 +56,7 @@ impl Bench {
     /// [`BenchError::Inside`].
     pub fn in_memory(core: usize, source: Source) -> Result<Self, BenchError> {
         let (worker, wiring) = memory::open(core, source.destinations())?;
-        let way = Way::Memory { _worker: worker };
+        let way = BenchPorts::Memory { _worker: worker };
         Ok(Self { tester: Tester::new(wiring, source), way })
     }
 
@@ -69,8 +69,8 @@ impl Bench {
 
     fn missed(&self) -> u64 {
         match &self.way {
-            Way::Devices(ends) => ends.missed(),
-            Way::Memory { .. } => 0,
+            BenchPorts::Devices(ends) => ends.missed(),
+            BenchPorts::Memory { .. } => 0,
         }
     }
 
@@ -82,8 +82,8 @@ impl Bench {
     pub fn close(self) -> Result<(), BenchError> {
         drop(self.tester.close());
         match self.way {
-            Way::Devices(ends) => Ok(ends.close()?),
-            Way::Memory { .. } => Ok(()),
+            BenchPorts::Devices(ends) => Ok(ends.close()?),
+            BenchPorts::Memory { .. } => Ok(()),
         }
     }
 }
@@ -98,7 +98,7 @@ mod tests {
     use ipnet::IpNet;
 
     use super::*;
-    use crate::generator::{Amount, Flows, Order, Shape, Stations, Stream, Transport};
+    use crate::generator::{AddressRange, Amount, Flows, Order, Stream, StreamSpec, Transport};
     use crate::lab::bridge::{self, Member};
     use crate::lab::host::Lab;
 
@@ -107,15 +107,15 @@ mod tests {
     fn source(macs: [MacAddr; 2], sizes: Vec<(u16, f64)>) -> Source {
         let address = |host| IpAddr::from([198, 18, 0, host]);
         let flows = Flows {
-            sources: Stations::one(macs[0], address(1)),
-            destinations: Stations::one(macs[1], address(2)),
+            sources: AddressRange::one(macs[0], address(1)),
+            destinations: AddressRange::one(macs[1], address(2)),
             port: 9,
             count: 67,
             order: Order::Uniform,
             connection: None,
         };
         let (tags, tunnel) = (Vec::new(), None);
-        let shape = Shape { flows, transport: Transport::Udp, sizes, tags, tunnel, seed: 1 };
+        let shape = StreamSpec { flows, transport: Transport::Udp, sizes, tags, tunnel, seed: 1 };
         Source::Stream(Box::new(Stream::new(shape, 257).unwrap()))
     }
 
@@ -150,9 +150,9 @@ mod tests {
             .map(|(container, addresses)| Member { container, device: DEVICE, addresses })
             .collect();
         bridge::connect(&lab, "bridge", 1500, &members).unwrap();
-        let place = |member: usize| Place { netns: containers[member].netns(), device: DEVICE };
+        let place = |member: usize| DeviceRef { netns: containers[member].netns(), device: DEVICE };
         let pins = Pins::open(MOUNT_POINT, containers[0].netns_name()).unwrap();
-        for (by, burst) in [(By::AfXdp, 1), (By::PacketSocket, 67)] {
+        for (by, burst) in [(SendBackend::AfXdp, 1), (SendBackend::PacketSocket, 67)] {
             let link = |member: usize| {
                 containers[member].wait_until_running(DEVICE, Duration::from_secs(5), lab.cancel())
             };

@@ -5,10 +5,12 @@ use std::net::IpAddr;
 use dataplane::ids::MacAddr;
 
 use crate::pipeline::traffic::Random;
+#[doc(hidden)]
+pub use crate::released::generator::flows::*;
 
 /// Consecutive hosts: host `i` has the first host's MAC and IP address plus `i`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stations {
+pub struct AddressRange {
     /// The first one's station address.
     pub mac: MacAddr,
     /// The first one's address.
@@ -19,7 +21,7 @@ pub struct Stations {
     pub routed: bool,
 }
 
-impl Stations {
+impl AddressRange {
     /// A single one.
     pub const fn one(mac: MacAddr, address: IpAddr) -> Self {
         Self { mac, address, count: 1, routed: false }
@@ -51,9 +53,9 @@ pub enum Order {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Flows {
     /// Who sends.
-    pub sources: Stations,
+    pub sources: AddressRange,
     /// Who is sent to.
-    pub destinations: Stations,
+    pub destinations: AddressRange,
     /// The port that all of them are for.
     pub port: u16,
     /// How many flows there are, at least one. They differ in stations and in source ports.
@@ -70,7 +72,7 @@ const PORTS: (u16, u32) = (1024, 64_512);
 
 /// The addresses and source port of one packet.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Ends {
+pub(super) struct FlowAddresses {
     /// Source and destination.
     pub(super) macs: [MacAddr; 2],
     /// How far both addresses are behind the first ones.
@@ -82,7 +84,7 @@ impl Flows {
     /// The ends of a flow in its `connection`-th connection. Flows of one source have different ports, as
     /// long as there are some.
     #[inline(always)]
-    pub(super) fn ends(&self, flow: u32, connection: u32) -> Ends {
+    pub(super) fn ends(&self, flow: u32, connection: u32) -> FlowAddresses {
         let (source, of_source) = (flow % self.sources.count, flow / self.sources.count);
         let destination = flow.wrapping_add(of_source) % self.destinations.count;
         let each = self.count.div_ceil(self.sources.count);
@@ -90,26 +92,26 @@ impl Flows {
         #[expect(clippy::cast_possible_truncation, reason = "below 64,512")]
         let source_port = PORTS.0 + port as u16;
         let macs = [self.sources.mac(source), self.destinations.mac(destination)];
-        Ends { macs, hosts: [source, destination], source_port }
+        FlowAddresses { macs, hosts: [source, destination], source_port }
     }
 }
 
 /// Random choices that are precomputed and then cycled, so that every distribution has the same
 /// cost per packet.
 #[derive(Clone, Debug)]
-pub(super) struct Draws {
+pub(super) struct Samples {
     drawn: Vec<u32>,
     next: usize,
 }
 
 /// Minimum number of precomputed choices.
-const DRAWS: usize = 1 << 16;
+const MIN_SAMPLES: usize = 1 << 16;
 
-impl Draws {
+impl Samples {
     /// Of `count` flows. Each is drawn some eight times on average before the draws repeat, but for those
     /// beyond two million.
     pub(super) fn of_flows(count: u32, order: Order, random: &mut Random) -> Self {
-        let length = (8 * count as usize).clamp(DRAWS, 1 << 24);
+        let length = (8 * count as usize).clamp(MIN_SAMPLES, 1 << 24);
         let drawn = match order {
             Order::RoundRobin => (0..count).collect(),
             Order::Uniform => (0..length).map(|_| random.below(count)).collect(),
@@ -123,7 +125,7 @@ impl Draws {
 
     /// Of things with such weights, which are not all zero.
     pub(super) fn weighted(weights: impl Iterator<Item = f64>, random: &mut Random) -> Self {
-        Self { drawn: weighted(weights, DRAWS, random), next: 0 }
+        Self { drawn: weighted(weights, MIN_SAMPLES, random), next: 0 }
     }
 
     #[inline(always)]
@@ -165,9 +167,9 @@ mod tests {
 
     use super::*;
 
-    fn stations(count: u32) -> Stations {
+    fn stations(count: u32) -> AddressRange {
         let address = Ipv4Addr::new(10, 0, 0, 1).into();
-        Stations { count, ..Stations::one(MacAddr([2, 0, 0, 0, 0, 255]), address) }
+        AddressRange { count, ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, 255]), address) }
     }
 
     fn flows(count: u32) -> Flows {
@@ -179,7 +181,7 @@ mod tests {
     #[test]
     fn flows_differ_and_reach_everybody() {
         let flows = flows(10_007);
-        let all: Vec<Ends> = (0..flows.count).map(|flow| flows.ends(flow, 0)).collect();
+        let all: Vec<FlowAddresses> = (0..flows.count).map(|flow| flows.ends(flow, 0)).collect();
         let distinct: HashSet<_> = all.iter().map(|ends| (ends.hosts, ends.source_port)).collect();
         assert_eq!(distinct.len(), 10_007);
         let reached: HashSet<_> = all.iter().map(|ends| ends.hosts[1]).collect();
@@ -202,14 +204,14 @@ mod tests {
     #[test]
     fn few_flows_send_most_by_zipf_and_all_alike_by_chance() {
         let share_of_first_ten = |order| {
-            let draws = Draws::of_flows(1009, order, &mut Random(67));
+            let draws = Samples::of_flows(1009, order, &mut Random(67));
             let first = draws.all().iter().filter(|flow| **flow < 10).count();
             first as f64 / draws.all().len() as f64
         };
         assert!((0.005..0.015).contains(&share_of_first_ten(Order::Uniform)));
         // The sum of 1/k up to 10 by that up to 1009: 2.93 / 7.49.
         assert!((0.37..0.41).contains(&share_of_first_ten(Order::Zipf(1.0))));
-        let mut draws = Draws::of_flows(3, Order::RoundRobin, &mut Random(67));
+        let mut draws = Samples::of_flows(3, Order::RoundRobin, &mut Random(67));
         assert_eq!([0; 7].map(|_| draws.next()), [0, 1, 2, 0, 1, 2, 0]);
     }
 }

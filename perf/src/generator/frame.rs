@@ -9,9 +9,9 @@ use dataplane::wire::vlan::Tag;
 use dataplane::wire::{ethernet, icmp, icmpv6, ipv4, ipv6, protocol, tcp, udp, vxlan};
 use zerocopy::IntoBytes;
 
-use super::flows::{Ends, Flows};
+use super::flows::{FlowAddresses, Flows};
 use super::stamp::STAMP_LEN;
-use super::stream::{BadShape, Shape};
+use super::stream::{StreamSpec, StreamSpecError};
 use crate::headers::{at, length, over_ethernet, over_ipv4, over_ipv6, over_udp};
 use crate::pipeline::traffic::Random;
 
@@ -59,15 +59,15 @@ pub(super) struct Template {
 }
 
 impl Template {
-    pub(super) fn new(shape: &Shape, size: u16) -> Result<Self, BadShape> {
-        let Shape { flows, transport, tags, tunnel, .. } = shape;
+    pub(super) fn new(shape: &StreamSpec, size: u16) -> Result<Self, StreamSpecError> {
+        let StreamSpec { flows, transport, tags, tunnel, .. } = shape;
         let v4 = flows.sources.address.is_ipv4();
         let l3 = ethernet::HEADER_LEN + tags.len() * ethernet::TAG_LEN;
         let l4 = l3 + if v4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
         let headers = l4 + transport.header_len();
         let least = headers + STAMP_LEN;
         if usize::from(size) < least {
-            return Err(BadShape::TooShort { size, least });
+            return Err(StreamSpecError::TooShort { size, least });
         }
         let payload = pattern(usize::from(size) - headers);
         let body = Sum::of(&payload[..payload.len() - STAMP_LEN]);
@@ -81,7 +81,7 @@ impl Template {
         let outer = tunnel.as_ref().map_or(Vec::new(), |tunnel| tunnel.headers(&frame));
         let l2 = outer.len();
         if l2 + frame.len() > usize::from(u16::MAX) {
-            return Err(BadShape::TooLong(size));
+            return Err(StreamSpecError::TooLong(size));
         }
         let segment_length = length(segment.len()).get();
         Ok(Self {
@@ -125,7 +125,7 @@ impl Template {
 
     /// Writes station and IP addresses, and the IPv4 header's checksum.
     #[inline(always)]
-    pub(super) fn address(&self, frame: &mut [u8], flows: &Flows, ends: &Ends) {
+    pub(super) fn address(&self, frame: &mut [u8], flows: &Flows, ends: &FlowAddresses) {
         let l2: &mut ethernet::Header = at(frame, self.l2);
         [l2.source, l2.destination] = ends.macs;
         let first = [flows.sources.address, flows.destinations.address];

@@ -6,24 +6,26 @@ use std::sync::Arc;
 use std::time;
 
 use dataplane::counters::PortCounters;
-use dataplane::engine::{Neighbours, Place};
+use dataplane::engine::{Placement, Rings};
 use dataplane::ids::{MacAddr, PortId, WorkerId};
 use dataplane::memory::{Arena, Frame, Geometry, Packet, Pool};
 use dataplane::offload::Capabilities;
 use dataplane::port::memory::{FarEnd, Memory};
-use dataplane::port::{Intake, Port, Refused};
+use dataplane::port::{Port, ReceiveStatus, Refused};
 use dataplane::publish::Publication;
 use dataplane::sleep::Bell;
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, Policy, Seat};
-use pipelines::fdb::Key;
-use pipelines::state::WorkerState;
+use dataplane::worker::{Handle, Policy, WorkerSlot};
+use pipelines::context::state::WorkerState;
 use pipelines::switch::Switch;
 use pipelines::tables::Tables;
+use pipelines::tables::fdb::Key;
 
-use super::tester::Wiring;
+use super::tester::TesterIo;
 use crate::pipeline::Error;
 use crate::pipeline::workload::{Network, SEGMENT, empty_fdb};
+#[doc(hidden)]
+pub use crate::released::generator::memory::*;
 
 /// Frames that each port holds in each direction: as many as the queue of an AF_XDP port.
 const DEPTH: usize = 1024;
@@ -35,7 +37,7 @@ const GEOMETRY: Geometry = Geometry { owners: 2, small: 8 * DEPTH, runs: 64 };
 const FDB_LINES: usize = 1 << 16;
 
 /// A worker that bridges two in-memory ports with the production pipeline. It stops on drop.
-pub struct Inside {
+pub struct MemoryWorker {
     _handle: Handle<Switch>,
     _publication: Arc<Publication<Tables>>,
     /// Of both ports.
@@ -51,25 +53,24 @@ pub const THREAD: &str = "worker-0";
 /// # Errors
 ///
 /// [`Error`](enum@Error) when memory or a thread can't be had.
-pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(Inside, Wiring), Error> {
+pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, TesterIo), Error> {
     let publication = Arc::new(Publication::new(Arc::new(tables(destinations)), 1));
     let mut pools = Arena::create(GEOMETRY)?;
     let (tester, worker) = (pools.remove(1), pools.remove(0));
     let fdb = Arc::new(empty_fdb(FDB_LINES)?);
     let switch = Switch::new(WorkerState::new(fdb), publication.subscribe(WorkerId(0))?);
     let policy = Policy { core: Some(core), ..Policy::default() };
-    let (seat, origin) = (Seat::new(WorkerId(0))?, time::Instant::now());
-    let handle =
-        pipelines::worker::start(seat, switch, worker, Neighbours::default(), policy, origin)?;
+    let (seat, origin) = (WorkerSlot::new(WorkerId(0))?, time::Instant::now());
+    let handle = pipelines::worker::start(seat, switch, worker, Rings::default(), policy, origin)?;
     let counters = <[Arc<PortCounters>; 2]>::default();
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     for (number, counters) in [PortId(0), PortId(1)].into_iter().zip(&counters) {
         let (near, far) = Memory::pair(number, DEPTH, Capabilities::default());
-        handle.attach(number, Place::Here(Box::new(near)), Arc::clone(counters))?;
-        ports.push(Box::new(Outside { far, bell: Arc::clone(handle.bell()) }));
+        handle.attach(number, Placement::Here(Box::new(near)), Arc::clone(counters))?;
+        ports.push(Box::new(TesterPort { far, bell: Arc::clone(handle.bell()) }));
     }
-    let inside = Inside { _handle: handle, _publication: publication, counters };
-    Ok((inside, Wiring { pool: tester, ports }))
+    let inside = MemoryWorker { _handle: handle, _publication: publication, counters };
+    Ok((inside, TesterIo { pool: tester, ports }))
 }
 
 fn tables(destinations: Vec<MacAddr>) -> Tables {
@@ -81,12 +82,12 @@ fn tables(destinations: Vec<MacAddr>) -> Tables {
 }
 
 /// The tester's end of an in-memory port.
-struct Outside {
+struct TesterPort {
     far: FarEnd,
     bell: Arc<Bell>,
 }
 
-impl Port for Outside {
+impl Port for TesterPort {
     fn receive(
         &mut self,
         _pool: &mut Pool,
@@ -94,12 +95,12 @@ impl Port for Outside {
         budget: usize,
         _now: Nanos,
         _counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         let taken = self.far.rx.slots().min(budget);
         if let Ok(chunk) = self.far.rx.read_chunk(taken) {
             batch.extend(chunk);
         }
-        if taken > 0 { Intake::More } else { Intake::Empty }
+        if taken > 0 { ReceiveStatus::More } else { ReceiveStatus::Empty }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {

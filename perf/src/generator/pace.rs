@@ -30,7 +30,7 @@ impl Rate {
 
 /// The send schedule: bursts of equal size at equal intervals.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace {
+pub(super) struct Pacer {
     start: Instant,
     /// Clocks between two frames on average; `None` without a limit.
     interval: Option<f64>,
@@ -38,7 +38,7 @@ pub(super) struct Pace {
     planned: u64,
 }
 
-impl Pace {
+impl Pacer {
     /// From now on.
     pub(super) fn new(packets_per_second: Option<f64>, burst: u64) -> Self {
         Self::by_clock(cpu::tsc_frequency(), packets_per_second, burst)
@@ -78,7 +78,7 @@ impl Pace {
 }
 
 /// A duration in cycles of the time-stamp counter.
-pub(super) fn clocks(time: Duration) -> u64 {
+pub(super) fn to_cycles(time: Duration) -> u64 {
     let clocks = time.as_secs_f64() * cpu::tsc_frequency() as f64;
     #[expect(
         clippy::cast_possible_truncation,
@@ -98,7 +98,7 @@ pub(super) fn duration(clocks: u64) -> Duration {
 mod tests {
     use super::*;
 
-    fn due(pace: &mut Pace, clocks: u64) -> u64 {
+    fn due(pace: &mut Pacer, clocks: u64) -> u64 {
         let now = Instant(pace.start.0 + clocks);
         std::iter::from_fn(|| pace.next(now, 1)).count() as u64
     }
@@ -107,10 +107,10 @@ mod tests {
     fn frames_leave_at_equal_distances_and_none_is_forgotten() {
         for frequency in (1_000_000_000..5_000_000_000).step_by(1_000_003) {
             let rate = Some(frequency as f64 / 100.0);
-            let mut pace = Pace::by_clock(frequency, rate, 1);
+            let mut pace = Pacer::by_clock(frequency, rate, 1);
             let left = [0, 99, 100, 350].map(|clocks| due(&mut pace, clocks));
             assert_eq!(left, [1, 0, 1, 2], "at {frequency} Hz");
-            let mut bursts = Pace::by_clock(frequency, rate, 7);
+            let mut bursts = Pacer::by_clock(frequency, rate, 7);
             let left = [0, 699, 700].map(|clocks| due(&mut bursts, clocks));
             assert_eq!(left, [7, 0, 7], "at {frequency} Hz");
         }
@@ -120,6 +120,6 @@ mod tests {
     fn bits_are_counted_by_the_mean_frame() {
         assert_eq!(Rate::Bits(8e6).packets_per_second(100.0), Some(1e4));
         assert_eq!(Rate::Unlimited.packets_per_second(100.0), None);
-        assert!(clocks(duration(1 << 20)).abs_diff(1 << 20) < 8);
+        assert!(to_cycles(duration(1 << 20)).abs_diff(1 << 20) < 8);
     }
 }

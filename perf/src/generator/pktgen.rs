@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use super::flows::{Order, Stations};
+use super::flows::{AddressRange, Order};
 use super::frame::Transport;
-use super::stream::Shape;
+use super::stream::StreamSpec;
 use super::tester::Amount;
 
 /// Where the kernel has it, for the namespace of the calling thread.
@@ -57,7 +57,7 @@ pub struct Sent {
 pub fn run(
     root: &Path,
     (device, core): (&str, usize),
-    shape: &Shape,
+    shape: &StreamSpec,
     rate: Option<f64>,
     amount: Amount,
 ) -> Result<Sent, KernelError> {
@@ -100,8 +100,12 @@ fn command(path: &Path, line: &str) -> Result<(), KernelError> {
 }
 
 /// What the device's file is to be told.
-fn commands(shape: &Shape, rate: Option<f64>, amount: Amount) -> Result<Vec<String>, KernelError> {
-    let Shape { flows, transport, sizes, tags, tunnel, .. } = shape;
+fn commands(
+    shape: &StreamSpec,
+    rate: Option<f64>,
+    amount: Amount,
+) -> Result<Vec<String>, KernelError> {
+    let StreamSpec { flows, transport, sizes, tags, tunnel, .. } = shape;
     let unable = |is: bool, what| if is { Err(KernelError::Unable(what)) } else { Ok(()) };
     unable(*transport != Transport::Udp, "protocols other than UDP")?;
     unable(sizes.len() != 1, "multiple frame sizes")?;
@@ -133,7 +137,7 @@ fn commands(shape: &Shape, rate: Option<f64>, amount: Amount) -> Result<Vec<Stri
 }
 
 /// The addresses of stations, which are `src` or `dst`.
-fn range(which: &str, stations: &Stations) -> Vec<String> {
+fn range(which: &str, stations: &AddressRange) -> Vec<String> {
     match stations.address {
         IpAddr::V4(first) => {
             let last = std::net::Ipv4Addr::from(first.to_bits().wrapping_add(stations.count - 1));
@@ -151,14 +155,15 @@ fn field(said: &str, name: &str) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::generator::flows::Flows;
     use dataplane::ids::MacAddr;
 
-    fn shape() -> Shape {
-        let stations = |host| Stations {
+    use super::*;
+    use crate::generator::flows::Flows;
+
+    fn shape() -> StreamSpec {
+        let stations = |host| AddressRange {
             count: 3,
-            ..Stations::one(MacAddr([2, 0, 0, 0, 0, host]), [10, 0, 9, host].into())
+            ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), [10, 0, 9, host].into())
         };
         let flows = Flows {
             sources: stations(1),
@@ -169,7 +174,7 @@ mod tests {
             connection: None,
         };
         let (sizes, tags) = (vec![(60, 1.0)], Vec::new());
-        Shape { flows, transport: Transport::Udp, sizes, tags, tunnel: None, seed: 0 }
+        StreamSpec { flows, transport: Transport::Udp, sizes, tags, tunnel: None, seed: 0 }
     }
 
     /// Files as the kernel has them: what is written to a device's is not what it says, so they only tell which
@@ -194,11 +199,12 @@ mod tests {
 
     #[test]
     fn what_the_kernel_lacks_is_named() {
-        let run = |root: &Path, shape: &Shape| run(root, ("lo", 0), shape, None, Amount::Frames(1));
+        let run =
+            |root: &Path, shape: &StreamSpec| run(root, ("lo", 0), shape, None, Amount::Frames(1));
         let root = tempfile::tempdir().unwrap();
         assert!(matches!(run(root.path(), &shape()), Err(KernelError::NotThere)));
         File::create(root.path().join("pgctrl")).unwrap();
-        let tcp = Shape { transport: Transport::Tcp, ..shape() };
+        let tcp = StreamSpec { transport: Transport::Tcp, ..shape() };
         assert!(
             run(root.path(), &tcp).unwrap_err().to_string().contains("protocols other than UDP")
         );

@@ -8,9 +8,11 @@ use dataplane::port::pcap::{CaptureError, Reader};
 use thiserror::Error;
 
 use super::stamp::Instant;
+#[doc(hidden)]
+pub use crate::released::generator::replay::*;
 
 /// Maximum total size of the frames. They are loaded into memory so that sending does no file I/O.
-pub const MOST_BYTES: usize = 1 << 30;
+pub const MAX_CAPTURE_BYTES: usize = 1 << 30;
 
 /// Why a capture can't be replayed.
 #[derive(Debug, Error)]
@@ -19,7 +21,7 @@ pub enum BadCapture {
     #[error(transparent)]
     Capture(#[from] CaptureError),
     /// It is too long.
-    #[error("the capture exceeds {} MiB: split it (`editcap -c`)", MOST_BYTES >> 20)]
+    #[error("the capture exceeds {} MiB: split it (`editcap -c`)", MAX_CAPTURE_BYTES >> 20)]
     TooLarge,
     /// No device takes it.
     #[error("frame {number} has {length} bytes: the maximum is 65,535")]
@@ -59,7 +61,7 @@ impl Replay {
             if length > usize::from(u16::MAX) {
                 return Err(BadCapture::Frame { number: frames.len() + 1, length });
             }
-            if bytes.len() + length > MOST_BYTES {
+            if bytes.len() + length > MAX_CAPTURE_BYTES {
                 return Err(BadCapture::TooLarge);
             }
             // One that is out of order is due at once.
@@ -112,18 +114,20 @@ impl Replay {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use std::sync::Arc;
+
     use dataplane::ids::PortId;
     use dataplane::memory::{Arena, Geometry, Packet};
     use dataplane::port::Port;
-    use dataplane::port::pcap::{Capture, Tape};
+    use dataplane::port::pcap::{Capture, ReplayClock};
     use dataplane::time::Nanos;
-    use std::sync::Arc;
+
+    use super::*;
 
     /// A capture of frames of 67 bytes at these microseconds.
     fn capture(times: &[u64]) -> Vec<u8> {
         let path = tempfile::NamedTempFile::new().unwrap();
-        let tape = Arc::new(Tape::default());
+        let tape = Arc::new(ReplayClock::default());
         let file = path.reopen().unwrap();
         let mut port = Box::new(Capture::new(PortId(0), file, Arc::clone(&tape)).unwrap());
         let mut pool = Arena::create(Geometry { owners: 1, small: 4, runs: 1 }).unwrap().remove(0);

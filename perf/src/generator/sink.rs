@@ -11,7 +11,7 @@ use serde::Serialize;
 use super::stamp::{Instant, Stamp};
 
 /// Upper bound of the latency histogram, in cycles: about 15 seconds.
-const LONGEST: u64 = 1 << 35;
+const MAX_LATENCY_CYCLES: u64 = 1 << 35;
 
 /// What arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -70,7 +70,7 @@ impl Sink {
 
     fn of(run: Option<u16>, flows: u32) -> Self {
         // Three digits: to within 0.1 %.
-        let latencies = Histogram::new_with_max(LONGEST, 3);
+        let latencies = Histogram::new_with_max(MAX_LATENCY_CYCLES, 3);
         Self {
             run,
             flows: vec![Flow::default(); flows as usize],
@@ -161,8 +161,9 @@ impl Flow {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn places_are_in_order_late_or_there_already() {

@@ -9,18 +9,20 @@ use dataplane::wire::vlan::Tag;
 use dataplane::wire::{icmpv6, tcp, udp};
 use thiserror::Error;
 
-use super::flows::{Draws, Flows};
+use super::flows::{Flows, Samples};
 use super::frame::{Template, Transport, Tunnel, addresses, finish_outer, low_half};
 use super::stamp::{Instant, Stamp};
 use crate::headers::{at, length};
 use crate::pipeline::traffic::Random;
+#[doc(hidden)]
+pub use crate::released::generator::stream::*;
 
 /// Maximum number of segments in a UDP GSO packet (`UDP_MAX_SEGMENTS`, `linux/udp.h`).
-const MOST_SEGMENTS: u32 = 64;
+const MAX_GSO_SEGMENTS: u32 = 64;
 
 /// The description of a stream.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Shape {
+pub struct StreamSpec {
     /// Who talks to whom.
     pub flows: Flows,
     /// What they speak.
@@ -38,7 +40,7 @@ pub struct Shape {
 
 /// Why a stream description is invalid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-pub enum BadShape {
+pub enum StreamSpecError {
     /// There is no room for headers and stamp.
     #[error(
         "frames of {size} bytes are too short: the headers and the generator's trailer need \
@@ -67,11 +69,11 @@ pub enum BadShape {
 /// The stream in the making.
 #[derive(Clone, Debug)]
 pub struct Stream {
-    shape: Shape,
+    shape: StreamSpec,
     run: u16,
     templates: Vec<Template>,
-    sizes: Draws,
-    order: Draws,
+    sizes: Samples,
+    order: Samples,
     /// By flow: the place of its next packet.
     sequences: Vec<u32>,
 }
@@ -81,27 +83,27 @@ impl Stream {
     ///
     /// # Errors
     ///
-    /// [`BadShape`].
-    pub fn new(shape: Shape, run: u16) -> Result<Self, BadShape> {
+    /// [`StreamSpecError`].
+    pub fn new(shape: StreamSpec, run: u16) -> Result<Self, StreamSpecError> {
         let Flows { sources, destinations, count, order, .. } = shape.flows;
         if count == 0 || sources.count == 0 || destinations.count == 0 {
-            return Err(BadShape::NoFlows);
+            return Err(StreamSpecError::NoFlows);
         }
         if shape.sizes.iter().map(|(_, weight)| weight).sum::<f64>() <= 0.0 {
-            return Err(BadShape::NoSize);
+            return Err(StreamSpecError::NoSize);
         }
         let of_tunnel = shape.tunnel.iter().map(|tunnel| tunnel.addresses);
         for [one, other] in of_tunnel.chain([[sources.address, destinations.address]]) {
             if one.is_ipv4() != other.is_ipv4() {
-                return Err(BadShape::Families(one, other));
+                return Err(StreamSpecError::Families(one, other));
             }
         }
         let templates = shape.sizes.iter().map(|(size, _)| Template::new(&shape, *size));
         let templates = templates.collect::<Result<_, _>>()?;
         // Never zero, whatever the seed is.
         let mut random = Random(0x8000_0000_0000_0001 ^ shape.seed << 1);
-        let sizes = Draws::weighted(shape.sizes.iter().map(|(_, weight)| *weight), &mut random);
-        let order = Draws::of_flows(count, order, &mut random);
+        let sizes = Samples::weighted(shape.sizes.iter().map(|(_, weight)| *weight), &mut random);
+        let order = Samples::of_flows(count, order, &mut random);
         let sequences = vec![0; count as usize];
         Ok(Self { shape, run, templates, sizes, order, sequences })
     }
@@ -158,7 +160,7 @@ impl Stream {
         let is_plain = self.shape.transport == Transport::Udp && self.shape.tunnel.is_none();
         let room = usize::from(u16::MAX) - template.payload;
         let most = room / (template.bytes.len() - template.payload);
-        if is_plain { u32::try_from(most).unwrap_or(0).min(MOST_SEGMENTS) } else { 0 }
+        if is_plain { u32::try_from(most).unwrap_or(0).min(MAX_GSO_SEGMENTS) } else { 0 }
     }
 
     /// Writes the next `count` frames of one flow as a super-packet, whose segments are the frames, and answers its
@@ -271,16 +273,17 @@ impl Stream {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::generator::flows::{Order, Stations};
     use dataplane::ids::Vni;
     use dataplane::wire::checksum;
-    use dataplane::wire::gso::{Cut, Finish};
+    use dataplane::wire::gso::{Finish, Segmentation};
     use dataplane::wire::layers::Layers;
     use dataplane::wire::vlan::{Marking, Vid};
     use etherparse::{NetHeaders, PacketHeaders, TransportHeader};
 
-    fn shape(v6: bool, transport: Transport) -> Shape {
+    use super::*;
+    use crate::generator::flows::{AddressRange, Order};
+
+    fn shape(v6: bool, transport: Transport) -> StreamSpec {
         let address = |host: u8| -> IpAddr {
             if v6 {
                 [0xfd00, 9, 0, 0, 0, 0, 0, host.into()].into()
@@ -288,15 +291,15 @@ mod tests {
                 [10, 0, 9, host].into()
             }
         };
-        let stations = |host| Stations {
+        let stations = |host| AddressRange {
             count: 3,
-            ..Stations::one(MacAddr([2, 0, 0, 0, 0, host]), address(host))
+            ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), address(host))
         };
         let (sources, destinations) = (stations(1), stations(101));
         let order = Order::RoundRobin;
         let flows = Flows { sources, destinations, port: 53, count: 67, order, connection: None };
         let sizes = vec![(101, 1.0), (257, 2.0), (1514, 1.0)];
-        Shape { flows, transport, sizes, tags: Vec::new(), tunnel: None, seed: 67 }
+        StreamSpec { flows, transport, sizes, tags: Vec::new(), tunnel: None, seed: 67 }
     }
 
     fn tags() -> Vec<Tag> {
@@ -320,7 +323,7 @@ mod tests {
         }
     }
 
-    fn frames(shape: Shape, count: usize) -> Vec<Vec<u8>> {
+    fn frames(shape: StreamSpec, count: usize) -> Vec<Vec<u8>> {
         let mut stream = Stream::new(shape, 7).unwrap();
         let mut room = vec![0; stream.longest()];
         let mut next = || {
@@ -351,13 +354,13 @@ mod tests {
         for v6 in [false, true] {
             for transport in [Transport::Udp, Transport::Tcp, Transport::Echo] {
                 let plain = shape(v6, transport);
-                let tagged = Shape { tags: tags(), ..plain.clone() };
+                let tagged = StreamSpec { tags: tags(), ..plain.clone() };
                 for shape in [&plain, &tagged] {
                     frames(shape.clone(), 257).iter().for_each(|frame| check(frame));
                 }
                 for outer in [false, true] {
                     let tunnel = Some(tunnel(outer));
-                    for frame in frames(Shape { tunnel, ..tagged.clone() }, 67) {
+                    for frame in frames(StreamSpec { tunnel, ..tagged.clone() }, 67) {
                         check(&frame);
                         let overhead = if outer { 78 } else { 58 };
                         check(&frame[overhead..]);
@@ -371,12 +374,12 @@ mod tests {
     fn a_train_is_cut_into_its_frames() {
         for v6 in [false, true] {
             let plain =
-                Shape { sizes: vec![(101, 1.0)], tags: tags(), ..shape(v6, Transport::Udp) };
+                StreamSpec { sizes: vec![(101, 1.0)], tags: tags(), ..shape(v6, Transport::Udp) };
             let mut stream = Stream::new(plain.clone(), 7).unwrap();
             assert_eq!(stream.train(), 64);
             let mut room = vec![0; usize::from(u16::MAX)];
             let (length, offload) = stream.write_train(&mut room, Instant::now(), 7);
-            let cut = Cut::plan(&room[..length], offload).unwrap();
+            let cut = Segmentation::plan(&room[..length], offload).unwrap();
             assert_eq!(cut.count(), 7);
             for place in 0..7 {
                 let mut frame = vec![0; cut.segment_len()];
@@ -406,13 +409,13 @@ mod tests {
 
     #[test]
     fn the_smallest_frame_has_room_for_its_stamp() {
-        let with = |size| Shape { sizes: vec![(size, 1.0)], ..shape(false, Transport::Udp) };
+        let with = |size| StreamSpec { sizes: vec![(size, 1.0)], ..shape(false, Transport::Udp) };
         assert_eq!(frames(with(60), 1)[0].len(), 60);
         let error = Stream::new(with(59), 7).unwrap_err();
-        assert_eq!(error, BadShape::TooShort { size: 59, least: 60 });
+        assert_eq!(error, StreamSpecError::TooShort { size: 59, least: 60 });
         let mixed = Stream::new(shape(false, Transport::Udp), 7).unwrap();
         assert!((500.0..565.0).contains(&mixed.mean_len()), "{}", mixed.mean_len());
-        let none = Shape { sizes: vec![], ..with(60) };
-        assert_eq!(Stream::new(none, 7).unwrap_err(), BadShape::NoSize);
+        let none = StreamSpec { sizes: vec![], ..with(60) };
+        assert_eq!(Stream::new(none, 7).unwrap_err(), StreamSpecError::NoSize);
     }
 }

@@ -10,14 +10,16 @@ use dataplane::port::Port;
 use dataplane::time::Nanos;
 use hdrhistogram::Histogram;
 
-use super::pace::{Pace, clocks, duration};
+use super::pace::{Pacer, duration, to_cycles};
 use super::replay::Replay;
 use super::sink::{Arrivals, Sink};
 use super::stamp::Instant;
 use super::stream::Stream;
 use crate::document::Conditions;
 use crate::lab::cancel::Cancel;
-use crate::pipeline::measure::Watch;
+use crate::pipeline::measure::CpuShareMeter;
+#[doc(hidden)]
+pub use crate::released::generator::tester::*;
 
 /// Frames that are sent, and taken, at a time.
 const BATCH: usize = 64;
@@ -27,7 +29,7 @@ const PORT: PortId = PortId(0);
 
 /// How long to wait for frames after the last arrival. RFC 2544, section 23 specifies two seconds,
 /// for devices that buffer that long.
-const SETTLE: Duration = Duration::from_millis(50);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// What is sent.
 #[derive(Debug)]
@@ -79,7 +81,7 @@ pub struct Run {
 }
 
 /// The packet memory and ports of a tester.
-pub struct Wiring {
+pub struct TesterIo {
     /// Memory for its frames.
     pub pool: Pool,
     /// The port to send by, and all others at which frames may arrive.
@@ -104,7 +106,7 @@ impl Source {
     fn next(
         &mut self,
         pool: &mut Pool,
-        pace: &mut Pace,
+        pace: &mut Pacer,
         (now, count): (Instant, u64),
     ) -> Option<Packet> {
         match self {
@@ -200,7 +202,7 @@ impl Run {
 
 impl Tester {
     /// Sends what `source` makes by the first port, and judges what comes by any of them.
-    pub fn new(Wiring { pool, ports }: Wiring, source: Source) -> Self {
+    pub fn new(TesterIo { pool, ports }: TesterIo, source: Source) -> Self {
         let sink = match &source {
             Source::Stream(stream) => Sink::new(stream.run(), stream.flows()),
             Source::Replay(_) => Sink::of_strangers(),
@@ -214,8 +216,8 @@ impl Tester {
         while self.take() > 0 {}
         self.sink.reset();
         self.source.rewind();
-        let watch = Watch::start();
-        let mut pace = Pace::new(plan.rate, plan.burst);
+        let watch = CpuShareMeter::start();
+        let mut pace = Pacer::new(plan.rate, plan.burst);
         self.train = self.longest_train().min(plan.burst).max(1);
         let (mut intended, mut sent) = (0, 0);
         let (start, mut last, mut longest_gap) = (pace.start(), pace.start(), 0);
@@ -251,7 +253,7 @@ impl Tester {
     }
 
     /// Makes the frames that are due, at most so many and a batch, and answers how many there are.
-    fn make(&mut self, pace: &mut Pace, now: Instant, most: u64) -> u64 {
+    fn make(&mut self, pace: &mut Pacer, now: Instant, most: u64) -> u64 {
         let Self { pool, source, batch, train, .. } = self;
         let (most, mut made) = (most.min(BATCH as u64), 0);
         while made < most {
@@ -290,7 +292,7 @@ impl Tester {
     /// Takes what is still on its way.
     fn settle(&mut self, sent: u64) {
         let mut last = Instant::now();
-        let patience = clocks(SETTLE);
+        let patience = to_cycles(DRAIN_TIMEOUT);
         while self.sink.arrivals().received < sent && Instant::now().0 - last.0 < patience {
             if self.take() > 0 {
                 last = Instant::now();

@@ -26,14 +26,14 @@ pub struct Trials<'a> {
 }
 
 /// Retries of a trial whose loss may be due to scheduling noise.
-const AGAIN: usize = 3;
+const MAX_RETRIES: usize = 3;
 
 /// Frames that come at once after the tester was kept from sending, and that nobody has to bear: half of what a queue of
 /// heddle's holds.
 const BACKLOG: f64 = 512.0;
 
 /// The largest burst that is tried.
-const MOST_BURST: u64 = 1 << 16;
+const MAX_BURST: u64 = 1 << 16;
 
 impl Trials<'_> {
     /// Frames for so long: so many per second, or as many as go. The share is that of tester or worker, whoever had less of
@@ -55,7 +55,7 @@ impl Trials<'_> {
 
     /// How many frames can come as fast as they are sent, before one is lost: to within a tenth.
     pub fn longest_burst(&mut self) -> u64 {
-        let (mut survived, mut lost) = (1, MOST_BURST);
+        let (mut survived, mut lost) = (1, MAX_BURST);
         while lost > survived + survived / 10 + 1 {
             let middle = survived.midpoint(lost);
             let amount = Amount::Frames(middle);
@@ -71,9 +71,9 @@ impl Device for Trials<'_> {
 
     fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, Infallible> {
         let mut run = self.run(Some(load), duration);
-        for _ in 0..AGAIN {
+        for _ in 0..MAX_RETRIES {
             // A cancelled one is over, whatever it lost.
-            if run.lost() == 0 || !is_excused(&run, load) || self.cancel.is_cancelled() {
+            if run.lost() == 0 || !is_noisy(&run, load) || self.cancel.is_cancelled() {
                 break;
             }
             run = self.run(Some(load), duration);
@@ -86,22 +86,24 @@ impl Device for Trials<'_> {
 }
 
 /// Whether a loss may be due to the tester or the worker being descheduled.
-fn is_excused(run: &Run, load: f64) -> bool {
+fn is_noisy(run: &Run, load: f64) -> bool {
     let backlog = run.conditions.longest_gap_us / 1e6 * load;
     !run.conditions.undisturbed() || backlog > BACKLOG
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::generator::{Flows, Order, Shape, Source, Stations, Stream, Transport};
-    use crate::search::{Goal, Search};
     use dataplane::ids::MacAddr;
+
+    use super::*;
+    use crate::generator::{AddressRange, Flows, Order, Source, Stream, StreamSpec, Transport};
+    use crate::search::{Goal, Search};
 
     /// With a tester that shares its core with the worker, next to nothing is certain but that some load gets through.
     #[test]
     fn a_search_finds_what_a_pipeline_in_memory_forwards() {
-        let station = |host| Stations::one(MacAddr([2, 0, 0, 0, 0, host]), [10, 0, 9, host].into());
+        let station =
+            |host| AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), [10, 0, 9, host].into());
         let flows = Flows {
             sources: station(1),
             destinations: station(2),
@@ -111,7 +113,7 @@ mod tests {
             connection: None,
         };
         let (sizes, tags, tunnel) = (vec![(60, 1.0)], Vec::new(), None);
-        let shape = Shape { flows, transport: Transport::Udp, sizes, tags, tunnel, seed: 1 };
+        let shape = StreamSpec { flows, transport: Transport::Udp, sizes, tags, tunnel, seed: 1 };
         let source = Source::Stream(Box::new(Stream::new(shape, 67).unwrap()));
         let mut bench = Bench::in_memory(0, source).unwrap();
         let cancel = Cancel::new();

@@ -74,7 +74,7 @@ pub(super) fn plug(
 }
 
 /// Moves these members to a second bridge, and all others to the first.
-pub(super) fn part(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
+pub(super) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
     if netlink.link(OTHER)?.is_none() {
         netlink.add_bridge(OTHER)?;
         let other = index_of(netlink, OTHER)?;
@@ -118,15 +118,16 @@ pub(crate) fn index_of(netlink: &mut Netlink, name: &str) -> Result<u32, netlink
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+    use std::time::{Duration, Instant};
+    use std::{fs, thread};
+
+    use dataplane::device::netns::Netns;
+
     use super::*;
     use crate::lab::cancel::Cancel;
     use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
     use crate::lab::traffic::{self, Pair, ping, udp};
-    use dataplane::device::netns::Netns;
-    use std::fs;
-    use std::net::IpAddr;
-    use std::thread;
-    use std::time::{Duration, Instant};
 
     struct Two {
         cancel: Cancel,

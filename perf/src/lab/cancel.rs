@@ -5,9 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::Error;
+#[doc(hidden)]
+pub use crate::released::lab::cancel::*;
 
 /// The longest time that any wait in the lab goes without checking the flag.
-pub const LOOK: Duration = Duration::from_millis(50);
+pub const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A wish to end, shared between a signal handler and everything that waits. It is never
 /// taken back.
@@ -20,7 +22,7 @@ impl Cancel {
         Self::default()
     }
 
-    /// Wishes for an early end. Everything that waits gives up within [`LOOK`].
+    /// Wishes for an early end. Everything that waits gives up within [`CANCEL_POLL_INTERVAL`].
     pub fn cancel(&self) {
         self.0.store(true, Ordering::Relaxed);
     }

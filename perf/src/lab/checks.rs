@@ -135,7 +135,7 @@ impl Checks {
         measure: impl FnMut(&mut Side) -> Result<Sample, Error>,
     ) -> Result<Row, Error> {
         self.begin(check);
-        match by_turns(repeats, sides, measure) {
+        match measure_interleaved(repeats, sides, measure) {
             Ok([heddle, peer]) => {
                 let row = Row::plain(check, true, heddle.note(&peer));
                 Ok(heddle.beside(&peer, unit, row))
@@ -145,7 +145,7 @@ impl Checks {
     }
 }
 
-fn by_turns<Side>(
+fn measure_interleaved<Side>(
     repeats: usize,
     sides: &mut [Side; 2],
     mut measure: impl FnMut(&mut Side) -> Result<Sample, Error>,
@@ -255,7 +255,7 @@ mod tests {
     #[test]
     fn sides_take_turns() {
         let mut order = Vec::new();
-        let [ours, theirs] = by_turns(2, &mut [3.0, 2.0], |&mut value| {
+        let [ours, theirs] = measure_interleaved(2, &mut [3.0, 2.0], |&mut value| {
             order.push(value);
             Ok(Sample { value, ..Sample::default() })
         })

@@ -10,9 +10,9 @@ use super::host::Lab;
 use super::network::Kind;
 use super::report::{Row, Unit};
 use super::spread::Spread;
-use super::{Error, Standing};
-use crate::generator::{By, Run};
-use crate::peers::{BareForwarder, Connection, Heddle, Peer, Site, Wire};
+use super::{Error, RunningScenario};
+use crate::generator::{Run, SendBackend};
+use crate::peers::{AttachedTester, BareForwarder, Connection, Heddle, Subject, Testbed};
 use crate::pipeline::measure;
 
 const CHECK: &str = "64 B packets, af_xdp to af_xdp, vs. a bare forwarder";
@@ -27,37 +27,42 @@ const BURST: u64 = 64;
 ///
 /// # Errors
 /// If it can't be built, heddle ends, or the lab is cancelled.
-pub(super) fn compare(lab: &Lab, heddle: &Path, checks: &mut Checks) -> Result<Standing, Error> {
+pub(super) fn compare(
+    lab: &Lab,
+    heddle: &Path,
+    checks: &mut Checks,
+) -> Result<RunningScenario, Error> {
     checks.begin(CHECK);
     let last = thread::available_parallelism().map_or(0, |count| count.get() - 1);
     let [tester, core] = measure::pair(last)?;
-    let [fast, bare] = ["fast", "bare"].map(|name| Site::new(lab, heddle, name, core));
+    let [fast, bare] = ["fast", "bare"].map(|name| Testbed::new(lab, heddle, name, core));
     let (fast, bare) = (fast?, bare?);
     let mut ours = Heddle { kind: Kind::VethByAfXdp, pinned: true }.start(&fast)?;
     let mut theirs = BareForwarder.connect(&bare)?;
-    let mut both = [Contender::new(&fast, &mut ours)?, Contender::new(&bare, &mut *theirs)?];
+    let mut both =
+        [ForwarderUnderTest::new(&fast, &mut ours)?, ForwarderUnderTest::new(&bare, &mut *theirs)?];
     let unit = Unit::MegapacketsPerSecond;
     let row = measure::on_core(tester, || {
         checks.compare(CHECK, REPEATS, unit, &mut both, |contender| contender.run(lab))
     })??;
     let row = judged(row, both.each_ref().map(|contender| &*contender.runs));
-    for Contender { wire, .. } in both {
+    for ForwarderUnderTest { wire, .. } in both {
         wire.close()?;
     }
     checks.note(row, [&mut ours.switch])?;
-    Ok(Standing::new(&fast.containers, vec![ours.switch]))
+    Ok(RunningScenario::new(&fast.containers, vec![ours.switch]))
 }
 
 /// One of the two systems under test.
-struct Contender<'a> {
-    wire: Wire,
+struct ForwarderUnderTest<'a> {
+    wire: AttachedTester,
     connection: &'a mut dyn Connection,
     runs: Vec<Run>,
 }
 
-impl<'a> Contender<'a> {
-    fn new(site: &Site<'_>, connection: &'a mut dyn Connection) -> Result<Self, Error> {
-        Ok(Self { wire: site.wire(SIZE, By::PacketSocket)?, connection, runs: Vec::new() })
+impl<'a> ForwarderUnderTest<'a> {
+    fn new(site: &Testbed<'_>, connection: &'a mut dyn Connection) -> Result<Self, Error> {
+        Ok(Self { wire: site.wire(SIZE, SendBackend::PacketSocket)?, connection, runs: Vec::new() })
     }
 
     /// As many packets as go.

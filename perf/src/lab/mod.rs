@@ -17,6 +17,7 @@ pub(crate) mod network;
 pub mod overlay;
 pub mod ovs;
 pub mod process;
+mod query;
 pub mod report;
 pub mod scenario_bridge;
 pub mod scenario_cluster;
@@ -24,7 +25,6 @@ pub mod scenario_overlay;
 pub mod scenario_ports;
 pub mod scenario_secure;
 pub mod scenario_services;
-mod shown;
 pub mod spread;
 pub mod switch;
 pub mod traffic;
@@ -32,23 +32,24 @@ pub mod tunnelled;
 pub mod underlay;
 pub mod vxlan;
 
-use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::str::FromStr;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use dataplane::device::{ethtool, netlink, netns, xdp};
 use dataplane::memory::ArenaError;
 use dataplane::port::af_packet::socket::SocketError;
-use thiserror::Error;
+pub use thiserror::Error;
 
 use crate::generator::BenchError;
-use crate::generator::stream::BadShape;
+use crate::generator::stream::StreamSpecError;
 use crate::pipeline;
 
+#[doc(hidden)]
+pub use crate::released::lab::*;
 pub use cancel::Cancel;
 pub use report::Report;
 
@@ -119,7 +120,7 @@ pub enum Error {
     Search(String),
     /// Frames can't be made.
     #[error(transparent)]
-    Shape(#[from] BadShape),
+    Shape(#[from] StreamSpecError),
     /// A program is not there, or did not do what it was asked.
     #[error("`{command}`: {said}")]
     Command {
@@ -261,7 +262,7 @@ pub fn run(
     }
     show(&report);
     while options.keep && !cancel.is_cancelled() {
-        thread::sleep(cancel::LOOK);
+        thread::sleep(cancel::CANCEL_POLL_INTERVAL);
     }
     standing.stop()?;
     Ok(report)
@@ -270,12 +271,12 @@ pub fn run(
 /// The containers and heddle processes that a scenario leaves running. The namespaces are removed
 /// with the lab.
 #[derive(Debug)]
-pub struct Standing {
+pub struct RunningScenario {
     containers: Vec<report::Kept>,
     switches: Vec<switch::Switch>,
 }
 
-impl Standing {
+impl RunningScenario {
     fn new<'a>(
         containers: impl IntoIterator<Item = &'a host::Container>,
         switches: Vec<switch::Switch>,
@@ -301,9 +302,10 @@ impl Standing {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::fs;
     use std::time::Instant;
+
+    use super::*;
 
     /// The directory of the lab that has a container of this name.
     fn directory_of(container: &str) -> Option<PathBuf> {

@@ -22,12 +22,14 @@ use super::keys::{self, Keys};
 use super::network::{self, Network};
 use super::switch::Switch;
 use super::traffic::Pair;
-use super::underlay::{Underlay, Wire};
+use super::underlay::{Fabric, Underlay};
 use super::vxlan::{self, Tunnels};
-use super::{Error, Standing, shown};
+use super::{Error, RunningScenario, query};
 
 pub use super::network::{DEVICE, Kind};
 pub use super::underlay::Family;
+#[doc(hidden)]
+pub use crate::released::lab::overlay::*;
 
 /// The number of the overlay network.
 pub const VNI: Vni = Vni::new(4097).unwrap();
@@ -49,7 +51,7 @@ pub struct Plan {
     /// What joins the hosts.
     pub underlay: Underlay,
     /// Who carries the network on each host.
-    pub hosts: Vec<By>,
+    pub hosts: Vec<HostKind>,
     /// The host of each container.
     pub places: Vec<usize>,
     /// What containers are plugged in by where heddle is.
@@ -93,7 +95,7 @@ pub enum Encryption {
 
 /// What implements the overlay on a host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum By {
+pub enum HostKind {
     /// heddle.
     Heddle,
     /// The kernel's bridge and VXLAN device, which are told where everything is.
@@ -118,13 +120,13 @@ impl Plan {
     }
 
     /// Two hosts with a container each.
-    pub fn pair(name: &str, underlay: Underlay, hosts: [By; 2]) -> Self {
+    pub fn pair(name: &str, underlay: Underlay, hosts: [HostKind; 2]) -> Self {
         hosts.into_iter().fold(Self::new(name, underlay), |plan, by| plan.host(by, 1))
     }
 
     /// Adds a host with containers.
     #[must_use]
-    pub fn host(mut self, by: By, containers: usize) -> Self {
+    pub fn host(mut self, by: HostKind, containers: usize) -> Self {
         let number = self.hosts.len();
         self.hosts.push(by);
         self.places.extend(std::iter::repeat_n(number, containers));
@@ -180,8 +182,8 @@ fn number(member: usize) -> u8 {
 #[derive(Debug)]
 pub struct Topology {
     plan: Plan,
-    wire: Wire,
-    sites: Vec<Site>,
+    wire: Fabric,
+    sites: Vec<TopologyHost>,
     /// If they are given.
     keys: Option<Keys>,
     /// What hosts are known by, once they are to agree on keys.
@@ -192,7 +194,7 @@ pub struct Topology {
 }
 
 #[derive(Debug)]
-struct Site {
+struct TopologyHost {
     host: Container,
     /// The first table of heddle's configuration.
     heading: String,
@@ -208,10 +210,10 @@ impl Topology {
     /// That of the step that failed.
     pub fn start(lab: &Lab, heddle: &Path, plan: Plan) -> Result<Self, Error> {
         let hosts = 0..plan.hosts.len();
-        let sites = hosts.map(|number| Site::new(lab, &plan, number));
+        let sites = hosts.map(|number| TopologyHost::new(lab, &plan, number));
         let sites = sites.collect::<Result<Vec<_>, Error>>()?;
         let hosts: Vec<_> = sites.iter().map(|site| &site.host).collect();
-        let wire = Wire::join(lab, &plan.name, plan.underlay, &hosts)?;
+        let wire = Fabric::join(lab, &plan.name, plan.underlay, &hosts)?;
         let members = |network: &Network| {
             let name = |number: usize| format!("{}{}-{number}", plan.name, network.name);
             let containers = (1..=plan.places.len()).map(|number| lab.container(&name(number)));
@@ -226,8 +228,8 @@ impl Topology {
         let mut topology = Self { plan, wire, sites, keys, fingerprints, containers, open };
         for host in 0..topology.sites.len() {
             match topology.plan.hosts[host] {
-                By::Kernel => topology.set_up(lab, host)?,
-                By::Heddle => topology.launch(lab, heddle, host)?,
+                HostKind::Kernel => topology.set_up(lab, host)?,
+                HostKind::Heddle => topology.launch(lab, heddle, host)?,
             }
         }
         if topology.plan.encryption == Some(Encryption::Agreed) {
@@ -241,8 +243,8 @@ impl Topology {
 
     /// Tells every heddle by what it knows the others, and has it encrypt from then on.
     fn introduce(&mut self, heddle: &Path) -> Result<(), Error> {
-        let fingerprint = |site: &Site| {
-            let shown = shown::topic(heddle, &site.api, "keys")?;
+        let fingerprint = |site: &TopologyHost| {
+            let shown = query::topic(heddle, &site.api, "keys")?;
             let fingerprint = shown["fingerprint"].as_str().map(ToOwned::to_owned);
             fingerprint.ok_or_else(|| Error::Shown(shown.to_string()))
         };
@@ -256,7 +258,7 @@ impl Topology {
     }
 
     /// What is between the hosts.
-    pub fn wire(&self) -> &Wire {
+    pub fn wire(&self) -> &Fabric {
         &self.wire
     }
 
@@ -383,12 +385,12 @@ impl Topology {
     }
 
     /// What stays until the lab ends.
-    pub fn standing(self) -> Standing {
+    pub fn standing(self) -> RunningScenario {
         let switches = self.sites.into_iter();
         let (hosts, switches): (Vec<_>, Vec<_>) =
             switches.map(|site| (site.host, site.switch)).unzip();
         let containers = self.containers.iter().chain(&self.open).chain(&hosts);
-        Standing::new(containers, switches.into_iter().flatten().collect())
+        RunningScenario::new(containers, switches.into_iter().flatten().collect())
     }
 }
 
@@ -402,7 +404,7 @@ fn pair<'a>(
     Pair { client: containers[client].netns(), server: containers[server].netns(), address }
 }
 
-impl Site {
+impl TopologyHost {
     fn new(lab: &Lab, plan: &Plan, number: usize) -> Result<Self, Error> {
         let host = lab.container(&plan.host_name(number))?;
         let given = plan.encryption == Some(Encryption::Given);
@@ -422,7 +424,8 @@ mod tests {
     /// Hosts of the kernel only.
     fn kernel(underlay: Underlay, hosts: usize) -> (Topology, Lab) {
         let lab = Lab::new(Cancel::new()).unwrap();
-        let plan = (0..hosts).fold(Plan::new("", underlay), |plan, _| plan.host(By::Kernel, 1));
+        let plan =
+            (0..hosts).fold(Plan::new("", underlay), |plan, _| plan.host(HostKind::Kernel, 1));
         (Topology::start(&lab, Path::new("/nonexistent"), plan).unwrap(), lab)
     }
 
@@ -483,7 +486,9 @@ mod tests {
     #[test]
     fn the_configuration_names_all_that_is_elsewhere() {
         let lab = Lab::new(Cancel::new()).unwrap();
-        let plan = Plan::new("a-", Underlay::default()).host(By::Kernel, 1).host(By::Kernel, 2);
+        let plan = Plan::new("a-", Underlay::default())
+            .host(HostKind::Kernel, 1)
+            .host(HostKind::Kernel, 2);
         let topology = Topology::start(&lab, Path::new("/nonexistent"), plan).unwrap();
         let text = topology.configuration(0);
         let underlay = "\n[underlay]\ndevice = \"underlay\"\naddress = \"192.0.2.11\"\n\

@@ -1,11 +1,10 @@
 //! Runs Open vSwitch with its userspace datapath and a private database in a namespace, as a
 //! baseline.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use dataplane::device::netlink::Netlink;
 use dataplane::device::netns::Netns;
@@ -19,7 +18,7 @@ use super::process::Identity;
 pub const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
 
 /// Time allowed for its daemons to start.
-const PATIENCE: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A bridge of Open vSwitch's, in its userspace datapath. It takes super-packets whole. It ends with
 /// this value.
@@ -162,7 +161,7 @@ impl Ovs {
 fn wait_for(path: &Path) -> Result<(), Error> {
     let started = Instant::now();
     while !path.exists() {
-        if started.elapsed() > PATIENCE {
+        if started.elapsed() > START_TIMEOUT {
             return Err(Error::file("wait for", path, io::ErrorKind::TimedOut.into()));
         }
         thread::sleep(Duration::from_millis(5));

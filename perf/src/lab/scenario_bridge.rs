@@ -15,7 +15,7 @@ use super::report::{BRIDGE, Machine, Report, Row, Unit};
 use super::switch::Switch;
 use super::traffic::tcp::{self, Bulk};
 use super::traffic::{self, Pair, ping, udp};
-use super::{Error, Standing};
+use super::{Error, RunningScenario};
 
 /// Repeats of each measurement, for heddle and for the bridge.
 const REPEATS: usize = 3;
@@ -40,7 +40,7 @@ struct Topology {
 ///
 /// # Errors
 /// If it can't be built, heddle ends, or the lab is cancelled; a check that fails is a row.
-pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, Standing), Error> {
+pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
     let machine = Machine::current();
     let started = Instant::now();
     let topology = Topology::start(lab, heddle)?;
@@ -77,9 +77,9 @@ impl Topology {
         Ok(Self { switch, web, db, bridged })
     }
 
-    fn standing(self) -> Standing {
+    fn standing(self) -> RunningScenario {
         let containers = self.web.iter().chain(&self.db).chain(&self.bridged);
-        Standing::new(containers, vec![self.switch])
+        RunningScenario::new(containers, vec![self.switch])
     }
 }
 

@@ -16,11 +16,11 @@ use super::report::{Machine, Report, Row};
 use super::switch::Switch;
 use super::traffic::http::{Clients, Server};
 use super::traffic::ping::until_answered;
-use super::underlay::{self, Underlay, Wire};
-use super::{Error, Options, Standing, network, shown};
+use super::underlay::{self, Fabric, Underlay};
+use super::{Error, Options, RunningScenario, network, query};
 
 /// This scenario has no baseline.
-const PEER: &str = "none";
+const BASELINE: &str = "none";
 
 const HOSTS: usize = 5;
 const MANAGERS: usize = 3;
@@ -35,20 +35,20 @@ const PORT: u16 = 80;
 const SERVICE_UNAVAILABLE: u16 = 503;
 
 /// Time between the requests of each client.
-const PACE: Duration = Duration::from_millis(10);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(10);
 /// How long no request may fail after a change. Longer than the client timeout.
-const CALM: Duration = Duration::from_millis(1200);
+const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 /// Time allowed until requests stop failing.
-const SETTLING: Duration = Duration::from_secs(10);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time allowed for any step.
-const PATIENCE: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(5);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Builds the scenario and makes its checks.
 ///
 /// # Errors
 /// If it can't be built, a heddle ends, or the lab is cancelled; a check that fails is a row.
-pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
+pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let (machine, started) = (Machine::current(), Instant::now());
     let mut cluster = Cluster::build(lab, options)?;
     cluster.gather()?;
@@ -60,10 +60,10 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
     cluster.crowd.clear();
     let (seconds, rows) = (started.elapsed().as_secs_f64(), cluster.checks.rows);
     let report =
-        Report { scenario: "cluster", peer: PEER, machine, rows, seconds, kept: Vec::new() };
+        Report { scenario: "cluster", peer: BASELINE, machine, rows, seconds, kept: Vec::new() };
     let containers = cluster.hosts.iter().chain(&cluster.containers);
     let switches = cluster.switches.into_iter().flatten().collect();
-    Ok((report, Standing::new(containers, switches)))
+    Ok((report, RunningScenario::new(containers, switches)))
 }
 
 /// The scenario while its checks are made.
@@ -73,7 +73,7 @@ struct Cluster<'l> {
     checks: Checks,
     /// The clients of [`STEADY`] hosts.
     crowd: Vec<Clients>,
-    wire: Wire,
+    wire: Fabric,
     hosts: Vec<Container>,
     /// By host.
     switches: Vec<Option<Switch>>,
@@ -90,7 +90,7 @@ impl<'l> Cluster<'l> {
         let hosts = (1..=HOSTS).map(|number| lab.container(&format!("host-{number}")));
         let hosts = hosts.collect::<Result<Vec<_>, _>>()?;
         let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
-        let wire = Wire::join(lab, "", underlay, &hosts.iter().collect::<Vec<_>>())?;
+        let wire = Fabric::join(lab, "", underlay, &hosts.iter().collect::<Vec<_>>())?;
         let switches = (0..HOSTS).map(|_| None).collect();
         let (crowd, containers, addresses, servers) = Default::default();
         let heddle = options.heddle.clone();
@@ -140,12 +140,12 @@ impl<'l> Cluster<'l> {
         let begun = Instant::now();
         while !is_so(self)? {
             self.checks.cancel.check()?;
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > STEP_TIMEOUT {
                 return Err(Error::Unavailable(format!(
-                    "timed out after {PATIENCE:?} waiting until {what}"
+                    "timed out after {STEP_TIMEOUT:?} waiting until {what}"
                 )));
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
         Ok(begun.elapsed())
     }
@@ -182,7 +182,7 @@ impl<'l> Cluster<'l> {
     /// Whether all hosts know of each other, and of three managers that decide.
     fn is_whole(&self) -> Result<bool, Error> {
         for host in &self.hosts {
-            let shown = shown::topic(&self.heddle, &network::api(self.lab, host), "cluster")?;
+            let shown = query::topic(&self.heddle, &network::api(self.lab, host), "cluster")?;
             let members = shown["members"].as_array().map_or(&[][..], Vec::as_slice);
             let decide = members.iter().filter(|member| member["decides"] == true).count();
             if (members.len(), decide) != (HOSTS, MANAGERS) {
@@ -195,7 +195,7 @@ impl<'l> Cluster<'l> {
     /// Whether a host reports at least half of the voting managers as dead.
     fn lacks_majority(&self, host: usize) -> Result<bool, Error> {
         let api = network::api(self.lab, &self.hosts[host]);
-        let shown = shown::topic(&self.heddle, &api, "cluster")?;
+        let shown = query::topic(&self.heddle, &api, "cluster")?;
         let members = shown["members"].as_array().into_iter().flatten();
         let dead = members.filter(|member| member["decides"] == true && member["state"] == "dead");
         Ok(2 * dead.count() >= MANAGERS)
@@ -220,11 +220,11 @@ impl<'l> Cluster<'l> {
     /// How long it takes until one container reaches another.
     fn reach(&self, from: usize, to: usize) -> Result<Duration, Error> {
         let (netns, address) = (self.containers[from].netns(), self.addresses[to]);
-        let took = until_answered(netns, address, PATIENCE, self.lab.cancel())?;
+        let took = until_answered(netns, address, STEP_TIMEOUT, self.lab.cancel())?;
         let unreachable = || Error::Unreachable {
             host: self.containers[from].name().to_owned(),
             address,
-            within: PATIENCE,
+            within: STEP_TIMEOUT,
         };
         took.ok_or_else(unreachable)
     }
@@ -254,7 +254,7 @@ impl<'l> Cluster<'l> {
         self.check("hosts report their convergence time", |this| {
             let shown = |this: &Self, key: &str| -> Result<u64, Error> {
                 let shown =
-                    shown::topic(&this.heddle, &network::api(this.lab, &this.hosts[0]), "cluster")?;
+                    query::topic(&this.heddle, &network::api(this.lab, &this.hosts[0]), "cluster")?;
                 shown["convergence"][key].as_u64().ok_or_else(|| Error::Shown(shown.to_string()))
             };
             // The first host has been there for all but its own.
@@ -277,7 +277,12 @@ impl<'l> Cluster<'l> {
         let vip: IpAddr = vip.ok_or_else(|| Error::Shown(shown.to_string()))?;
         let client = |&host: &usize| {
             let netns = self.containers[host].netns();
-            Ok(Clients::paced(netns, self.addresses[host], (vip, PORT).into(), (1, PACE))?)
+            Ok(Clients::paced(
+                netns,
+                self.addresses[host],
+                (vip, PORT).into(),
+                (1, REQUEST_INTERVAL),
+            )?)
         };
         there.iter().map(client).collect()
     }
@@ -313,13 +318,13 @@ impl<'l> Cluster<'l> {
         work: impl FnOnce(&mut Self) -> Result<(), Error>,
     ) -> Result<(bool, String), Error> {
         let [sent_before, before] = self.requests();
-        thread::sleep(CALM);
+        thread::sleep(STABLE_PERIOD);
         let begun = Instant::now();
         work(self)?;
         let (mut calm_since, mut last) = (begun, before);
-        while calm_since.elapsed() < CALM && begun.elapsed() < PATIENCE {
+        while calm_since.elapsed() < STABLE_PERIOD && begun.elapsed() < STEP_TIMEOUT {
             self.checks.cancel.check()?;
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
             let [_, now] = self.requests();
             if now > last {
                 (calm_since, last) = (Instant::now(), now);
@@ -328,7 +333,7 @@ impl<'l> Cluster<'l> {
         let sent = self.requests()[0] - sent_before;
         let (lost, took) = (last - before, (calm_since - begun).as_millis());
         let note = format!("{lost} of {sent} requests failed, the last after {took} ms");
-        Ok((calm_since - begun < SETTLING, note))
+        Ok((calm_since - begun < RECOVERY_TIMEOUT, note))
     }
 
     /// All requests so far, and those without an answer. Whoever reaches himself by the service sees its address, which
@@ -388,7 +393,7 @@ impl<'l> Cluster<'l> {
             // The message names the last manager that was tried, so only the status code is stable.
             let network = json!({ "name": "third", "driver": "overlay" });
             let api = network::api(this.lab, &this.hosts[manager]);
-            let (status, body) = shown::post(&api, "/v1/networks", &network, PATIENCE)?;
+            let (status, body) = query::post(&api, "/v1/networks", &network, STEP_TIMEOUT)?;
             let message = body["error"].as_str().unwrap_or_default();
             Ok((status == SERVICE_UNAVAILABLE, format!("status {status}: {message}")))
         })?;

@@ -8,17 +8,17 @@ use std::time::{Duration, Instant};
 
 use super::checks::{Checks, FAMILIES, Sample, failed, streams_text};
 use super::host::Lab;
-use super::overlay::{By, DEVICE, Family, Plan, Topology};
+use super::overlay::{DEVICE, Family, HostKind, Plan, Topology};
 use super::report::{Machine, Report, Row, Unit};
 use super::traffic::listen::Listener;
-use super::traffic::multicast::{self, Station};
+use super::traffic::multicast::{self, GroupMember};
 use super::traffic::tcp::Bulk;
 use super::traffic::udp;
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
-use super::{Error, Options, Standing, shown};
+use super::{Error, Options, RunningScenario, query};
 
-const PEER: &str = "two hosts with the kernel's bridge and VXLAN device";
+const BASELINE: &str = "two hosts with the kernel's bridge and VXLAN device";
 
 /// Repeats of each measurement, for heddle and for the kernel.
 const REPEATS: usize = 5;
@@ -35,7 +35,7 @@ const ECHO_HEADERS: [u32; 2] = [20 + 8, 40 + 8];
 ///
 /// # Errors
 /// If it can't be built, a heddle ends, or the lab is cancelled; a check that fails is a row.
-pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
+pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let machine = Machine::current();
     let started = Instant::now();
     let mut overlay = Overlay { lab, options, checks: Checks::new(lab.cancel()) };
@@ -46,7 +46,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
     }
     let (seconds, rows) = (started.elapsed().as_secs_f64(), overlay.checks.rows);
     let report =
-        Report { scenario: "overlay", peer: PEER, machine, rows, seconds, kept: Vec::new() };
+        Report { scenario: "overlay", peer: BASELINE, machine, rows, seconds, kept: Vec::new() };
     Ok((report, standing))
 }
 
@@ -64,8 +64,8 @@ impl Overlay<'_> {
         let start = |kind: &str, by| self.start(&format!("{name}-{kind}"), family, [by; 2]);
         let mut pairs = Pairs {
             family,
-            heddle: start("heddle", By::Heddle)?,
-            kernel: start("kernel", By::Kernel)?,
+            heddle: start("heddle", HostKind::Heddle)?,
+            kernel: start("kernel", HostKind::Kernel)?,
         };
         self.underlay(&mut pairs)?;
         self.suppression(&mut pairs)?;
@@ -80,14 +80,15 @@ impl Overlay<'_> {
     /// A heddle and a host of the kernel's.
     fn interop(&mut self, family: Family) -> Result<Topology, Error> {
         let name = name_of(family);
-        let mut mixed = self.start(&format!("{name}-mixed"), family, [By::Heddle, By::Kernel])?;
+        let mut mixed =
+            self.start(&format!("{name}-mixed"), family, [HostKind::Heddle, HostKind::Kernel])?;
         let what = format!("with kernel VXLAN over {name}");
         self.exact_pings(&what, &mut mixed, None)?;
         self.contents(&what, &mut mixed, &[3])?;
         Ok(mixed)
     }
 
-    fn start(&self, name: &str, family: Family, hosts: [By; 2]) -> Result<Topology, Error> {
+    fn start(&self, name: &str, family: Family, hosts: [HostKind; 2]) -> Result<Topology, Error> {
         self.checks.begin(&format!("building {name}"));
         // Over a plain veth the kernel leaves inner checksums to hardware that is not there, and no
         // packet says so: what both are to understand is a wire.
@@ -101,8 +102,8 @@ impl Overlay<'_> {
     fn underlay(&mut self, pairs: &mut Pairs) -> Result<(), Error> {
         let heddle: &Path = &self.options.heddle;
         let modes = [0, 1].map(|host| {
-            let shown = shown::topic(heddle, pairs.heddle.api(host), "ports")?;
-            Ok::<_, Error>(shown::mode(&shown, "kind", "underlay"))
+            let shown = query::topic(heddle, pairs.heddle.api(host), "ports")?;
+            Ok::<_, Error>(query::mode(&shown, "kind", "underlay"))
         });
         let [one, other] = modes;
         let (one, other) = (one?, other?);
@@ -279,17 +280,17 @@ impl Pairs {
         [&self.heddle, &self.kernel].map(|topology| topology.pair(0, 1, family))
     }
 
-    fn standing(self) -> Standing {
+    fn standing(self) -> RunningScenario {
         self.heddle.standing().and(self.kernel.standing())
     }
 }
 
-fn station(topology: &Topology, member: usize, family: usize) -> Result<Station<'_>, Error> {
+fn station(topology: &Topology, member: usize, family: usize) -> Result<GroupMember<'_>, Error> {
     let container = topology.container(member);
     let link = container.netlink(|netlink| netlink.link(DEVICE))?;
     let device = link.map_or(0, |link| link.index);
     let address = topology.plan().addresses(member)[family];
-    Ok(Station { netns: container.netns(), device, address })
+    Ok(GroupMember { netns: container.netns(), device, address })
 }
 
 fn name_of(family: Family) -> impl Display + Copy {

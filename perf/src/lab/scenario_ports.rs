@@ -4,6 +4,8 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use dataplane::device::netlink;
+
 use super::bridge::{self, Member};
 use super::checks::{Checks, FAMILIES, streams_text};
 use super::host::{Container, Lab};
@@ -13,8 +15,7 @@ use super::report::{self, Machine, Report, Row};
 use super::switch::Switch;
 use super::traffic::Pair;
 use super::traffic::tcp::Bulk;
-use super::{Error, Standing, forwarding, shown};
-use dataplane::device::netlink;
+use super::{Error, RunningScenario, forwarding, query};
 
 const REPEATS: usize = 3;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(400);
@@ -40,7 +41,7 @@ const BRIDGE: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
 ///
 /// # Errors
 /// If it can't be built, heddle ends, or the lab is cancelled; a check that fails is a row.
-pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, Standing), Error> {
+pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
     let machine = Machine::current();
     let started = Instant::now();
     let mut checks = Checks::new(lab.cancel());
@@ -103,8 +104,8 @@ impl Topology {
         })
     }
 
-    fn standing(self) -> Standing {
-        Standing::new(self.containers.iter().flatten(), vec![self.switch])
+    fn standing(self) -> RunningScenario {
+        RunningScenario::new(self.containers.iter().flatten(), vec![self.switch])
     }
 }
 
@@ -126,10 +127,10 @@ struct Ports {
 impl Ports {
     /// That every port is driven as it is to be, by heddle's own account.
     fn modes(&mut self, heddle: &Path) -> Result<(), Error> {
-        let shown = shown::topic(heddle, &self.topology.api, "ports")?;
+        let shown = query::topic(heddle, &self.topology.api, "ports")?;
         for (network, containers) in NETWORKS.iter().zip(&self.topology.containers) {
             let [one, other] =
-                containers.each_ref().map(|port| shown::mode(&shown, "name", port.name()));
+                containers.each_ref().map(|port| query::mode(&shown, "name", port.name()));
             let is = |kind: Kind, mode: &str| mode.starts_with(kind.mode());
             let passed = is(network.kinds[0], &one) && is(network.kinds[1], &other);
             let note = if one == other { one } else { format!("{one}; {other}") };

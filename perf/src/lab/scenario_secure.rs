@@ -10,21 +10,21 @@ use serde_json::Value;
 use super::bridge::BRIDGE;
 use super::checks::{Checks, FAMILIES, streams_text};
 use super::host::{Container, Lab};
-use super::overlay::{By, Encryption, Family, Plan, Topology, VNI};
+use super::overlay::{Encryption, Family, HostKind, Plan, Topology, VNI};
 use super::report::{Machine, Report, Row};
 use super::traffic::inject::Injector;
 use super::traffic::listen::Listener;
 use super::traffic::tcp::Bulk;
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
-use super::{Error, Options, Standing, shown};
+use super::{Error, Options, RunningScenario, query};
 
-const PEER: &str = "an unencrypted network between the same hosts";
+const BASELINE: &str = "an unencrypted network between the same hosts";
 
 const REPEATS: usize = 5;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(250);
 /// Time allowed for the key exchange, and for injected frames to be counted.
-const PATIENCE: Duration = Duration::from_secs(5);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Frames of each kind that somebody else sends.
 const FORGED: usize = 67;
 
@@ -38,7 +38,7 @@ const SEQUENCE_NUMBER: usize = 14 + 20 + 8 + 4;
 ///
 /// # Errors
 /// If it can't be built, a heddle ends, or the lab is cancelled; a check that fails is a row.
-pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
+pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let machine = Machine::current();
     let started = Instant::now();
     let checks = Checks::new(lab.cancel());
@@ -47,7 +47,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
     let plan = Plan {
         encryption: Some(Encryption::Agreed),
         has_open: true,
-        ..Plan::pair("", underlay, [By::Heddle; 2])
+        ..Plan::pair("", underlay, [HostKind::Heddle; 2])
     };
     let topology = Topology::start(lab, &options.heddle, plan)?;
     let mut secure = Secure { options, topology, checks };
@@ -57,7 +57,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
     secure.speed()?;
     let (seconds, rows) = (started.elapsed().as_secs_f64(), secure.checks.rows);
     let report =
-        Report { scenario: "secure", peer: PEER, machine, rows, seconds, kept: Vec::new() };
+        Report { scenario: "secure", peer: BASELINE, machine, rows, seconds, kept: Vec::new() };
     Ok((report, secure.topology.standing()))
 }
 
@@ -74,7 +74,7 @@ impl Secure<'_> {
     }
 
     fn show(&self, host: usize, topic: &str) -> Result<Value, Error> {
-        shown::topic(&self.options.heddle, self.topology.api(host), topic)
+        query::topic(&self.options.heddle, self.topology.api(host), topic)
     }
 
     /// That the hosts agree on keys by themselves.
@@ -84,7 +84,7 @@ impl Secure<'_> {
             let keys = self.show(0, "keys")?;
             match keys["peers"][0]["cipher"].as_str() {
                 Some(cipher) => break Some(cipher.to_owned()),
-                None if begun.elapsed() > PATIENCE => break None,
+                None if begun.elapsed() > STEP_TIMEOUT => break None,
                 None => thread::sleep(Duration::from_millis(5)),
             }
         };
@@ -186,7 +186,7 @@ impl Secure<'_> {
         let (before, begun) = (refused()?, Instant::now());
         frames.iter().for_each(|frame| injector.send(frame));
         let mut count = 0;
-        while count < frames.len() as u64 && begun.elapsed() < PATIENCE {
+        while count < frames.len() as u64 && begun.elapsed() < STEP_TIMEOUT {
             thread::sleep(Duration::from_millis(5));
             count = refused()? - before;
         }

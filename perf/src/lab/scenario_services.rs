@@ -9,13 +9,13 @@ use std::time::{Duration, Instant};
 
 use super::checks::{Checks, FAMILIES, Sample, failed};
 use super::host::Lab;
-use super::overlay::{By, Plan, Topology};
+use super::overlay::{HostKind, Plan, Topology};
 use super::report::{Machine, Report, Row, Unit};
 use super::traffic::http::{Clients, Outcome, Server};
 use super::underlay::Underlay;
-use super::{Error, Options, Standing};
+use super::{Error, Options, RunningScenario};
 
-const PEER: &str = "direct requests to one backend";
+const BASELINE: &str = "direct requests to one backend";
 
 /// The client in the network, and the containers that serve.
 const CLIENT: usize = 0;
@@ -30,15 +30,15 @@ const PORT: u16 = 80;
 const PUBLISHED: u16 = 8080;
 
 /// Concurrent clients at each location.
-const AT_ONCE: usize = 2;
+const CONCURRENT_CLIENTS: usize = 2;
 /// Requests of each check that is about who answers, at least.
 const REQUESTS: u64 = 257;
 /// How long clients run before a change.
-const LEAD: Duration = Duration::from_millis(100);
+const LEAD_TIME: Duration = Duration::from_millis(100);
 /// How long no request may fail after a change. Longer than the client timeout.
-const CALM: Duration = Duration::from_millis(1200);
+const STABLE_PERIOD: Duration = Duration::from_millis(1200);
 /// Time allowed until requests stop failing.
-const SETTLING: Duration = Duration::from_secs(10);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const REPEATS: usize = 5;
 const RATE_TIME: Duration = Duration::from_millis(250);
@@ -47,13 +47,18 @@ const RATE_TIME: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// If it can't be built, a heddle ends, or the lab is cancelled; a check that fails is a row.
-pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
+pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
     let machine = Machine::current();
     let started = Instant::now();
     let checks = Checks::new(lab.cancel());
     checks.begin("building three hosts");
     let underlay = Underlay { plain: options.plain_underlay, ..Underlay::default() };
-    let plan = [(By::Heddle, 2), (By::Heddle, 2), (By::Heddle, 1), (By::Kernel, 0)];
+    let plan = [
+        (HostKind::Heddle, 2),
+        (HostKind::Heddle, 2),
+        (HostKind::Heddle, 1),
+        (HostKind::Kernel, 0),
+    ];
     let mut plan = plan
         .into_iter()
         .fold(Plan::new("", underlay), |plan, (by, containers)| plan.host(by, containers));
@@ -72,7 +77,7 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, Standing), Error> {
     services.loss()?;
     let (seconds, rows) = (started.elapsed().as_secs_f64(), services.checks.rows);
     let report =
-        Report { scenario: "services", peer: PEER, machine, rows, seconds, kept: Vec::new() };
+        Report { scenario: "services", peer: BASELINE, machine, rows, seconds, kept: Vec::new() };
     Ok((report, services.topology.standing()))
 }
 
@@ -117,7 +122,7 @@ impl Services {
     fn members(&self, family: usize, server: SocketAddr) -> Result<Clients, Error> {
         let own = self.topology.plan().addresses(CLIENT)[family];
         let netns = self.topology.container(CLIENT).netns();
-        Ok(Clients::start(netns, own, server, AT_ONCE)?)
+        Ok(Clients::start(netns, own, server, CONCURRENT_CLIENTS)?)
     }
 
     /// Clients outside, who ask a host.
@@ -125,7 +130,7 @@ impl Services {
         let plan = self.topology.plan();
         let (own, entry) = (plan.host_address(OUTSIDE), plan.host_address(host));
         let netns = self.topology.host(OUTSIDE).netns();
-        Ok(Clients::start(netns, own, (entry, PUBLISHED).into(), AT_ONCE)?)
+        Ok(Clients::start(netns, own, (entry, PUBLISHED).into(), CONCURRENT_CLIENTS)?)
     }
 
     /// That all backends answer somebody, and see him.
@@ -133,7 +138,7 @@ impl Services {
         self.checks.begin(&check);
         let begun = Instant::now();
         let mut outcome = clients.outcome();
-        while outcome.sent() < REQUESTS && begun.elapsed() < SETTLING {
+        while outcome.sent() < REQUESTS && begun.elapsed() < RECOVERY_TIMEOUT {
             self.checks.cancel.check()?;
             thread::sleep(Duration::from_millis(5));
             outcome = clients.outcome();
@@ -141,7 +146,7 @@ impl Services {
         let passed = outcome.served.len() == BACKENDS.len()
             && (outcome.failed, outcome.mistaken) == (0, 0)
             && outcome.sent() >= REQUESTS;
-        self.note(Row::plain(check, passed, told(&outcome)))
+        self.note(Row::plain(check, passed, describe_outcome(&outcome)))
     }
 
     fn inside(&mut self) -> Result<(), Error> {
@@ -217,7 +222,7 @@ impl Services {
         let name = name(BACKENDS[backend]);
         let begun = Instant::now();
         let (mut calm_since, mut last) = (begun, sum(crowd));
-        while calm_since.elapsed() < CALM && begun.elapsed() < SETTLING {
+        while calm_since.elapsed() < STABLE_PERIOD && begun.elapsed() < RECOVERY_TIMEOUT {
             self.checks.cancel.check()?;
             thread::sleep(Duration::from_millis(5));
             let now = sum(crowd);
@@ -240,12 +245,12 @@ impl Services {
             Ok(crowd) => crowd,
             Err(error) => return self.note(failed(check.to_owned(), error)?),
         };
-        thread::sleep(LEAD);
+        thread::sleep(LEAD_TIME);
         let before = sum(&crowd);
         change(self)?;
         let took = self.settle(&crowd, backend)?;
         let outcome = sum(&crowd).since(&before);
-        let passed = outcome.failed <= most_failed && took < SETTLING - CALM;
+        let passed = outcome.failed <= most_failed && took < RECOVERY_TIMEOUT - STABLE_PERIOD;
         let (sent, failed, took) = (outcome.sent(), outcome.failed, took.as_millis());
         let note = format!("{failed} of {sent} requests failed; settled after {took} ms");
         self.note(Row::plain(check.to_owned(), passed, note))
@@ -264,7 +269,7 @@ impl Services {
     fn death(&mut self) -> Result<(), Error> {
         self.change("a backend is killed, and marked down after 100 ms", (2, u64::MAX), |this| {
             this.servers[2] = None;
-            thread::sleep(LEAD);
+            thread::sleep(LEAD_TIME);
             this.tell(2, "down")
         })
     }
@@ -275,7 +280,7 @@ impl Services {
             if let Some(switch) = this.topology.take(HOSTS[2]) {
                 switch.kill()?;
             }
-            thread::sleep(LEAD);
+            thread::sleep(LEAD_TIME);
             this.tell(3, "down")
         })
     }
@@ -299,7 +304,7 @@ fn sum(crowd: &[Clients]) -> Outcome {
     sum
 }
 
-fn told(outcome: &Outcome) -> String {
+fn describe_outcome(outcome: &Outcome) -> String {
     let served = outcome.served.iter().map(|(name, count)| format!("{name} {count}"));
     let mut parts: Vec<_> = served.collect();
     let faults = [("failed", outcome.failed), ("with a wrong source address", outcome.mistaken)];

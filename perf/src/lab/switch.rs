@@ -12,15 +12,15 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
 use super::Error;
-use super::cancel::LOOK;
+use super::cancel::CANCEL_POLL_INTERVAL;
 use super::host::{Container, Lab};
 use super::process::Identity;
 
 /// How long heddle may take until it is ready, with hundreds of ports.
-const READY: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long heddle may take to stop after SIGTERM.
-const STOP: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How much of the log an error shows.
 const TAIL_LINES: usize = 20;
@@ -85,8 +85,11 @@ impl Switch {
         let ended = || Error::Ended { status, log: self.log_tail() };
         let successor = Identity::of(pid).ok_or_else(ended)?;
         lab.record(successor)?;
-        if !self.wait(STOP).map_err(|e| Error::file("wait for the writer of", &self.log, e))? {
-            return Err(Error::NotReady { within: STOP, log: self.log_tail() });
+        if !self
+            .wait(STOP_TIMEOUT)
+            .map_err(|e| Error::file("wait for the writer of", &self.log, e))?
+        {
+            return Err(Error::NotReady { within: STOP_TIMEOUT, log: self.log_tail() });
         }
         self.successor = Some(successor);
         Ok(())
@@ -142,11 +145,9 @@ impl Switch {
     pub fn stop(mut self) -> Result<(), Error> {
         self.check()?;
         self.signal(Signal::TERM);
-        let ended = self.wait(STOP).and_then(
-            |in_time| {
-                if in_time { self.child.wait() } else { self.end() }
-            },
-        );
+        let ended = self
+            .wait(STOP_TIMEOUT)
+            .and_then(|in_time| if in_time { self.child.wait() } else { self.end() });
         let status = ended.map_err(|e| Error::file("wait for the writer of", &self.log, e))?;
         if status.success() { Ok(()) } else { Err(Error::Ended { status, log: self.log_tail() }) }
     }
@@ -160,7 +161,7 @@ impl Switch {
     }
 
     fn wait_until_ready(&mut self, lab: &Lab, notify: &UnixDatagram) -> Result<(), Error> {
-        let deadline = Instant::now() + READY;
+        let deadline = Instant::now() + READY_TIMEOUT;
         let mut message = [0; 4096];
         while Instant::now() < deadline {
             lab.cancel().check()?;
@@ -170,14 +171,14 @@ impl Switch {
             }
             self.check()?;
         }
-        Err(Error::NotReady { within: READY, log: self.log_tail() })
+        Err(Error::NotReady { within: READY_TIMEOUT, log: self.log_tail() })
     }
 
     /// Kills it, and waits until it has ended. What another process has started has no status here.
     fn end(&mut self) -> io::Result<ExitStatus> {
         if self.successor.is_some_and(Identity::is_alive) {
             self.signal(Signal::KILL);
-            self.wait(STOP)?;
+            self.wait(STOP_TIMEOUT)?;
         }
         // Does nothing if it was waited for already.
         self.child.kill()?;
@@ -217,7 +218,7 @@ fn listen(path: &Path) -> io::Result<UnixDatagram> {
         _ => {}
     }
     let socket = UnixDatagram::bind(path)?;
-    socket.set_read_timeout(Some(LOOK))?;
+    socket.set_read_timeout(Some(CANCEL_POLL_INTERVAL))?;
     Ok(socket)
 }
 
@@ -241,7 +242,7 @@ pub(super) mod tests {
         assert_eq!(switch.log_tail(), format!("net:[{inode}]"));
         switch.configure("second = 2").unwrap();
         switch.reload().unwrap();
-        let deadline = Instant::now() + STOP;
+        let deadline = Instant::now() + STOP_TIMEOUT;
         while !switch.log_tail().contains("second = 2") {
             assert!(Instant::now() < deadline, "{}", switch.log_tail());
         }

@@ -16,6 +16,8 @@ use super::Error;
 use super::bridge::{self, Member, index_of};
 use super::host::{Container, Lab};
 use super::traffic::ping::ping;
+#[doc(hidden)]
+pub use crate::released::lab::underlay::*;
 
 /// A host's device on the underlay.
 pub const DEVICE: &str = "underlay";
@@ -41,10 +43,10 @@ const OFFLOADS: [&str; 11] = [
 ];
 
 /// The ethtool feature name of GRO.
-const MERGING: &str = "rx-gro";
+const GRO_FEATURE: &str = "rx-gro";
 
 /// Maximum number of hosts on a routed underlay.
-pub const MOST_ROUTED: usize = 4;
+pub const MAX_ROUTED_HOSTS: usize = 4;
 
 /// How hosts reach each other.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,10 +58,10 @@ pub struct Underlay {
     /// Whether the veths stay as they are, so that super-packets go from host to host whole.
     pub plain: bool,
     /// Whether each host has a router of its own between itself and the others. With routers the
-    /// path's MTU can become less than that of the devices: [`Wire::set_path_mtu`].
+    /// path's MTU can become less than that of the devices: [`Fabric::set_path_mtu`].
     pub routed: bool,
     /// Whether two hosts are joined by a bridge as well, so that somebody can sit on the wire:
-    /// [`Wire::middle`].
+    /// [`Fabric::middle`].
     pub tapped: bool,
 }
 
@@ -139,7 +141,7 @@ impl Underlay {
         }
         let switch = || {
             ethtool::switch(device, &OFFLOADS, false)?;
-            ethtool::switch(device, &[MERGING], true)
+            ethtool::switch(device, &[GRO_FEATURE], true)
         };
         container.netns().run(switch)??;
         container.netlink(|netlink| {
@@ -155,13 +157,13 @@ fn documentation(link: u16, number: u8) -> IpAddr {
 
 /// The links, bridge and routers between the hosts. They are removed with the lab.
 #[derive(Debug)]
-pub struct Wire {
+pub struct Fabric {
     underlay: Underlay,
     routers: Vec<Container>,
     middle: Option<Container>,
 }
 
-impl Wire {
+impl Fabric {
     /// Joins hosts, which get a device called [`DEVICE`] with their address, and waits until they
     /// reach each other. `name` is where the names of what is between them begin.
     ///
@@ -170,14 +172,14 @@ impl Wire {
     /// [`Error::Unreachable`], [`Error::Cancelled`].
     ///
     /// # Panics
-    /// With more than [`MOST_ROUTED`] hosts behind routers.
+    /// With more than [`MAX_ROUTED_HOSTS`] hosts behind routers.
     pub fn join(
         lab: &Lab,
         name: &str,
         underlay: Underlay,
         hosts: &[&Container],
     ) -> Result<Self, Error> {
-        assert!(!underlay.routed || hosts.len() <= MOST_ROUTED, "{} hosts", hosts.len());
+        assert!(!underlay.routed || hosts.len() <= MAX_ROUTED_HOSTS, "{} hosts", hosts.len());
         let mut wire = Self { underlay, routers: Vec::new(), middle: None };
         if underlay.routed {
             for (number, host) in hosts.iter().enumerate() {
@@ -228,7 +230,7 @@ impl Wire {
     /// If no bridge joins the hosts.
     pub fn part(&self, hosts: &[usize]) -> Result<(), Error> {
         let middle = self.middle.as_ref().expect("a bridge between the hosts");
-        middle.netlink(|netlink| bridge::part(netlink, hosts))
+        middle.netlink(|netlink| bridge::partition(netlink, hosts))
     }
 
     /// Where all hosts' frames pass, if a bridge joins them.

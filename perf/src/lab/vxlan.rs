@@ -41,7 +41,7 @@ pub(super) fn set_up(
     members: &[Member<'_>],
     tunnels: &Tunnels,
 ) -> Result<(), Error> {
-    host.netns().run(be_quiet)??;
+    host.netns().run(disable_ipv6)??;
     bridge::plug(lab, host, tunnels.mtu, members)?;
     host.netlink(|netlink| {
         netlink.add_vxlan(DEVICE, tunnels.vni, tunnels.local, tunnels.port)?;
@@ -61,7 +61,7 @@ pub(super) fn set_up(
 }
 
 /// Disables IPv6 on new devices, so that the bridge itself sends nothing.
-fn be_quiet() -> Result<(), Error> {
+fn disable_ipv6() -> Result<(), Error> {
     let path = Path::new("/proc/sys/net/ipv6/conf/default/disable_ipv6");
     fs::write(path, "1").map_err(|e| Error::file("write", path, e))
 }

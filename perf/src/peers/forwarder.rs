@@ -10,7 +10,7 @@ use dataplane::device::netlink::{self, Netlink};
 use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::forwarder::Forwarder;
 
-use super::{Connection, MTU, NETWORK, Peer, Site, Worker};
+use super::{Connection, MTU, NETWORK, Subject, Testbed, Worker};
 use crate::lab::Error;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
@@ -30,12 +30,12 @@ const THREAD: &str = "forwarder";
 /// New devices of this namespace do without IPv6, and so have nothing to say for themselves.
 const IPV6_OFF: &str = "/proc/sys/net/ipv6/conf/default/disable_ipv6";
 
-impl Peer for BareForwarder {
+impl Subject for BareForwarder {
     fn name(&self) -> &'static str {
         "bare forwarder"
     }
 
-    fn connect(&self, site: &Site<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         let host = site.host()?;
         let quiet = || fs::write(IPV6_OFF, "1");
         host.netns().run(quiet)?.map_err(|e| Error::file("write", IPV6_OFF.as_ref(), e))?;
@@ -70,12 +70,12 @@ fn set_up(netlink: &mut Netlink, name: &str) -> Result<(), netlink::Error> {
 struct Running {
     /// Where its devices are.
     site: Option<(Container, Pins)>,
-    turns: Option<Turning>,
+    turns: Option<ForwarderThread>,
     idle: Option<Forwarder>,
     core: usize,
 }
 
-struct Turning {
+struct ForwarderThread {
     ends: Arc<AtomicBool>,
     thread: JoinHandle<Forwarder>,
 }
@@ -109,12 +109,12 @@ impl Running {
             forwarder
         };
         let thread = thread::Builder::new().name(THREAD.to_owned()).spawn(turn);
-        self.turns = Some(Turning { ends, thread: thread.map_err(Error::Thread)? });
+        self.turns = Some(ForwarderThread { ends, thread: thread.map_err(Error::Thread)? });
         Ok(())
     }
 
     fn stop(&mut self) {
-        let Some(Turning { ends, thread }) = self.turns.take() else { return };
+        let Some(ForwarderThread { ends, thread }) = self.turns.take() else { return };
         ends.store(true, Ordering::Relaxed);
         self.idle = thread.join().ok();
     }

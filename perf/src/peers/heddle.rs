@@ -1,6 +1,6 @@
 //! heddle as a system under test, started with an ordinary configuration.
 
-use super::{Connection, NETWORK, Peer, Site, Worker};
+use super::{Connection, NETWORK, Subject, Testbed, Worker};
 use crate::document::HEDDLE;
 use crate::lab::Error;
 use crate::lab::host::Container;
@@ -16,12 +16,12 @@ pub struct Heddle {
     pub pinned: bool,
 }
 
-impl Peer for Heddle {
+impl Subject for Heddle {
     fn name(&self) -> &'static str {
         HEDDLE
     }
 
-    fn connect(&self, site: &Site<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         Ok(Box::new(self.start(site)?))
     }
 }
@@ -34,13 +34,13 @@ pub(crate) struct Running {
 }
 
 impl Heddle {
-    /// As [`Peer::connect`].
-    pub(crate) fn start(self, site: &Site<'_>) -> Result<Running, Error> {
+    /// As [`Subject::connect`].
+    pub(crate) fn start(self, site: &Testbed<'_>) -> Result<Running, Error> {
         self.start_with(site, "")
     }
 
     /// The same with `more` in the configuration.
-    pub(crate) fn start_with(self, site: &Site<'_>, more: &str) -> Result<Running, Error> {
+    pub(crate) fn start_with(self, site: &Testbed<'_>, more: &str) -> Result<Running, Error> {
         let host = site.host()?;
         let network = Network { kinds: [self.kind; 2], ..NETWORK };
         let cores = if self.pinned { &[site.core][..] } else { &[] };

@@ -1,6 +1,6 @@
 //! The systems under test that connect two containers on one host: heddle and its baselines.
 //!
-//! To add a baseline, implement [`Peer`] in a new file and list it in the relevant tables of
+//! To add a baseline, implement [`Subject`] in a new file and list it in the relevant tables of
 //! [`compare`](crate::compare).
 
 mod bridge;
@@ -8,7 +8,7 @@ mod forwarder;
 mod heddle;
 mod nat;
 mod ovs;
-mod wire;
+mod tester;
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -19,19 +19,20 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::lab::host::{Container, Lab};
 use crate::lab::network::{DEVICE, Kind, Network};
-use crate::lab::process;
 use crate::lab::traffic::Pair;
-use crate::lab::{Cancel, Error};
+use crate::lab::{Cancel, Error, process};
 
+#[doc(hidden)]
+pub use crate::released::peers::*;
 pub use bridge::LinuxBridge;
 pub use forwarder::BareForwarder;
 pub use heddle::Heddle;
 pub use nat::VirtualIp;
 pub use ovs::{Interface, OpenVSwitch};
-pub use wire::Wire;
+pub use tester::AttachedTester;
 
 /// A system under test: something that connects two containers.
-pub trait Peer {
+pub trait Subject {
     /// What figures call it.
     fn name(&self) -> &'static str;
 
@@ -44,7 +45,7 @@ pub trait Peer {
     ///
     /// # Errors
     /// That of the step that failed.
-    fn connect(&self, site: &Site<'_>) -> Result<Box<dyn Connection>, Error>;
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error>;
 }
 
 /// What a peer has made. Dropping it ends the peer.
@@ -85,7 +86,7 @@ impl Worker {
 }
 
 /// Two containers for a system under test to connect.
-pub struct Site<'a> {
+pub struct Testbed<'a> {
     /// Where everything is made.
     pub lab: &'a Lab,
     /// The heddle binary.
@@ -104,7 +105,7 @@ pub(crate) const NETWORK: Network = Network { name: "site", number: 7, kinds: [K
 /// As the network's.
 const MTU: u32 = 1500;
 
-impl<'a> Site<'a> {
+impl<'a> Testbed<'a> {
     /// Two containers that nothing connects yet.
     ///
     /// # Errors
@@ -147,7 +148,7 @@ impl<'a> Site<'a> {
 }
 
 /// Stops or continues a process.
-fn stand_still(pid: u32, still: bool) {
+fn set_paused(pid: u32, still: bool) {
     let signal = if still { Signal::STOP } else { Signal::CONT };
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         // Whoever has ended needs no signal.

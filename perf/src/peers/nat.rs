@@ -9,7 +9,7 @@ use dataplane::device::netlink::Netlink;
 use ipnet::IpNet;
 
 use super::heddle::Running;
-use super::{Connection, Heddle, MTU, NETWORK, Peer, Site};
+use super::{Connection, Heddle, MTU, NETWORK, Subject, Testbed};
 use crate::document::HEDDLE;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
@@ -39,7 +39,7 @@ const SERVED: std::ops::RangeInclusive<u16> = 40_000..=40_007;
 /// What IPVS knows the connections by: it serves single ports otherwise.
 const MARK: &str = "257";
 
-impl Peer for VirtualIp {
+impl Subject for VirtualIp {
     fn name(&self) -> &'static str {
         match self {
             Self::Heddle => HEDDLE,
@@ -64,7 +64,7 @@ impl Peer for VirtualIp {
         }
     }
 
-    fn connect(&self, site: &Site<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         if *self == Self::Heddle {
             return Ok(Box::new(serve(site)?));
         }
@@ -109,7 +109,7 @@ impl Peer for VirtualIp {
 }
 
 /// Has heddle connect the containers, with a service that the second one is the backend of.
-fn serve(site: &Site<'_>) -> Result<Serving, Error> {
+fn serve(site: &Testbed<'_>) -> Result<Serving, Error> {
     let (first, last) = (SERVED.start(), SERVED.end());
     set(&site.containers[1], "ip_local_port_range", &format!("{first} {last}"))?;
     let address = NETWORK.hosts_of(198)[0];

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Connection, MTU, NETWORK, Peer, Site, Worker, stand_still};
+use super::{Connection, MTU, NETWORK, Subject, Testbed, Worker, set_paused};
 use crate::lab::Error;
 use crate::lab::bridge::{self, Member};
 use crate::lab::network::DEVICE;
@@ -21,7 +21,7 @@ pub enum Interface {
 #[derive(Clone, Copy, Debug)]
 pub struct OpenVSwitch(pub Interface);
 
-impl Peer for OpenVSwitch {
+impl Subject for OpenVSwitch {
     fn name(&self) -> &'static str {
         match self.0 {
             Interface::System => "Open vSwitch, system",
@@ -34,7 +34,7 @@ impl Peer for OpenVSwitch {
         (!there).then(|| "the Debian package openvswitch-switch is not installed".to_owned())
     }
 
-    fn connect(&self, site: &Site<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         let host = site.host()?;
         let cores = format!("other_config:pmd-cpu-mask={:#x}", 1_u64 << site.core);
         let ovs = Ovs::start(site.lab, &host, &[&cores])?;
@@ -69,7 +69,7 @@ impl Connection for Running {
     }
 
     fn rest(&mut self, rests: bool) -> Result<(), Error> {
-        stand_still(self.ovs.pid(), rests);
+        set_paused(self.ovs.pid(), rests);
         Ok(())
     }
 }

@@ -4,11 +4,12 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use dataplane::shared::SharedLines;
+use dataplane::shm::SharedLines;
 use dataplane::time::Tick;
 use dataplane::wire::protocol;
-use pipelines::connections::{self, Connection, Question, Socket, Table, Turn, Way};
-use pipelines::service::{Backend, Listener, Service, Services, Settings};
+use pipelines::packet::address::Socket;
+use pipelines::tables::conntrack::{self, Connection, Event, Lookup, Table, Target};
+use pipelines::tables::services::{Backend, Listener, Service, Services, Settings};
 
 use super::Error;
 use super::workload::{self, SEGMENT};
@@ -18,13 +19,14 @@ pub(super) const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 255, 255, 253), 80);
 pub(super) const TARGET: u16 = 8080;
 
 /// Connections per client address. Their ports differ in the bits that the table hashes.
-const EACH: u32 = 1 << 14;
+const CONNECTIONS_PER_CLIENT: u32 = 1 << 14;
 
 /// Who has begun a connection.
 #[inline]
 pub(super) fn client(connection: u32) -> (Ipv4Addr, u16) {
-    let port = u16::try_from(EACH + connection % EACH).unwrap_or_default();
-    (Ipv4Addr::from((11 << 24) + 1 + connection / EACH), port)
+    let port = u16::try_from(CONNECTIONS_PER_CLIENT + connection % CONNECTIONS_PER_CLIENT)
+        .unwrap_or_default();
+    (Ipv4Addr::from((11 << 24) + 1 + connection / CONNECTIONS_PER_CLIENT), port)
 }
 
 fn socket((address, port): (Ipv4Addr, u16)) -> Socket {
@@ -50,8 +52,8 @@ pub(super) fn services() -> Arc<Services> {
 /// [`Error`](enum@Error) when there is no memory.
 pub(super) fn table(count: u32, known: u32) -> Result<Table, Error> {
     let capacity = usize::try_from(count).unwrap_or(usize::MAX) / 2 * 3;
-    let lines = connections::lines_for(capacity);
-    let lines = SharedLines::create("heddle-perf-connections", connections::LAYOUT, lines)?;
+    let lines = conntrack::lines_for(capacity);
+    let lines = SharedLines::create("heddle-perf-connections", conntrack::LAYOUT, lines)?;
     let table = Table::new(lines, workload::SEEDS[0]);
     // The kernel gives memory as it is touched, which is not what is to be measured.
     let _ = table.iter(Tick(0)).count();
@@ -68,9 +70,9 @@ pub(super) fn table(count: u32, known: u32) -> Result<Table, Error> {
         };
         // One that has no room is begun by its first packet.
         let _ = table.insert(&connection, Tick(0));
-        let way = Way::ToService(connection.service);
-        let question = Question { segment: SEGMENT, protocol: protocol::TCP, client, way };
-        for turn in [Turn::Answered, Turn::Spoken] {
+        let way = Target::ToService(connection.service);
+        let question = Lookup { segment: SEGMENT, protocol: protocol::TCP, client, way };
+        for turn in [Event::Answered, Event::Spoken] {
             let found = table.find(&question, Tick(0));
             found.into_iter().for_each(|found| found.note(turn, Tick(0)));
         }

@@ -4,11 +4,13 @@ use super::curves::{Curves, changes, macs, ports, vteps};
 use super::instructions::Counted;
 use super::report::{Report, Row};
 use super::scaling::Scaling;
-use crate::document::{Better, Document, Figure, HEDDLE, Key, Note, Point, Reference, UNDISTURBED};
-use crate::document::{SCHEMA, disturbance};
+use crate::document::{
+    Better, Document, Figure, HEDDLE, Key, MIN_CPU_SHARE, Note, Point, Reference, SCHEMA,
+    disturbance,
+};
 use crate::lab::spread::Repeats;
 
-const WALK: &str = "pipeline";
+const PIPELINE_TABLE: &str = "pipeline";
 const INSTRUCTIONS: &str = "instructions";
 const SCALING: &str = "two workers";
 
@@ -33,8 +35,8 @@ impl Report {
     fn notes(&self) -> Vec<Note> {
         let mut notes = Vec::new();
         if !self.rows.is_empty() {
-            notes.push(note(WALK, format!("Cold: {}.", self.cold())));
-            notes.extend(self.steps().map(|steps| note(WALK, steps)));
+            notes.push(note(PIPELINE_TABLE, format!("Cold: {}.", self.cold())));
+            notes.extend(self.steps().map(|steps| note(PIPELINE_TABLE, steps)));
         }
         if self.curves.is_some() {
             notes.push(note(ports::TABLE, ports::ABOUT));
@@ -53,7 +55,12 @@ impl Row {
     fn figures(&self) -> Vec<Figure> {
         let Self { workload, cache, batch, .. } = self;
         let key = |quantity| {
-            Key::new(WALK, &format!("{workload}, {cache}, batch {batch}"), quantity, HEDDLE)
+            Key::new(
+                PIPELINE_TABLE,
+                &format!("{workload}, {cache}, batch {batch}"),
+                quantity,
+                HEDDLE,
+            )
         };
         let clocks = |quantity, clocks: &Repeats| {
             lower(key(quantity), "clocks", clocks).under(self.conditions)
@@ -166,7 +173,7 @@ fn exact(key: Key, unit: &str, count: f64) -> Figure {
 /// With what a thread's share of its core, repeat by repeat, says about the figure.
 fn with_share(figure: Figure, share: &Repeats) -> Figure {
     let share = share.spread.median;
-    Figure { disturbed: (share < UNDISTURBED).then(|| disturbance(share)), ..figure }
+    Figure { disturbed: (share < MIN_CPU_SHARE).then(|| disturbance(share)), ..figure }
 }
 
 fn note(table: &str, text: impl Into<String>) -> Note {
@@ -204,7 +211,12 @@ mod tests {
         let report = Report { origin, sweep_bytes, seconds, rows, instructions, curves, scaling };
         let document = report.document(["perf", "pipeline"]);
         let figure = |workload: &str, quantity: &str| {
-            let key = Key::new(WALK, &format!("bridge-learned-64, {workload}"), quantity, HEDDLE);
+            let key = Key::new(
+                PIPELINE_TABLE,
+                &format!("bridge-learned-64, {workload}"),
+                quantity,
+                HEDDLE,
+            );
             document.figure(&key).unwrap()
         };
         let hot = figure("hot, batch 256", "clocks per packet");

@@ -5,16 +5,15 @@
 //! that the cycle measurement also times.
 
 use std::collections::BTreeMap;
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use dataplane::alloc;
 use serde::{Deserialize, Serialize};
 
 use super::Error;
-use super::rig::Rig;
+use super::harness::Harness;
 use super::workload::{Frames, Workload};
 
 /// What is done with the counts.
@@ -147,12 +146,12 @@ fn per_packet(workload: &Workload, count: u64) -> f64 {
 /// [`Error`](enum@Error) when there is no such workload, or no memory.
 pub fn under_callgrind(name: &str) -> Result<(), Error> {
     let workload = Workload::named(name)?;
-    work(&mut Rig::new(workload)?, workload);
+    work(&mut Harness::new(workload)?, workload);
     Ok(())
 }
 
 /// Answers how often memory was allocated inside the bracket.
-fn work(rig: &mut Rig, workload: &Workload) -> u64 {
+fn work(rig: &mut Harness, workload: &Workload) -> u64 {
     let mut allocations = 0;
     for _ in 0..packets(workload) / BATCH {
         let port = rig.load(BATCH);
@@ -169,7 +168,7 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
     if !alloc::is_counting() {
         return Err(Error::NotCounting);
     }
-    let mut rig = Rig::new(workload)?;
+    let mut rig = Harness::new(workload)?;
     work(&mut rig, workload);
     Ok(work(&mut rig, workload))
 }

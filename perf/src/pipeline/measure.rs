@@ -10,15 +10,17 @@ use rustix::thread::CpuSet;
 use rustix::time::{ClockId, clock_gettime};
 
 use super::Error;
+use super::harness::{Harness, Totals};
 use super::report::{Cache, Row};
-use super::rig::{Rig, Totals};
 use super::workload::{Frames, Workload};
 use crate::document::Conditions;
 use crate::lab::spread::Repeats;
+#[doc(hidden)]
+pub use crate::released::pipeline::measure::*;
 
 /// The number of repeats and packets to measure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Effort {
+pub struct SampleCounts {
     /// Repeats, of which the median and the spread are shown.
     pub repeats: usize,
     /// Packets of a repeat, hot.
@@ -73,17 +75,17 @@ pub fn pair(core: usize) -> Result<[usize; 2], Error> {
 /// [`Error::Lossy`] when frames were dropped: that would be another workload.
 #[expect(deprecated, reason = "the released field has to be initialized")]
 pub fn row(
-    rig: &mut Rig,
+    rig: &mut Harness,
     workload: &Workload,
     (batch, cache): (usize, Cache),
-    effort: Effort,
+    effort: SampleCounts,
     sweep: &mut Sweep,
 ) -> Result<Row, Error> {
     let packets = packets(workload, batch, cache, effort);
     let before = rig.totals();
     let mut bench = Bench { rig, batch, packets, empty: empty_bracket(), allocations: 0 };
     bench.repeat(&mut Sweep::default());
-    let watch = Watch::start();
+    let watch = CpuShareMeter::start();
     let mut clocks = Vec::new();
     let mut ends = Vec::new();
     let mut longest = 0;
@@ -116,7 +118,7 @@ pub fn row(
     })
 }
 
-fn packets(workload: &Workload, batch: usize, cache: Cache, effort: Effort) -> usize {
+fn packets(workload: &Workload, batch: usize, cache: Cache, effort: SampleCounts) -> usize {
     let batches = match cache {
         Cache::Hot => (effort.packets / batch).max(1),
         Cache::Cold => effort.sweeps,
@@ -137,7 +139,7 @@ fn check(workload: &Workload, before: Totals, after: Totals) -> Result<(), Error
 }
 
 struct Bench<'a> {
-    rig: &'a mut Rig,
+    rig: &'a mut Harness,
     batch: usize,
     packets: usize,
     /// Clocks between two looks at the clock.
@@ -215,12 +217,12 @@ impl Sweep {
 }
 
 /// Measures the share of a core that the calling thread gets.
-pub struct Watch {
+pub struct CpuShareMeter {
     wall: Instant,
     cpu: Duration,
 }
 
-impl Watch {
+impl CpuShareMeter {
     /// Begins to watch.
     pub fn start() -> Self {
         Self { wall: Instant::now(), cpu: thread_time() }
@@ -246,12 +248,12 @@ pub fn thread_time() -> Duration {
 mod tests {
     use super::*;
 
-    const EFFORT: Effort = Effort { repeats: 3, packets: 1024, sweeps: 1 };
+    const EFFORT: SampleCounts = SampleCounts { repeats: 3, packets: 1024, sweeps: 1 };
 
     #[test]
     fn a_row_measures_its_packets_and_finds_no_allocation() {
         let workload = Workload::named("bridge-learned-64").unwrap();
-        let mut rig = Rig::new(workload).unwrap();
+        let mut rig = Harness::new(workload).unwrap();
         let mut sweep = Sweep(vec![0; 67]);
         for cell in [(67, Cache::Hot), (256, Cache::Cold)] {
             let row = row(&mut rig, workload, cell, EFFORT, &mut sweep).unwrap();
@@ -264,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_thread_that_works_has_its_share() {
-        let watch = Watch::start();
+        let watch = CpuShareMeter::start();
         while thread_time().saturating_sub(watch.cpu) < Duration::from_millis(2) {
             std::hint::black_box(empty_bracket());
         }

@@ -3,16 +3,16 @@
 //!
 //! [`run`] measures cycles per packet ([`measure`]), instructions per packet under callgrind
 //! ([`instructions`]), cost against table size ([`curves`]), and the gain from a second worker
-//! ([`scaling`]). It drives the production pipeline through a worker's engine ([`rig`]).
+//! ([`scaling`]). It drives the production pipeline through a worker's engine ([`harness`]).
 
 mod clients;
 pub mod curves;
 mod figures;
+pub mod harness;
 pub mod instructions;
 pub mod measure;
 pub mod overlay;
 pub mod report;
-pub mod rig;
 pub mod scaling;
 pub mod traffic;
 pub mod workload;
@@ -24,20 +24,21 @@ use std::time::Instant;
 use dataplane::ids::WorkerId;
 use dataplane::memory::ArenaError;
 use dataplane::publish::SubscribeError;
-use dataplane::shared::SharedError;
+use dataplane::shm::SharedError;
 use dataplane::worker::WorkerError;
-use pipelines::fdb::BadSize;
-use thiserror::Error;
+use pipelines::tables::fdb::BadSize;
+pub use thiserror::Error;
 
+#[doc(hidden)]
+pub use crate::released::pipeline::*;
 pub use instructions::{Instructions, under_callgrind};
 pub use report::Report;
 
-use measure::{Effort, Sweep};
-use report::{Cache, Row};
-use rig::Rig;
-use workload::{ALL, Workload};
-
 use crate::document::Origin;
+use harness::Harness;
+use measure::{SampleCounts, Sweep};
+use report::{Cache, Row};
+use workload::{ALL, Workload};
 
 /// What to measure.
 #[derive(Clone, PartialEq, Debug)]
@@ -224,12 +225,12 @@ fn rows_of(
     sweep: &mut Sweep,
 ) -> Result<Vec<Row>, Error> {
     let Options { repeats, packets, sweeps, .. } = *options;
-    let mut rig = Rig::new(workload)?;
+    let mut rig = Harness::new(workload)?;
     let steps = rig.steps();
     let mut rows = Vec::new();
     for cache in [Cache::Hot, Cache::Cold].into_iter().filter(|&c| c == Cache::Hot || sweeps > 0) {
         for &batch in &options.batches {
-            let effort = Effort { repeats, packets, sweeps };
+            let effort = SampleCounts { repeats, packets, sweeps };
             let row = measure::row(&mut rig, workload, (batch, cache), effort, sweep)?;
             rows.push(Row { steps: steps.clone(), ..row });
         }

@@ -7,14 +7,15 @@ use std::sync::Arc;
 use dataplane::aead::{Cipher, Key};
 use dataplane::ids::{MacAddr, PortId, Spi, Vni};
 use dataplane::memory::Packet;
-use pipelines::address::Neighbor;
-use pipelines::esp::{self, Inbound, Outbound, Sealing};
-use pipelines::fdb;
-use pipelines::outer::{Ends, Fill, Template};
-use pipelines::tables::{Role, Tables, Unknown};
-use pipelines::tunnel::{Network, Tunnel, Underlay};
+use pipelines::packet::outer::{Ends, PerPacket, Template};
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
+use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
+use pipelines::tables::{Role, Tables, Unknown, fdb};
 
 use super::workload::{self, Network as Shape, SEGMENT};
+#[doc(hidden)]
+pub use crate::released::pipeline::overlay::*;
 
 /// The port of the underlay.
 pub const UNDERLAY: PortId = PortId(1);
@@ -85,7 +86,7 @@ pub fn seal(tables: &mut Tables, peers: u16) {
             let tunnel = Arc::make_mut(tunnel);
             tunnel.networks.iter_mut().for_each(|network| network.sealed = true);
             let outbound = (0..WORKERS).filter_map(|worker| outbound(port, worker));
-            tunnel.sealing = Some(Arc::new(Sealing::new(outbound)));
+            tunnel.sealing = Some(Arc::new(OutboundSet::new(outbound)));
         }
         for (spi, key) in (0..WORKERS).filter_map(|worker| association(port, worker)) {
             tables.inbound.insert(Arc::new(Inbound::new(spi, key, port)));
@@ -109,13 +110,13 @@ fn association(port: PortId, worker: u8) -> Option<(Spi, Key)> {
 }
 
 /// Encapsulates frames as a peer would.
-pub struct Arriving {
+pub struct PeerEncapsulator {
     headers: Template,
     /// By peer, if they encrypt.
     sealing: Vec<Outbound>,
 }
 
-impl Arriving {
+impl PeerEncapsulator {
     /// To one worker; `None` in a network whose frames don't come from peers.
     pub fn new(network: Shape, worker: u8) -> Option<Self> {
         let headers = template(address(TUNNEL.0), HERE, [MACS[1], MACS[0]])?;
@@ -129,15 +130,15 @@ impl Arriving {
     pub fn wrap(&self, station: u32, packet: &mut Packet) -> Option<()> {
         // A flow keeps its source port: here, all frames of a station are one.
         let source_port = 0xc000 | u16::try_from(station & 0x3fff).ok()?;
-        let fill = Fill { vni: VNI, class: 0, source_port, checksum: false };
+        let fill = PerPacket { vni: VNI, class: 0, source_port, checksum: false };
         if self.sealing.is_empty() {
             return self.headers.write(packet, fill, 0);
         }
         let sealing = self.sealing.get(usize::try_from(station).ok()?.checked_sub(1)?)?;
         let underlay = Underlay { id: UNDERLAY, address: HERE, port: VXLAN_PORT, checksum: false };
         self.headers.write(packet, fill, sealing.gap(&underlay))?;
-        esp::wrap(sealing, &underlay, packet).ok()?;
-        esp::encrypt(sealing, &underlay, packet);
+        pipelines::ipsec::wrap(sealing, &underlay, packet).ok()?;
+        pipelines::ipsec::encrypt(sealing, &underlay, packet);
         Some(())
     }
 }

@@ -6,7 +6,7 @@ use super::curves::Curves;
 use super::instructions::Counted;
 use super::scaling::Scaling;
 use crate::aligned;
-use crate::document::{Conditions, Origin, UNDISTURBED};
+use crate::document::{Conditions, MIN_CPU_SHARE, Origin};
 use crate::lab::spread::Repeats;
 
 /// Everything that was measured.
@@ -121,7 +121,10 @@ impl fmt::Display for Report {
             writeln!(f, "{scaling}")?;
         }
         if !self.undisturbed() {
-            writeln!(f, "Disturbed: a measuring thread had less than {UNDISTURBED} of its core.")?;
+            writeln!(
+                f,
+                "Disturbed: a measuring thread had less than {MIN_CPU_SHARE} of its core."
+            )?;
         }
         self.failures().iter().try_for_each(|failure| writeln!(f, "FAILED: {failure}"))
     }

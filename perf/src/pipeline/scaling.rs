@@ -1,17 +1,16 @@
 //! Throughput of two workers against one. Each has its own core and memory; they share ports,
 //! tables and the learned FDB.
 
-use std::fmt;
 use std::sync::{Arc, Barrier};
-use std::thread;
+use std::{fmt, thread};
 
 use dataplane::cpu::{tsc, tsc_frequency};
 
-use super::measure::{self, Watch};
-use super::rig::{Rig, World};
+use super::harness::{Harness, SharedTables};
+use super::measure::{self, CpuShareMeter};
 use super::workload::Workload;
 use super::{Error, Options};
-use crate::document::{Conditions, UNDISTURBED};
+use crate::document::{Conditions, MIN_CPU_SHARE};
 use crate::lab::spread::Repeats;
 
 /// What a second worker adds.
@@ -43,7 +42,7 @@ const PACKETS_FACTOR: usize = 16;
 impl Scaling {
     /// Whether both workers had their cores.
     pub fn undisturbed(&self) -> bool {
-        self.share.spread.median >= UNDISTURBED
+        self.share.spread.median >= MIN_CPU_SHARE
     }
 }
 
@@ -62,7 +61,7 @@ fn measure_one(
     cores: [usize; 2],
 ) -> Result<Scaling, Error> {
     let packets = options.packets * PACKETS_FACTOR;
-    let mut world = World::new(workload, 2)?;
+    let mut world = SharedTables::new(workload, 2)?;
     let mut rigs = vec![world.rig(workload)?, world.rig(workload)?];
     let (mut one, mut two, mut ratio, mut share) = (vec![], vec![], vec![], vec![]);
     for _ in 0..options.repeats {
@@ -86,7 +85,7 @@ fn measure_one(
 }
 
 /// Runs every rig on a thread of its own, from the same moment on.
-fn together(rigs: &mut [Rig], cores: [usize; 2], packets: usize) -> Result<Vec<Run>, Error> {
+fn together(rigs: &mut [Harness], cores: [usize; 2], packets: usize) -> Result<Vec<Run>, Error> {
     let start = Arc::new(Barrier::new(rigs.len()));
     thread::scope(|scope| {
         let threads: Vec<_> = rigs
@@ -105,8 +104,8 @@ fn together(rigs: &mut [Rig], cores: [usize; 2], packets: usize) -> Result<Vec<R
     })
 }
 
-fn drive(rig: &mut Rig, packets: usize) -> Run {
-    let watch = Watch::start();
+fn drive(rig: &mut Harness, packets: usize) -> Run {
+    let watch = CpuShareMeter::start();
     let (begin, mut last, mut longest) = (tsc(), tsc(), 0);
     for _ in 0..packets / BATCH {
         let port = rig.load(BATCH);

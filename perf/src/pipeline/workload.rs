@@ -4,14 +4,14 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use dataplane::ids::{MacAddr, PortId, SegmentId};
-use dataplane::shared::SharedLines;
+use dataplane::shm::SharedLines;
 use dataplane::time::Tick;
 use dataplane::wire::vlan::{Marking, Tag, Vid};
-use pipelines::connections::Table;
-use pipelines::fdb::{self, Entry, Key, PortGeneration};
-use pipelines::policy::{Policy, Ranges, Rule, Rules};
+use pipelines::tables::conntrack::Table;
+use pipelines::tables::fdb::{self, Entry, Key, PortGeneration};
+use pipelines::tables::policy::{Policy, Ranges, Rule, Rules};
+use pipelines::tables::trunk::{Tagging, Trunk};
 use pipelines::tables::{Bars, Identity, Port, Role, Segment, Tables};
-use pipelines::trunk::{Tagging, Trunk};
 
 use super::{Error, clients, overlay};
 

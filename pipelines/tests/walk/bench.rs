@@ -5,24 +5,24 @@ use std::time::Duration;
 
 use dataplane::counters::PortCounters;
 use dataplane::drops::Reason;
-use dataplane::engine::{Engine, Neighbours, Place, Punted, Way};
+use dataplane::engine::{Engine, Placement, Punted, RingSender, Rings};
 use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId};
 use dataplane::memory::{Arena, Geometry, Packet};
 use dataplane::offload::{Capabilities, Offload};
 use dataplane::port::memory::{FarEnd, Memory};
 use dataplane::publish::Publication;
-use dataplane::shared::SharedLines;
+use dataplane::shm::SharedLines;
 use dataplane::time::Nanos;
-use pipelines::capture::{Recording, Wanted};
+use pipelines::context::state::{Balancing, Learning, WorkerState};
 use pipelines::drops;
-use pipelines::duplicates::Notes;
-use pipelines::fdb::{self, Key};
-use pipelines::filter::Filter;
-use pipelines::state::{Balancing, Learning, WorkerState};
-use pipelines::storm::Storm;
+use pipelines::observe::capture::{CaptureSpec, Recording};
+use pipelines::observe::filter::Filter;
+use pipelines::observe::trace::{TraceEvent, Tracer};
 use pipelines::switch::Switch;
+use pipelines::tables::duplicates::DuplicateLog;
+use pipelines::tables::fdb::{self, Key};
+use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::{self, Bars, Identity, Port, Role, Segment, Tables};
-use pipelines::trace::{Teller, Told};
 use rtrb::{Consumer, RingBuffer};
 
 /// Endpoints with identities.
@@ -101,7 +101,7 @@ pub(crate) struct Bench {
     /// What balancing came to.
     pub(crate) balancing: Arc<Balancing>,
     /// Addresses that were seen in two places.
-    pub(crate) duplicates: Arc<Notes>,
+    pub(crate) duplicates: Arc<DuplicateLog>,
 }
 
 /// The host stack's port in every network.
@@ -136,15 +136,15 @@ impl Bench {
         let duplicates = Arc::clone(&state.duplicates);
         let switch = Switch::new(state, tables.subscribe(pool.owner()).unwrap());
         let (host_ring, host) = RingBuffer::new(1);
-        let way = Way::new(host_ring, None);
+        let way = RingSender::new(host_ring, None);
         // The one worker has a place for itself.
         let (to, host_way) = (vec![None], Some(way));
-        let neighbours = Neighbours { to, host: host_way, ..Neighbours::default() };
+        let neighbours = Rings { to, host: host_way, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, neighbours);
         let ports = (0..9).map(|number| attach(&mut engine, PortId(number))).collect();
         let tunnels = TUNNELS.map(|tunnel| {
             let counters = Arc::new(PortCounters::default());
-            engine.attach(tunnel, Place::Through(UNDERLAY), Arc::clone(&counters));
+            engine.attach(tunnel, Placement::Through(UNDERLAY), Arc::clone(&counters));
             counters
         });
         Self {
@@ -179,14 +179,14 @@ impl Bench {
     }
 
     /// Lets a frame come in; answers what its walk tells.
-    pub(crate) fn told(&mut self, port: u16, frame: &[u8]) -> Vec<Told> {
+    pub(crate) fn told(&mut self, port: u16, frame: &[u8]) -> Vec<TraceEvent> {
         self.told_of(Filter::ANY, port, frame)
     }
 
     /// The same, if the frame is one that is followed.
-    pub(crate) fn told_of(&mut self, filter: Filter, port: u16, frame: &[u8]) -> Vec<Told> {
+    pub(crate) fn told_of(&mut self, filter: Filter, port: u16, frame: &[u8]) -> Vec<TraceEvent> {
         let (producer, mut told) = RingBuffer::new(67);
-        self.engine.pipeline().follow(Some(Teller::new(filter, producer)));
+        self.engine.pipeline().follow(Some(Tracer::new(filter, producer)));
         self.send(port, frame);
         self.engine.pipeline().follow(None);
         std::iter::from_fn(|| told.pop().ok()).collect()
@@ -241,7 +241,7 @@ impl Bench {
     }
 
     /// Captures what is wanted from now on.
-    pub(crate) fn capture(&mut self, wanted: Wanted) -> Recording {
+    pub(crate) fn capture(&mut self, wanted: CaptureSpec) -> Recording {
         let (recorder, recording) = wanted.recorder(1 << 20);
         self.engine.pipeline().record(Some(recorder));
         recording
@@ -295,7 +295,7 @@ fn attach_as(
 ) -> (FarEnd, Arc<PortCounters>) {
     let (memory, far) = Memory::pair(port, 128, takes);
     let counters = Arc::new(PortCounters::default());
-    engine.attach(port, Place::Here(Box::new(memory)), Arc::clone(&counters));
+    engine.attach(port, Placement::Here(Box::new(memory)), Arc::clone(&counters));
     (far, counters)
 }
 
@@ -321,7 +321,7 @@ fn tables() -> Tables {
             tables.stations.insert(Key::new(segment, mac(number)).unwrap(), port);
         }
         let row = tables.segments.row_mut(segment.index());
-        let [rest, questions, refusals] = [PUNTS; 3].map(Storm::new);
+        let [rest, questions, refusals] = [PUNTS; 3].map(RateLimiter::new);
         let limits = Arc::new(tables::Limits { questions, rest, refusals });
         let host = Some(tables::HostStack { port: HOST, limits });
         let (gateway, members) = (gateway.clone(), row.members.clone());

@@ -5,16 +5,16 @@ use dataplane::drops::{NO_RECEIVER, Reason};
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::offload::{Checksum, Gso, Offload};
 use etherparse::ArpOperation;
-use pipelines::capture::{Event, Recording, Wanted};
 use pipelines::drops::{SPOOFED_IP, STALE_EGRESS, TOO_BIG};
-use pipelines::filter::Filter;
+use pipelines::observe::capture::{CaptureSpec, Event, Recording};
+use pipelines::observe::filter::Filter;
 
 use crate::bench::{Bench, GUARDED, OPEN, V4_GATEWAY, mac, v4};
 use crate::frames::{arp, tcp, udp};
 use crate::vlan::{self, MACHINE, UPLINK, tagged};
 
 /// Every frame, whole.
-const ALL: Wanted = Wanted { port: None, filter: Filter::ANY, snaplen: usize::MAX };
+const ALL: CaptureSpec = CaptureSpec { port: None, filter: Filter::ANY, snaplen: usize::MAX };
 
 /// A record: its port, what was seen, the frame's length, and the bytes that were taken.
 type Seen = (u16, Event, usize, Vec<u8>);
@@ -96,7 +96,7 @@ fn a_drop_is_seen_with_its_reason() {
 #[test]
 fn a_super_packet_comes_whole_and_leaves_in_segments() {
     let mut bench = Bench::new();
-    let mut recording = bench.capture(Wanted { snaplen: 67, ..ALL });
+    let mut recording = bench.capture(CaptureSpec { snaplen: 67, ..ALL });
     let offload = Offload {
         checksum: Checksum::Partial,
         gso: Gso::Tcp4,
@@ -140,7 +140,7 @@ fn tags_are_seen_as_they_are_on_each_wire() {
 fn a_capture_of_one_port_with_a_filter_shows_nothing_else() {
     let mut bench = Bench::new();
     let filter = Filter { l4_port: Some(257), protocol: Some(6), ..Filter::ANY };
-    let mut recording = bench.capture(Wanted { port: Some(PortId(1)), filter, ..ALL });
+    let mut recording = bench.capture(CaptureSpec { port: Some(PortId(1)), filter, ..ALL });
     bench.send(0, &udp(mac(0), mac(1), v4(0), 67));
     bench.send(0, &tcp(0, 2, 67));
     bench.send(0, &udp(mac(0), mac(1), v4(1), 67));

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use dataplane::ids::MacAddr;
 use dataplane::wire::protocol;
-use pipelines::connections::outside::PORTS;
-use pipelines::hops::Hops;
-use pipelines::service::outside::Direct;
 use pipelines::tables::Tables;
+use pipelines::tables::conntrack::snat::SNAT_PORTS;
+use pipelines::tables::prefixes::NextHops;
+use pipelines::tables::snat::DirectEgress;
 
 use crate::bench::{Bench, GATEWAY, UNDERLAY, mac, v4};
 use crate::frames::{counting, echo};
@@ -25,16 +25,16 @@ use crate::services::packet;
 const OWN: [&str; 2] = [HERE, HERE6];
 
 /// The router leads to every host outside, but for those of one subnet.
-fn routes(hop: Option<MacAddr>) -> Arc<Hops> {
+fn routes(hop: Option<MacAddr>) -> Arc<NextHops> {
     let elsewhere = ((ip("203.0.113.0"), 24), None);
-    Arc::new(Hops::new([((ip("0.0.0.0"), 0), hop), ((ip("::"), 0), hop), elsewhere]))
+    Arc::new(NextHops::new([((ip("0.0.0.0"), 0), hop), ((ip("::"), 0), hop), elsewhere]))
 }
 
 fn direct(tables: &mut Tables, hop: Option<MacAddr>) {
     let addresses = OWN.map(|own| ip(own).into()).into();
     let (underlay, hops) = (UNDERLAY, routes(hop));
     let (station, masquerades, returns) = (STATION, true, true);
-    let direct = Direct { underlay, station, addresses, hops, masquerades, returns };
+    let direct = DirectEgress { underlay, station, addresses, hops, masquerades, returns };
     tables.direct = Some(Arc::new(direct));
 }
 
@@ -53,7 +53,7 @@ fn out(bench: &mut Bench, port: u16, protocol: u8, is_v6: bool) -> u16 {
     let sent = packet([mac(0), GATEWAY], [(address(0, is_v6), port), remote], protocol, b"odd");
     let got = bench.send(0, &sent).only(UNDERLAY.0);
     let outside = port_of(&got);
-    assert!(PORTS.contains(&outside), "{outside}");
+    assert!(SNAT_PORTS.contains(&outside), "{outside}");
     let ends = [(ip(OWN[number]), outside), remote];
     assert_eq!(got, with_hops(packet([STATION, ROUTER], ends, protocol, b"odd"), 63));
     outside

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use dataplane::ids::MacAddr;
 use dataplane::wire::protocol;
-use pipelines::connections::outside::PORTS;
-use pipelines::connections::{Connection, Idle};
-use pipelines::route::{Routes, Subnet};
-use pipelines::service::{Service, Services, Settings};
+use pipelines::tables::conntrack::snat::SNAT_PORTS;
+use pipelines::tables::conntrack::{Connection, IdleTimeout};
+use pipelines::tables::routes::{Routes, Subnet};
+use pipelines::tables::services::{Service, Services, Settings};
 use pipelines::tables::{Identity, Tables};
 
 use crate::bench::{Bench, GATEWAY, GUARDED, UNDERLAY, V4_GATEWAY, mac, v4};
@@ -35,7 +35,7 @@ fn hide(tables: &mut Tables, masquerade: bool) {
     let services = row.services.take().unwrap();
     let published = [protocol::TCP, protocol::UDP].map(|protocol| {
         let entrance =
-            pipelines::service::ingress::Entrance { protocol, is_v4: true, port: PUBLISHED };
+            pipelines::tables::published::Frontend { protocol, is_v4: true, port: PUBLISHED };
         let before = services.published(entrance).unwrap();
         let settings = Settings { masquerade, ..before.settings() };
         (entrance, Arc::new(Service::new(before.backends().to_vec(), settings)))
@@ -51,7 +51,7 @@ fn asked(client: (IpAddr, u16), protocol: u8) -> Vec<u8> {
 fn seen(arrived: &[u8], client: (IpAddr, u16), protocol: u8, endpoint: u8) -> (IpAddr, u16) {
     let seen = (V4_GATEWAY.into(), port_of(arrived));
     assert_eq!(seen.1 == client.1, client != OTHER, "{seen:?}");
-    assert!(!PORTS.contains(&seen.1), "the gateway asks from there itself");
+    assert!(!SNAT_PORTS.contains(&seen.1), "the gateway asks from there itself");
     let backend = (IpAddr::from(v4(endpoint)), TARGET);
     let expected = packet([GATEWAY, mac(endpoint)], [seen, backend], protocol, b"question");
     assert_eq!(arrived, expected);
@@ -127,7 +127,7 @@ fn what_a_backend_knows_of_a_client_lasts_as_long_as_there_are_services() {
         service: socket((V4_GATEWAY.into(), TWIN.1)),
         backend: socket(TWIN),
         station: MacAddr::default(),
-        idle: Idle::TCP,
+        idle: IdleTimeout::TCP,
     };
     assert!(tables.serves(&connection) && tables.is_turned(&connection));
     tables.segments.row_mut(GUARDED.index()).services = None;

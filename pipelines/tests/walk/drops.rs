@@ -7,8 +7,8 @@ use std::time::Duration;
 use dataplane::ids::{MacAddr, PortId};
 use etherparse::ArpOperation;
 use pipelines::drops::OF_THE_WALK;
-use pipelines::fdb::Key;
-use pipelines::storm::Storm;
+use pipelines::tables::fdb::Key;
+use pipelines::tables::rate_limit::RateLimiter;
 
 use crate::bench::{Bench, GATEWAY, GUARDED, PUNTS, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
 use crate::frames::{Neighbor, arp, behind_options, dhcp, echo, tagged, tcp, udp, udp6};
@@ -155,7 +155,7 @@ fn what_is_honest_passes() {
 #[test]
 fn a_storm_is_cut_off_and_calms_down() {
     let mut bench = Bench::with(|tables| {
-        tables.ports.row_mut(3).storm = Some(Arc::new(Storm::new(20)));
+        tables.ports.row_mut(3).storm = Some(Arc::new(RateLimiter::new(20)));
     });
     let broadcast = udp(mac(3), MacAddr::BROADCAST, v4(3), 67);
     let unknown = udp(mac(3), mac(77), v4(3), 67);

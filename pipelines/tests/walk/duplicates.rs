@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::time::Tick;
-use pipelines::duplicates::Outcome;
-use pipelines::fdb::{HOLD, Key};
+use pipelines::tables::duplicates::Outcome;
+use pipelines::tables::fdb::{HOLD, Key};
 
 use crate::bench::{Bench, GATEWAY, HOST, OPEN, mac, v4};
 use crate::frames::udp;

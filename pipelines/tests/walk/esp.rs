@@ -10,14 +10,13 @@ use dataplane::ids::{Mtu, PortId, SegmentId, Spi, Vni};
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::checksum::Sum;
 use etherparse::ArpOperation;
-use pipelines::address::Neighbor;
-use pipelines::capture::{Event, Wanted};
-use pipelines::esp::{DEFAULT_SIZE, InUdp, Inbound, Outbound, Sealing};
-use pipelines::fdb;
-use pipelines::filter::Filter;
-use pipelines::tables::{Identity, Role, Tables};
-use pipelines::trace::Told;
-use pipelines::tunnel::{Network, Tunnel};
+use pipelines::observe::capture::{CaptureSpec, Event};
+use pipelines::observe::filter::Filter;
+use pipelines::observe::trace::TraceEvent;
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::sa::{DEFAULT_SIZE, Inbound, Outbound, OutboundSet, UdpEncap};
+use pipelines::tables::tunnels::{Network, Tunnel};
+use pipelines::tables::{Identity, Role, Tables, fdb};
 
 use crate::bench::{Bench, GUARDED, OPEN, TUNNELS, UNDERLAY, mac, v4, v6};
 use crate::frames::{arp, tcp, udp, udp6};
@@ -64,7 +63,7 @@ impl Way {
         if !in_udp {
             return outbound;
         }
-        outbound.in_udp(InUdp { source_port: 50_001, destination_port: 4500 })
+        outbound.in_udp(UdpEncap { source_port: 50_001, destination_port: 4500 })
     }
 
     fn inbound(self, peer: PortId) -> Arc<Inbound> {
@@ -87,7 +86,7 @@ fn set_sealed(tables: &mut Tables, sealed: bool) {
 fn secure(tables: &mut Tables, in_udp: bool) {
     set_sealed(tables, true);
     for (port, peer) in TUNNELS.into_iter().zip(0..) {
-        let sealing = Arc::new(Sealing::new([Way::Out(peer).outbound(in_udp)]));
+        let sealing = Arc::new(OutboundSet::new([Way::Out(peer).outbound(in_udp)]));
         tunnel(tables, port, |tunnel| tunnel.sealing = Some(sealing));
         tables.inbound.insert(Way::In(peer).inbound(port));
     }
@@ -109,7 +108,9 @@ fn there(peer: u8, ends: (&str, [&str; 2]), in_udp: bool) -> Bench {
         overlay(tables, there[usize::from(peer)], [here, nobody], here.contains(':'));
         set_sealed(tables, true);
         let way = Way::In(peer.into()).outbound(in_udp);
-        tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(Arc::new(Sealing::new([way]))));
+        tunnel(tables, TUNNELS[0], |tunnel| {
+            tunnel.sealing = Some(Arc::new(OutboundSet::new([way])))
+        });
         tables.inbound.insert(Way::Out(peer.into()).inbound(TUNNELS[0]));
         let own = 70 + peer;
         let identity = Identity::new(mac(own), [v4(own).into(), v6(own).into()]);
@@ -178,7 +179,7 @@ fn an_encrypted_network_neither_sends_nor_takes_cleartext() {
     assert_eq!((fate.ports(), &fate.dropped[..]), (vec![1, 2], &["no_sa"][..]));
     // An association of another worker is not ours.
     bench.change(|tables| {
-        let sealing = Arc::new(Sealing::new(None::<Outbound>));
+        let sealing = Arc::new(OutboundSet::new(None::<Outbound>));
         tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sealing));
     });
     assert_eq!(bench.send(0, &udp(mac(0), mac(70), v4(0), 67)).dropped, ["no_sa"]);
@@ -391,7 +392,7 @@ fn nothing_is_lost_when_keys_are_renewed() {
         let way = Way::Out(67 * epoch);
         first.change(|tables| tables.inbound.insert(way.inbound(TUNNELS[0])));
         bench.change(|tables| {
-            let sealing = Arc::new(Sealing::new([way.outbound(false)]));
+            let sealing = Arc::new(OutboundSet::new([way.outbound(false)]));
             tunnel(tables, TUNNELS[0], |tunnel| tunnel.sealing = Some(sealing));
         });
         for round in 0..ROUNDS {
@@ -437,25 +438,26 @@ fn a_trace_tells_of_sealing_and_opening() {
     let (mut bench, mut first) = (here(), peer(0));
     let told = bench.told(0, &udp(mac(0), mac(70), v4(0), 67));
     let spi = Way::Out(0).spi();
-    assert!(told.contains(&Told::Sealed { spi, number: 1 }), "{told:?}");
+    assert!(told.contains(&TraceEvent::Sealed { spi, number: 1 }), "{told:?}");
     let packet = from_peer(&mut first, 0, 67);
     let told = bench.told(UNDERLAY.0, &packet);
-    let entered = |told: &Told| match told {
-        Told::Entered { port, len, .. } => Some((*port, *len as usize)),
+    let entered = |told: &TraceEvent| match told {
+        TraceEvent::Entered { port, len, .. } => Some((*port, *len as usize)),
         _ => None,
     };
     let (len, inner) = (packet.len(), 42 + 67);
     assert_eq!(entered(&told[0]), Some((UNDERLAY, len)));
-    assert_eq!(told[1], Told::Opened(TUNNELS[0]));
+    assert_eq!(told[1], TraceEvent::Opened(TUNNELS[0]));
     assert_eq!(entered(&told[2]), Some((TUNNELS[0], inner)));
     let vni = Vni::new(VNI).unwrap();
-    assert_eq!(told[3], Told::Decapsulated { tunnel: TUNNELS[0], vni, segment: GUARDED });
+    assert_eq!(told[3], TraceEvent::Decapsulated { tunnel: TUNNELS[0], vni, segment: GUARDED });
 }
 
 #[test]
 fn captures_show_what_is_on_the_wire_and_what_is_inside() {
     let (mut bench, mut first) = (here(), peer(0));
-    let mut recording = bench.capture(Wanted { port: None, filter: Filter::ANY, snaplen: 2_048 });
+    let mut recording =
+        bench.capture(CaptureSpec { port: None, filter: Filter::ANY, snaplen: 2_048 });
     let inside = udp(mac(70), mac(0), v4(70), 67);
     let packet = from_peer(&mut first, 0, 67);
     assert_eq!(bench.send(UNDERLAY.0, &packet).only(0), inside);

@@ -7,10 +7,11 @@ use dataplane::ids::{MacAddr, PortId};
 use dataplane::wire::greeting::Greeting;
 use dataplane::wire::{igmp, mld};
 use etherparse::{IpNumber, PacketBuilder};
-use pipelines::address::Neighbor;
-use pipelines::groups::{STATION, Snooping};
-use pipelines::storm::Storm;
+use pipelines::bridge::multicast::SNOOPING_MAC;
 use pipelines::tables::Tables;
+use pipelines::tables::groups::Snooping;
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::rate_limit::RateLimiter;
 
 use crate::bench::{Bench, GUARDED, TUNNELS, UNDERLAY, mac, v4};
 use crate::frames::udp;
@@ -29,7 +30,7 @@ fn snooped(tables: &mut Tables) {
     let group = Neighbor { segment: GUARDED, address: IpAddr::from(GROUP).into() };
     assert!(tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[1]]));
     for port in [PortId(0), PortId(1), PortId(2), TUNNELS[0], TUNNELS[1]] {
-        tables.ports.row_mut(port.index()).messages = Some(Arc::new(Storm::new(20)));
+        tables.ports.row_mut(port.index()).messages = Some(Arc::new(RateLimiter::new(20)));
     }
 }
 
@@ -117,13 +118,13 @@ fn listeners_are_heard_from_whatever_link_local_address_they_have() {
 fn peers_speak_for_their_listeners() {
     let mut bench = Bench::with(snooped);
     let mut from_peer = |inner: &[u8]| bench.send(UNDERLAY.0, &vxlan_from(THERE[0], inner));
-    assert_eq!(from_peer(&report((STATION, [0; 4]))).punted, 1);
+    assert_eq!(from_peer(&report((SNOOPING_MAC, [0; 4]))).punted, 1);
     assert_eq!(from_peer(&report((mac(0), [0; 4]))).dropped, ["spoofed_remote"]);
     let query = igmp::query(None, std::time::Duration::from_secs(1), 125);
     let bridge = (mac(99), [0; 4]);
     let query = packet(bridge, igmp::ALL_SYSTEMS, IpNumber::IGMP, &query);
     assert_eq!(from_peer(&query).punted, 1, "a bridge asks");
-    let datagram = packet((STATION, [0; 4]), GROUP, IpNumber::UDP, &[0; 67]);
+    let datagram = packet((SNOOPING_MAC, [0; 4]), GROUP, IpNumber::UDP, &[0; 67]);
     assert_eq!(from_peer(&datagram).dropped, ["spoofed_remote"]);
     bench.change(|tables| tables.segments.row_mut(GUARDED.index()).snooping = None);
     let unheard = bench.send(UNDERLAY.0, &vxlan_from(THERE[0], &query));
@@ -136,8 +137,8 @@ fn greetings_of_peers_reach_heddle_alone_within_their_limit() {
     let hello = Greeting::Hello { to: mac(0) };
     let mut from_peer = |inner: &[u8]| bench.send(UNDERLAY.0, &vxlan_from(THERE[0], inner));
     assert_eq!(from_peer(&hello.frame(mac(99))).dropped, ["spoofed_remote"]);
-    assert_eq!(from_peer(&hello.frame(STATION)[..20]).dropped, ["spoofed_remote"]);
-    let many: Vec<_> = (0..9).map(|_| from_peer(&hello.frame(STATION))).collect();
+    assert_eq!(from_peer(&hello.frame(SNOOPING_MAC)[..20]).dropped, ["spoofed_remote"]);
+    let many: Vec<_> = (0..9).map(|_| from_peer(&hello.frame(SNOOPING_MAC))).collect();
     assert_eq!(many[0].punted, 1);
     assert!(many.iter().all(|one| one.punted + one.dropped.len() == 1));
     assert_eq!(many[8].dropped, ["punt_limit"]);

@@ -5,8 +5,8 @@ use dataplane::offload::{Checksum, Offload};
 use etherparse::{
     NetSlice, PacketBuilder, SlicedPacket, TcpHeader, TcpOptionElement, TcpSlice, TransportSlice,
 };
+use pipelines::observe::trace::TraceEvent;
 use pipelines::tables::Tables;
-use pipelines::trace::Told;
 use proptest::prelude::*;
 
 use crate::bench::{Bench, TUNNELS, UNDERLAY, mac, v4, v6};
@@ -133,7 +133,7 @@ fn a_partial_checksum_does_not_cover_options() {
 fn a_trace_tells_what_is_offered_now() {
     let mut bench = bench();
     let told = bench.told(0, &syn(0, 70, false, offering(1_460)));
-    assert!(told.contains(&Told::Clamped(1_410)), "{told:?}");
+    assert!(told.contains(&TraceEvent::Clamped(1_410)), "{told:?}");
 }
 
 proptest! {

@@ -9,13 +9,13 @@ use dataplane::ids::{Mtu, PortId, SegmentId};
 use dataplane::offload::{Checksum, Offload};
 use dataplane::wire::protocol;
 use etherparse::PacketBuilder;
-use pipelines::address::Neighbor;
-use pipelines::connections::outside::Outside;
-use pipelines::connections::{Connection, Idle};
-use pipelines::service::Services;
-use pipelines::service::outside::Exit;
+use pipelines::observe::trace::TraceEvent;
+use pipelines::tables::conntrack::snat::SnatAddress;
+use pipelines::tables::conntrack::{Connection, IdleTimeout};
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::services::Services;
+use pipelines::tables::snat::KernelEgress;
 use pipelines::tables::{Identity, Tables};
-use pipelines::trace::Told;
 
 use crate::bench::{AGEING, Bench, GATEWAY, GUARDED, LONELY, OPEN, mac};
 use crate::frames::counting;
@@ -54,7 +54,7 @@ pub(crate) fn exit(tables: &mut Tables) {
     let addresses = OWN.map(ip);
     let own = Identity::new(GATEWAY, addresses);
     tables.segments.row_mut(OPEN.index()).gateway = Some(Arc::new(own));
-    tables.exit = Some(Arc::new(Exit {
+    tables.exit = Some(Arc::new(KernelEgress {
         segment: OPEN,
         port: PortId(HOST.into()),
         next_hop: mac(HOST),
@@ -80,7 +80,7 @@ fn out(bench: &mut Bench, from: u8, port: u16, protocol: u8, is_v6: bool) -> u16
     let sent = packet([mac(from), GATEWAY], ends, protocol, b"");
     let got = bench.send(from.into(), &sent).only(HOST.into());
     let outside = port_of(&got);
-    assert!(Outside::Own.has(outside), "{outside}");
+    assert!(SnatAddress::Own.has(outside), "{outside}");
     let expected = packet([GATEWAY, mac(HOST)], [(own, outside), (remote, 443)], protocol, b"");
     assert_eq!(got, with_hops(expected, 63));
     outside
@@ -317,7 +317,7 @@ fn a_connection_lasts_as_long_as_its_network_leads_out() {
         service: socket(ip(OWN[0]), 50_000),
         backend: socket(address(0, false), 1_000),
         station: mac(0),
-        idle: Idle::TCP,
+        idle: IdleTimeout::TCP,
     };
     assert!(tables.serves(&connection));
     let elsewhere = Connection { segment: SegmentId(67), ..connection };
@@ -332,7 +332,7 @@ fn a_trace_tells_how_an_endpoint_is_known() {
     let ends = [(address(0, false), 1_000), (ip(REMOTE[0]), 443)];
     let told = bench.told(0, &packet([mac(0), GATEWAY], ends, protocol::TCP, b""));
     let known = told.iter().find_map(|told| match told {
-        Told::Masqueraded { new, .. } => Some(IpAddr::from(new.source.address)),
+        TraceEvent::Masqueraded { new, .. } => Some(IpAddr::from(new.source.address)),
         _ => None,
     });
     assert_eq!(known, Some(ip(OWN[0])), "{told:?}");

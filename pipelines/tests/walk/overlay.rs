@@ -7,14 +7,14 @@ use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId, Vni};
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::checksum::Sum;
 use etherparse::{ArpOperation, NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
-use pipelines::address::Neighbor;
-use pipelines::fdb::Key;
-use pipelines::filter::Filter;
-use pipelines::outer::{Ends, Template};
-use pipelines::storm::Storm;
+use pipelines::observe::filter::Filter;
+use pipelines::observe::trace::TraceEvent;
+use pipelines::packet::outer::{Ends, Template};
+use pipelines::tables::fdb::Key;
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::rate_limit::RateLimiter;
+use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
 use pipelines::tables::{Bars, Port, Role, Tables, Unknown};
-use pipelines::trace::Told;
-use pipelines::tunnel::{Network, Tunnel, Underlay};
 
 use crate::bench::{Bench, GUARDED, OPEN, TUNNELS, UNDERLAY, mac, v4, v6};
 use crate::frames::{Neighbor as Discovery, arp, tcp, udp, udp6};
@@ -263,7 +263,7 @@ fn a_flood_reaches_peers_and_does_not_come_back() {
 fn a_peers_storm_is_cut_off_and_nobody_elses() {
     let mut bench = bench();
     bench.change(|tables| {
-        tables.ports.row_mut(TUNNELS[0].index()).storm = Some(Arc::new(Storm::new(20)));
+        tables.ports.row_mut(TUNNELS[0].index()).storm = Some(Arc::new(RateLimiter::new(20)));
     });
     let broadcast = |from: u8| udp(mac(from), MacAddr::BROADCAST, v4(from), 67);
     let unknown = udp(mac(70), mac(99), v4(70), 67);
@@ -475,13 +475,12 @@ fn packets_of_several_peers_and_families_are_told_apart_in_one_batch() {
 fn a_trace_tells_of_both_headers() {
     let mut bench = bench();
     let told = bench.told(UNDERLAY.0, &vxlan(THERE[0], HERE, VNI, &from_70()));
-    let Some(Told::Entered { port, len, .. }) = told.first() else { panic!("{told:?}") };
+    let Some(TraceEvent::Entered { port, len, .. }) = told.first() else { panic!("{told:?}") };
     assert_eq!((*port, *len as usize), (UNDERLAY, from_70().len()));
     let (tunnel, vni, segment) = (TUNNELS[0], Vni::new(VNI).unwrap(), GUARDED);
-    assert!(told.contains(&Told::Decapsulated { tunnel, vni, segment }), "{told:?}");
+    assert!(told.contains(&TraceEvent::Decapsulated { tunnel, vni, segment }), "{told:?}");
     let told = bench.told(0, &udp(mac(0), mac(70), v4(0), 67));
-    let wrapped =
-        |told: &Told| matches!(told, Told::Encapsulated { vni: found, .. } if *found == vni);
+    let wrapped = |told: &TraceEvent| matches!(told, TraceEvent::Encapsulated { vni: found, .. } if *found == vni);
     assert!(told.iter().any(wrapped), "{told:?}");
 }
 
@@ -499,11 +498,11 @@ fn a_peers_packets_are_followed_by_its_port_and_by_the_underlays() {
 
 #[test]
 fn captures_show_the_inside_at_the_peer_and_the_outside_at_the_underlay() {
-    use pipelines::capture::{Event, Wanted};
+    use pipelines::observe::capture::{CaptureSpec, Event};
     let mut bench = bench();
     let host = Some(IpAddr::from(v4(70)));
     let filter = Filter { host, ..Filter::ANY };
-    let mut recording = bench.capture(Wanted { port: None, filter, snaplen: 2_048 });
+    let mut recording = bench.capture(CaptureSpec { port: None, filter, snaplen: 2_048 });
     let packet = vxlan(THERE[0], HERE, VNI, &from_70());
     bench.send(UNDERLAY.0, &packet);
     let mut bytes = Vec::new();

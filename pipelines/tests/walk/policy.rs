@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use dataplane::wire::protocol;
 use etherparse::{ArpOperation, Icmpv4Type, PacketBuilder, icmpv4};
-use pipelines::class::Codepoint;
-use pipelines::connections::Socket;
-use pipelines::policy::{Direction, Flow, Policy, Ranges, Rule, Rules};
-use pipelines::readdress::Ends;
+use pipelines::observe::trace::TraceEvent;
+use pipelines::packet::address::Socket;
+use pipelines::packet::class::Codepoint;
+use pipelines::packet::rewrite::Ends;
 use pipelines::tables::Tables;
-use pipelines::trace::Told;
+use pipelines::tables::policy::Policy;
+use pipelines::tables::policy::{Direction, Flow, Ranges, Rule, Rules};
 use proptest::prelude::*;
 
 use crate::bench::{Bench, GATEWAY, GUARDED, V4_GATEWAY, mac, v4, v6};
@@ -71,7 +72,7 @@ fn answers_of_allowed_flows_pass_and_nothing_else() {
             assert_eq!((fate.ports(), &fate.dropped[..]), (vec![], &["denied"][..]));
         }
         let told = bench.told(0, &question);
-        assert!(told.contains(&Told::Followed), "{told:?}");
+        assert!(told.contains(&TraceEvent::Followed), "{told:?}");
         assert_eq!(bench.send(1, &datagram((1, 1), (2, 2), is_v6)).ports(), [2], "others are free");
     }
 }

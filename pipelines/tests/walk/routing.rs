@@ -6,11 +6,11 @@ use std::sync::Arc;
 use dataplane::ids::Mtu;
 use dataplane::wire::protocol;
 use etherparse::{NetSlice, SlicedPacket, TransportSlice, icmpv4, icmpv6};
-use pipelines::address::Neighbor;
-use pipelines::report::Offence;
-use pipelines::route::{Routes, Subnet};
+use pipelines::observe::trace::TraceEvent;
+use pipelines::packet::icmp_error::IcmpCause;
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::routes::{Routes, Subnet};
 use pipelines::tables::{Bars, Identity, Tables};
-use pipelines::trace::Told;
 
 use crate::bench::{Bench, GATEWAY, GUARDED, V4_GATEWAY, mac};
 use crate::frames::tagged;
@@ -115,7 +115,7 @@ fn subnets_reach_each_other_by_the_gateway() {
         assert_eq!(bench.send(2, &back).ports(), [0]);
     }
     let told = bench.told(0, &datagram(address(2, false)));
-    assert!(told.contains(&Told::Routed(mac(2))), "{told:?}");
+    assert!(told.contains(&TraceEvent::Routed(mac(2))), "{told:?}");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn senders_are_told_what_is_not_routed() {
         assert_eq!(from, ip(OTHER_GATEWAYS[number]));
     }
     let told = bench.told(0, &datagram(ip(OUTSIDE[0])));
-    assert!(told.contains(&Told::Returned(Offence::NoRoute)), "{told:?}");
+    assert!(told.contains(&TraceEvent::Returned(IcmpCause::NoRoute)), "{told:?}");
 }
 
 #[test]

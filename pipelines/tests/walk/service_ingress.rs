@@ -8,10 +8,11 @@ use dataplane::wire::checksum::Sum;
 use dataplane::wire::protocol;
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, PacketBuilder};
-use pipelines::connections::{Connection, Idle, Socket};
-use pipelines::fdb::Key;
-use pipelines::service::ingress::{Entrance, Published};
-use pipelines::service::{Backend, Service, Services, Settings};
+use pipelines::packet::address::Socket;
+use pipelines::tables::conntrack::{Connection, IdleTimeout};
+use pipelines::tables::fdb::Key;
+use pipelines::tables::published::{Frontend, Published};
+use pipelines::tables::services::{Backend, Service, Services, Settings};
 use pipelines::tables::{Identity, Tables};
 
 use crate::bench::{Bench, GATEWAY, GUARDED, UNDERLAY, mac, v4};
@@ -39,11 +40,11 @@ pub(crate) fn publish(tables: &mut Tables, here: &str, there: [&str; 2], backend
     let entrances = [protocol::TCP, protocol::UDP].map(|protocol| {
         let service = Service::new(backends.iter().map(backend).collect(), Settings::of(protocol));
         let is_v4 = !here.contains(':');
-        (Entrance { protocol, is_v4, port: PUBLISHED }, Arc::new(service))
+        (Frontend { protocol, is_v4, port: PUBLISHED }, Arc::new(service))
     });
     for endpoint in 0..3 {
         let address = IpAddr::from(v4(endpoint)).into();
-        let neighbor = pipelines::address::Neighbor { segment: GUARDED, address };
+        let neighbor = pipelines::tables::maps::Neighbor { segment: GUARDED, address };
         tables.neighbors.insert(neighbor, mac(endpoint));
     }
     tables.published = Some(Arc::new(Published {
@@ -129,7 +130,7 @@ fn what_comes_by_another_host_does_not_stay_with_a_station_that_its_backend_has_
         service: socket((entry.parse().unwrap(), PUBLISHED)),
         backend: socket((v4(70).into(), TARGET)),
         station,
-        idle: Idle::UDP,
+        idle: IdleTimeout::UDP,
     };
     second(&[(70, 1)]).change(|tables| {
         assert!(tables.serves(&connection(HERE, mac(70))));

@@ -7,7 +7,7 @@ use dataplane::wire::protocol;
 use etherparse::{
     Icmpv4Type, Icmpv6Type, PacketBuilder, SlicedPacket, TransportSlice, icmpv4, icmpv6,
 };
-use pipelines::trace::Told;
+use pipelines::observe::trace::TraceEvent;
 
 use crate::bench::{Bench, PUNTS, UNDERLAY};
 use crate::overlay::{HERE, HERE6, THERE, THERE6};
@@ -72,7 +72,7 @@ fn a_published_port_without_a_backend_refuses() {
         assert_eq!(fate.only(UNDERLAY.0), reset(here, client, 7, None));
         let question = ask(protocol::UDP, b"odd");
         assert!(says_unreachable(&bench.send(UNDERLAY.0, &question).only(UNDERLAY.0), &question));
-        assert!(bench.told(UNDERLAY.0, &ask(protocol::TCP, b"")).contains(&Told::Reset));
+        assert!(bench.told(UNDERLAY.0, &ask(protocol::TCP, b"")).contains(&TraceEvent::Reset));
         bench.forget();
     }
 }

@@ -9,11 +9,12 @@ use dataplane::offload::{Checksum, Offload};
 use dataplane::wire::checksum::Sum;
 use dataplane::wire::protocol;
 use etherparse::PacketBuilder;
-use pipelines::address::Neighbor;
-use pipelines::connections::{Idle, Socket};
-use pipelines::service::{Backend, Balance, Listener, Service, Services, Settings};
+use pipelines::observe::trace::TraceEvent;
+use pipelines::packet::address::Socket;
+use pipelines::tables::conntrack::IdleTimeout;
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::services::{Backend, Balance, Listener, Service, Services, Settings};
 use pipelines::tables::{Identity, Role, Tables};
-use pipelines::trace::Told;
 
 use crate::bench::{Bench, GATEWAY, GUARDED, UNDERLAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
 
@@ -281,7 +282,7 @@ fn a_client_stays_where_it_was_if_the_service_wants_that() {
     let with = |weights: [u16; 2]| {
         let (listener, service) =
             service(VIPS[0], protocol::TCP, &[(1, weights[0]), (2, weights[1])]);
-        let affinity = Some(Idle::at_least(600));
+        let affinity = Some(IdleTimeout::at_least(600));
         let settings = Settings { affinity, ..service.settings() };
         (listener, Arc::new(Service::new(service.backends().to_vec(), settings)))
     };
@@ -411,7 +412,7 @@ fn what_does_not_fit_is_reported_as_it_was_sent() {
 fn a_trace_tells_who_answers() {
     let told = bench().told(0, &request(1_000, VIPS[0], protocol::TCP, b""));
     let balanced = told.iter().find_map(|told| match told {
-        Told::Balanced { service, backend } => Some((*service, backend.port)),
+        TraceEvent::Balanced { service, backend } => Some((*service, backend.port)),
         _ => None,
     });
     assert_eq!(balanced, Some((socket(VIPS[0], 80), 8080)));

@@ -2,12 +2,13 @@
 
 use dataplane::ids::{MacAddr, Mtu};
 use dataplane::offload::{Checksum, Gso, Offload};
+use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{
     Icmpv4Type, Icmpv6Type, IpFragOffset, IpNumber, Ipv4Header, Ipv6FragmentHeader, NetSlice,
-    PacketBuilder, SlicedPacket, TransportSlice, icmpv4::DestUnreachableHeader,
+    PacketBuilder, SlicedPacket, TransportSlice,
 };
+use pipelines::observe::trace::TraceEvent;
 use pipelines::tables::Tables;
-use pipelines::trace::Told;
 
 use crate::bench::{Bench, GUARDED, UNDERLAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
 use crate::frames::{counting, echo, tagged, tcp, udp};
@@ -310,5 +311,5 @@ fn a_trace_tells_what_fits() {
     let mut bench = Bench::with(with_mtu(1_450));
     let told = bench.told(0, &udp(mac(0), mac(2), v4(0), 1_450));
     let (port, mtu) = (dataplane::ids::PortId(2), Mtu::new(1_450).unwrap());
-    assert!(told.contains(&Told::TooBig { port, mtu }), "{told:?}");
+    assert!(told.contains(&TraceEvent::TooBig { port, mtu }), "{told:?}");
 }

@@ -9,11 +9,11 @@ use dataplane::pipeline::{Egress, Verdict};
 use dataplane::wire::vlan::Vid;
 use etherparse::{ArpOperation, NetSlice, SlicedPacket};
 use pipelines::drops;
-use pipelines::fdb::Learned;
-use pipelines::storm::Storm;
+use pipelines::observe::trace::TraceEvent;
+use pipelines::tables::fdb::Learned;
+use pipelines::tables::rate_limit::RateLimiter;
+use pipelines::tables::trunk::{Tagging, Trunk};
 use pipelines::tables::{Port, Role, Tables};
-use pipelines::trace::Told;
-use pipelines::trunk::{Tagging, Trunk};
 
 use crate::bench::{
     Bench, Fate, GATEWAY, GUARDED, LONELY, MAC_LIMIT, OPEN, V4_GATEWAY, V6_GATEWAY, mac, v4, v6,
@@ -312,7 +312,7 @@ fn a_trunk_that_lost_a_segment_is_no_way_out_of_it() {
 #[test]
 fn an_uplink_has_the_limits_of_a_port() {
     let mut bench = bench_with(|tables| {
-        tables.ports.row_mut(UPLINK.into()).storm = Some(Arc::new(Storm::new(20)));
+        tables.ports.row_mut(UPLINK.into()).storm = Some(Arc::new(RateLimiter::new(20)));
     });
     let broadcast = udp(mac(70), MacAddr::BROADCAST, v4(3), 67);
     assert_eq!(bench.send(UPLINK, &tagged(&broadcast, 67)).ports(), [3, MACHINE, 5]);
@@ -359,26 +359,26 @@ fn a_walk_tells_what_became_of_tags() {
     bench.send(MACHINE, &tagged(&between(70, 71), 100));
     let way = Egress { port: PortId(MACHINE), segment: GUARDED };
     let told = bench.told(UPLINK, &tagged(&between(72, 70), 257));
-    let Told::Entered { layers, head, .. } = told[0] else { panic!("{told:?}") };
+    let TraceEvent::Entered { layers, head, .. } = told[0] else { panic!("{told:?}") };
     assert_eq!((layers.kind, layers.l3, &head[12..16]), (Kind::Ipv4, 18, &[0x81, 0, 1, 1][..]));
     assert_eq!(
         told[1..],
         [
-            Told::Vlan { vid: 257, segment: GUARDED },
-            Told::Admitted,
-            Told::Learned(Learned::New),
-            Told::Heard(PortId(MACHINE)),
-            Told::Decided(Verdict::Forward(way)),
-            Told::Tagged(Tagging::Tagged(vid(100))),
-            Told::Emitted(way),
+            TraceEvent::Vlan { vid: 257, segment: GUARDED },
+            TraceEvent::Admitted,
+            TraceEvent::Learned(Learned::New),
+            TraceEvent::Heard(PortId(MACHINE)),
+            TraceEvent::Decided(Verdict::Forward(way)),
+            TraceEvent::Tagged(Tagging::Tagged(vid(100))),
+            TraceEvent::Emitted(way),
         ]
     );
     let told = bench.told(MACHINE, &tagged(&between(70, 71), 67));
-    assert_eq!(told[1..], [Told::Decided(Verdict::Drop(drops::UNKNOWN_VLAN))]);
+    assert_eq!(told[1..], [TraceEvent::Decided(Verdict::Drop(drops::UNKNOWN_VLAN))]);
     let told = bench.told(3, &tagged(&between(73, 74), 0xe000));
-    assert_eq!(told[1], Told::Vlan { vid: 0, segment: OPEN });
-    assert!(told.contains(&Told::Tagged(Tagging::Native(Some(vid(5))))));
+    assert_eq!(told[1], TraceEvent::Vlan { vid: 0, segment: OPEN });
+    assert!(told.contains(&TraceEvent::Tagged(Tagging::Native(Some(vid(5))))));
     let told = bench.told(3, &tagged(&between(73, 74), 100));
     let native = Egress { port: PortId(MACHINE), segment: OPEN };
-    assert!(told.contains(&Told::Refused(native, Verdict::Drop(drops::NATIVE_TAG))));
+    assert!(told.contains(&TraceEvent::Refused(native, Verdict::Drop(drops::NATIVE_TAG))));
 }

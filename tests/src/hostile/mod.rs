@@ -7,12 +7,12 @@ mod templates;
 
 use std::time::Duration;
 
-use control::compile;
-use control::config::Config;
-use control::model::{Desired, Inventory};
-use control::ways::Ways;
+use config::Config;
 use dataplane::ids::PortId;
 use dataplane::wire::vnet;
+use model::{Desired, Inventory};
+use switch::adjacency::PeerPaths;
+use switch::compile;
 use zerocopy::{FromBytes, IntoBytes};
 
 pub use generator::Generator;
@@ -76,16 +76,16 @@ pub fn bear(script: &[u8]) {
 }
 
 /// What the fuzz target `message` does with its input.
-pub use control::keys::hostile::listen;
+pub use keys::fuzz::listen;
 
 /// What the fuzz target `names` does with its input.
-pub use control::names::hostile::ask;
+pub use protocols::dns::fuzz::ask;
 
 /// What the fuzz target `datagram` does with its input.
-pub use control::cluster::hostile::{hear, serve};
+pub use cluster::fuzz::{hear, serve};
 
 /// What the fuzz target `door` does with its input.
-pub use control::doors::hostile::knock;
+pub use plugins::fuzz::knock;
 
 /// What the fuzz target `config` does with its input: reads it as a configuration and, if it is
 /// one, compiles it as far as tables; if not, puts into words what is wrong.
@@ -98,7 +98,7 @@ pub fn configure(text: &str) {
         Ok(config) => {
             let (desired, _) = Desired::new(&config, &[]);
             if let Ok(plan) = Inventory::default().plan(&desired, Duration::ZERO) {
-                compile::compile_all(plan.next.model(), &Ways::default(), 67);
+                compile::compile_all(plan.next.model(), &PeerPaths::default(), 67);
             }
         }
         Err(report) => assert!(report.to_string().contains("fuzz.toml")),

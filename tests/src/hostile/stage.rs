@@ -5,36 +5,34 @@ use std::sync::Arc;
 
 use dataplane::counters::PortCounters;
 use dataplane::drops::{self, Reason};
-use dataplane::engine::{BATCH, Engine, Neighbours, Place, Punted, Way};
+use dataplane::engine::{BATCH, Engine, Placement, Punted, RingSender, Rings};
 use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId, Spi, Vni};
 use dataplane::memory::{Arena, Geometry, Packet, Pool};
 use dataplane::offload::{Capabilities, Checksum, Offload};
 use dataplane::pipeline::Pipeline;
 use dataplane::port::memory::{FarEnd, Memory};
 use dataplane::publish::Publication;
-use dataplane::shared::SharedLines;
+use dataplane::shm::SharedLines;
 use dataplane::time::Nanos;
-use dataplane::wire::ethernet;
 use dataplane::wire::gro::Run;
-use dataplane::wire::membership;
-use dataplane::wire::protocol;
 use dataplane::wire::vlan::Vid;
-use pipelines::address::Neighbor;
-use pipelines::connections::Socket;
-use pipelines::esp::Inbound;
-use pipelines::fdb::{self, Key, Sweeper};
-use pipelines::groups::Snooping;
-use pipelines::outer::{Ends, Template};
-use pipelines::policy::{Policy, Rule, Rules};
-use pipelines::route::Routes;
-use pipelines::service::outside::Exit;
-use pipelines::service::{Backend, Listener, Service, Services, Settings};
-use pipelines::state::WorkerState;
-use pipelines::storm::Storm;
+use dataplane::wire::{ethernet, membership, protocol};
+use pipelines::context::state::WorkerState;
+use pipelines::packet::address::Socket;
+use pipelines::packet::outer::{Ends, Template};
 use pipelines::switch::Switch;
+use pipelines::tables::fdb::{self, Key, Sweeper};
+use pipelines::tables::groups::Snooping;
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::policy::{Policy, Rule, Rules};
+use pipelines::tables::rate_limit::RateLimiter;
+use pipelines::tables::routes::Routes;
+use pipelines::tables::sa::Inbound;
+use pipelines::tables::services::{Backend, Listener, Service, Services, Settings};
+use pipelines::tables::snat::KernelEgress;
+use pipelines::tables::trunk::{Tagging, Trunk};
+use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
 use pipelines::tables::{self, Bars, Identity, Port, Role, Segment, Tables, Unknown};
-use pipelines::trunk::{Tagging, Trunk};
-use pipelines::tunnel::{Network, Tunnel, Underlay};
 use rtrb::{Consumer, RingBuffer};
 
 use super::templates::{V4, V4_PEER};
@@ -140,15 +138,15 @@ impl Stage {
         let subscriber = tables.subscribe(pool.owner()).expect("the first of one");
         let switch = Switch::new(WorkerState::new(Arc::clone(&fdb)), subscriber);
         let (host_ring, host) = RingBuffer::new(3);
-        let way = Way::new(host_ring, None);
+        let way = RingSender::new(host_ring, None);
         // The one worker has a place for itself.
         let (to, host_way) = (vec![None], Some(way));
-        let neighbours = Neighbours { to, host: host_way, ..Neighbours::default() };
+        let neighbours = Rings { to, host: host_way, ..Rings::default() };
         let mut engine = Engine::new(switch, pool, neighbours);
         let ports = (0..PORTS).map(|number| attach(&mut engine, PortId(number))).collect();
         let tunnels = TUNNELS.map(|tunnel| {
             let counters = Arc::new(PortCounters::default());
-            engine.attach(tunnel, Place::Through(UNDERLAY), Arc::clone(&counters));
+            engine.attach(tunnel, Placement::Through(UNDERLAY), Arc::clone(&counters));
             counters
         });
         let sweeper = Sweeper::new(fdb);
@@ -176,7 +174,7 @@ impl Stage {
         self.unplug();
         let counters = Arc::clone(&self.ports[port.index()].2);
         self.engine.close(port);
-        self.engine.attach(port, Place::Here(device), counters);
+        self.engine.attach(port, Placement::Here(device), counters);
         self.device = Some(port);
     }
 
@@ -357,7 +355,7 @@ fn attach(engine: &mut Engine<Switch>, port: PortId) -> (FarEnd, Capabilities, A
     };
     let (memory, far) = Memory::pair(port, DEPTH, takes);
     let counters = Arc::new(PortCounters::default());
-    engine.attach(port, Place::Here(Box::new(memory)), Arc::clone(&counters));
+    engine.attach(port, Placement::Here(Box::new(memory)), Arc::clone(&counters));
     (far, takes, counters)
 }
 
@@ -430,7 +428,7 @@ fn tables() -> Tables {
     {
         let members = members.into_iter().map(PortId).collect();
         let gateway = gateway.clone().filter(|_| segment != 3);
-        let [rest, questions, refusals] = [67; 3].map(Storm::new);
+        let [rest, questions, refusals] = [67; 3].map(RateLimiter::new);
         let limits = Arc::new(tables::Limits { questions, rest, refusals });
         let host = tables::HostStack { port: PortId(PORTS), limits };
         *tables.segments.row_mut(segment) = Segment {
@@ -464,7 +462,7 @@ fn lead_out(tables: &mut Tables) {
         let routes = Routes { subnets: Vec::new(), lead_out: true };
         tables.segments.row_mut(segment).routes = Some(Arc::new(routes));
     }
-    tables.exit = Some(Arc::new(Exit {
+    tables.exit = Some(Arc::new(KernelEgress {
         segment: SegmentId(2),
         port: PortId(4),
         next_hop: mac(4),
@@ -521,7 +519,7 @@ fn join_hosts(tables: &mut Tables) {
     let group = Neighbor { segment, address: IpAddr::from(GROUP).into() };
     assert!(tables.groups.set(group, &[PortId(1), PortId(2), TUNNELS[0]]), "there is room");
     for port in [PortId(0), PortId(1), TUNNELS[0]] {
-        tables.ports.row_mut(port.index()).messages = Some(Arc::new(Storm::new(67)));
+        tables.ports.row_mut(port.index()).messages = Some(Arc::new(RateLimiter::new(67)));
     }
 }
 
@@ -562,7 +560,7 @@ fn port_row(port: PortId, segment: SegmentId) -> Port {
         learns: !honest,
         bars: if segment.0 == 3 { Bars::ISOLATED } else { Bars::NONE },
         mac_limit: 7,
-        storm: (port.0 == 2).then(|| Arc::new(Storm::new(20))),
+        storm: (port.0 == 2).then(|| Arc::new(RateLimiter::new(20))),
         ..Port::default()
     }
 }

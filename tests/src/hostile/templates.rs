@@ -6,14 +6,13 @@ use std::time::Duration;
 use dataplane::aead::{Cipher, Key};
 use dataplane::offload::{Checksum, Gso, Offload};
 use dataplane::wire::igmp;
-use dataplane::wire::membership::{Record, Wish};
+use dataplane::wire::membership::{Interest, Record};
 use etherparse::{
-    ArpHardwareId, ArpOperation, ArpPacket, EtherType, IpNumber, PacketBuilder, PacketBuilderStep,
+    ArpHardwareId, ArpOperation, ArpPacket, EtherType, Ethernet2Header, Icmpv6Type, IpNumber,
+    Ipv6RawExtHeader, PacketBuilder, PacketBuilderStep,
 };
-use etherparse::{Ethernet2Header, Icmpv6Type, Ipv6RawExtHeader};
-
-use pipelines::groups::STATION;
-use pipelines::service::ingress;
+use pipelines::bridge::multicast::SNOOPING_MAC;
+use pipelines::nat::published;
 
 use super::stage::{GATEWAY, GROUP, HERE, REMOTES, SERVED, SPI, VNI, mac, v6};
 
@@ -199,7 +198,8 @@ fn groups() -> Vec<Vec<u8>> {
     };
     v4(GROUP, IpNumber::UDP, &[0; 67]);
     v4([239, 1, 2, 4], IpNumber::UDP, &[0; 67]);
-    let records = [Wish::Wanted, Wish::Left].map(|wish| Record { group: GROUP.into(), wish });
+    let records =
+        [Interest::Wanted, Interest::Left].map(|wish| Record { group: GROUP.into(), wish });
     v4([224, 0, 0, 22], IpNumber::IGMP, &igmp::report(&records, true));
     v4([224, 0, 0, 1], IpNumber::IGMP, &igmp::query(None, Duration::from_secs(1), 125));
     for (kind, group) in [(143, 0x16), (130, 1)] {
@@ -242,11 +242,11 @@ pub(super) fn remote() -> Vec<Vec<u8>> {
     frames.push(frame);
     // A bridge over there asks, and another heddle speaks for its listeners.
     frames.extend(groups().into_iter().map(|mut frame| {
-        frame[6..12].copy_from_slice(&STATION.0);
+        frame[6..12].copy_from_slice(&SNOOPING_MAC.0);
         frame
     }));
     // Somebody from outside has come to that host, for a service that is not published.
-    let ethernet = PacketBuilder::ethernet2(ingress::STATION.0, mac(1).0);
+    let ethernet = PacketBuilder::ethernet2(published::RELAY_MAC.0, mac(1).0);
     let mut frame = Vec::new();
     let tcp = ethernet.ipv4(OUTSIDE, HERE, 64).tcp(67, SERVED, 1, 2);
     tcp.write(&mut frame, &[7; 67]).expect("a template");

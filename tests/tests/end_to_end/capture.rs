@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use perf::lab::overlay::{self, By};
+use perf::lab::overlay::{self, HostKind};
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use perf::lab::underlay::{self, Underlay};
 use rustix::process::{Pid, Signal, kill_process};
@@ -202,7 +202,7 @@ fn a_spoofed_frame_is_seen_with_the_reason_of_its_drop() {
 #[test]
 fn other_hosts_are_captured_inside_and_outside() {
     const OUTER: u64 = 50;
-    let plan = overlay::Plan::pair("", Underlay::default(), [By::Heddle; 2]);
+    let plan = overlay::Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]);
     let sites = Sites::start(plan);
     assert_eq!(sites.lost([0, 1], overlay::Family::V4, 56), 0);
     let (device, peer) = (underlay::DEVICE, sites.topology().plan().host_name(1));

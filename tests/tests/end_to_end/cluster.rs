@@ -9,7 +9,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use dataplane::device::netns::Netns;
-use perf::lab::overlay::{By, Family, Plan, Topology};
+use perf::lab::overlay::{Family, HostKind, Plan, Topology};
 use perf::lab::traffic::ping::ping;
 use perf::lab::underlay::{DEVICE, Underlay};
 use serde_json::{Value, json};
@@ -77,7 +77,7 @@ fn get_through(sites: &Sites, ends: [usize; 2]) {
 fn hosts_that_join_encrypt_what_they_send_each_other() {
     for family in Family::BOTH {
         let underlay = Underlay { family, ..Underlay::default() };
-        let plan = Plan::pair("", underlay, [By::Heddle; 2]);
+        let plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
         let mut sites = Sites::start(plan.clone());
         for host in [0, 1] {
             let secret = "driver = \"overlay\"\nencrypted = true\n";
@@ -105,7 +105,8 @@ fn hosts_that_join_encrypt_what_they_send_each_other() {
 
 #[test]
 fn a_host_starts_anew_while_no_manager_answers() {
-    let plan = (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(By::Heddle, 1));
+    let plan =
+        (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(HostKind::Heddle, 1));
     let mut sites = Sites::start(plan.clone());
     (0..3).for_each(|host| sites.reconfigure(host, |text| alone(&text)));
     gather(&sites, 3, plan.host_address(0));
@@ -132,7 +133,8 @@ fn a_host_starts_anew_while_no_manager_answers() {
 /// Both hosts have given the same addresses before they knew each other.
 #[test]
 fn containers_of_a_host_that_joins_get_other_addresses_once() {
-    let plan = Plan::new("", Underlay::default()).host(By::Heddle, 2).host(By::Heddle, 2);
+    let plan =
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 2).host(HostKind::Heddle, 2);
     let mut sites = Sites::start(plan.clone());
     for host in [0, 1] {
         let own = [2 * host, 2 * host + 1].map(|member| {
@@ -191,7 +193,8 @@ fn echoes_lost(sites: &Sites, from: usize, to: IpAddr) -> u64 {
 
 #[test]
 fn a_network_is_made_on_one_host_and_used_on_all() {
-    let plan = (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(By::Heddle, 2));
+    let plan =
+        (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(HostKind::Heddle, 2));
     let mut sites = Sites::start(plan.clone());
     (0..3).for_each(|host| sites.reconfigure(host, |text| bare(&text)));
     gather(&sites, 3, plan.host_address(0));
@@ -249,7 +252,7 @@ fn the_time_until_a_first_packet_gets_through_is_measured() {
     const BLOCKED: Duration = Duration::from_millis(700);
     for kind in [&[][..], &["--encrypted"]] {
         let plan = Plan::new("", Underlay { routed: true, ..Underlay::default() });
-        let plan = plan.host(By::Heddle, 1).host(By::Heddle, 4);
+        let plan = plan.host(HostKind::Heddle, 1).host(HostKind::Heddle, 4);
         let mut sites = Sites::start(plan.clone());
         (0..2).for_each(|host| sites.reconfigure(host, |text| bare(&text)));
         gather(&sites, 2, plan.host_address(0));
@@ -309,9 +312,10 @@ fn served(sites: &Sites, client: usize, vip: &str) -> BTreeSet<usize> {
 
 #[test]
 fn a_service_of_one_host_is_the_clusters() {
-    let plan = Plan::new("", Underlay::default()).host(By::Heddle, 2).host(By::Heddle, 2);
+    let plan =
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 2).host(HostKind::Heddle, 2);
     // The last one is a client outside.
-    let plan = plan.host(By::Kernel, 0);
+    let plan = plan.host(HostKind::Kernel, 0);
     let mut sites = Sites::start(plan.clone());
     for host in [0, 1] {
         // Each gives addresses of its own.
@@ -411,8 +415,9 @@ fn refusal(sites: &Sites, host: usize, words: &[&str]) -> String {
 
 #[test]
 fn every_host_leads_to_a_service_that_is_published() {
-    let plan = (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(By::Heddle, 1));
-    let plan = plan.host(By::Kernel, 0);
+    let plan =
+        (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(HostKind::Heddle, 1));
+    let plan = plan.host(HostKind::Kernel, 0);
     let mut sites = Sites::start(plan.clone());
     (0..3).for_each(|host| sites.reconfigure(host, |text| bare(&text)));
     gather(&sites, 3, plan.host_address(0));
@@ -459,7 +464,7 @@ fn place(sites: &Sites, host: usize, of: usize) -> String {
 #[test]
 fn hosts_that_get_other_addresses_stay_in_their_cluster() {
     let mut plan =
-        (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(By::Heddle, 1));
+        (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(HostKind::Heddle, 1));
     plan.settings.finds_address = true;
     let mut sites = Sites::start(plan.clone());
     sites.reconfigure(0, |text| alone(&text));
@@ -500,7 +505,8 @@ fn versions(sites: &Sites, host: usize) -> Vec<u64> {
 
 #[test]
 fn hosts_are_upgraded_one_by_one() {
-    let plan = (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(By::Heddle, 1));
+    let plan =
+        (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(HostKind::Heddle, 1));
     let mut sites = Sites::start(plan.clone());
     (0..3).for_each(|host| sites.reconfigure(host, |text| alone(&text)));
     gather(&sites, 3, plan.host_address(0));
@@ -547,7 +553,8 @@ fn hosts_are_upgraded_one_by_one() {
 /// The next heddle hears of one network after the other.
 #[test]
 fn nothing_is_lost_in_any_network_when_another_heddle_takes_over() {
-    let plan = Plan { has_open: true, ..Plan::pair("", Underlay::default(), [By::Heddle; 2]) };
+    let plan =
+        Plan { has_open: true, ..Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]) };
     let mut sites = Sites::start(plan.clone());
     (0..2).for_each(|host| sites.reconfigure(host, |text| alone(&text)));
     gather(&sites, 2, plan.host_address(0));
@@ -596,7 +603,7 @@ impl Drop for Disk {
 
 #[test]
 fn a_manager_whose_disk_is_full_loses_nothing() {
-    let mut sites = Sites::start(Plan::new("", Underlay::default()).host(By::Heddle, 1));
+    let mut sites = Sites::start(Plan::new("", Underlay::default()).host(HostKind::Heddle, 1));
     let file: toml::Table = sites.topology().configuration(0).parse().unwrap();
     let state = PathBuf::from(file["host"]["state"].as_str().unwrap());
     sites.end(0, End::Stopped);

@@ -6,7 +6,7 @@ use std::{fs, thread};
 
 use dataplane::device::netns::Netns;
 use perf::lab::host::Container;
-use perf::lab::overlay::{By, Plan};
+use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::traffic::Pair;
 use perf::lab::traffic::tcp::Direction;
 use perf::lab::underlay::Underlay;
@@ -18,7 +18,9 @@ use super::limits::assert_limited;
 
 /// A host of heddle's with nothing on it, and one beside it.
 fn hosts() -> Sites {
-    Sites::start(Plan::new("", Underlay::default()).host(By::Heddle, 1).host(By::Heddle, 1))
+    Sites::start(
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Heddle, 1),
+    )
 }
 
 /// The configuration of a network, with more than that.

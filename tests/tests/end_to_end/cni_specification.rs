@@ -1,13 +1,13 @@
 //! What CNI's specification (1.1.0) demands of plug-ins, asked for as `cnitool` does.
 
 use perf::lab::host::Container;
-use perf::lab::overlay::{By, Plan};
+use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
 use tests::{Cnitool, DEVICE, End, Runtime, Sites};
 
 fn host() -> Sites {
-    Sites::start(Plan::new("", Underlay::default()).host(By::Heddle, 1))
+    Sites::start(Plan::new("", Underlay::default()).host(HostKind::Heddle, 1))
 }
 
 /// heddle as one of a list's plug-ins.

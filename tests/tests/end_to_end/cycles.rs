@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use control::store::Store;
+use model::store::Store;
 use perf::lab::host::Container;
 use perf::lab::traffic::ping::ping;
 use serde_json::{Value, json};

@@ -6,7 +6,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use perf::lab::overlay::{By, Plan};
+use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
 use tests::greeter::{connect, greeted, read, serve};
@@ -14,7 +14,7 @@ use tests::{End, Engine, PATIENCE, Sites, assign, eventually};
 
 /// A host of heddle's, with nothing on it.
 fn host() -> Sites {
-    Sites::start(Plan::new("", Underlay::default()).host(By::Heddle, 1))
+    Sites::start(Plan::new("", Underlay::default()).host(HostKind::Heddle, 1))
 }
 
 /// Has a container get a file from another one, by its name.
@@ -171,7 +171,8 @@ fn compose_files_work_as_they_are() {
 
 #[test]
 fn a_published_port_leads_to_a_container() {
-    let mut plan = Plan::new("", Underlay::default()).host(By::Heddle, 1).host(By::Kernel, 1);
+    let mut plan =
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Kernel, 1);
     // The switch itself serves the engine.
     plan.settings.host = "docker = \"/run/docker/plugins/heddle-test-0.sock\"\n".to_owned();
     let sites = Sites::start(plan.clone());
@@ -243,7 +244,8 @@ fn engines_of_a_cluster(plan: &Plan) -> (Sites, [Engine; 2], String) {
 
 #[test]
 fn engines_on_two_hosts_share_an_encrypted_network() {
-    let plan = Plan::new("", Underlay::default()).host(By::Heddle, 1).host(By::Heddle, 1);
+    let plan =
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Heddle, 1);
     let (sites, engines, subnet) = engines_of_a_cluster(&plan);
     let format = "{{.NetworkSettings.Networks.web.IPAddress}}";
     let addresses = [0, 1].map(|host| {
@@ -402,8 +404,9 @@ fn words(text: &str) -> Vec<&str> {
 
 #[test]
 fn names_services_and_published_ports_are_the_same_on_all_hosts() {
-    let plan = Plan::new("", Underlay::default()).host(By::Heddle, 1).host(By::Heddle, 1);
-    let plan = plan.host(By::Kernel, 1);
+    let plan =
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Heddle, 1);
+    let plan = plan.host(HostKind::Kernel, 1);
     let (sites, engines, subnet) = engines_of_a_cluster(&plan);
     let gateway = subnet.replace(".0/24", ".1");
     let addresses = [0, 1].map(|host| {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use dataplane::device::netlink::Netlink;
-use perf::lab::overlay::{By, Plan};
+use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::underlay::Underlay;
 use serde_json::Value;
 use tests::{Engine, Moment, PATIENCE, Sites};
@@ -101,7 +101,7 @@ fn expect(sites: &Sites, expected: &BTreeSet<String>, case: &str) {
 
 #[test]
 fn an_engine_may_be_killed_in_the_middle_of_anything() {
-    let sites = Sites::start(Plan::new("", Underlay::default()).host(By::Heddle, 1));
+    let sites = Sites::start(Plan::new("", Underlay::default()).host(HostKind::Heddle, 1));
     let mut engine = Engine::start_heard(&sites, 0);
     let nothing = holdings(&sites);
     let mut killed = survive(&sites, &mut engine, MAKE, REMOVE);

@@ -7,7 +7,7 @@ use dataplane::device::netns::Netns;
 use dataplane::ids::MacAddr;
 use perf::lab::host::Container;
 use perf::lab::traffic::ping::ping;
-use pipelines::fdb::HOLD;
+use pipelines::tables::fdb::HOLD;
 use serde_json::Value;
 use tests::{DEVICE, Family, Kind, PATIENCE, Plan, World, bridge, eventually};
 

@@ -1,11 +1,10 @@
 //! Multicast reaches those who have asked for it, and nobody else: on one host, across hosts, and
 //! with the kernel's bridge and VXLAN on the other side.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use dataplane::device::netns::Netns;
 use perf::lab::host::Container;
@@ -268,7 +267,7 @@ fn longest_gap(member: &UdpSocket, known: &AtomicBool) -> Duration {
 /// Three hosts with a heddle each: what the third has no member for does not come to it.
 #[test]
 fn hosts_without_members_get_nothing() {
-    let by = overlay::By::Heddle;
+    let by = overlay::HostKind::Heddle;
     let plan = overlay::Plan::new("", Underlay::default()).host(by, 1).host(by, 2).host(by, 1);
     let sites = Sites::start(plan);
     for host in 0..3 {
@@ -325,7 +324,7 @@ fn counted(netns: &Netns, device: &str) -> u64 {
 /// it hears from heddle what others want.
 #[test]
 fn the_kernel_is_the_other_host() {
-    let hosts = [overlay::By::Heddle, overlay::By::Kernel];
+    let hosts = [overlay::HostKind::Heddle, overlay::HostKind::Kernel];
     let sites = Sites::start(overlay::Plan::pair("", Underlay::default(), hosts));
     let show = || sites.show(0, "groups");
     // The kernel's bridge may ask as well.

@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 
 use dataplane::ids::MacAddr;
 use dataplane::offload::Offload;
-use etherparse::{
-    Icmpv4Type, Icmpv6Type, NetSlice, PacketBuilder, SlicedPacket, TransportSlice,
-    icmpv4::DestUnreachableHeader,
-};
-use perf::lab::overlay::{By, DEVICE, Family, Plan, VNI};
+use etherparse::icmpv4::DestUnreachableHeader;
+use etherparse::{Icmpv4Type, Icmpv6Type, NetSlice, PacketBuilder, SlicedPacket, TransportSlice};
+use perf::lab::overlay::{DEVICE, Family, HostKind, Plan, VNI};
 use perf::lab::traffic::listen::Listener;
+use perf::lab::traffic::multicast;
+use perf::lab::traffic::ping::ping;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
-use perf::lab::traffic::{multicast, ping::ping};
 use perf::lab::tunnelled::Tunnelled;
 use perf::lab::underlay::{self, Underlay};
 use perf::lab::vxlan;
@@ -39,7 +38,7 @@ fn the_kernel_is_the_other_host_over_jumbo_frames() {
 }
 
 fn interop(underlay: Underlay) {
-    let sites = Sites::start(Plan::pair("", underlay, [By::Heddle, By::Kernel]));
+    let sites = Sites::start(Plan::pair("", underlay, [HostKind::Heddle, HostKind::Kernel]));
     suppress(&sites);
     nobody_asks_across(&sites);
     for family in Family::BOTH {
@@ -121,7 +120,7 @@ fn what_does_not_fit_is_refused_over_v6_by_af_xdp() {
 /// heddle, and then sends fragments, which pass.
 fn limit(outer: Family, io: &str, mtu: u16) {
     let underlay = Underlay { family: outer, ..Underlay::default() };
-    let mut plan = Plan::pair("", underlay, [By::Heddle; 2]);
+    let mut plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
     plan.settings.underlay = format!("io = \"{io}\"\n");
     let sites = Sites::start(plan);
     for family in Family::BOTH {
@@ -151,7 +150,7 @@ fn limit(outer: Family, io: &str, mtu: u16) {
 fn tags_count_at_the_limit() {
     for (io, outer) in ["udp", "af_xdp"].into_iter().flat_map(|io| Family::BOTH.map(|f| (io, f))) {
         let underlay = Underlay { family: outer, ..Underlay::default() };
-        let mut plan = Plan::pair("", underlay, [By::Heddle; 2]);
+        let mut plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
         plan.settings.underlay = format!("io = \"{io}\"\n");
         let sites = Sites::start(plan);
         let room = u16::try_from(underlay.inner_mtu()).unwrap() - 4;
@@ -227,7 +226,7 @@ type Identity = (MacAddr, IpAddr);
 
 fn forge(outer: Family, stranger: IpAddr) {
     let underlay = Underlay { family: outer, ..Underlay::default() };
-    let sites = Sites::start(Plan::pair("", underlay, [By::Heddle, By::Kernel]));
+    let sites = Sites::start(Plan::pair("", underlay, [HostKind::Heddle, HostKind::Kernel]));
     let forger = sites.topology().host(1);
     let prefix = (stranger, if stranger.is_ipv4() { 24 } else { 64 });
     sites.change(forger, underlay::DEVICE, |netlink, index| netlink.add_address(index, prefix));
@@ -322,7 +321,7 @@ fn marked(heard: &Listener) -> usize {
 #[test]
 fn tcp_goes_on_when_the_path_narrows() {
     let underlay = Underlay { routed: true, ..Underlay::default() };
-    let sites = Sites::start(Plan::pair("", underlay, [By::Heddle; 2]));
+    let sites = Sites::start(Plan::pair("", underlay, [HostKind::Heddle; 2]));
     let path = |host: usize| sites.show(host, "peers")["peers"][0].clone();
     for host in [0, 1] {
         eventually("the path is known", Duration::from_secs(5), || {
@@ -367,7 +366,7 @@ fn a_host_comes_back_with_af_xdp() {
 /// A host that dies and comes back has its traffic again within a second, also with another card.
 fn comes_back(io: &str) {
     for (end, is_another) in [(End::Killed, false), (End::Stopped, false), (End::Killed, true)] {
-        let mut plan = Plan::pair("", Underlay::default(), [By::Heddle; 2]);
+        let mut plan = Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]);
         plan.settings.underlay = format!("io = \"{io}\"\n");
         let mut sites = Sites::start(plan);
         let flows = Family::BOTH.map(|family| {

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use perf::lab::overlay::{By, Family, Plan};
+use perf::lab::overlay::{Family, HostKind, Plan};
 use perf::lab::traffic::Pair;
 use perf::lab::traffic::ping::{ping, until_answered};
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
@@ -20,7 +20,7 @@ const FOLLOWS: Duration = Duration::from_secs(1);
 fn a_container_moves_from_host_to_host() {
     for outer in Family::BOTH {
         let underlay = Underlay { family: outer, ..Underlay::default() };
-        let plan = (0..3).fold(Plan::new("", underlay), |plan, _| plan.host(By::Heddle, 2));
+        let plan = (0..3).fold(Plan::new("", underlay), |plan, _| plan.host(HostKind::Heddle, 2));
         let mut sites = Sites::start(plan);
         let mover = 2;
         for host in [2, 0] {
@@ -57,7 +57,8 @@ fn a_host_gets_another_address() {
         ["udp", "af_xdp"].into_iter().flat_map(|io| hosts.map(|h| (io, h)))
     {
         let underlay = Underlay { family: outer, ..Underlay::default() };
-        let mut plan = (0..3).fold(Plan::new("", underlay), |plan, _| plan.host(By::Heddle, 1));
+        let mut plan =
+            (0..3).fold(Plan::new("", underlay), |plan, _| plan.host(HostKind::Heddle, 1));
         plan.settings.underlay = format!("io = \"{io}\"\n");
         let mut sites = Sites::start(plan.clone());
         let prefix = (address, if address.is_ipv4() { 24 } else { 64 });
@@ -93,8 +94,9 @@ fn several_workers_carry_an_overlay() {
     for io in ["udp", "af_xdp"] {
         for outer in Family::BOTH {
             let underlay = Underlay { family: outer, ..Underlay::default() };
-            let mut plan = Plan::new("", underlay).host(By::Heddle, 3).host(By::Heddle, 2);
-            plan = plan.host(By::Kernel, 1);
+            let mut plan =
+                Plan::new("", underlay).host(HostKind::Heddle, 3).host(HostKind::Heddle, 2);
+            plan = plan.host(HostKind::Kernel, 1);
             plan.settings.underlay = format!("io = \"{io}\"\n");
             plan.settings.host = "workers = [0, 1]\n".to_owned();
             let sites = Sites::start(plan);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use dataplane::ids::PortId;
 use dataplane::memory::{Arena, Geometry, Packet};
 use dataplane::port::Port;
-use dataplane::port::pcap::{Capture, Tape};
+use dataplane::port::pcap::{Capture, ReplayClock};
 use dataplane::time::Nanos;
 use etherparse::PacketBuilder;
 use perf::document::{Document, HEDDLE};
@@ -130,7 +130,7 @@ fn frame(world: &World) -> Vec<u8> {
 
 /// A capture of the same frame four times, a tenth of a second apart.
 fn write(path: &Path, frame: &[u8]) {
-    let tape = Arc::new(Tape::default());
+    let tape = Arc::new(ReplayClock::default());
     let file = File::create(path).unwrap();
     let mut port = Box::new(Capture::new(PortId(0), file, Arc::clone(&tape)).unwrap());
     let mut pool = Arena::create(Geometry { owners: 1, small: 4, runs: 1 }).unwrap().remove(0);

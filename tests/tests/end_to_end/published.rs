@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use dataplane::device::netlink::Netlink;
 use dataplane::device::netns::Netns;
 use dataplane::device::xdp::{MOUNT_POINT, Pins, Program};
-use perf::lab::overlay::{By, Encryption, Plan, Settings};
+use perf::lab::overlay::{Encryption, HostKind, Plan, Settings};
 use perf::lab::underlay::{DEVICE, Family, Underlay};
 use serde_json::Value;
 use tests::greeter::{carry, connect, greeted, read, serve};
@@ -31,8 +31,9 @@ const PAUSE: Duration = Duration::from_millis(200);
 
 /// Two hosts with a backend each, and one without.
 fn plan() -> Plan {
-    let plan = Plan::new("", Underlay::default()).host(By::Heddle, 1).host(By::Heddle, 1);
-    let mut plan = plan.host(By::Kernel, 0);
+    let plan =
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Heddle, 1);
+    let mut plan = plan.host(HostKind::Kernel, 0);
     let [published, target] = PORTS;
     let backends =
         [0, 1].map(|member| format!("{{ address = \"{}\" }}", plan.addresses(member)[0]));
@@ -100,7 +101,7 @@ fn a_published_port_answers_on_every_host_and_backends_see_the_client() {
 #[test]
 fn the_first_published_port_and_the_last_cost_no_packet() {
     for encryption in [None, Some(Encryption::Agreed)] {
-        let hosts = vec![By::Heddle; 3];
+        let hosts = vec![HostKind::Heddle; 3];
         publish_between(Plan { settings: Settings::default(), encryption, hosts, ..plan() });
     }
 }
@@ -180,8 +181,8 @@ fn backend_of(plan: &Plan) -> String {
 
 /// Two hosts and a client, with a service that the second host's container serves, and one that nobody serves.
 fn outside_of(underlay: Underlay) -> Plan {
-    let plan = Plan::new("", underlay).host(By::Heddle, 1).host(By::Heddle, 1);
-    let mut plan = plan.host(By::Kernel, 0);
+    let plan = Plan::new("", underlay).host(HostKind::Heddle, 1).host(HostKind::Heddle, 1);
+    let mut plan = plan.host(HostKind::Kernel, 0);
     let ports = |published: u16| {
         ["tcp", "udp"].map(|protocol| {
             let target = PORTS[1];

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use perf::lab::overlay::{By, Encryption, Family, Plan};
+use perf::lab::overlay::{Encryption, Family, HostKind, Plan};
 use perf::lab::traffic::listen::Listener;
 use perf::lab::tunnelled::Tunnelled;
 use perf::lab::underlay::Underlay;
@@ -20,7 +20,7 @@ const ENCRYPTED: &str = "encrypted = true\n";
 fn start_rotating(family: Family, io: &str, time: &str) -> Sites {
     let underlay = Underlay { family, ..Underlay::default() };
     let encryption = Some(Encryption::Agreed);
-    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [By::Heddle; 2]) };
+    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [HostKind::Heddle; 2]) };
     plan.settings.underlay = format!("io = \"{io}\"\n");
     plan.settings.more = format!("\n[encryption]\nrotate = {{ time = \"{time}\" }}\n");
     let sites = Sites::start(plan);
@@ -92,7 +92,7 @@ fn nothing_is_lost_when_keys_are_renewed() {
 fn esp_that_is_filtered_goes_over_to_udp() {
     let underlay = Underlay { routed: true, ..Underlay::default() };
     let encryption = Some(Encryption::Agreed);
-    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [By::Heddle; 2]) };
+    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [HostKind::Heddle; 2]) };
     plan.settings.underlay = "io = \"af_xdp\"\n".to_owned();
     let mut sites = Sites::start(plan);
     wait_for_keys(&sites);
@@ -123,7 +123,7 @@ fn esp_that_is_filtered_goes_over_to_udp() {
 #[test]
 fn nothing_is_lost_when_the_first_encrypted_network_comes() {
     const PORT_IN_HEX: &str = ":1194 ";
-    let mut sites = Sites::start(Plan::pair("", Underlay::default(), [By::Heddle; 2]));
+    let mut sites = Sites::start(Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]));
     assert_eq!(sites.lost([0, 1], Family::V4, 56), 0);
     let fingerprints = [0, 1].map(|host| sites.show(host, "keys")["fingerprint"].clone());
     let flows = [[0, 1], [1, 0]].map(|[from, to]| {
@@ -163,7 +163,7 @@ fn hosts_are_known_by_their_keys_behind_a_translator() {
     const OTHER: [u8; 4] = [198, 51, 100, 7];
     let underlay = Underlay { routed: true, ..Underlay::default() };
     let encryption = Some(Encryption::Agreed);
-    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [By::Heddle; 2]) };
+    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [HostKind::Heddle; 2]) };
     plan.settings.underlay = "io = \"udp\"\n".to_owned();
     let first = plan.host_address(0);
     let mut sites = Sites::start(plan);
@@ -226,7 +226,7 @@ fn keys_go_with_the_last_endpoint() {
 fn start(family: Family, io: &str) -> Sites {
     let underlay = Underlay { family, ..Underlay::default() };
     let encryption = Some(Encryption::Given);
-    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [By::Heddle; 2]) };
+    let mut plan = Plan { encryption, ..Plan::pair("", underlay, [HostKind::Heddle; 2]) };
     plan.settings.underlay = format!("io = \"{io}\"\n");
     Sites::start(plan)
 }

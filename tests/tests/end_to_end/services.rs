@@ -5,7 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, UdpSocket};
 
 use dataplane::device::netns::Netns;
-use perf::lab::overlay::{By, Family, Plan};
+use perf::lab::overlay::{Family, HostKind, Plan};
 use perf::lab::traffic::ping::ping;
 use perf::lab::underlay::Underlay;
 use tests::greeter::{carry, connect, greeted, read, serve};
@@ -17,7 +17,7 @@ const PORTS: [u16; 2] = [80, 8000];
 
 /// The client and the first backend on one host, the second backend on the other.
 fn plan() -> Plan {
-    Plan::new("", Underlay::default()).host(By::Heddle, 2).host(By::Heddle, 1)
+    Plan::new("", Underlay::default()).host(HostKind::Heddle, 2).host(HostKind::Heddle, 1)
 }
 
 /// What a user would write, with a weight for each backend.

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use dataplane::device::netns::Netns;
 use dataplane::ids::MacAddr;
 use perf::lab::host::Container;
-use perf::lab::overlay::{By, Encryption, Family, Plan};
+use perf::lab::overlay::{Encryption, Family, HostKind, Plan};
 use perf::lab::traffic::ping::ping;
 use perf::lab::underlay::Underlay;
 use serde_json::json;
@@ -114,7 +114,8 @@ fn everything_at_once_for_long() {
 /// Two containers on the one host and one on the other, whose network is encrypted by keys that last for a minute, or
 /// for less in a short run.
 fn plan(long: Duration) -> Plan {
-    let plan = Plan::new("", Underlay::default()).host(By::Heddle, 2).host(By::Heddle, 1);
+    let plan =
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 2).host(HostKind::Heddle, 1);
     let mut plan = Plan { encryption: Some(Encryption::Agreed), ..plan };
     let age = (long / 5).clamp(Duration::from_secs(2), Duration::from_secs(60)).as_secs();
     let backends = [1, 2].map(|member| {

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use dataplane::device::netns::Netns;
-use perf::lab::overlay::{By, Plan};
+use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::underlay::Underlay;
 use tests::greeter::{connect, greeted, read, serve};
 use tests::{Engine, PATIENCE, Sites, eventually};
@@ -84,7 +84,8 @@ fn resolve(engine: &Engine, container: &str, name: &str) -> BTreeSet<String> {
 
 #[test]
 fn tasks_on_two_hosts_find_and_reach_each_other() {
-    let plan = Plan::new("", Underlay::default()).host(By::Heddle, 1).host(By::Heddle, 1);
+    let plan =
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Heddle, 1);
     let (sites, mut engines) = swarm(plan);
     let create = ["network", "create", "--driver", TAGGED, "--opt", "encrypted", "--attachable"];
     engines[0].run(&[&create[..], &["web"]].concat());
@@ -135,8 +136,9 @@ fn tasks_on_two_hosts_find_and_reach_each_other() {
 fn a_service_with_a_label_is_reached_at_its_address_and_published_port() {
     let directory = tempfile::tempdir().unwrap();
     let manager = directory.path().join("docker.sock");
-    let plan = Plan::new("", Underlay::default()).host(By::Heddle, 1).host(By::Heddle, 1);
-    let mut plan = plan.host(By::Kernel, 1);
+    let plan =
+        Plan::new("", Underlay::default()).host(HostKind::Heddle, 1).host(HostKind::Heddle, 1);
+    let mut plan = plan.host(HostKind::Kernel, 1);
     // Both hear of services, as two do that are beside managers.
     plan.settings.host = format!("swarm = {manager:?}\n");
     let (sites, engines) = swarm(plan.clone());

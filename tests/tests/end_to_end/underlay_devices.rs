@@ -3,7 +3,7 @@
 //! hardware are tested in `tests/vm`.
 
 use dataplane::device::netns::Netns;
-use perf::lab::overlay::{By, Plan};
+use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::underlay::{DEVICE, Family, Underlay};
 use tests::greeter::{carry, connect, greeted, serve};
 use tests::{PATIENCE, Sites, eventually};
@@ -17,7 +17,7 @@ fn tcp_from_a_kernel_peer_with_all_offloads_arrives_in_every_mode() {
         [(Family::V4, "udp"), (Family::V6, "udp"), (Family::V4, "af_xdp"), (Family::V6, "af_xdp")]
     {
         let underlay = Underlay { family, plain: true, ..Underlay::default() };
-        let mut plan = Plan::pair("", underlay, [By::Heddle, By::Kernel]);
+        let mut plan = Plan::pair("", underlay, [HostKind::Heddle, HostKind::Kernel]);
         plan.settings.underlay = format!("io = \"{io}\"\n");
         let sites = Sites::start(plan);
         Family::BOTH.into_iter().for_each(|inner| sites.transfer(inner));
@@ -81,7 +81,7 @@ fn a_service_does_not_cut_off_a_peer_behind_another_device() {
 
 /// heddle with a server in its container, and a kernel peer that is also the client outside.
 fn start() -> (Sites, Plan) {
-    let plan = Plan::pair("", Underlay::default(), [By::Heddle, By::Kernel]);
+    let plan = Plan::pair("", Underlay::default(), [HostKind::Heddle, HostKind::Kernel]);
     let sites = Sites::start(plan.clone());
     serve(sites.container(0).netns(), TARGET, 0);
     (sites, plan)

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use perf::lab::overlay::{By, DEVICE as INSIDE, Family, Plan};
+use perf::lab::overlay::{DEVICE as INSIDE, Family, HostKind, Plan};
 use perf::lab::underlay::{DEVICE, Underlay};
 use serde_json::Value;
 use tests::{End, PATIENCE, Paced, Sites, eventually};
@@ -148,7 +148,7 @@ fn resized(io: &str) {
 
 fn start(io: &str, family: Family, finds_address: bool) -> Sites {
     let underlay = Underlay { family, ..Underlay::default() };
-    let mut plan = Plan::pair("", underlay, [By::Heddle; 2]);
+    let mut plan = Plan::pair("", underlay, [HostKind::Heddle; 2]);
     plan.settings.underlay = format!("io = \"{io}\"\n");
     plan.settings.finds_address = finds_address;
     Sites::start(plan)

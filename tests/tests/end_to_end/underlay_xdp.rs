@@ -10,7 +10,7 @@ use dataplane::device::netlink::Netlink;
 use dataplane::ids::Vni;
 use perf::lab::Cancel;
 use perf::lab::host::{Container, Lab};
-use perf::lab::overlay::{By, Family, Plan, Topology, VNI};
+use perf::lab::overlay::{Family, HostKind, Plan, Topology, VNI};
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use perf::lab::traffic::{Pair, ping};
 use perf::lab::underlay::{self, Underlay};
@@ -33,11 +33,11 @@ struct Hosts {
 }
 
 impl Hosts {
-    fn start(family: Family, io: &str, other: By) -> Self {
+    fn start(family: Family, io: &str, other: HostKind) -> Self {
         let turn = Turn::take();
         let lab = Lab::new(Cancel::new()).unwrap();
         let underlay = Underlay { family, ..Underlay::default() };
-        let mut plan = Plan::pair("", underlay, [By::Heddle, other]);
+        let mut plan = Plan::pair("", underlay, [HostKind::Heddle, other]);
         plan.settings.underlay = format!("io = \"{io}\"\n");
         let topology = Topology::start(&lab, &heddle(), plan).unwrap();
         Self { topology, lab, _turn: turn }
@@ -159,25 +159,25 @@ const DRIVEN: &str = "af_xdp, driver mode, copy";
 
 #[test]
 fn two_heddles_talk_over_ipv4() {
-    talk(Family::V4, By::Heddle);
+    talk(Family::V4, HostKind::Heddle);
 }
 
 #[test]
 fn two_heddles_talk_over_ipv6() {
-    talk(Family::V6, By::Heddle);
+    talk(Family::V6, HostKind::Heddle);
 }
 
 #[test]
 fn heddle_and_the_kernel_talk_over_ipv4() {
-    talk(Family::V4, By::Kernel);
+    talk(Family::V4, HostKind::Kernel);
 }
 
 #[test]
 fn heddle_and_the_kernel_talk_over_ipv6() {
-    talk(Family::V6, By::Kernel);
+    talk(Family::V6, HostKind::Kernel);
 }
 
-fn talk(family: Family, other: By) {
+fn talk(family: Family, other: HostKind) {
     let hosts = Hosts::start(family, "af_xdp", other);
     assert_eq!(hosts.driven(), DRIVEN);
     hosts.check_containers();
@@ -193,14 +193,17 @@ fn talk(family: Family, other: By) {
 /// A veth is no hardware.
 #[test]
 fn a_veth_is_led_by_sockets_unless_asked() {
-    let hosts = Hosts::start(Family::V4, "auto", By::Heddle);
-    assert_eq!(hosts.driven(), "udp (auto: only sockets receive GSO packets from a veth unsegmented)");
+    let hosts = Hosts::start(Family::V4, "auto", HostKind::Heddle);
+    assert_eq!(
+        hosts.driven(),
+        "udp (auto: only sockets receive GSO packets from a veth unsegmented)"
+    );
     hosts.check_containers();
 }
 
 #[test]
 fn the_host_keeps_what_is_its_own() {
-    let mut hosts = Hosts::start(Family::V4, "af_xdp", By::Kernel);
+    let mut hosts = Hosts::start(Family::V4, "af_xdp", HostKind::Kernel);
     let [one, other] = [0, 1].map(|host| hosts.topology.host(host).netns());
     let session = Session::start(one, other, hosts.address(1));
     hosts.plug_beside();
@@ -237,7 +240,7 @@ fn the_host_keeps_what_is_its_own() {
 #[test]
 fn outer_fragments_are_left_to_the_host_and_counted() {
     for family in Family::BOTH {
-        let hosts = Hosts::start(family, "af_xdp", By::Heddle);
+        let hosts = Hosts::start(family, "af_xdp", HostKind::Heddle);
         hosts.check_containers();
         let (taken, before) = (hosts.program("taken"), hosts.program("fragments"));
         hosts.send_vxlan(VNI, 2000);
@@ -251,7 +254,7 @@ fn outer_fragments_are_left_to_the_host_and_counted() {
 /// Without a carrier there is no way, and with it there is one again.
 #[test]
 fn a_peer_without_a_way_is_waited_for() {
-    let hosts = Hosts::start(Family::V4, "af_xdp", By::Kernel);
+    let hosts = Hosts::start(Family::V4, "af_xdp", HostKind::Kernel);
     hosts.check_containers();
     let set = |up: bool| {
         let change = |netlink: &mut Netlink| {

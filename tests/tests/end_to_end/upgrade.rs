@@ -12,7 +12,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use dataplane::device::netns::Netns;
-use perf::lab::overlay::{self, By, Encryption};
+use perf::lab::overlay::{self, Encryption, HostKind};
 use perf::lab::traffic::listen::Listener;
 use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
@@ -197,7 +197,7 @@ fn loss_free_rate(sites: &Sites) -> u32 {
 /// Upgrades both hosts twice, with encryption, 100,000 connections, open TCP streams, and datagrams in both directions at
 /// the rate that `rate` returns, in packets per second.
 fn upgrade_under_load(rate: impl FnOnce(&Sites) -> u32) {
-    let members = overlay::Plan::pair("", Underlay::default(), [By::Heddle; 2]);
+    let members = overlay::Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]);
     let backends = members.addresses(1).map(|address| format!("{{ address = \"{address}\" }}"));
     let mut sites = encrypted(
         "udp",
@@ -237,7 +237,7 @@ fn encrypted(io: &str, more: &str) -> Sites {
     let underlay = Underlay { tapped: true, ..Underlay::default() };
     let encryption = Some(Encryption::Agreed);
     let mut plan =
-        overlay::Plan { encryption, ..overlay::Plan::pair("", underlay, [By::Heddle; 2]) };
+        overlay::Plan { encryption, ..overlay::Plan::pair("", underlay, [HostKind::Heddle; 2]) };
     plan.settings.underlay = format!("io = \"{io}\"\n");
     more.clone_into(&mut plan.settings.more);
     let sites = Sites::start(plan);

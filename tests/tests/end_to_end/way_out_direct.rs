@@ -4,7 +4,7 @@ use std::net::{IpAddr, TcpListener, UdpSocket};
 use std::time::Duration;
 
 use dataplane::device::netns::Netns;
-use perf::lab::overlay::{By, Plan};
+use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::traffic::Pair;
 use perf::lab::traffic::ping::ping;
 use perf::lab::traffic::tcp::{Bulk, bulk};
@@ -22,7 +22,7 @@ const HOST: usize = 0;
 const THERE: usize = 1;
 
 fn start(underlay: Underlay) -> Sites {
-    let mut plan = Plan::new("", underlay).host(By::Heddle, 1).host(By::Kernel, 0);
+    let mut plan = Plan::new("", underlay).host(HostKind::Heddle, 1).host(HostKind::Kernel, 0);
     plan.settings.underlay = "io = \"af_xdp\"\nmasquerade = true\n".to_owned();
     let sites = Sites::start(plan);
     serve(sites.topology().host(THERE).netns(), PORT, 67);

@@ -6,8 +6,8 @@ use ratatui::style::{Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, Borders, Cell, Paragraph, Row, Table, TableState, Wrap};
 
-use super::sheet::{Sheet, View};
 use super::state::{Prompt, State};
+use super::views::{View, ViewTable};
 
 const HELP: &str = "q quit  1-7 view  ←→ sort  s by name  r reverse  / filter  ↑↓ row  t trace";
 
@@ -40,7 +40,7 @@ fn views(own: View) -> Line<'static> {
     std::iter::once(Span::styled("heddle", Modifier::BOLD)).chain(views).collect()
 }
 
-fn rows(state: &State, sheet: &Sheet, (table, detail): (Rect, Rect), frame: &mut Frame<'_>) {
+fn rows(state: &State, sheet: &ViewTable, (table, detail): (Rect, Rect), frame: &mut Frame<'_>) {
     let (sorted, is_reversed) = state.sorting();
     let heading = |(column, heading): (usize, &&str)| match (column == sorted, is_reversed) {
         (false, _) => (*heading).to_owned(),
@@ -63,7 +63,7 @@ fn rows(state: &State, sheet: &Sheet, (table, detail): (Rect, Rect), frame: &mut
 }
 
 /// Texts in their columns, those of numbers at the right.
-fn line<'t>(sheet: &Sheet, texts: impl Iterator<Item = &'t str>) -> Row<'t> {
+fn line<'t>(sheet: &ViewTable, texts: impl Iterator<Item = &'t str>) -> Row<'t> {
     let cells = texts.enumerate().map(|(column, text)| {
         let first = sheet.rows.first().and_then(|row| row.cells.get(column));
         let is_number = first.is_some_and(|cell| cell.number.is_some());
@@ -73,7 +73,7 @@ fn line<'t>(sheet: &Sheet, texts: impl Iterator<Item = &'t str>) -> Row<'t> {
 }
 
 /// Columns are as wide as what is in them. Where that is too much, the widest ones give way.
-fn widths(sheet: &Sheet, headings: &[String], width: u16) -> Vec<u16> {
+fn widths(sheet: &ViewTable, headings: &[String], width: u16) -> Vec<u16> {
     let len = |text: &str| u16::try_from(text.chars().count()).unwrap_or(u16::MAX);
     let widest = |(column, heading): (usize, &String)| {
         let cells = sheet.rows.iter().filter_map(|row| row.cells.get(column));

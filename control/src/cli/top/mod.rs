@@ -4,12 +4,15 @@
 //! with the process.
 
 mod draw;
-mod sheet;
 mod state;
+mod views;
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use crate::cli::Failure;
+use api::query;
+use client::{AsyncClient, Client, Signals};
 use hyper::Method;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyEventKind};
@@ -18,23 +21,20 @@ use tokio::sync::mpsc::{Receiver, Sender, UnboundedReceiver, channel, unbounded_
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::Failure;
 use super::args::Top;
-use super::client::{Client, Heddle, Signals};
-use crate::api::query;
-use state::{State, Wish};
+use state::{KeyAction, State};
 
-pub(super) use sheet::View;
+pub(super) use views::View;
 
 /// Delay before a view's second sample, which is short because rates need two samples.
-const SOON: Duration = Duration::from_millis(250);
+const SECOND_SAMPLE_DELAY: Duration = Duration::from_millis(250);
 /// Redraw interval of the trace pane.
-const FRAME: Duration = Duration::from_millis(100);
+const TRACE_REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 /// Traced packets queued for drawing. When the queue is full, the daemon reports fewer.
-const WAITING: usize = 256;
+const TRACE_QUEUE_LEN: usize = 256;
 
 /// One API response for a view, and when it was requested.
-type Look = (View, Instant, Result<Value, Failure>);
+type Sample = (View, Instant, Result<Value, Failure>);
 
 /// Shows the running heddle until somebody has seen enough.
 pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
@@ -53,10 +53,10 @@ pub(super) fn run(client: &Client, arguments: &Top) -> Result<(), Failure> {
 }
 
 /// The tasks that poll the API and read the trace.
-struct Errands {
-    heddle: Heddle,
+struct BackgroundTasks {
+    heddle: AsyncClient,
     view: watch::Sender<View>,
-    looks: Receiver<Look>,
+    looks: Receiver<Sample>,
     packets: Receiver<String>,
     /// Whoever follows packets now.
     followers: JoinSet<()>,
@@ -64,14 +64,14 @@ struct Errands {
 }
 
 async fn show(
-    heddle: &Heddle,
+    heddle: &AsyncClient,
     arguments: &Top,
     terminal: &mut DefaultTerminal,
 ) -> Result<(), Failure> {
     let (mut state, mut keys) = (State::new(arguments.view), listen());
     let mut signals = Signals::listen()?;
-    let mut errands = Errands::begin(heddle, arguments);
-    let mut frames = tokio::time::interval(FRAME);
+    let mut errands = BackgroundTasks::begin(heddle, arguments);
+    let mut frames = tokio::time::interval(TRACE_REDRAW_INTERVAL);
     let mut seen: Option<(View, Instant)> = None;
     loop {
         terminal
@@ -81,7 +81,7 @@ async fn show(
             event = keys.recv() => match event {
                 Some(Event::Key(key)) if key.kind != KeyEventKind::Release => {
                     match state.press(key) {
-                        Wish::Quit => return Ok(()),
+                        KeyAction::Quit => return Ok(()),
                         wish => errands.fulfil(wish, state.view),
                     }
                 }
@@ -122,8 +122,8 @@ fn listen() -> UnboundedReceiver<Event> {
     keys
 }
 
-impl Errands {
-    fn begin(heddle: &Heddle, arguments: &Top) -> Self {
+impl BackgroundTasks {
+    fn begin(heddle: &AsyncClient, arguments: &Top) -> Self {
         let (view, wanted) = watch::channel(arguments.view);
         let ((looked, looks), (_, packets)) = (channel(1), channel(1));
         let mut looking = JoinSet::new();
@@ -132,43 +132,47 @@ impl Errands {
         Self { heddle, view, looks, packets, followers, _looking: looking }
     }
 
-    fn fulfil(&mut self, wish: Wish, view: View) {
+    fn fulfil(&mut self, wish: KeyAction, view: View) {
         match wish {
-            Wish::Look => _ = self.view.send(view),
-            Wish::Trace(words) => {
-                let (told, packets) = channel(WAITING);
+            KeyAction::Look => _ = self.view.send(view),
+            KeyAction::Trace(words) => {
+                let (told, packets) = channel(TRACE_QUEUE_LEN);
                 self.packets = packets;
                 self.followers.abort_all();
                 self.followers.spawn(follow(self.heddle.clone(), words, told));
             }
-            Wish::EndTrace => self.followers.abort_all(),
-            Wish::Nothing | Wish::Quit => {}
+            KeyAction::EndTrace => self.followers.abort_all(),
+            KeyAction::Nothing | KeyAction::Quit => {}
         }
     }
 }
 
 /// Looks at the view that is shown, again and again.
 async fn look(
-    heddle: Heddle,
+    heddle: AsyncClient,
     mut wanted: watch::Receiver<View>,
-    looked: Sender<Look>,
+    looked: Sender<Sample>,
     interval: Duration,
 ) {
     let mut last = None;
     loop {
         let (view, now) = (*wanted.borrow_and_update(), Instant::now());
         let body = heddle.call(Method::GET, &view.path(), None).await;
-        if looked.send((view, now, body)).await.is_err() {
+        if looked.send((view, now, body.map_err(Failure::from))).await.is_err() {
             return;
         }
-        let pause = if last.replace(view) == Some(view) { interval } else { interval.min(SOON) };
+        let pause = if last.replace(view) == Some(view) {
+            interval
+        } else {
+            interval.min(SECOND_SAMPLE_DELAY)
+        };
         // Whoever changes the view has the sender for as long as this goes on.
         let _ = tokio::time::timeout(pause, wanted.changed()).await;
     }
 }
 
 /// Passes on what is told of packets, and at the end why there is no more.
-async fn follow(heddle: Heddle, words: String, told: Sender<String>) {
+async fn follow(heddle: AsyncClient, words: String, told: Sender<String>) {
     let path = format!("/v1/trace?filter={}", query::encode(&words));
     let followed = async {
         let mut packets = heddle.lines(&path).await?;

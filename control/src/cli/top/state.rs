@@ -5,10 +5,10 @@ use std::collections::{HashMap, VecDeque};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use serde_json::Value;
 
-use super::sheet::{Sheet, View};
+use super::views::{View, ViewTable};
 
 /// Maximum number of trace lines kept.
-const MOST_LINES: usize = 500;
+const MAX_TRACE_LINES: usize = 500;
 
 /// All that is on the screen.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub(super) enum Prompt {
 
 /// The action that a key press requests from the event loop.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Wish {
+pub(super) enum KeyAction {
     /// Nothing but another picture.
     Nothing,
     /// The end.
@@ -82,8 +82,8 @@ impl State {
     }
 
     /// The rows as they are to be shown.
-    pub(super) fn sheet(&self) -> Result<Sheet, String> {
-        let Some((now, before)) = &self.looks else { return Ok(Sheet::default()) };
+    pub(super) fn sheet(&self) -> Result<ViewTable, String> {
+        let Some((now, before)) = &self.looks else { return Ok(ViewTable::default()) };
         let before = before.as_ref().map(|(before, seconds)| (before, *seconds));
         let sheet = self.view.sheet(now, before);
         let mut sheet = sheet.map_err(|error| format!("daemon version mismatch: {error}"))?;
@@ -97,15 +97,15 @@ impl State {
     pub(super) fn tell(&mut self, text: &str) {
         if let Some((_, lines)) = &mut self.trace {
             lines.extend(text.lines().map(str::to_owned));
-            lines.drain(..lines.len().saturating_sub(MOST_LINES));
+            lines.drain(..lines.len().saturating_sub(MAX_TRACE_LINES));
         }
     }
 
     /// Does what a key says.
-    pub(super) fn press(&mut self, key: KeyEvent) -> Wish {
+    pub(super) fn press(&mut self, key: KeyEvent) -> KeyAction {
         let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
         if is_control && key.code == KeyCode::Char('c') {
-            return Wish::Quit;
+            return KeyAction::Quit;
         }
         match self.prompt.take() {
             Some(prompt) => self.write(prompt, key.code),
@@ -114,28 +114,28 @@ impl State {
     }
 
     /// Goes on with what is being typed.
-    fn write(&mut self, (prompt, mut text): (Prompt, String), key: KeyCode) -> Wish {
+    fn write(&mut self, (prompt, mut text): (Prompt, String), key: KeyCode) -> KeyAction {
         match key {
-            KeyCode::Esc => return Wish::Nothing,
+            KeyCode::Esc => return KeyAction::Nothing,
             KeyCode::Enter => return self.answer(prompt, text),
             KeyCode::Backspace => _ = text.pop(),
             KeyCode::Char(letter) => text.push(letter),
             _ => {}
         }
         self.prompt = Some((prompt, text));
-        Wish::Nothing
+        KeyAction::Nothing
     }
 
-    fn answer(&mut self, prompt: Prompt, text: String) -> Wish {
+    fn answer(&mut self, prompt: Prompt, text: String) -> KeyAction {
         match prompt {
             Prompt::Filter => self.filter = text,
             Prompt::Sort => self.sort_by(&text),
             Prompt::Trace => {
                 self.trace = Some((text.clone(), VecDeque::new()));
-                return Wish::Trace(text);
+                return KeyAction::Trace(text);
             }
         }
-        Wish::Nothing
+        KeyAction::Nothing
     }
 
     /// Sorts by the column whose name begins so.
@@ -147,12 +147,12 @@ impl State {
         }
     }
 
-    fn command(&mut self, key: KeyCode) -> Wish {
+    fn command(&mut self, key: KeyCode) -> KeyAction {
         self.problem = None;
         let place = View::ALL.iter().position(|view| *view == self.view).unwrap_or_default();
         let count = View::ALL.len();
         match key {
-            KeyCode::Char('q') | KeyCode::Esc => return Wish::Quit,
+            KeyCode::Char('q') | KeyCode::Esc => return KeyAction::Quit,
             KeyCode::Tab => return self.turn_to((place + 1) % count),
             KeyCode::BackTab => return self.turn_to((place + count - 1) % count),
             KeyCode::Char(digit @ '1'..='7') => {
@@ -160,7 +160,7 @@ impl State {
             }
             KeyCode::Char('t') if self.trace.is_some() => {
                 self.trace = None;
-                return Wish::EndTrace;
+                return KeyAction::EndTrace;
             }
             KeyCode::Char('t') => self.prompt = Some((Prompt::Trace, String::new())),
             KeyCode::Char('s') => self.prompt = Some((Prompt::Sort, String::new())),
@@ -177,12 +177,12 @@ impl State {
             _ => {}
         }
         self.confine();
-        Wish::Nothing
+        KeyAction::Nothing
     }
 
-    fn turn_to(&mut self, place: usize) -> Wish {
+    fn turn_to(&mut self, place: usize) -> KeyAction {
         (self.view, self.looks, self.selected) = (View::ALL[place], None, 0);
-        Wish::Look
+        KeyAction::Look
     }
 
     fn sort(&mut self, change: impl FnOnce(usize, bool) -> (usize, bool)) {
@@ -213,14 +213,17 @@ mod tests {
         state
     }
 
-    fn press(state: &mut State, keys: &str) -> Wish {
+    fn press(state: &mut State, keys: &str) -> KeyAction {
         let key = |letter| match letter {
             '\n' => KeyCode::Enter,
             '>' => KeyCode::Right,
             'v' => KeyCode::Down,
             letter => KeyCode::Char(letter),
         };
-        keys.chars().map(|letter| state.press(key(letter).into())).last().unwrap_or(Wish::Nothing)
+        keys.chars()
+            .map(|letter| state.press(key(letter).into()))
+            .last()
+            .unwrap_or(KeyAction::Nothing)
     }
 
     fn reasons(state: &State) -> Vec<String> {
@@ -248,18 +251,18 @@ mod tests {
     #[test]
     fn keys_ask_for_what_they_say() {
         let mut state = state();
-        assert_eq!(press(&mut state, "3"), Wish::Look);
+        assert_eq!(press(&mut state, "3"), KeyAction::Look);
         assert_eq!((state.view, state.sheet().unwrap().rows.len()), (View::Workers, 0));
-        assert_eq!(press(&mut state, "ttcp port q\n"), Wish::Trace("tcp port q".to_owned()));
-        for _ in 0..MOST_LINES {
+        assert_eq!(press(&mut state, "ttcp port q\n"), KeyAction::Trace("tcp port q".to_owned()));
+        for _ in 0..MAX_TRACE_LINES {
             state.tell("one\ntwo");
         }
-        assert_eq!(state.trace.as_ref().unwrap().1.len(), MOST_LINES);
-        assert_eq!(press(&mut state, "t"), Wish::EndTrace);
-        assert_eq!(press(&mut state, "q"), Wish::Quit);
+        assert_eq!(state.trace.as_ref().unwrap().1.len(), MAX_TRACE_LINES);
+        assert_eq!(press(&mut state, "t"), KeyAction::EndTrace);
+        assert_eq!(press(&mut state, "q"), KeyAction::Quit);
         // Whatever is being typed.
-        assert_eq!(press(&mut state, "sq"), Wish::Nothing);
+        assert_eq!(press(&mut state, "sq"), KeyAction::Nothing);
         let interrupt = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
-        assert_eq!(state.press(interrupt), Wish::Quit);
+        assert_eq!(state.press(interrupt), KeyAction::Quit);
     }
 }

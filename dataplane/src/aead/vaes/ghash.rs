@@ -1,8 +1,9 @@
 //! GHASH (NIST SP 800-38D, 6.4), several blocks to a reduction.
 //!
-//! Its bits are in reverse order, and carry-less products of such come out one bit too low. So the hash key
-//! is kept one bit higher, and products are reduced from below, 64 bits at a time (S. Gueron, M. Kounavis:
-//! Intel carry-less multiplication instruction and its usage for computing the GCM mode).
+//! Its bits are in reverse order, and carry-less products of such come out one bit too low. So the
+//! hash key is kept one bit higher, and products are reduced from below, 64 bits at a time (S.
+//! Gueron, M. Kounavis: Intel carry-less multiplication instruction and its usage for computing the
+//! GCM mode).
 
 use std::arch::x86_64::{
     __m128i, __m256i, _mm_clmulepi64_si128, _mm_shuffle_epi32, _mm_xor_si128,

@@ -10,9 +10,9 @@ use crate::wire::{icmp, icmpv6, ipv4, ipv6, protocol, udp};
 /// Bytes of the token in a probe.
 pub const TOKEN_LEN: usize = size_of::<u64>();
 /// The shortest probe of either family, its IP header included.
-pub const LEAST_SIZE: u16 = 56;
+pub const MIN_SIZE: u16 = 56;
 
-const _: () = assert!(LEAST_SIZE as usize == ipv6::HEADER_LEN + size_of::<Header>() + TOKEN_LEN);
+const _: () = assert!(MIN_SIZE as usize == ipv6::HEADER_LEN + size_of::<Header>() + TOKEN_LEN);
 
 /// The header of an echo request or reply, of ICMP and ICMPv6 alike.
 #[derive(

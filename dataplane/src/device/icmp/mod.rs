@@ -16,14 +16,16 @@ use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, 
 use thiserror::Error;
 use zerocopy::{FromZeros, IntoBytes};
 
-use crate::port::sockopt::filter_icmp;
+use crate::sockopt::filter_icmp;
 use crate::wire::checksum::Sum;
 use crate::wire::{icmp, icmpv6, ipv4, ipv6};
 
-pub use message::{Header, Ignored, LEAST_SIZE, Message, Quote, Quoted, TOKEN_LEN};
+#[doc(hidden)]
+pub use crate::released::device::icmp::*;
+pub use message::{Header, Ignored, MIN_SIZE, Message, Quote, Quoted, TOKEN_LEN};
 
 /// Bytes of the longest packet that a socket gives.
-pub const LONGEST: usize = 65_535;
+pub const MAX_PACKET_LEN: usize = 65_535;
 /// Bytes that may wait in either direction, the kernel's overhead included: what 2,000 hosts that
 /// answer at once send.
 const BUFFER_BYTES: usize = 4 << 20;

@@ -39,7 +39,7 @@ fn probes_of_every_size_that_the_device_takes_come_back() {
     let guard = Guard::new();
     for socket in sockets(&guard) {
         let to = socket.address();
-        for (sequence, size) in (0..).zip([LEAST_SIZE, 67, 257, 1280, 1499, 1500]) {
+        for (sequence, size) in (0..).zip([MIN_SIZE, 67, 257, 1280, 1499, 1500]) {
             let token = u64::MAX - u64::from(size);
             socket.send(to, Probe { size, identifier: 7, sequence, token }).unwrap();
             let size = usize::from(size);

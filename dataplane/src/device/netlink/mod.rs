@@ -32,10 +32,12 @@ use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind};
-use thiserror::Error;
+pub use thiserror::Error;
 
+#[doc(hidden)]
+pub use crate::released::device::netlink::*;
 pub use link::Link;
-pub use monitor::{Monitor, News};
+pub use monitor::{LinkEvents, Monitor};
 pub use qdisc::NO_QUEUE;
 
 /// How long the kernel may take for one answer. It answers within the system call; only the

@@ -9,6 +9,8 @@ use rustix::io::Errno;
 use rustix::net::RecvFlags;
 
 use super::{Error, RECEIVE_BYTES};
+#[doc(hidden)]
+pub use crate::released::device::netlink::monitor::*;
 
 /// The groups that hear of links and of their addresses (`RTMGRP_LINK`, `RTMGRP_IPV4_IFADDR` and
 /// `RTMGRP_IPV6_IFADDR`, `linux/rtnetlink.h`).
@@ -23,14 +25,14 @@ pub struct Monitor {
 
 /// The link events since the last read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum News {
+pub enum LinkEvents {
     /// These devices came, changed or went, or addresses of theirs did, by their indices; often none.
     Of(BTreeSet<u32>),
     /// There was more than could be kept: any device may have changed.
     OfAny,
 }
 
-impl News {
+impl LinkEvents {
     /// Whether a device may have changed.
     pub fn concern(&self, index: u32) -> bool {
         match self {
@@ -56,18 +58,18 @@ impl Monitor {
     }
 
     /// What happened since the last call. It never waits.
-    pub fn take(&mut self) -> News {
+    pub fn take(&mut self) -> LinkEvents {
         let mut devices = BTreeSet::new();
         loop {
             match rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC) {
                 Ok((_, received)) => match self.buffer.get(..received) {
                     Some(datagram) => devices.extend(indices(datagram)),
-                    None => return News::OfAny,
+                    None => return LinkEvents::OfAny,
                 },
-                Err(Errno::AGAIN) => return News::Of(devices),
+                Err(Errno::AGAIN) => return LinkEvents::Of(devices),
                 Err(Errno::INTR) => {}
                 // ENOBUFS above all: messages are lost. What is left is read at the next call.
-                Err(_) => return News::OfAny,
+                Err(_) => return LinkEvents::OfAny,
             }
         }
     }
@@ -113,13 +115,13 @@ mod tests {
             let link = |netlink: &mut Netlink, name| netlink.link(name).unwrap().unwrap();
             let [near, far] = ["a0", "a1"].map(|name| link(&mut netlink, name));
             assert_eq!((near.rx_queues, far.rx_queues), (3, 3));
-            assert_eq!(monitor.take(), News::Of([near.index, far.index].into()));
+            assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
             netlink.set_mtu(near.index, 9000).unwrap();
             netlink.rename(near.index, "b0").unwrap();
             let news = monitor.take();
             assert!(news.concern(near.index) && !news.concern(far.index));
             netlink.delete(far.index).unwrap();
-            assert_eq!(monitor.take(), News::Of([near.index, far.index].into()));
+            assert_eq!(monitor.take(), LinkEvents::Of([near.index, far.index].into()));
             assert!(monitor.take().is_empty());
         };
         guard.netns.run(work).unwrap();
@@ -162,10 +164,10 @@ mod tests {
             for mtu in 1000..2000 {
                 netlink.set_mtu(index, mtu).unwrap();
             }
-            assert_eq!(monitor.take(), News::OfAny);
+            assert_eq!(monitor.take(), LinkEvents::OfAny);
             while !monitor.take().is_empty() {}
             netlink.set_mtu(index, 68).unwrap();
-            assert_eq!(monitor.take(), News::Of([index].into()));
+            assert_eq!(monitor.take(), LinkEvents::Of([index].into()));
         };
         guard.netns.run(work).unwrap();
     }

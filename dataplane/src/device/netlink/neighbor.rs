@@ -14,6 +14,8 @@ use rustix::io::Errno;
 use super::address::family;
 use super::{Error, Netlink, Subject};
 use crate::ids::MacAddr;
+#[doc(hidden)]
+pub use crate::released::device::netlink::neighbor::*;
 
 /// By whom entries were made, as they say themselves (`NDA_PROTOCOL`): a number that nobody else
 /// uses (`rtnetlink.h`), so that what a heddle that was killed leaves behind is found.
@@ -26,14 +28,14 @@ const ATTEMPTS: u32 = 3;
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Neighbor {
     /// Where it is.
-    pub answer: Answer,
+    pub answer: Resolution,
     /// Who sees to it that this stays true.
-    pub keeper: Keeper,
+    pub keeper: Maintainer,
 }
 
 /// The result of resolving a neighbour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum Resolution {
     /// Nothing yet.
     Pending,
     /// Nothing in all the time that it had.
@@ -44,7 +46,7 @@ pub enum Answer {
 
 /// What keeps an entry up to date.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Keeper {
+pub enum Maintainer {
     /// Nobody: the kernel forgets it when nothing of its own goes there.
     Nobody,
     /// The kernel, since [`Netlink::keep_neighbor`] asked for it.
@@ -80,7 +82,7 @@ impl Netlink {
         let subject = Subject { operation: "keep neighbour", device: &name };
         for _ in 0..ATTEMPTS {
             let flags = match self.neighbor(index, address)? {
-                Some(Neighbor { keeper: Keeper::Nobody, .. }) => 0,
+                Some(Neighbor { keeper: Maintainer::Nobody, .. }) => 0,
                 Some(kept) => return Ok(kept),
                 None => NLM_F_CREATE | NLM_F_EXCL,
             };
@@ -91,8 +93,10 @@ impl Netlink {
                 done => done?,
             }
         }
-        let keeper = Keeper::Nobody;
-        Ok(self.neighbor(index, address)?.unwrap_or(Neighbor { answer: Answer::Pending, keeper }))
+        let keeper = Maintainer::Nobody;
+        Ok(self
+            .neighbor(index, address)?
+            .unwrap_or(Neighbor { answer: Resolution::Pending, keeper }))
     }
 
     /// Gives a neighbour back that [`Netlink::keep_neighbor`] had kept: what is known is the
@@ -105,10 +109,10 @@ impl Netlink {
         let name = format!("{address} on device {index}");
         let subject = Subject { operation: "release neighbour", device: &name };
         let request = match self.neighbor(index, address)? {
-            Some(Neighbor { keeper: Keeper::Ours, answer: Answer::At(_) }) => {
+            Some(Neighbor { keeper: Maintainer::Ours, answer: Resolution::At(_) }) => {
                 marked(index, address, RouteProtocol::Kernel, None)
             }
-            Some(Neighbor { keeper: Keeper::Ours, .. }) => {
+            Some(Neighbor { keeper: Maintainer::Ours, .. }) => {
                 RouteNetlinkMessage::DelNeighbour(message(index, address))
             }
             _ => return Ok(()),
@@ -135,7 +139,7 @@ impl Netlink {
     /// As [`Netlink::links`].
     pub fn kept_neighbors(&mut self, index: u32) -> Result<Vec<IpAddr>, Error> {
         let found = self.known_neighbors(index)?.into_iter();
-        let ours = found.filter(|(_, neighbor)| neighbor.keeper == Keeper::Ours);
+        let ours = found.filter(|(_, neighbor)| neighbor.keeper == Maintainer::Ours);
         Ok(ours.map(|(address, _)| address).collect())
     }
 
@@ -219,14 +223,14 @@ fn parse(message: &NeighbourMessage) -> Neighbor {
     let fixed = matches!(state, NeighbourState::Permanent | NeighbourState::Noarp)
         || message.header.flags.contains(NeighbourFlags::ExtLearned);
     let answer = match (state, mac) {
-        (NeighbourState::Failed, _) => Answer::Silent,
-        (NeighbourState::None | NeighbourState::Incomplete, _) | (_, None) => Answer::Pending,
-        (_, Some(mac)) => Answer::At(mac),
+        (NeighbourState::Failed, _) => Resolution::Silent,
+        (NeighbourState::None | NeighbourState::Incomplete, _) | (_, None) => Resolution::Pending,
+        (_, Some(mac)) => Resolution::At(mac),
     };
     let keeper = match (fixed, managed) {
-        (false, false) => Keeper::Nobody,
-        (false, true) if ours => Keeper::Ours,
-        _ => Keeper::Other,
+        (false, false) => Maintainer::Nobody,
+        (false, true) if ours => Maintainer::Ours,
+        _ => Maintainer::Other,
     };
     Neighbor { answer, keeper }
 }
@@ -244,12 +248,13 @@ pub(super) fn destination(message: &NeighbourMessage) -> Option<IpAddr> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::route::tests::{host, ip};
-    use super::*;
-    use crate::device::netns::tests::Guard;
     use std::net::UdpSocket;
     use std::time::{Duration, Instant};
     use std::{fs, thread};
+
+    use super::super::route::tests::{host, ip};
+    use super::*;
+    use crate::device::netns::tests::Guard;
 
     #[test]
     fn only_neighbours_that_do_not_answer_are_forgotten() {
@@ -308,7 +313,7 @@ mod tests {
         (near, far, index)
     }
 
-    const FAR: Answer = Answer::At(MacAddr([2, 0, 0, 0, 0, 2]));
+    const FAR: Resolution = Resolution::At(MacAddr([2, 0, 0, 0, 0, 2]));
 
     fn whom(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -337,7 +342,7 @@ mod tests {
             let to = whom("192.0.2.2");
             assert_eq!(nl.neighbor(index, to).unwrap(), None);
             let kept = nl.keep_neighbor(index, to).unwrap();
-            assert_eq!(kept.keeper, Keeper::Ours);
+            assert_eq!(kept.keeper, Maintainer::Ours);
             assert_eq!(nl.kept_neighbors(index).unwrap(), [to]);
             for _ in 0..3 {
                 wait("it is found", || state(&mut nl, index) == NeighbourState::Reachable);
@@ -346,7 +351,7 @@ mod tests {
             }
             nl.release_neighbor(index, to).unwrap();
             nl.release_neighbor(index, to).unwrap();
-            let keeper = Keeper::Nobody;
+            let keeper = Maintainer::Nobody;
             let left = nl.neighbor(index, to).unwrap();
             assert_eq!(left, Some(Neighbor { answer: FAR, keeper }));
             wait("nobody asks", || state(&mut nl, index) == NeighbourState::Stale);
@@ -365,12 +370,12 @@ mod tests {
             let to = whom("192.0.2.2");
             let known = |nl: &mut Netlink| nl.neighbor(index, to).unwrap().map(|n| n.answer);
             wait("it is known", || known(&mut nl) == Some(FAR));
-            let keeper = Keeper::Ours;
+            let keeper = Maintainer::Ours;
             assert_eq!(nl.keep_neighbor(index, to).unwrap(), Neighbor { answer: FAR, keeper });
             let nobody = whom("192.0.2.3");
-            assert_eq!(nl.keep_neighbor(index, nobody).unwrap().answer, Answer::Pending);
+            assert_eq!(nl.keep_neighbor(index, nobody).unwrap().answer, Resolution::Pending);
             let answer = |nl: &mut Netlink| nl.keep_neighbor(index, nobody).unwrap().answer;
-            wait("it does not answer", || answer(&mut nl) == Answer::Silent);
+            wait("it does not answer", || answer(&mut nl) == Resolution::Silent);
             nl.release_neighbor(index, nobody).unwrap();
             assert_eq!(nl.neighbor(index, nobody).unwrap(), None);
             let absent = nl.keep_neighbor(67, to).unwrap_err();
@@ -390,7 +395,7 @@ mod tests {
             let mut nl = Netlink::open().unwrap();
             let before = nl.neighbors(index).unwrap();
             for to in ["192.0.2.2", "192.0.2.3", "192.0.2.4"].map(whom) {
-                assert_eq!(nl.keep_neighbor(index, to).unwrap().keeper, Keeper::Other, "{to}");
+                assert_eq!(nl.keep_neighbor(index, to).unwrap().keeper, Maintainer::Other, "{to}");
                 nl.release_neighbor(index, to).unwrap();
             }
             let flags = |found: &[NeighbourMessage]| {

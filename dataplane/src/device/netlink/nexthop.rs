@@ -7,7 +7,7 @@ use netlink_packet_core::{
 };
 use rustix::io::Errno;
 
-use super::route::{NextHop, Standing};
+use super::route::{NextHop, NextHopState};
 use super::{Error, Netlink, Subject};
 
 const RTM_NEWNEXTHOP: u16 = 104;
@@ -66,9 +66,9 @@ impl Netlink {
 impl Object {
     fn hop(&self, weight: u16) -> Option<NextHop> {
         let standing = match (self.flags & DOWN, self.encapsulated) {
-            (0, false) => Standing::Usable,
-            (0, true) => Standing::Encapsulated,
-            _ => Standing::Down,
+            (0, false) => NextHopState::Usable,
+            (0, true) => NextHopState::Encapsulated,
+            _ => NextHopState::Down,
         };
         Some(NextHop { device: self.device?, gateway: self.gateway, weight, standing })
     }
@@ -145,12 +145,14 @@ fn address(bytes: &[u8]) -> Result<IpAddr, DecodeError> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::route::tests::{host, ip};
-    use super::*;
+    use std::fs;
+
     use netlink_packet_core::NetlinkMessage;
     use proptest::collection::vec;
     use proptest::prelude::*;
-    use std::fs;
+
+    use super::super::route::tests::{host, ip};
+    use super::*;
 
     #[test]
     fn a_route_that_only_names_its_next_hops_is_found_with_all_of_them() {
@@ -167,7 +169,7 @@ mod tests {
         ip(&guard, "route add 198.51.101.0/24 nhid 1");
         let hop = |gateway: &str, weight| {
             let gateway = Some(gateway.parse().unwrap());
-            NextHop { device: index, gateway, weight, standing: Standing::Usable }
+            NextHop { device: index, gateway, weight, standing: NextHopState::Usable }
         };
         let work = || {
             let mut nl = Netlink::open().unwrap();

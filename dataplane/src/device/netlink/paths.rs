@@ -13,6 +13,8 @@ use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::address::Prefix;
 use super::{Error, RECEIVE_BYTES, neighbor};
+#[doc(hidden)]
+pub use crate::released::device::netlink::paths::*;
 
 /// The groups that hear of it (`enum rtnetlink_groups`, `linux/rtnetlink.h`): links, neighbours;
 /// addresses, routes and rules, v4 and v6; next hop objects.
@@ -22,7 +24,7 @@ const GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
 const BUFFER_BYTES: usize = 4 << 20;
 
 /// Datagrams that one call reads at most, so that it returns when events outpace it.
-const MOST_DATAGRAMS: usize = 4096;
+const MAX_DATAGRAMS: usize = 4096;
 
 /// A change that can concern any route: next hops that are objects come (`RTM_NEWNEXTHOP`) and go.
 const NEXT_HOPS: [u16; 2] = [104, 105];
@@ -36,7 +38,7 @@ pub struct Monitor {
 
 /// The routing events since the last read.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum News {
+pub enum RouteEvents {
     /// These things; often nothing.
     Of(Changes),
     /// There was more than could be kept: anything may have changed.
@@ -57,7 +59,7 @@ pub struct Changes {
     pub any_route: bool,
 }
 
-impl News {
+impl RouteEvents {
     /// Whether nothing has happened.
     pub fn is_empty(&self) -> bool {
         matches!(self, Self::Of(changes) if *changes == Changes::default())
@@ -79,21 +81,21 @@ impl Monitor {
 
     /// What happened since the last call. It never waits; if there is very much, the rest comes
     /// with the next call.
-    pub fn take(&mut self) -> News {
+    pub fn take(&mut self) -> RouteEvents {
         let mut changes = Changes::default();
-        for _ in 0..MOST_DATAGRAMS {
+        for _ in 0..MAX_DATAGRAMS {
             match rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC) {
                 Ok((_, received)) => match self.buffer.get(..received) {
                     Some(datagram) => changes.read(datagram),
-                    None => return News::OfAny,
+                    None => return RouteEvents::OfAny,
                 },
                 Err(Errno::AGAIN) => break,
                 Err(Errno::INTR) => {}
                 // ENOBUFS above all: messages are lost. What is left is read at the next call.
-                Err(_) => return News::OfAny,
+                Err(_) => return RouteEvents::OfAny,
             }
         }
-        News::Of(changes)
+        RouteEvents::Of(changes)
     }
 }
 
@@ -167,11 +169,12 @@ pub(super) fn prefix(route: &RouteMessage) -> Option<Prefix> {
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::super::Netlink;
     use super::super::route::tests::{host, ip};
     use super::*;
-    use proptest::collection::vec;
-    use proptest::prelude::*;
 
     fn address(text: &str) -> IpAddr {
         text.parse().unwrap()
@@ -179,8 +182,8 @@ mod tests {
 
     fn changes(monitor: &mut Monitor) -> Changes {
         match monitor.take() {
-            News::Of(changes) => changes,
-            News::OfAny => panic!("there is too much of it"),
+            RouteEvents::Of(changes) => changes,
+            RouteEvents::OfAny => panic!("there is too much of it"),
         }
     }
 
@@ -229,7 +232,7 @@ mod tests {
                 netlink.set_mtu(index, mtu).unwrap();
             }
             let mut calls = (0..100).map(|_| monitor.take());
-            assert!(calls.any(|news| news == News::OfAny));
+            assert!(calls.any(|news| news == RouteEvents::OfAny));
             while !monitor.take().is_empty() {}
             netlink.set_mtu(index, 9999).unwrap();
             assert!(changes(&mut monitor).links.contains(&index));

@@ -15,6 +15,8 @@ use rustix::io::Errno;
 use super::address::{Prefix, family};
 use super::source::TABLES;
 use super::{Error, Netlink, Subject, paths};
+#[doc(hidden)]
+pub use crate::released::device::netlink::route::*;
 
 /// A way out of this host.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -39,12 +41,12 @@ pub struct NextHop {
     /// Its share of the flows, from 1.
     pub weight: u16,
     /// Whether packets can take it.
-    pub standing: Standing,
+    pub standing: NextHopState,
 }
 
 /// Whether packets can take a next hop.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum NextHopState {
     /// They can.
     Usable,
     /// Its device is down or has no carrier.
@@ -55,7 +57,7 @@ pub enum Standing {
 
 /// Why a destination has no usable route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum Nowhere {
+pub enum NoRoute {
     /// No route matches.
     #[error("there is no route")]
     NoRoute,
@@ -88,7 +90,7 @@ pub struct Entry {
     /// Of two for one prefix, the one with the lower rank counts: by table, then by metric.
     pub rank: (usize, u32),
     /// By which way.
-    pub route: Result<Route, Nowhere>,
+    pub route: Result<Route, NoRoute>,
 }
 
 impl Netlink {
@@ -141,7 +143,7 @@ impl Netlink {
         &mut self,
         to: IpAddr,
         from: Option<IpAddr>,
-    ) -> Result<Result<Route, Nowhere>, Error> {
+    ) -> Result<Result<Route, NoRoute>, Error> {
         let name = to.to_string();
         let subject = Subject { operation: "look up the route to", device: &name };
         match self.query(subject, question(to, from)) {
@@ -153,7 +155,7 @@ impl Netlink {
 
     /// Reads a route, and looks up next hops of which it says no more than their number: they are
     /// objects, and `net.ipv4.nexthop_compat_mode` is off.
-    fn resolve(&mut self, found: RouteMessage) -> Result<Result<Route, Nowhere>, Error> {
+    fn resolve(&mut self, found: RouteMessage) -> Result<Result<Route, NoRoute>, Error> {
         let named = found.attributes.iter().find_map(|attribute| match attribute {
             RouteAttribute::NhId(id) => Some(*id),
             _ => None,
@@ -165,7 +167,7 @@ impl Netlink {
             route.hops = self.next_hops(id)?;
         }
         Ok(parsed.and_then(
-            |route| if route.hops.is_empty() { Err(Nowhere::NoRoute) } else { Ok(route) },
+            |route| if route.hops.is_empty() { Err(NoRoute::NoRoute) } else { Ok(route) },
         ))
     }
 }
@@ -216,29 +218,29 @@ fn question(to: IpAddr, from: Option<IpAddr>) -> RouteNetlinkMessage {
 
 /// What a refusal says of the route: routes that lead nowhere answer with an error each
 /// (`fib_props`, `net/ipv4/fib_semantics.c`; `ip6_rt_init_dst`, `net/ipv6/route.c`).
-fn nowhere(error: &Error) -> Option<Nowhere> {
+fn nowhere(error: &Error) -> Option<NoRoute> {
     let is = |errno| error.is(errno);
     if is(Errno::NETUNREACH) || is(Errno::AFNOSUPPORT) || is(Errno::OPNOTSUPP) {
-        Some(Nowhere::NoRoute)
+        Some(NoRoute::NoRoute)
     } else if is(Errno::HOSTUNREACH) {
-        Some(Nowhere::Unreachable)
+        Some(NoRoute::Unreachable)
     } else if is(Errno::ACCESS) {
-        Some(Nowhere::Prohibited)
+        Some(NoRoute::Prohibited)
     } else if is(Errno::INVAL) {
-        Some(Nowhere::Blackhole)
+        Some(NoRoute::Blackhole)
     } else {
         None
     }
 }
 
-fn parse(message: RouteMessage) -> Result<Route, Nowhere> {
+fn parse(message: RouteMessage) -> Result<Route, NoRoute> {
     match message.header.kind {
         RouteType::Unicast => {}
-        RouteType::Local => return Err(Nowhere::Local),
-        RouteType::BlackHole => return Err(Nowhere::Blackhole),
-        RouteType::Unreachable => return Err(Nowhere::Unreachable),
-        RouteType::Prohibit => return Err(Nowhere::Prohibited),
-        _ => return Err(Nowhere::Group),
+        RouteType::Local => return Err(NoRoute::Local),
+        RouteType::BlackHole => return Err(NoRoute::Blackhole),
+        RouteType::Unreachable => return Err(NoRoute::Unreachable),
+        RouteType::Prohibit => return Err(NoRoute::Prohibited),
+        _ => return Err(NoRoute::Group),
     }
     let mut route = Route::default();
     // Of a single next hop, the route's own flags speak; they are the same bits.
@@ -283,9 +285,9 @@ fn hop(
     }
     let down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
     let standing = match (down, encapsulated) {
-        (true, _) => Standing::Down,
-        (false, true) => Standing::Encapsulated,
-        (false, false) => Standing::Usable,
+        (true, _) => NextHopState::Down,
+        (false, true) => NextHopState::Encapsulated,
+        (false, false) => NextHopState::Usable,
     };
     Some(NextHop { device: device?, gateway, weight: u16::from(others) + 1, standing })
 }
@@ -300,9 +302,10 @@ fn address(found: &RouteAddress) -> Option<IpAddr> {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::process::Command;
+
     use super::*;
     use crate::device::netns::tests::Guard;
-    use std::process::Command;
 
     /// Has the `ip` tool do something in a namespace.
     pub(in super::super) fn ip(guard: &Guard, words: &str) {
@@ -329,7 +332,7 @@ pub(super) mod tests {
         (guard, index.unwrap())
     }
 
-    fn route(guard: &Guard, to: &str, from: Option<&str>) -> Result<Route, Nowhere> {
+    fn route(guard: &Guard, to: &str, from: Option<&str>) -> Result<Route, NoRoute> {
         let ask = || Netlink::open().unwrap().route(address(to), from.map(address)).unwrap();
         guard.netns.run(ask).unwrap()
     }
@@ -339,14 +342,17 @@ pub(super) mod tests {
     }
 
     /// Hops in order, as IPv6 has them in any.
-    fn hops(route: Result<Route, Nowhere>) -> Vec<(Option<IpAddr>, u16, Standing)> {
+    fn hops(route: Result<Route, NoRoute>) -> Vec<(Option<IpAddr>, u16, NextHopState)> {
         let mut hops: Vec<_> =
             route.unwrap().hops.iter().map(|hop| (hop.gateway, hop.weight, hop.standing)).collect();
         hops.sort_by_key(|hop| hop.0);
         hops
     }
 
-    fn via(gateways: &[(&str, u16)], standing: Standing) -> Vec<(Option<IpAddr>, u16, Standing)> {
+    fn via(
+        gateways: &[(&str, u16)],
+        standing: NextHopState,
+    ) -> Vec<(Option<IpAddr>, u16, NextHopState)> {
         gateways.iter().map(|(gateway, w)| (Some(address(gateway)), *w, standing)).collect()
     }
 
@@ -354,7 +360,8 @@ pub(super) mod tests {
     fn the_matching_route_is_found_with_all_of_its_next_hops() {
         let (guard, index) = host();
         let on_link = route(&guard, "192.0.2.7", None).unwrap();
-        let hop = NextHop { device: index, gateway: None, weight: 1, standing: Standing::Usable };
+        let hop =
+            NextHop { device: index, gateway: None, weight: 1, standing: NextHopState::Usable };
         let source = Some(address("192.0.2.1"));
         assert_eq!(on_link, Route { hops: vec![hop], source, mtu: None });
         assert_eq!(route(&guard, "2001:db8::7", None).unwrap().hops, [hop]);
@@ -375,18 +382,18 @@ pub(super) mod tests {
             ("2001:db8:2::1", &[("2001:db8::2", 1)]),
         ];
         for (to, gateways) in ways {
-            assert_eq!(hops(route(&guard, to, None)), via(gateways, Standing::Usable), "{to}");
+            assert_eq!(hops(route(&guard, to, None)), via(gateways, NextHopState::Usable), "{to}");
         }
         assert_eq!(route(&guard, "198.51.100.1", None).unwrap().mtu, Some(1400));
         // Without carrier.
         ip(&guard, "link set b0 down");
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
-        while hops(route(&guard, "192.0.2.7", None))[0].2 != Standing::Down {
+        while hops(route(&guard, "192.0.2.7", None))[0].2 != NextHopState::Down {
             assert!(std::time::Instant::now() < deadline);
             std::thread::yield_now();
         }
         for (to, gateways) in ways {
-            assert_eq!(hops(route(&guard, to, None)), via(gateways, Standing::Down), "{to}");
+            assert_eq!(hops(route(&guard, to, None)), via(gateways, NextHopState::Down), "{to}");
         }
     }
 
@@ -404,12 +411,15 @@ pub(super) mod tests {
             entries.iter().find(is_it).map(|entry| (entry.rank, entry.route.clone()))
         };
         let (rank, route) = find("0.0.0.0", 0).unwrap();
-        assert_eq!((rank, hops(route)), ((1, 67), via(&[("192.0.2.2", 1)], Standing::Usable)));
-        assert_eq!(hops(find("::", 0).unwrap().1), via(&[("2001:db8::2", 1)], Standing::Usable));
+        assert_eq!((rank, hops(route)), ((1, 67), via(&[("192.0.2.2", 1)], NextHopState::Usable)));
+        assert_eq!(
+            hops(find("::", 0).unwrap().1),
+            via(&[("2001:db8::2", 1)], NextHopState::Usable)
+        );
         assert_eq!(find("192.0.2.0", 24).unwrap().1.unwrap().hops[0].device, index);
-        assert_eq!(find("198.51.100.0", 24).unwrap().1, Err(Nowhere::Blackhole));
+        assert_eq!(find("198.51.100.0", 24).unwrap().1, Err(NoRoute::Blackhole));
         for (own, length) in [("192.0.2.1", 32), ("2001:db8::1", 128)] {
-            assert_eq!(find(own, length).unwrap(), ((0, 0), Err(Nowhere::Local)));
+            assert_eq!(find(own, length).unwrap(), ((0, 0), Err(NoRoute::Local)));
         }
         assert_eq!(find("203.0.113.0", 24), None, "no packet gets there");
         ip(&guard, "rule add from 192.0.2.1 table 67");
@@ -424,17 +434,17 @@ pub(super) mod tests {
             ip(&guard, &format!("-6 route add {kind} 2001:db8:{third}::/64"));
         }
         for (to, why) in [
-            ("203.0.113.1", Nowhere::NoRoute),
-            ("2001:db8:9::1", Nowhere::NoRoute),
-            ("198.51.1.1", Nowhere::Blackhole),
-            ("2001:db8:1::1", Nowhere::Blackhole),
-            ("198.51.2.1", Nowhere::Unreachable),
-            ("2001:db8:2::1", Nowhere::Unreachable),
-            ("198.51.3.1", Nowhere::Prohibited),
-            ("2001:db8:3::1", Nowhere::Prohibited),
-            ("192.0.2.1", Nowhere::Local),
-            ("2001:db8::1", Nowhere::Local),
-            ("192.0.2.255", Nowhere::Group),
+            ("203.0.113.1", NoRoute::NoRoute),
+            ("2001:db8:9::1", NoRoute::NoRoute),
+            ("198.51.1.1", NoRoute::Blackhole),
+            ("2001:db8:1::1", NoRoute::Blackhole),
+            ("198.51.2.1", NoRoute::Unreachable),
+            ("2001:db8:2::1", NoRoute::Unreachable),
+            ("198.51.3.1", NoRoute::Prohibited),
+            ("2001:db8:3::1", NoRoute::Prohibited),
+            ("192.0.2.1", NoRoute::Local),
+            ("2001:db8::1", NoRoute::Local),
+            ("192.0.2.255", NoRoute::Group),
         ] {
             assert_eq!(route(&guard, to, None), Err(why), "{to}");
         }
@@ -445,8 +455,8 @@ pub(super) mod tests {
         let (guard, _) = host();
         ip(&guard, "route add default via 192.0.2.2 table 67");
         ip(&guard, "rule add from 192.0.2.1 table 67");
-        assert_eq!(route(&guard, "203.0.113.1", None), Err(Nowhere::NoRoute));
+        assert_eq!(route(&guard, "203.0.113.1", None), Err(NoRoute::NoRoute));
         let found = hops(route(&guard, "203.0.113.1", Some("192.0.2.1")));
-        assert_eq!(found, via(&[("192.0.2.2", 1)], Standing::Usable));
+        assert_eq!(found, via(&[("192.0.2.2", 1)], NextHopState::Usable));
     }
 }

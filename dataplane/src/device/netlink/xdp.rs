@@ -6,6 +6,8 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage, LinkXdp};
 
 use super::{Error, Netlink, Subject};
+#[doc(hidden)]
+pub use crate::released::device::netlink::xdp::*;
 
 /// Where in a device's receive path a program runs.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -30,7 +32,7 @@ impl fmt::Display for Mode {
 
 /// The program on a device; of several in different modes, one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Occupant {
+pub struct AttachedProgram {
     /// The kernel's number of the program, never used again until the next boot.
     pub program: u32,
     /// How it runs.
@@ -42,7 +44,7 @@ impl Netlink {
     ///
     /// # Errors
     /// As [`Netlink::links`]; `ENODEV` if there is no such device.
-    pub fn xdp(&mut self, index: u32) -> Result<Option<Occupant>, Error> {
+    pub fn xdp(&mut self, index: u32) -> Result<Option<AttachedProgram>, Error> {
         let mut request = LinkMessage::default();
         request.header.index = index;
         let device = format!("device {index}");
@@ -52,16 +54,16 @@ impl Netlink {
     }
 }
 
-fn occupant(message: RouteNetlinkMessage) -> Option<Occupant> {
+fn occupant(message: RouteNetlinkMessage) -> Option<AttachedProgram> {
     let RouteNetlinkMessage::NewLink(message) = message else { return None };
     let nested = message.attributes.into_iter().find_map(|attribute| match attribute {
         LinkAttribute::Xdp(nested) => Some(nested),
         _ => None,
     })?;
     nested.into_iter().find_map(|attribute| match attribute {
-        LinkXdp::DrvProgId(program) => Some(Occupant { program, mode: Mode::Driver }),
-        LinkXdp::SkbProgId(program) => Some(Occupant { program, mode: Mode::Skb }),
-        LinkXdp::HwProgId(program) => Some(Occupant { program, mode: Mode::Hardware }),
+        LinkXdp::DrvProgId(program) => Some(AttachedProgram { program, mode: Mode::Driver }),
+        LinkXdp::SkbProgId(program) => Some(AttachedProgram { program, mode: Mode::Skb }),
+        LinkXdp::HwProgId(program) => Some(AttachedProgram { program, mode: Mode::Hardware }),
         _ => None,
     })
 }

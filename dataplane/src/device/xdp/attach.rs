@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use super::device::program_info;
 use super::pins::LINK;
 use super::{Cause, Error, Mode, Program};
-use crate::device::netlink::xdp::Occupant;
+use crate::device::netlink::xdp::AttachedProgram;
 
 /// How a program came onto its device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -103,7 +103,7 @@ impl Program {
         open().map_err(self.device.refused("open the XDP link"))
     }
 
-    fn adopt(&mut self, running: Occupant, link: FdLink) -> Result<Adoption, Error> {
+    fn adopt(&mut self, running: AttachedProgram, link: FdLink) -> Result<Adoption, Error> {
         let refused = self.device.refused("replace the XDP program");
         let replace = || -> Result<Adoption, Cause> {
             if self.is_same_as(running.program)? {

@@ -8,13 +8,13 @@ use rustix::io::Errno;
 
 use super::{Cause, Error};
 use crate::device::netlink::Netlink;
-use crate::device::netlink::xdp::Occupant;
+use crate::device::netlink::xdp::AttachedProgram;
 use crate::device::netns::Netns;
 
 /// How long the kernel may take to let go of a removed program.
 const DETACH_DEADLINE: Duration = Duration::from_secs(10);
 /// How often to check whether it is gone. What it waits for needs the CPU as well.
-const LOOK: Duration = Duration::from_micros(200);
+const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
 /// A device, under the name that it had when it was looked up.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ impl Device {
     }
 
     /// The program on the device now.
-    pub(super) fn occupant(&self) -> Result<Option<Occupant>, Error> {
+    pub(super) fn occupant(&self) -> Result<Option<AttachedProgram>, Error> {
         if Netns::current()?.identity()?.inode != self.netns_inode {
             return Err(Error::OtherNamespace { device: self.name.clone() });
         }
@@ -57,11 +57,11 @@ impl Device {
             if Instant::now() > deadline {
                 return Err(Error::StillAttached { device: self.name.clone() });
             }
-            thread::sleep(LOOK);
+            thread::sleep(POLL_INTERVAL);
         }
     }
 
-    pub(super) fn occupied(&self, there: Occupant) -> Error {
+    pub(super) fn occupied(&self, there: AttachedProgram) -> Error {
         let info = program_info(there.program);
         let name = info.as_ref().and_then(ProgramInfo::name_as_str).unwrap_or_default().to_owned();
         Error::Occupied { device: self.name.clone(), program: there.program, name }

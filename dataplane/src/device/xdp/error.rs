@@ -5,7 +5,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-use thiserror::Error;
+pub use thiserror::Error;
 
 use super::{BadRules, Mode};
 use crate::device::{netlink, netns};

@@ -12,7 +12,7 @@
 mod attach;
 mod device;
 mod error;
-mod left;
+mod inherited;
 mod object;
 mod pins;
 mod rule;
@@ -31,13 +31,15 @@ use rustix::io::Errno;
 
 pub use self::attach::{Adoption, Attached};
 pub use self::error::{Cause, Error};
-pub use self::left::Left;
+pub use self::inherited::InheritedPins;
 pub use self::pins::{MOUNT_POINT, OURS, Pins};
 pub use self::rule::{
-    BadRules, MOST_ADDRESSES, MOST_BLOCKS, MOST_STATIONS, MOST_TUNNELS, PortRange, Rule, SpiPrefix,
+    BadRules, MAX_ADDRESSES, MAX_BLOCKS, MAX_MACS, MAX_TUNNELS, PortRange, Rule, SpiPrefix,
     Transport,
 };
 pub use super::netlink::xdp::Mode;
+#[doc(hidden)]
+pub use crate::released::device::xdp::*;
 
 use self::device::Device;
 use self::object::{Object, take_map};
@@ -64,7 +66,7 @@ pub struct Counters {
 pub struct Program {
     device: Device,
     object: &'static Object,
-    pins: pins::Held,
+    pins: pins::LockedDir,
     /// What is loaded, until it is attached.
     ebpf: Option<Ebpf>,
     sockets: XskMap<MapData>,

@@ -7,7 +7,7 @@ use aya::programs::{ProgramError, Xdp};
 use aya::{Ebpf, include_bytes_aligned};
 
 use super::Cause;
-use super::pins::{Held, Pins};
+use super::pins::{LockedDir, Pins};
 
 /// A compiled program with its maps.
 pub(super) struct Object {
@@ -55,7 +55,7 @@ const COUNTERS: Shape = Shape::new("counters", MapType::PerCpuArray, 4, 40, 1);
 impl Object {
     /// Gives the program to the kernel, over those pinned maps that are as it needs them; others
     /// are made anew, and pinned instead.
-    pub(super) fn load(&self, pins: &Pins, held: &Held) -> Result<Ebpf, Cause> {
+    pub(super) fn load(&self, pins: &Pins, held: &LockedDir) -> Result<Ebpf, Cause> {
         let mut loader = pins.loader().lock().unwrap_or_else(PoisonError::into_inner);
         for shape in self.maps {
             let path = held.file(shape.name);

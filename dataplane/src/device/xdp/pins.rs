@@ -5,11 +5,10 @@
 //! does not affect it. Its lock admits one heddle per device, and is released when the process
 //! exits.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
+use std::{fs, io};
 
 use aya::EbpfLoader;
 use rustix::fs::{FlockOperation, flock, fstat, statfs};
@@ -68,7 +67,7 @@ impl Pins {
         let mut swept = Vec::new();
         for entry in fs::read_dir(&self.root).map_err(refused("list", &self.root))? {
             let entry = entry.map_err(refused("list", &self.root))?;
-            match Held::try_lock(entry.path()) {
+            match LockedDir::try_lock(entry.path()) {
                 Ok(None) => {}
                 // Somebody else was faster.
                 Err(error) if error.is_not_found() => {}
@@ -93,10 +92,10 @@ impl Pins {
     }
 
     /// Takes the directory of a device, which is made if it isn't there.
-    pub(super) fn hold(&self, device: &Device) -> Result<Held, Error> {
+    pub(super) fn hold(&self, device: &Device) -> Result<LockedDir, Error> {
         let path = self.root.join(format!("{}@{}", device.index, device.netns_inode));
         let in_use = || Error::InUse { device: device.name.clone(), path: path.clone() };
-        Held::create(path.clone())?.ok_or_else(in_use)
+        LockedDir::create(path.clone())?.ok_or_else(in_use)
     }
 
     pub(super) fn loader(&self) -> &Mutex<EbpfLoader<'static>> {
@@ -106,13 +105,13 @@ impl Pins {
 
 /// The directory of one device, locked.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct LockedDir {
     path: PathBuf,
     _lock: fs::File,
     removed: bool,
 }
 
-impl Held {
+impl LockedDir {
     fn create(path: PathBuf) -> Result<Option<Self>, Error> {
         loop {
             create_directory(&path).map_err(refused("create", &path))?;
@@ -177,7 +176,7 @@ impl Held {
 }
 
 /// Without a link the rest is of no use to the next start.
-impl Drop for Held {
+impl Drop for LockedDir {
     fn drop(&mut self) {
         if !self.removed && !self.file(LINK).exists() {
             // What can't be removed now is swept later.

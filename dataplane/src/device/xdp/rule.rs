@@ -14,13 +14,13 @@ use crate::wire::protocol;
 use crate::wire::vlan::Vid;
 
 /// The maximum number of MAC addresses.
-pub const MOST_STATIONS: usize = 4096;
+pub const MAX_MACS: usize = 4096;
 /// The maximum number of IP addresses, over all rules.
-pub const MOST_ADDRESSES: usize = 256;
+pub const MAX_ADDRESSES: usize = 256;
 /// The maximum number of VXLAN tunnels.
-pub const MOST_TUNNELS: usize = 4096;
+pub const MAX_TUNNELS: usize = 4096;
 /// The maximum number of blocks of 2,048 ports in use, each for one address and protocol.
-pub const MOST_BLOCKS: usize = 1024;
+pub const MAX_BLOCKS: usize = 1024;
 
 /// Frames that are heddle's. A frame is taken if any rule says so.
 ///
@@ -220,10 +220,10 @@ impl Compiled {
     }
 
     fn finish(mut self) -> Result<Self, BadRules> {
-        within("stations", self.stations.len(), MOST_STATIONS)?;
-        within("addresses", self.addresses.len(), MOST_ADDRESSES)?;
-        within("VXLAN tunnels", self.tunnels.len(), MOST_TUNNELS)?;
-        within("blocks of ports", self.ports.len(), MOST_BLOCKS)?;
+        within("stations", self.stations.len(), MAX_MACS)?;
+        within("addresses", self.addresses.len(), MAX_ADDRESSES)?;
+        within("VXLAN tunnels", self.tunnels.len(), MAX_TUNNELS)?;
+        within("blocks of ports", self.ports.len(), MAX_BLOCKS)?;
         let kind = |kind, used: bool| if used { kind } else { 0 };
         self.kinds |= kind(KIND_STATIONS, !self.stations.is_empty())
             | kind(KIND_ADDRESSES, !self.addresses.is_empty());

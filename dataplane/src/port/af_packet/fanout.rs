@@ -1,7 +1,7 @@
 //! Several sockets on one device that share its frames: a fanout group (`PACKET_FANOUT`).
 //!
-//! Each flow belongs to one socket, in both directions, by the same hash that spreads the frames of a
-//! TAP over its queues.
+//! Each flow belongs to one socket, in both directions, by the same hash that spreads the frames of
+//! a TAP over its queues.
 
 use std::ffi::c_int;
 use std::os::fd::AsRawFd;

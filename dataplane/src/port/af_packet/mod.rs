@@ -2,8 +2,8 @@
 //! (`AF_PACKET`, packet(7)).
 //!
 //! Every frame carries a virtio-net header, so super-packets cross whole and checksums stay
-//! partial, as with a [TAP](super::tap). A tag that the kernel took out of a frame is put back, so that
-//! frames are what they were on the wire.
+//! partial, as with a [TAP](super::tap). A tag that the kernel took out of a frame is put back, so
+//! that frames are what they were on the wire.
 
 mod fanout;
 mod filter;
@@ -17,21 +17,21 @@ use std::os::fd::{AsFd, BorrowedFd};
 
 use rustix::io::Errno;
 
-use super::landing::BATCH_BYTES;
-use super::{Intake, Port, Refused, coalesce, uso};
+use super::scatter::BATCH_BYTES;
+use super::{Port, ReceiveStatus, Refused, coalesce, uso};
 use crate::counters::PortCounters;
 use crate::drops;
 use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
-use receive::{Landings, Taken};
+use receive::{ReceiveBuffers, Taken};
 use socket::{Frames, Socket};
 
 /// The minimum number of frames between two reads of the kernel's drop counter. A socket drops only
 /// when full, and then holds more than these; where it holds fewer, drops are counted a little
 /// later.
-const AUDIT: usize = 64;
+const DROP_POLL_FRAMES: usize = 64;
 
 /// One worker's socket on a device.
 /// RPS and GRO are left off on the veths. Both lowered TCP throughput, RPS most: it adds an inter-
@@ -40,7 +40,7 @@ const AUDIT: usize = 64;
 pub struct Queue {
     port: PortId,
     socket: Socket,
-    landings: Landings,
+    landings: ReceiveBuffers,
     /// Frames received since the kernel was last asked how many it had no room for.
     unaudited: usize,
     link: Link,
@@ -60,7 +60,7 @@ enum Link {
 impl Queue {
     /// The port on one socket that [`socket::open`] has answered.
     pub fn new(port: PortId, socket: Socket) -> Self {
-        let (landings, capabilities) = (Landings::new(), uso::capabilities());
+        let (landings, capabilities) = (ReceiveBuffers::new(), uso::capabilities());
         Self { port, socket, landings, unaudited: 0, link: Link::Up, capabilities }
     }
 
@@ -94,25 +94,25 @@ impl Queue {
     }
 
     /// What an error of a read means: nothing there, or the device is gone.
-    fn intake_after(&mut self, error: Errno, counters: &PortCounters) -> Intake {
+    fn intake_after(&mut self, error: Errno, counters: &PortCounters) -> ReceiveStatus {
         match error {
-            Errno::INTR | Errno::NOBUFS => Intake::More,
+            Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,
             // A frame is gone from the socket that is to be cut in a way that no header tells.
             Errno::INVAL => {
                 counters.rx_packets.add(1);
                 counters.drops.of(drops::BAD_OFFLOAD).add(1);
-                Intake::More
+                ReceiveStatus::More
             }
             // Said once, in front of the frames that still wait.
             Errno::NETDOWN => {
                 self.link = Link::Falling;
-                Intake::More
+                ReceiveStatus::More
             }
-            _ if self.link == Link::Up => Intake::Empty,
+            _ if self.link == Link::Up => ReceiveStatus::Empty,
             // A device that goes is down first, and of its end the socket says nothing.
             _ => {
                 self.link = Link::Down;
-                if self.socket.is_there() { Intake::Empty } else { Intake::Gone }
+                if self.socket.is_there() { ReceiveStatus::Empty } else { ReceiveStatus::Gone }
             }
         }
     }
@@ -126,8 +126,8 @@ impl Port for Queue {
         budget: usize,
         _now: Nanos,
         counters: &PortCounters,
-    ) -> Intake {
-        let (mut sum, mut intake) = (Taken::default(), Intake::More);
+    ) -> ReceiveStatus {
+        let (mut sum, mut intake) = (Taken::default(), ReceiveStatus::More);
         while sum.frames < budget && sum.bytes < BATCH_BYTES {
             match self.take(pool, batch, budget - sum.frames, counters) {
                 Ok(Taken { frames, bytes }) => {
@@ -139,7 +139,7 @@ impl Port for Queue {
                 }
             }
         }
-        if self.unaudited >= AUDIT {
+        if self.unaudited >= DROP_POLL_FRAMES {
             self.audit(counters);
         }
         intake

@@ -13,15 +13,15 @@ use rustix::io::Errno;
 use super::system::{self, MESSAGES, Received};
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
+use crate::memory::vlan;
 use crate::memory::{Packet, Pool};
-use crate::port::landing::{BATCH_BYTES, Landing};
-use crate::wire::vlan;
+use crate::port::scatter::{BATCH_BYTES, ScatterBuffer};
 
 /// The buffers for the next frames.
 #[derive(Debug)]
-pub(super) struct Landings {
+pub(super) struct ReceiveBuffers {
     /// Empty between calls.
-    waiting: Vec<Landing>,
+    waiting: Vec<ScatterBuffer>,
     /// How many frames to ask for.
     depth: usize,
 }
@@ -35,7 +35,7 @@ pub(super) struct Taken {
     pub(super) bytes: usize,
 }
 
-impl Landings {
+impl ReceiveBuffers {
     pub(super) fn new() -> Self {
         Self { waiting: Vec::with_capacity(MESSAGES), depth: 1 }
     }
@@ -56,7 +56,7 @@ impl Landings {
         mut lost: impl FnMut(Reason),
     ) -> Result<Taken, Errno> {
         let wanted = self.depth.min(most);
-        self.waiting.extend((0..wanted).map_while(|_| Landing::new(pool, port)));
+        self.waiting.extend((0..wanted).map_while(|_| ScatterBuffer::new(pool, port)));
         let mut received = [Received::default(); MESSAGES];
         let result = self.read(socket, &mut received);
         let count = result.unwrap_or(0);
@@ -94,7 +94,7 @@ impl Landings {
 }
 
 /// The packet that has landed, with its tag.
-fn settle(landing: Landing, received: &Received, pool: &mut Pool) -> Result<Packet, Reason> {
+fn settle(landing: ScatterBuffer, received: &Received, pool: &mut Pool) -> Result<Packet, Reason> {
     let mut packet = landing.settle(received.len, pool)?;
     match received.tag.map_or(Some(()), |tag| vlan::push(&mut packet, tag)) {
         Some(()) => Ok(packet),

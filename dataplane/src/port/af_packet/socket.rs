@@ -8,7 +8,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use thiserror::Error;
 
 use super::{fanout, filter, system};
-use crate::port::sockopt;
+use crate::sockopt;
 use crate::wire::vnet::HEADER_LEN;
 
 /// Which frames of a device a port takes.

@@ -9,7 +9,7 @@ use libc::sockaddr_ll;
 use rustix::io::Errno;
 
 use crate::port::coalesce;
-use crate::port::sockopt::{NO_MESSAGE, get, last_error, length_of, outcome, set};
+use crate::sockopt::{NO_MESSAGE, get, last_error, length_of, outcome, set};
 use crate::wire::ethernet;
 use crate::wire::vlan::Tag;
 

@@ -27,9 +27,9 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::net::xdp::SocketAddrXdpFlags;
-use thiserror::Error;
+pub use thiserror::Error;
 
-use super::{Intake, Port, Refused};
+use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
 use crate::drops;
 use crate::ids::PortId;
@@ -49,13 +49,13 @@ const TRANSMIT: u32 = 1024;
 
 /// The minimum number of frames between two reads of the kernel's drop counter, as for packet
 /// sockets.
-const AUDIT: usize = 64;
+const DROP_POLL_FRAMES: usize = 64;
 
 /// The largest fill ring that makes sense, in slots.
-const MOST_FRAMES: u32 = 1 << 15;
+const MAX_FILL_FRAMES: u32 = 1 << 15;
 
 /// How long a closing port waits for the device to finish what it sends.
-const PATIENCE: Duration = Duration::from_millis(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// One queue of a device.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
@@ -324,7 +324,7 @@ impl AfXdp {
             ledger,
             peer: settings.peer,
             sizes: Sizes::of(settings),
-            depth: settings.frames.clamp(1, MOST_FRAMES),
+            depth: settings.frames.clamp(1, MAX_FILL_FRAMES),
             filled: 0,
             unfinished: 0,
             chain: None,
@@ -376,7 +376,7 @@ impl AfXdp {
 
     /// Has the kernel send what it still can, and takes back what it is done with.
     fn drain(&mut self, frames: &mut Vec<Frame>) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
         let mut give = |frame| frames.push(frame);
         loop {
             self.kick(&mut 1, &mut give);
@@ -397,19 +397,19 @@ impl Port for AfXdp {
         budget: usize,
         _now: Nanos,
         counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         self.reap(&mut |frame| pool.give(frame));
         let before = batch.len();
         let any = self.take(pool, batch, budget, counters);
         self.refill(pool);
         self.unaudited += batch.len() - before;
-        if self.unaudited >= AUDIT {
+        if self.unaudited >= DROP_POLL_FRAMES {
             self.audit(counters);
         }
         // A zero-copy queue without frames receives nothing, not even for the host, and never
         // becomes readable: it is polled until the pool has frames again.
         let is_starved = self.socket.zero_copy && self.filled == 0;
-        if any || is_starved { Intake::More } else { self.look() }
+        if any || is_starved { ReceiveStatus::More } else { self.look() }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -496,7 +496,7 @@ impl Port for AfXdp {
 
 impl Sizes {
     fn of(settings: Settings) -> Self {
-        let receive = settings.frames.clamp(1, MOST_FRAMES).next_power_of_two();
+        let receive = settings.frames.clamp(1, MAX_FILL_FRAMES).next_power_of_two();
         Self { receive, transmit: TRANSMIT }
     }
 }

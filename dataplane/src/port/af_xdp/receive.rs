@@ -9,7 +9,7 @@ use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
 use crate::memory::{Frame, Packet, Pool, Purpose, Return, SMALL_BYTES, Size, TAILROOM};
 use crate::offload::{Checksum, Offload};
-use crate::port::Intake;
+use crate::port::ReceiveStatus;
 use crate::sync::Ordering;
 use crate::wire::partial;
 
@@ -79,13 +79,13 @@ impl AfXdp {
 
     /// Looks after an empty ring: the call makes a zero-copy driver look at the fill ring again,
     /// and tells whether the device is still there, which nothing else does.
-    pub(super) fn look(&mut self) -> Intake {
+    pub(super) fn look(&mut self) -> ReceiveStatus {
         let mut nothing = [0; 0];
         match rustix::net::recv(self.socket(), &mut nothing, RecvFlags::DONTWAIT) {
-            Err(error) if is_gone(error) => Intake::Gone,
-            Err(Errno::INTR) => Intake::More,
+            Err(error) if is_gone(error) => ReceiveStatus::Gone,
+            Err(Errno::INTR) => ReceiveStatus::More,
             // Also when the device is down: it may come up again.
-            _ => Intake::Empty,
+            _ => ReceiveStatus::Empty,
         }
     }
 

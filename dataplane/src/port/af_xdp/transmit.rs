@@ -22,7 +22,7 @@ const HAS_METADATA: u32 = 1 << 1;
 pub(super) const KICKS: u32 = 16;
 
 /// Why a packet can't be sent.
-enum Refusal {
+enum TransmitError {
     Full,
     Failed,
 }
@@ -35,8 +35,8 @@ impl AfXdp {
         drain_each(packets, |packet| {
             if let Err((packet, refusal)) = self.enqueue(packet, pool, &mut kicks) {
                 match refusal {
-                    Refusal::Full => refused.full(&packet),
-                    Refusal::Failed => refused.failed(&packet),
+                    TransmitError::Full => refused.full(&packet),
+                    TransmitError::Failed => refused.failed(&packet),
                 }
                 pool.give(packet.into_frame());
             }
@@ -52,17 +52,17 @@ impl AfXdp {
         packet: Packet,
         pool: &mut Pool,
         kicks: &mut u32,
-    ) -> Result<(), (Packet, Refusal)> {
+    ) -> Result<(), (Packet, TransmitError)> {
         let (mut packet, metadata) = self.prepare(packet, pool)?;
         if !self.layout.pieces && packet.headroom() % SMALL_BYTES + packet.len() > SMALL_BYTES {
             packet = into_one_chunk(packet, pool)?;
         }
         let pieces = self.layout.pieces(packet.headroom(), packet.len());
         let Ok(count) = u8::try_from(pieces.clone().count()) else {
-            return Err((packet, Refusal::Failed));
+            return Err((packet, TransmitError::Failed));
         };
         if !self.has_room(count.into(), pool, kicks) {
-            return Err((packet, Refusal::Full));
+            return Err((packet, TransmitError::Full));
         }
         let (port, frame) = (packet.in_port, packet.into_frame());
         match self.ledger.lend(frame, &mut self.borrower, Purpose::Transmit, count) {
@@ -71,7 +71,7 @@ impl AfXdp {
                 Ok(())
             }
             // Never: worker and ledger have the same arena.
-            Err(frame) => Err((Packet::new(frame, port), Refusal::Failed)),
+            Err(frame) => Err((Packet::new(frame, port), TransmitError::Failed)),
         }
     }
 
@@ -107,13 +107,15 @@ impl AfXdp {
         &self,
         mut packet: Packet,
         pool: &mut Pool,
-    ) -> Result<(Packet, bool), (Packet, Refusal)> {
+    ) -> Result<(Packet, bool), (Packet, TransmitError)> {
         if packet.len() < ethernet::HEADER_LEN {
-            return Err((packet, Refusal::Failed));
+            return Err((packet, TransmitError::Failed));
         }
         if self.layout.metadata && packet.headroom() < METADATA {
             // Only after more headers than any encapsulation of ours has.
-            let Ok(copy) = pool.duplicate(&packet) else { return Err((packet, Refusal::Full)) };
+            let Ok(copy) = pool.duplicate(&packet) else {
+                return Err((packet, TransmitError::Full));
+            };
             pool.give(packet.into_frame());
             packet = copy;
         }
@@ -128,7 +130,7 @@ impl AfXdp {
         let mut offload = packet.offload;
         match checksum::complete(packet.data_mut(), &mut offload) {
             Ok(()) => Ok((packet, false)),
-            Err(_) => Err((packet, Refusal::Failed)),
+            Err(_) => Err((packet, TransmitError::Failed)),
         }
     }
 
@@ -193,8 +195,8 @@ impl AfXdp {
 /// without multi-buffer frames. Those have no metadata either, so no headroom is needed.
 #[cold]
 #[inline(never)]
-fn into_one_chunk(packet: Packet, pool: &mut Pool) -> Result<Packet, (Packet, Refusal)> {
-    let Some(frame) = pool.take(Size::Small) else { return Err((packet, Refusal::Full)) };
+fn into_one_chunk(packet: Packet, pool: &mut Pool) -> Result<Packet, (Packet, TransmitError)> {
+    let Some(frame) = pool.take(Size::Small) else { return Err((packet, TransmitError::Full)) };
     match Packet::received(frame, packet.in_port, 0, packet.len()) {
         Ok(mut copy) => {
             copy.data_mut().copy_from_slice(packet.data());
@@ -203,7 +205,7 @@ fn into_one_chunk(packet: Packet, pool: &mut Pool) -> Result<Packet, (Packet, Re
         }
         Err(frame) => {
             pool.give(frame);
-            Err((packet, Refusal::Failed))
+            Err((packet, TransmitError::Failed))
         }
     }
 }

@@ -32,7 +32,7 @@ pub struct Meter {
 }
 
 /// How long a packet may have to wait, at least; longer where two super-packets take longer.
-const PATIENCE: u64 = 50_000_000;
+const MIN_DELAY_LIMIT: u64 = 50_000_000;
 /// Bytes of two super-packets.
 const TWO_SUPER_PACKETS: u64 = 2 << 16;
 
@@ -74,7 +74,7 @@ struct Bucket {
 impl Bucket {
     /// Answers whether it is another rate.
     fn set(&self, rate: Rate, largest: u64) -> bool {
-        let patience = time(2 * largest, rate.per_second).max(PATIENCE);
+        let patience = time(2 * largest, rate.per_second).max(MIN_DELAY_LIMIT);
         let burst = time(rate.burst, rate.per_second);
         let other_burst = self.burst_ns.swap(burst, Ordering::Relaxed) != burst;
         self.patience_ns.store(patience, Ordering::Relaxed);

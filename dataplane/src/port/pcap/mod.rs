@@ -7,31 +7,32 @@ mod reader;
 
 use std::io::{self, Write};
 use std::os::fd::BorrowedFd;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use pcap_file::pcap::{PcapHeader, PcapPacket, PcapWriter};
 use pcap_file::{PcapError, TsResolution};
 
-use super::{Intake, Port, Refused};
+use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
 use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 
+#[doc(hidden)]
+pub use crate::released::port::pcap::*;
 pub use reader::{CaptureError, Fault, Reader, Record};
 
 /// What all captures of one replay share: the current time, and the first write error.
 #[derive(Debug, Default)]
-pub struct Tape {
+pub struct ReplayClock {
     now: AtomicU64,
     failed: Mutex<Option<(PortId, io::Error)>>,
 }
 
-impl Tape {
+impl ReplayClock {
     /// Sets the time that what is written from now on gets.
     pub fn set(&self, now: Nanos) {
         self.now.store(now.0, Ordering::Relaxed);
@@ -51,7 +52,7 @@ impl Tape {
 pub struct Capture<W: Write> {
     port: PortId,
     writer: PcapWriter<W>,
-    tape: Arc<Tape>,
+    tape: Arc<ReplayClock>,
 }
 
 /// The longest record, which is more than a slot of packet memory holds; what tcpdump writes too.
@@ -63,7 +64,7 @@ impl<W: Write> Capture<W> {
     /// # Errors
     ///
     /// That of the writer.
-    pub fn new(port: PortId, writer: W, tape: Arc<Tape>) -> io::Result<Self> {
+    pub fn new(port: PortId, writer: W, tape: Arc<ReplayClock>) -> io::Result<Self> {
         let header = PcapHeader {
             ts_resolution: TsResolution::NanoSecond,
             snaplen: SNAPLEN,
@@ -89,8 +90,8 @@ impl<W: Write + Send> Port for Capture<W> {
         _budget: usize,
         _now: Nanos,
         _counters: &PortCounters,
-    ) -> Intake {
-        Intake::Empty
+    ) -> ReceiveStatus {
+        ReceiveStatus::Empty
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -164,7 +165,7 @@ mod tests {
 
     #[test]
     fn what_is_written_can_be_read_with_its_times() {
-        let (mut pool, tape, mut file) = (pool(), Arc::new(Tape::default()), Vec::new());
+        let (mut pool, tape, mut file) = (pool(), Arc::new(ReplayClock::default()), Vec::new());
         let mut port = Capture::new(PortId(3), &mut file, Arc::clone(&tape)).unwrap();
         for (at, len) in [(67, 1), (1_000_000_257, 66_000)] {
             tape.set(Nanos(at));
@@ -184,7 +185,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_told() {
-        let (mut pool, tape) = (pool(), Arc::new(Tape::default()));
+        let (mut pool, tape) = (pool(), Arc::new(ReplayClock::default()));
         assert!(Capture::new(PortId(3), Full { left: 3 }, Arc::clone(&tape)).is_err());
         let full = Full { left: 24 + 16 + 67 };
         let mut port = Capture::new(PortId(3), full, Arc::clone(&tape)).unwrap();

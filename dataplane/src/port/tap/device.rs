@@ -1,9 +1,9 @@
 //! The device behind TAP queues: `/dev/net/tun` and its ioctls (`linux/if_tun.h`).
 //!
 //! A device is persistent: when heddle dies it stays in its namespace with its addresses and
-//! routes, without carrier, and the next heddle opens its queues again. The namespace of a device is that of
-//! the thread at the moment in which it opens `/dev/net/tun`, so a device that has moved into a
-//! container is opened on a thread inside that container's namespace.
+//! routes, without carrier, and the next heddle opens its queues again. The namespace of a device
+//! is that of the thread at the moment in which it opens `/dev/net/tun`, so a device that has moved
+//! into a container is opened on a thread inside that container's namespace.
 #![allow(unsafe_code)]
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};

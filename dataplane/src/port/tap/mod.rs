@@ -1,9 +1,9 @@
-//! TAP queues: the port of a container. The device lives in the container's network namespace, heddle holds
-//! its queues.
+//! TAP queues: the port of a container. The device lives in the container's network namespace,
+//! heddle holds its queues.
 //!
 //! Every frame carries a virtio-net header, so super-packets of up to 64 KiB cross whole and
-//! checksums stay partial for as long as nobody needs them. One system call moves one frame; the header lies in
-//! the packet's headroom, so a frame is written from where it is.
+//! checksums stay partial for as long as nobody needs them. One system call moves one frame; the
+//! header lies in the packet's headroom, so a frame is written from where it is.
 
 pub mod device;
 
@@ -12,8 +12,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::io::Errno;
 
-use super::landing::{BATCH_BYTES, Landing};
-use super::{Intake, Port, Refused, coalesce, uso};
+use super::scatter::{BATCH_BYTES, ScatterBuffer};
+use super::{Port, ReceiveStatus, Refused, coalesce, uso};
 use crate::counters::PortCounters;
 use crate::drops::Reason;
 use crate::ids::PortId;
@@ -36,7 +36,7 @@ impl Tap {
 
     /// Reads one frame.
     fn take(&self, pool: &mut Pool) -> Result<Packet, Miss> {
-        let landing = Landing::new(pool, self.port);
+        let landing = ScatterBuffer::new(pool, self.port);
         let mut landing = landing.ok_or(Miss::System(Errno::NOBUFS))?;
         match rustix::io::readv(&self.queue, &mut landing.vectors()) {
             Ok(read) => landing.settle(read, pool).map_err(Miss::Lost),
@@ -64,7 +64,7 @@ impl Port for Tap {
         budget: usize,
         _now: Nanos,
         counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         let mut bytes = 0;
         for _ in 0..budget {
             match self.take(pool) {
@@ -82,7 +82,7 @@ impl Port for Tap {
                 break;
             }
         }
-        Intake::More
+        ReceiveStatus::More
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -112,12 +112,12 @@ fn write(queue: BorrowedFd<'_>, messages: &[&[IoSlice<'_>]]) -> Result<usize, Er
 }
 
 /// What an error of a read means: nothing there, or the device is gone.
-fn intake_after(error: Errno) -> Intake {
+fn intake_after(error: Errno) -> ReceiveStatus {
     match error {
-        Errno::INTR | Errno::NOBUFS => Intake::More,
+        Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,
         // The namespace and the device with it are deleted, or the queue was detached.
-        Errno::BADFD | Errno::BADF | Errno::NODEV => Intake::Gone,
+        Errno::BADFD | Errno::BADF | Errno::NODEV => ReceiveStatus::Gone,
         // Nothing to read; also a device that is down.
-        _ => Intake::Empty,
+        _ => ReceiveStatus::Empty,
     }
 }

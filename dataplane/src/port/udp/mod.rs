@@ -22,8 +22,8 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::io::Errno;
 
-use super::landing::BATCH_BYTES;
-use super::{Intake, Port, Refused};
+use super::scatter::BATCH_BYTES;
+use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
@@ -32,14 +32,14 @@ use crate::offload::Capabilities;
 use crate::time::Nanos;
 use crate::wire::partial;
 use outer::Writer;
-use receive::Landings;
+use receive::ReceiveBuffers;
 use socket::Sockets;
 use transmit::Sender;
 
 /// The minimum number of messages between two reads of the kernel's drop counter. A socket drops
 /// only when full, and then holds more than these; where it holds fewer, drops are counted a little
 /// later.
-const AUDIT: usize = 64;
+const DROP_POLL_MESSAGES: usize = 64;
 
 /// One worker's queues on two UDP ports: that of VXLAN, and that of ESP in UDP (RFC 3948).
 pub type Both = super::bundle::Bundle;
@@ -48,7 +48,7 @@ pub type Both = super::bundle::Bundle;
 #[derive(Debug)]
 pub struct Queue {
     receiving: OwnedFd,
-    landings: Landings,
+    landings: ReceiveBuffers,
     writer: Writer,
     sender: Sender,
     /// Messages received since the kernel was last asked how many it had lost.
@@ -63,7 +63,7 @@ impl Queue {
         let Sockets { here, receiving, sending } = sockets;
         Self {
             receiving,
-            landings: Landings::new(port),
+            landings: ReceiveBuffers::new(port),
             writer: Writer::new(here),
             sender: Sender::new(sending),
             unaudited: 0,
@@ -99,7 +99,7 @@ impl Queue {
     /// Receives more, and counts now and then what the kernel has lost.
     fn fill(&mut self, most: usize, pool: &mut Pool, counters: &PortCounters) -> Result<(), Errno> {
         self.unaudited += self.landings.fill(self.receiving.as_fd(), most, pool)?;
-        if self.unaudited >= AUDIT {
+        if self.unaudited >= DROP_POLL_MESSAGES {
             let lost = system::drops(self.receiving.as_fd()).unwrap_or(self.lost);
             let more = u64::from(lost.wrapping_sub(self.lost));
             counters.rx_packets.add(more);
@@ -118,7 +118,7 @@ impl Port for Queue {
         budget: usize,
         _now: Nanos,
         counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         let (mut left, mut bytes) = (budget, 0);
         while left > 0 && bytes < BATCH_BYTES {
             match self.next(pool) {
@@ -133,13 +133,13 @@ impl Port for Queue {
                 }
                 None => match self.fill(left, pool, counters) {
                     Ok(()) => {}
-                    Err(Errno::AGAIN) => return Intake::Empty,
+                    Err(Errno::AGAIN) => return ReceiveStatus::Empty,
                     // No slots, or an error of the past that is told once.
-                    Err(_) => return Intake::More,
+                    Err(_) => return ReceiveStatus::More,
                 },
             }
         }
-        Intake::More
+        ReceiveStatus::More
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {

@@ -5,11 +5,10 @@
 //! its own slot and is never copied. Bytes beyond these slots go into a run and are copied from
 //! there, as are trains of another size, once.
 
-use std::array;
 use std::io::IoSliceMut;
-use std::mem;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
+use std::{array, mem};
 
 use rustix::io::Errno;
 
@@ -17,26 +16,26 @@ use super::system::{self, MESSAGES, Received};
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool, Size};
-use crate::port::landing::BATCH_BYTES;
+use crate::port::scatter::BATCH_BYTES;
 
 /// Vectors of all messages of one call.
 const VECTORS: usize = 256;
 
 /// Bytes of the longest message.
-const LONGEST: usize = u16::MAX as usize;
+const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
 /// What a small slot holds, whichever it is.
 const SHORT: usize = 2752;
 
 /// Shorter datagrams in trains are not worth slots cut for them: copying is cheap.
-const LEAST: usize = 512;
+const MIN_SCATTER_LEN: usize = 512;
 
 /// The buffers for the next messages, and the messages that have not been split yet.
 ///
 /// A worker has one of these, and it keeps its slots: 256 KiB for what is expected and a run for
 /// each message, of which only what was ever written takes memory.
 #[derive(Debug)]
-pub(super) struct Landings {
+pub(super) struct ReceiveBuffers {
     port: PortId,
     shape: Shape,
     /// Messages to ask for: more while all that were asked for come.
@@ -62,7 +61,7 @@ struct Shape {
     count: usize,
 }
 
-impl Landings {
+impl ReceiveBuffers {
     pub(super) fn new(port: PortId) -> Self {
         Self {
             port,
@@ -163,7 +162,7 @@ impl Landings {
     /// since each that becomes a packet is replaced. One message gets fewer than expected, then.
     fn reserve(&mut self, messages: usize, pool: &mut Pool) -> Result<usize, Errno> {
         while self.runs.len() < messages && pool.free().1 > self.runs.len() {
-            let Some(run) = landing(pool, self.port, Size::Run, LONGEST) else { break };
+            let Some(run) = landing(pool, self.port, Size::Run, MAX_MESSAGE_LEN) else { break };
             self.runs.push(run);
         }
         let wanted = messages * self.shape.count;
@@ -241,13 +240,13 @@ impl Shape {
         let mut count = 1;
         for message in messages.iter().filter(|message| message.len > self.size) {
             let size = if message.segment == 0 { message.len } else { message.segment };
-            if size >= LEAST {
+            if size >= MIN_SCATTER_LEN {
                 next.size = size;
                 count = count.max(message.len.div_ceil(size));
             }
         }
         let least = if messages.is_empty() { self.count } else { self.count.saturating_sub(1) };
-        next.count = count.max(least).clamp(1, LONGEST.div_ceil(next.size));
+        next.count = count.max(least).clamp(1, MAX_MESSAGE_LEN.div_ceil(next.size));
         next
     }
 
@@ -293,10 +292,10 @@ mod tests {
     fn every_slot_holds_what_is_expected_of_it() {
         let geometry = Geometry { owners: 1, small: 67, runs: 1 };
         let mut pool = Arena::create(geometry).unwrap().remove(0);
-        let slots = [(Size::Small, SHORT); 67].into_iter().chain([(Size::Run, LONGEST)]);
+        let slots = [(Size::Small, SHORT); 67].into_iter().chain([(Size::Run, MAX_MESSAGE_LEN)]);
         let slots: Vec<_> =
             slots.map(|(size, len)| landing(&mut pool, PortId(3), size, len).unwrap()).collect();
-        assert!(slots.iter().all(|slot| [SHORT, LONGEST].contains(&slot.len())));
+        assert!(slots.iter().all(|slot| [SHORT, MAX_MESSAGE_LEN].contains(&slot.len())));
         slots.into_iter().for_each(|slot| pool.give(slot.into_frame()));
     }
 
@@ -311,8 +310,8 @@ mod tests {
         assert_eq!(small.size, 1472, "too small to be worth it");
         assert_eq!(train.after(&messages(&[(8972, 0)])), Shape { size: 8972, count: 8 });
         assert_eq!(train.after(&messages(&[(65_507, 0)])), Shape { size: 65_507, count: 2 });
-        for size in LEAST..=LONGEST {
-            let shape = first.after(&messages(&[(LONGEST, size)]));
+        for size in MIN_SCATTER_LEN..=MAX_MESSAGE_LEN {
+            let shape = first.after(&messages(&[(MAX_MESSAGE_LEN, size)]));
             assert!(shape.depth() * (shape.count + 1) <= VECTORS, "{shape:?}");
         }
     }
@@ -321,7 +320,7 @@ mod tests {
     fn a_truncated_message_is_lost_and_the_next_is_not() {
         let geometry = Geometry { owners: 1, small: 8, runs: 8 };
         let mut pool = Arena::create(geometry).unwrap().remove(0);
-        let mut landings = Landings::new(PortId(3));
+        let mut landings = ReceiveBuffers::new(PortId(3));
         assert_eq!(landings.reserve(2, &mut pool), Ok(2));
         landings.arrived[0] =
             Received { len: 6000, segment: 1000, truncated: true, ..Received::default() };

@@ -6,10 +6,10 @@ use std::os::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
-use thiserror::Error;
+pub use thiserror::Error;
 
 use super::system;
-use crate::port::sockopt::{CLOSED, attach_filter};
+use crate::sockopt::{CLOSED, attach_filter};
 
 /// How sockets are to be opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

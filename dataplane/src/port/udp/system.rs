@@ -11,7 +11,7 @@ use rustix::io::Errno;
 use zerocopy::byteorder::network_endian::U16;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::port::sockopt::{NO_MESSAGE, get, last_error, set};
+use crate::sockopt::{NO_MESSAGE, get, last_error, set};
 
 /// Messages that one call moves.
 pub(super) const MESSAGES: usize = 32;

@@ -11,10 +11,12 @@ use std::time::{Duration, Instant};
 
 use dataplane::device::netns::Netns;
 
-use super::{Error, look_often, socket_error};
+use super::{Error, set_poll_timeouts, socket_error};
+#[doc(hidden)]
+pub use crate::released::lab::traffic::http::*;
 
 /// The client's timeout for connecting, and again for the response.
-pub const PATIENCE: Duration = Duration::from_secs(1);
+pub const HTTP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longer than any request or response.
 const BUFFER: usize = 1024;
 const STATUS: &str = "HTTP/1.1 200 OK";
@@ -34,7 +36,8 @@ impl Server {
     pub fn start(netns: &Netns, port: u16, name: &str) -> Result<Self, Error> {
         let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let listener = netns.run(|| TcpListener::bind(address))?;
-        let listener = listener.and_then(|listener| look_often(&listener).map(|()| listener));
+        let listener =
+            listener.and_then(|listener| set_poll_timeouts(&listener).map(|()| listener));
         let listener = listener.map_err(socket_error("listen at", address))?;
         let (ends, name) = (Arc::new(AtomicBool::new(false)), name.to_owned());
         let ended = Arc::clone(&ends);
@@ -59,7 +62,7 @@ impl Drop for Server {
 }
 
 fn answer(mut client: TcpStream, body: &str) -> io::Result<()> {
-    client.set_read_timeout(Some(PATIENCE))?;
+    client.set_read_timeout(Some(HTTP_TIMEOUT))?;
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
         let mut bytes = [0; BUFFER];
@@ -182,8 +185,8 @@ impl Drop for Clients {
 
 /// One request: who has answered, and whom it sees.
 fn ask(server: SocketAddr) -> io::Result<(String, IpAddr)> {
-    let mut stream = TcpStream::connect_timeout(&server, PATIENCE)?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    let mut stream = TcpStream::connect_timeout(&server, HTTP_TIMEOUT)?;
+    stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {server}\r\n\r\n").as_bytes())?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;

@@ -23,9 +23,9 @@ use std::time::Duration;
 use dataplane::device::netns::{self, Netns};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use serde::Serialize;
-use thiserror::Error;
+pub use thiserror::Error;
 
-use super::cancel::LOOK;
+use super::cancel::CANCEL_POLL_INTERVAL;
 
 /// How long traffic may make no progress at all before it counts as stalled.
 pub const STALL: Duration = Duration::from_secs(3);
@@ -153,10 +153,10 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Makes every receive and accept on a socket return after [`LOOK`], with or without success.
-fn look_often<Fd: AsFd>(socket: &Fd) -> io::Result<()> {
-    set_socket_timeout(socket, Timeout::Recv, Some(LOOK))?;
-    set_socket_timeout(socket, Timeout::Send, Some(LOOK))?;
+/// Makes every receive and accept on a socket return after [`CANCEL_POLL_INTERVAL`], with or without success.
+fn set_poll_timeouts<Fd: AsFd>(socket: &Fd) -> io::Result<()> {
+    set_socket_timeout(socket, Timeout::Recv, Some(CANCEL_POLL_INTERVAL))?;
+    set_socket_timeout(socket, Timeout::Send, Some(CANCEL_POLL_INTERVAL))?;
     Ok(())
 }
 

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use dataplane::device::netns::Netns;
 
 use super::{Error, is_timeout, socket_error};
+#[doc(hidden)]
+pub use crate::released::lab::traffic::multicast::*;
 
 /// Of the block for trials (RFC 5771, 9; RFC 4727).
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 67, 1);
@@ -14,11 +16,11 @@ const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 67, 1);
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0, 0x67);
 
 /// How long to wait for a datagram.
-const ARRIVAL: Duration = Duration::from_millis(500);
+const RECEIVE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A multicast sender or receiver: its namespace, device and address.
 #[derive(Clone, Copy, Debug)]
-pub struct Station<'a> {
+pub struct GroupMember<'a> {
     /// Where it is.
     pub netns: &'a Netns,
     /// The index of its device.
@@ -32,7 +34,7 @@ pub struct Station<'a> {
 ///
 /// # Errors
 /// [`Error::Socket`], [`Error::Netns`]. Losses are no error.
-pub fn flood(from: Station<'_>, to: Station<'_>, count: u16) -> Result<u16, Error> {
+pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u16, Error> {
     let at = SocketAddr::new(to.address, 0);
     let listener = to.netns.run(|| listen(to))?.map_err(socket_error("join a group at", at))?;
     let port = listener.local_addr().map_err(socket_error("join a group at", at))?.port();
@@ -51,8 +53,8 @@ pub fn flood(from: Station<'_>, to: Station<'_>, count: u16) -> Result<u16, Erro
 
 /// Sends until something is heard: switches hear of a listener a moment after it has joined.
 fn warm_up(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Result<()> {
-    listener.set_read_timeout(Some(ARRIVAL / 50))?;
-    let deadline = Instant::now() + ARRIVAL;
+    listener.set_read_timeout(Some(RECEIVE_TIMEOUT / 50))?;
+    let deadline = Instant::now() + RECEIVE_TIMEOUT;
     while Instant::now() < deadline {
         send()?;
         match listener.peek(&mut [0; 2]) {
@@ -63,10 +65,10 @@ fn warm_up(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Re
             }
         }
     }
-    listener.set_read_timeout(Some(ARRIVAL))
+    listener.set_read_timeout(Some(RECEIVE_TIMEOUT))
 }
 
-fn listen(to: Station<'_>) -> io::Result<UdpSocket> {
+fn listen(to: GroupMember<'_>) -> io::Result<UdpSocket> {
     let (any, joined): (IpAddr, _) = match to.address {
         IpAddr::V4(address) => (Ipv4Addr::UNSPECIFIED.into(), Some(address)),
         IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED.into(), None),
@@ -76,7 +78,7 @@ fn listen(to: Station<'_>) -> io::Result<UdpSocket> {
         Some(address) => socket.join_multicast_v4(&GROUP_V4, &address)?,
         None => socket.join_multicast_v6(&GROUP_V6, to.device)?,
     }
-    socket.set_read_timeout(Some(ARRIVAL))?;
+    socket.set_read_timeout(Some(RECEIVE_TIMEOUT))?;
     Ok(socket)
 }
 

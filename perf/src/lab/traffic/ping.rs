@@ -14,11 +14,11 @@ use rustix::net::{
 };
 
 use super::pattern::Pattern;
-use super::{Error, RoundTrips, look_often, socket_error};
-use crate::lab::cancel::{Cancel, LOOK};
+use super::{Error, RoundTrips, set_poll_timeouts, socket_error};
+use crate::lab::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 
 /// How long to wait for a reply. The first request also waits for ARP or ND.
-const ANSWER: Duration = Duration::from_millis(500);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Sends `count` echo requests with `payload` bytes, each after the answer to the one before
 /// or half a second later. An answer counts if all its bytes are right.
@@ -46,7 +46,7 @@ pub fn ping(
         if cancel.is_cancelled() {
             return Err(Error::Cancelled);
         }
-        times.extend(echo.ask(sequence, ANSWER).map_err(failed("ping"))?);
+        times.extend(echo.ask(sequence, REPLY_TIMEOUT).map_err(failed("ping"))?);
     }
     Ok(RoundTrips::new(count.into(), times))
 }
@@ -71,7 +71,7 @@ pub fn until_answered(
         // A host without a way there may get one.
         let echo = client.run(|| Echo::open(address, 0))?;
         if let Ok(echo) = echo
-            && echo.ask(sequence, LOOK).map_err(failed)?.is_some()
+            && echo.ask(sequence, CANCEL_POLL_INTERVAL).map_err(failed)?.is_some()
         {
             return Ok(Some(begun.elapsed()));
         }
@@ -151,7 +151,7 @@ fn raw_socket(address: IpAddr) -> Result<OwnedFd, Errno> {
         IpAddr::V6(_) => (AddressFamily::INET6, ipproto::ICMPV6),
     };
     let socket = socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol))?;
-    look_often(&socket).map_err(|e| Errno::from_io_error(&e).unwrap_or(Errno::IO))?;
+    set_poll_timeouts(&socket).map_err(|e| Errno::from_io_error(&e).unwrap_or(Errno::IO))?;
     connect(&socket, &SocketAddr::new(address, 0))?;
     Ok(socket)
 }

@@ -12,7 +12,7 @@ use serde::Serialize;
 
 use super::counters::Counters;
 use super::pattern::Pattern;
-use super::{CONNECT, Error, Pair, STALL, Stop, is_timeout, look_often, socket_error};
+use super::{CONNECT, Error, Pair, STALL, Stop, is_timeout, set_poll_timeouts, socket_error};
 use crate::lab::cancel::Cancel;
 
 /// Bytes per read and write.
@@ -317,7 +317,7 @@ fn listen(pair: &Pair<'_>) -> Result<(TcpListener, SocketAddr), Error> {
     let wanted = SocketAddr::new(pair.address, 0);
     let open = || {
         let listener = TcpListener::bind(any)?;
-        look_often(&listener)?;
+        set_poll_timeouts(&listener)?;
         let port = listener.local_addr()?.port();
         Ok((listener, SocketAddr::new(pair.address, port)))
     };
@@ -347,7 +347,7 @@ fn connect(listener: &TcpListener, address: SocketAddr) -> Result<Connection, Er
         }
     };
     for socket in [&client, &server] {
-        look_often(socket).map_err(socket_error("prepare", address))?;
+        set_poll_timeouts(socket).map_err(socket_error("prepare", address))?;
     }
     Ok((client, server))
 }

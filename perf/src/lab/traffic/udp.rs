@@ -1,19 +1,17 @@
 //! UDP tests: sequential round trips, and a paced flow that measures loss and gaps.
 
-use std::io;
 use std::net::{SocketAddr, UdpSocket};
-use std::panic;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, panic, thread};
 
 use serde::Serialize;
 
-use super::{Error, Pair, RoundTrips, Stop, is_timeout, look_often, socket_error};
+use super::{Error, Pair, RoundTrips, Stop, is_timeout, set_poll_timeouts, socket_error};
 use crate::lab::cancel::Cancel;
 
 /// How long to wait for a reply, or for the last datagram of a flow.
-const ANSWER: Duration = Duration::from_millis(200);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Larger than any datagram.
 const BUFFER: usize = 64 << 10;
@@ -125,7 +123,7 @@ fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
     let wanted = SocketAddr::new(pair.address, 0);
     let bind = |at| {
         let socket = UdpSocket::bind(at)?;
-        look_often(&socket)?;
+        set_poll_timeouts(&socket)?;
         Ok(socket)
     };
     let server = pair.server.run(|| bind(wanted))?.map_err(socket_error("listen at", wanted))?;
@@ -134,7 +132,7 @@ fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
         let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any)?;
         socket.connect(address)?;
-        socket.set_read_timeout(Some(ANSWER))?;
+        socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
         Ok(socket)
     };
     let client = pair.client.run(connect)?.map_err(socket_error("connect to", address))?;
@@ -150,7 +148,7 @@ fn ask(client: &UdpSocket, request: &[u8]) -> io::Result<Option<Duration>> {
         Err(error) if is_refusal(&error) => return Ok(None),
         sent => sent?,
     };
-    while started.elapsed() < ANSWER {
+    while started.elapsed() < REPLY_TIMEOUT {
         match client.recv(&mut answer) {
             Ok(length) if answer[..length] == *request => return Ok(Some(started.elapsed())),
             Ok(_) => {}
@@ -224,7 +222,7 @@ fn collect(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals> {
             }
             Ok(_) => {}
             Err(error) if is_timeout(&error) => {
-                if stop.load(Ordering::Relaxed) && quiet_since.elapsed() > ANSWER {
+                if stop.load(Ordering::Relaxed) && quiet_since.elapsed() > REPLY_TIMEOUT {
                     return Ok(arrivals);
                 }
             }

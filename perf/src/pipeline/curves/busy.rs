@@ -8,22 +8,22 @@ use std::time::{Duration, Instant};
 
 use dataplane::counters::PortCounters;
 use dataplane::cpu::{tsc, tsc_frequency};
-use dataplane::engine::{Neighbours, Place};
+use dataplane::engine::{Placement, Rings};
 use dataplane::ids::{PortId, WorkerId};
 use dataplane::memory::{Arena, Frame, Geometry, Packet, Pool};
 use dataplane::offload::Capabilities;
-use dataplane::port::{Intake, Port, Refused};
+use dataplane::port::{Port, ReceiveStatus, Refused};
 use dataplane::publish::Publication;
 use dataplane::time::Nanos;
-use dataplane::worker::{Handle, Policy, Seat};
-use pipelines::state::WorkerState;
+use dataplane::worker::{Handle, Policy, WorkerSlot};
+use pipelines::context::state::WorkerState;
 use pipelines::switch::Switch;
 use pipelines::tables::Tables;
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::super::Error;
+use super::super::harness::Sink;
 use super::super::measure::thread_time;
-use super::super::rig::Sink;
 use super::super::traffic::Traffic;
 use super::super::workload::{Frames, Network};
 
@@ -31,7 +31,7 @@ use super::super::workload::{Frames, Network};
 pub(super) const BURST: u64 = 32;
 
 /// The running worker. It stops on drop.
-pub(super) struct Busy {
+pub(super) struct BusyWorker {
     pub(super) publication: Arc<Publication<Tables>>,
     handle: Handle<Switch>,
     done: Receiver<Work>,
@@ -48,7 +48,7 @@ pub(super) struct Work {
     pub(super) share: f64,
 }
 
-impl Busy {
+impl BusyWorker {
     /// A worker on `core` that decides by `tables`, with `idle` ports beside the busy port 0 and
     /// port 1, which takes the `packets` that the busy one sends.
     pub(super) fn start(
@@ -62,8 +62,8 @@ impl Busy {
         let fdb = Arc::new(super::super::workload::empty_fdb(1024)?);
         let switch = Switch::new(WorkerState::new(fdb), publication.subscribe(WorkerId(0))?);
         let policy = Policy { core: Some(core), ..Policy::default() };
-        let neighbours = Neighbours::default();
-        let (seat, origin) = (Seat::new(WorkerId(0))?, Instant::now());
+        let neighbours = Rings::default();
+        let (seat, origin) = (WorkerSlot::new(WorkerId(0))?, Instant::now());
         let handle = pipelines::worker::start(seat, switch, pool, neighbours, policy, origin)?;
         let (tell, done) = channel();
         let mut this = Self { publication, handle, done, counters: Vec::new() };
@@ -89,7 +89,7 @@ impl Busy {
     fn attach(&mut self, number: u16, port: Box<dyn Port>) -> Result<(), Error> {
         let counters = Arc::new(PortCounters::default());
         self.counters.push(Arc::clone(&counters));
-        Ok(self.handle.attach(PortId(number), Place::Here(port), counters)?)
+        Ok(self.handle.attach(PortId(number), Placement::Here(port), counters)?)
     }
 }
 
@@ -109,8 +109,8 @@ impl Port for Idle {
         _budget: usize,
         _now: Nanos,
         _counters: &PortCounters,
-    ) -> Intake {
-        Intake::Empty
+    ) -> ReceiveStatus {
+        ReceiveStatus::Empty
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -164,9 +164,9 @@ impl Port for Generator {
         _budget: usize,
         _now: Nanos,
         _counters: &PortCounters,
-    ) -> Intake {
+    ) -> ReceiveStatus {
         if self.left == 0 {
-            return Intake::Empty;
+            return ReceiveStatus::Empty;
         }
         self.begun.get_or_insert_with(|| (tsc(), thread_time()));
         for _ in 0..BURST.min(self.left) {
@@ -181,7 +181,7 @@ impl Port for Generator {
         if self.left == 0 {
             self.tell();
         }
-        Intake::More
+        ReceiveStatus::More
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use dataplane::ids::PortId;
-use pipelines::fdb::Key;
+use pipelines::tables::fdb::Key;
 use pipelines::tables::{Port, Tables};
 
 use super::super::Error;
 use super::super::workload::{Network, SEGMENT, mac};
-use super::busy::Busy;
+use super::busy::BusyWorker;
 use super::{Repeats, repeated};
 
 /// Tables with so many endpoints, to which one is added.
@@ -41,16 +41,16 @@ impl Point {
 }
 
 const SIZES: [u32; 4] = [100, 1000, 10_000, 100_000];
-const MOST_PORTS: u16 = 50_000;
+const MAX_PORTS: u16 = 50_000;
 /// A worker that has not picked up new tables within this time is stuck.
-const PATIENCE: Duration = Duration::from_secs(5);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) fn draw(core: usize) -> Result<Vec<Point>, Error> {
     SIZES.iter().map(|&size| point(core, size)).collect()
 }
 
 fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
-    let busy = Busy::start(core, loaded(endpoints), 0, u64::MAX)?;
+    let busy = BusyWorker::start(core, loaded(endpoints), 0, u64::MAX)?;
     let mut number = endpoints;
     let mut change = || {
         number += 1;
@@ -65,7 +65,7 @@ fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
         let begin = Instant::now();
         let generation = busy.publication.publish(tables);
         while !busy.publication.quiesced(generation) {
-            if begin.elapsed() > PATIENCE {
+            if begin.elapsed() > PUBLISH_TIMEOUT {
                 return Err(Error::ThreadEnded);
             }
             std::thread::yield_now();
@@ -76,7 +76,7 @@ fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
 }
 
 fn loaded(endpoints: u32) -> Tables {
-    let ports = u16::try_from(endpoints).unwrap_or(u16::MAX).min(MOST_PORTS);
+    let ports = u16::try_from(endpoints).unwrap_or(u16::MAX).min(MAX_PORTS);
     let mut tables = Network::Endpoints(ports).tables();
     for station in u32::from(ports)..endpoints {
         put(&mut tables, station, PortId(u16::try_from(station % u32::from(ports)).unwrap_or(0)));
@@ -86,7 +86,7 @@ fn loaded(endpoints: u32) -> Tables {
 
 fn with_one_more(tables: &Tables, station: u32) -> Tables {
     let mut tables = tables.clone();
-    let port = PortId(u16::try_from(station).unwrap_or(u16::MAX).min(MOST_PORTS + 67));
+    let port = PortId(u16::try_from(station).unwrap_or(u16::MAX).min(MAX_PORTS + 67));
     *tables.ports.row_mut(port.index()) = Port::default();
     put(&mut tables, station, port);
     let segment = tables.segments.row_mut(SEGMENT.index());

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use dataplane::ids::PortId;
 use dataplane::time::Tick;
-use pipelines::fdb::{self, Entry, Key, PortGeneration, Sweeper, Table};
+use pipelines::tables::fdb::{self, Entry, Key, PortGeneration, Sweeper, Table};
 
 use super::super::Error;
 use super::super::traffic::Random;

@@ -11,10 +11,9 @@ use std::fmt;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::Error;
-use super::measure;
+use super::{Error, measure};
 use crate::aligned;
-use crate::document::UNDISTURBED;
+use crate::document::MIN_CPU_SHARE;
 use crate::lab::spread::Repeats;
 
 /// The curves.
@@ -52,7 +51,7 @@ pub fn draw([core, other]: [usize; 2]) -> Result<Curves, Error> {
 impl Curves {
     /// Whether the busy worker had its core.
     pub fn undisturbed(&self) -> bool {
-        self.ports.iter().all(|point| point.share.spread.median >= UNDISTURBED)
+        self.ports.iter().all(|point| point.share.spread.median >= MIN_CPU_SHARE)
     }
 }
 

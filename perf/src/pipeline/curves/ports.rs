@@ -2,9 +2,9 @@
 
 use super::super::Error;
 use super::super::workload::Network;
-use super::busy::{Busy, Work};
+use super::busy::{BusyWorker, Work};
 use super::{REPEATS, Repeats};
-use crate::document::UNDISTURBED;
+use crate::document::MIN_CPU_SHARE;
 
 /// A worker with so many ports.
 #[derive(Clone, PartialEq, Debug)]
@@ -29,7 +29,7 @@ pub(in crate::pipeline) const ABOUT: &str = "\
 impl Point {
     pub(super) fn cells(&self) -> [String; 3] {
         let share = self.share.spread.median;
-        let mark = if share >= UNDISTURBED { "" } else { " DISTURBED" };
+        let mark = if share >= MIN_CPU_SHARE { "" } else { " DISTURBED" };
         let share = format!("{share:.3}{mark}");
         [self.ports.to_string(), self.clocks.spread.to_string(), share]
     }
@@ -46,7 +46,7 @@ fn point(core: usize, ports: u16, packets: u64) -> Result<Point, Error> {
     let (mut clocks, mut share) = (Vec::new(), Vec::new());
     for _ in 0..REPEATS {
         let tables = Network::Endpoints(ports).tables();
-        let work: Work = Busy::start(core, tables, ports - 2, packets)?.finish()?;
+        let work: Work = BusyWorker::start(core, tables, ports - 2, packets)?.finish()?;
         clocks.push(work.clocks / work.packets as f64);
         share.push(work.share);
     }

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use dataplane::ids::PortId;
-use pipelines::address::{Neighbor, Neighbors, Peers};
-use pipelines::fdb::Key;
-use pipelines::stations::Stations;
+use pipelines::tables::fdb::Key;
+use pipelines::tables::maps::{Neighbor, Neighbors, Peers};
+use pipelines::tables::static_fdb::StaticFdb;
 use pipelines::tables::{Port, Tables};
 
 use super::super::Error;
@@ -35,7 +35,7 @@ pub struct Point {
 }
 
 /// Endpoints of each host.
-const EACH: u32 = 50;
+const ENDPOINTS_PER_VTEP: u32 = 50;
 
 /// What a document calls the curve.
 pub(in crate::pipeline) const TABLE: &str = "other hosts";
@@ -69,7 +69,7 @@ pub(super) fn draw() -> Result<Vec<Point>, Error> {
 
 fn point(peers: u16, lookups: u32) -> Result<Point, Error> {
     let mut tables = loaded(peers);
-    let remotes = u32::from(peers) * EACH;
+    let remotes = u32::from(peers) * ENDPOINTS_PER_VTEP;
     let lookup_ns = repeated(|| Ok(lookup(&tables, peers, lookups)))?;
     let mut station = 0;
     let move_us = repeated(|| {
@@ -92,7 +92,7 @@ fn loaded(peers: u16) -> Tables {
     }
     let members = (0..peers).map(at).collect();
     tables.segments.row_mut(SEGMENT.index()).members = Arc::new(members);
-    for station in 0..u32::from(peers) * EACH {
+    for station in 0..u32::from(peers) * ENDPOINTS_PER_VTEP {
         put(&mut tables, station, at(home(station, peers)));
         let address = IpAddr::V4(ipv4(station)).into();
         tables.neighbors.insert(Neighbor { segment: SEGMENT, address }, mac(station));
@@ -117,7 +117,7 @@ fn lookup(tables: &Tables, peers: u16, lookups: u32) -> f64 {
     let mut random = Random(0x5851_f42d_4c95_7f2d);
     let begin = Instant::now();
     for _ in 0..lookups {
-        let station = random.below(u32::from(peers) * EACH);
+        let station = random.below(u32::from(peers) * ENDPOINTS_PER_VTEP);
         let neighbor = Neighbor { segment: SEGMENT, address: IpAddr::V4(ipv4(station)).into() };
         black_box(tables.peers.find(address(home(station, peers)).into()));
         black_box(Key::new(SEGMENT, mac(station)).and_then(|key| tables.stations.find(key)));
@@ -127,7 +127,7 @@ fn lookup(tables: &Tables, peers: u16, lookups: u32) -> f64 {
 }
 
 fn bytes(tables: &Tables) -> usize {
-    (Stations::BUCKET << tables.stations.bits())
+    (StaticFdb::BUCKET << tables.stations.bits())
         + (Neighbors::BUCKET << tables.neighbors.bits())
         + (Peers::BUCKET << tables.peers.bits())
 }

@@ -222,13 +222,13 @@ fn all_that_there_may_be_fits_twice() {
         let pins = scene.pins();
         let mut program = Program::load_with_rules(&pins, scene.index).unwrap();
         let stations = |from: u64| {
-            let macs = (from..).take(MOST_STATIONS).map(MacAddr::from_u64);
+            let macs = (from..).take(MAX_MACS).map(MacAddr::from_u64);
             macs.map(Rule::Station).collect::<Vec<_>>()
         };
         program.set_rules(stations(0)).unwrap();
         program.set_rules(stations(1 << 20)).unwrap();
         let room = MapInfo::from_pin(program.pins.file("stations")).unwrap().max_entries();
-        assert_eq!(usize::try_from(room).unwrap(), 2 * MOST_STATIONS);
+        assert_eq!(usize::try_from(room).unwrap(), 2 * MAX_MACS);
     });
 }
 
@@ -279,10 +279,10 @@ fn what_is_left_is_held_against_sweeps_until_it_is_removed() {
     let scene = Scene::new();
     scene.run(|| {
         let pins = scene.pins();
-        assert!(Left::hold(&pins, scene.index).unwrap().is_none());
+        assert!(InheritedPins::hold(&pins, scene.index).unwrap().is_none());
         drop(attached(&pins, scene.index));
         let there = scene.occupant();
-        let left = Left::hold(&pins, scene.index).unwrap().unwrap();
+        let left = InheritedPins::hold(&pins, scene.index).unwrap().unwrap();
         assert!(pins.sweep().unwrap().is_empty());
         assert_eq!(scene.occupant(), there);
         let error = Program::load(&pins, scene.index).unwrap_err();
@@ -291,7 +291,7 @@ fn what_is_left_is_held_against_sweeps_until_it_is_removed() {
         let (program, attached) = attached(&pins, scene.index);
         assert_eq!(attached.adoption, Adoption::Kept);
         drop(program);
-        Left::hold(&pins, scene.index).unwrap().unwrap().remove().unwrap();
+        InheritedPins::hold(&pins, scene.index).unwrap().unwrap().remove().unwrap();
         assert!(scene.pinned().is_empty());
     });
 }

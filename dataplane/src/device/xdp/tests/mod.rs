@@ -6,17 +6,15 @@ mod merging;
 mod oracle;
 mod verdicts;
 
-use std::env;
-use std::fs;
 use std::path::PathBuf;
-use std::process;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::{env, fs, process};
 
 use rustix::mount::{UnmountFlags, unmount};
 
 use super::{OURS, Pins};
 use crate::device::netlink::Netlink;
-use crate::device::netlink::xdp::Occupant;
+use crate::device::netlink::xdp::AttachedProgram;
 use crate::device::netns::tests::Guard;
 
 /// A veth `a0` with its peer `b0` in a namespace, both up, and a BPF file system.
@@ -56,7 +54,7 @@ impl Scene {
         self.netns.netns.run(work).unwrap()
     }
 
-    fn occupant(&self) -> Option<Occupant> {
+    fn occupant(&self) -> Option<AttachedProgram> {
         self.run(|| Netlink::open().unwrap().xdp(self.index).unwrap())
     }
 }

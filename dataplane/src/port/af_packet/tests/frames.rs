@@ -5,10 +5,11 @@ use etherparse::{PacketBuilder, TcpHeader};
 use super::socket::{Frames, Membership};
 use super::*;
 use crate::ids::MacAddr;
+use crate::memory::vlan;
 use crate::offload::{Checksum, Gso};
 use crate::wire::layers::Layers;
 use crate::wire::tcp;
-use crate::wire::vlan::{self, Tag};
+use crate::wire::vlan::Tag;
 
 const UNICAST: MacAddr = MacAddr([0x02, 0x42, 0x0a, 0, 9, 0x41]);
 const SOURCE: [u8; 6] = [0x02, 0x42, 0x0a, 0, 9, 0x42];

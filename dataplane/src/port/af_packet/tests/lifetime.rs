@@ -15,10 +15,10 @@ const FRAME: [u8; 60] = {
 };
 
 /// Calls the port until it has nothing more; the worker does the same when it is told to.
-fn last_answer(receiver: &mut Receiver, queue: &mut Queue) -> Intake {
+fn last_answer(receiver: &mut Receiver, queue: &mut Queue) -> ReceiveStatus {
     loop {
         let intake = receiver.turn(queue);
-        if intake != Intake::More {
+        if intake != ReceiveStatus::More {
             return intake;
         }
     }
@@ -36,8 +36,8 @@ fn a_deleted_device_is_gone_and_one_that_is_down_is_not() {
     };
     change(|netlink, index| netlink.set_down(index).unwrap());
     for queue in &mut queues {
-        assert_eq!(last_answer(&mut receiver, queue), Intake::Empty);
-        assert_eq!(last_answer(&mut receiver, queue), Intake::Empty);
+        assert_eq!(last_answer(&mut receiver, queue), ReceiveStatus::Empty);
+        assert_eq!(last_answer(&mut receiver, queue), ReceiveStatus::Empty);
         assert!(queue.socket.is_there());
     }
     change(|netlink, index| netlink.set_up(index).unwrap());
@@ -52,8 +52,8 @@ fn a_deleted_device_is_gone_and_one_that_is_down_is_not() {
     let heard: usize = queues.iter_mut().map(|queue| receiver.drain(queue).len()).sum();
     assert_eq!(heard, 1, "from before it was deleted");
     for queue in &mut queues {
-        assert_eq!(last_answer(&mut receiver, queue), Intake::Gone);
-        assert_eq!(last_answer(&mut receiver, queue), Intake::Gone);
+        assert_eq!(last_answer(&mut receiver, queue), ReceiveStatus::Gone);
+        assert_eq!(last_answer(&mut receiver, queue), ReceiveStatus::Gone);
     }
 }
 
@@ -70,7 +70,7 @@ fn a_link_that_flaps_is_seen_again() {
         };
         veth.switch.netns.run(flap).unwrap();
         veth.wait_until_running();
-        assert_eq!(last_answer(&mut receiver, &mut queue), Intake::Empty);
+        assert_eq!(last_answer(&mut receiver, &mut queue), ReceiveStatus::Empty);
         assert_eq!(queue.link, Link::Down);
         send(&far, &FRAME, Offload::PLAIN);
         assert_eq!(receiver.drain(&mut queue).len(), 1);
@@ -88,7 +88,7 @@ fn a_device_that_moves_away_is_gone() {
     };
     veth.switch.netns.run(move_away).unwrap();
     let mut receiver = Receiver::new();
-    assert_eq!(last_answer(&mut receiver, &mut queue), Intake::Gone);
+    assert_eq!(last_answer(&mut receiver, &mut queue), ReceiveStatus::Gone);
 }
 
 #[test]
@@ -101,7 +101,7 @@ fn a_frame_for_a_device_that_is_gone_is_refused() {
     let packet = Packet::holding(&mut receiver.pool, PortId(3), &FRAME).unwrap();
     let refused = queue.transmit(&mut receiver.pool, &mut vec![packet]);
     assert_eq!((refused.failed, refused.bytes), (1, 60));
-    assert_eq!(last_answer(&mut receiver, &mut queue), Intake::Gone);
+    assert_eq!(last_answer(&mut receiver, &mut queue), ReceiveStatus::Gone);
 }
 
 #[test]

@@ -8,6 +8,8 @@ mod tcp;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use super::Queue;
+use super::socket::{self, Options, Socket};
 use crate::counters::PortCounters;
 use crate::device::netlink::Netlink;
 use crate::device::netlink::address::Prefix;
@@ -16,12 +18,9 @@ use crate::device::netns::tests::Guard;
 use crate::ids::PortId;
 use crate::memory::{Arena, Geometry, Packet, Pool};
 use crate::offload::Offload;
-use crate::port::{Intake, Port};
+use crate::port::{Port, ReceiveStatus};
 use crate::time::Nanos;
 use crate::wire::vnet::Header;
-
-use super::Queue;
-use super::socket::{self, Options, Socket};
 
 /// How long anything may take.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -95,13 +94,13 @@ impl Receiver {
     }
 
     /// One call of the port's.
-    fn turn(&mut self, queue: &mut Queue) -> Intake {
+    fn turn(&mut self, queue: &mut Queue) -> ReceiveStatus {
         queue.receive(&mut self.pool, &mut self.batch, 67, Nanos(0), &self.counters)
     }
 
     /// Everything that waits in the socket.
     fn drain(&mut self, queue: &mut Queue) -> Vec<(Vec<u8>, Offload)> {
-        while self.turn(queue) == Intake::More {}
+        while self.turn(queue) == ReceiveStatus::More {}
         let Self { pool, batch, .. } = self;
         let take = |packet: Packet| {
             let taken = (packet.data().to_vec(), packet.offload);

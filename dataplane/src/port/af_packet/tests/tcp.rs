@@ -1,25 +1,23 @@
 //! Kernel TCP with checked contents across two ports and a worker between them.
 
-use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::thread;
 use std::time::Instant;
+use std::{fs, thread};
 
+use super::*;
 use crate::counters::PortCounters;
 use crate::device::ethtool;
 use crate::device::netlink::Netlink;
 use crate::device::netns::tests::Guard;
 use crate::drops;
-use crate::engine::{Neighbours, Place};
+use crate::engine::{Placement, Rings};
 use crate::ids::{PortId, SegmentId, WorkerId};
 use crate::memory::{Arena, Geometry, Packet};
 use crate::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
-use crate::worker::{Handle, Policy, Seat};
-
-use super::*;
+use crate::worker::{Handle, Policy, WorkerSlot};
 
 /// Bytes in each direction: some hundred super-packets.
 const BYTES: usize = 8 << 20;
@@ -81,8 +79,8 @@ impl Bench {
         let (switch, containers) = (Guard::new(), [Guard::new(), Guard::new()]);
         let geometry = Geometry { owners: 1, small: 4096, runs: 257 };
         let pool = Arena::create(geometry).unwrap().remove(0);
-        let seat = Seat::new(WorkerId(0)).unwrap();
-        let (neighbours, policy) = (Neighbours::default(), Policy::default());
+        let seat = WorkerSlot::new(WorkerId(0)).unwrap();
+        let (neighbours, policy) = (Rings::default(), Policy::default());
         let worker = Handle::start(seat, Patch, pool, neighbours, policy, Instant::now()).unwrap();
         let counters: [Arc<PortCounters>; 2] = Default::default();
         for number in 0..2 {
@@ -94,7 +92,7 @@ impl Bench {
             let open = || socket::open(index, &Options::default()).unwrap().remove(0);
             let queue = Queue::new(PortId(number), switch.netns.run(open).unwrap());
             let counters = Arc::clone(&counters[usize::from(number)]);
-            worker.attach(PortId(number), Place::Here(Box::new(queue)), counters).unwrap();
+            worker.attach(PortId(number), Placement::Here(Box::new(queue)), counters).unwrap();
         }
         Self { containers, counters, _worker: worker, _switch: switch }
     }

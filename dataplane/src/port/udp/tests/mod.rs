@@ -18,7 +18,7 @@ use crate::device::netlink::Netlink;
 use crate::device::netns::tests::Guard;
 use crate::ids::PortId;
 use crate::memory::{Arena, Geometry, Packet, Pool};
-use crate::port::{Intake, Port, Refused};
+use crate::port::{Port, ReceiveStatus, Refused};
 use crate::time::Nanos;
 
 const PORT: u16 = 4789;
@@ -83,7 +83,7 @@ impl Host {
                 frames.push(packet.data().to_vec());
                 pool.give(packet.into_frame());
             }
-            if intake == Intake::Empty {
+            if intake == ReceiveStatus::Empty {
                 return frames;
             }
         }

@@ -66,7 +66,7 @@ fn a_train_of_the_expected_size_is_not_copied() {
         let before = host.queue().landings.addresses();
         let Host { queue, pool, counters, .. } = &mut host;
         let queue = queue.as_mut().unwrap();
-        while queue.receive(pool, &mut batch, 257, Nanos(0), counters) != Intake::Empty {}
+        while queue.receive(pool, &mut batch, 257, Nanos(0), counters) != ReceiveStatus::Empty {}
         let landed: Vec<_> = batch.iter().map(|p| p.frame().bytes().as_ptr()).collect();
         assert_eq!(landed, before[..count], "datagrams of {size} bytes");
         batch.drain(..).for_each(|packet| pool.give(packet.into_frame()));
@@ -103,7 +103,7 @@ fn without_memory_datagrams_are_dropped_and_counted() {
         assert_eq!(sender.transmit(&frames), Refused::default());
         let Host { queue, pool, counters, .. } = &mut host;
         let queue = queue.as_mut().unwrap();
-        while queue.receive(pool, &mut batch, BUDGET, Nanos(0), counters) != Intake::Empty {}
+        while queue.receive(pool, &mut batch, BUDGET, Nanos(0), counters) != ReceiveStatus::Empty {}
         lost += count - batch.len();
         assert!(batch.len() <= 8 && (count > 1 || batch.len() == 1), "{count}");
         assert_eq!(counters.drops.of(drops::NO_MEMORY).read(), lost as u64, "{count}");
@@ -126,7 +126,7 @@ fn what_the_kernel_had_no_room_for_is_counted() {
             peer.send_to(&payload(1, n, 67), host.here).unwrap();
         }
         let received = host.drain().len();
-        assert!(received > super::super::AUDIT && received < flood);
+        assert!(received > super::super::DROP_POLL_MESSAGES && received < flood);
         let lost = host.counters.drops.of(drops::QUEUE_FULL).read();
         assert_eq!(lost, (flood - received) as u64 * round);
     }

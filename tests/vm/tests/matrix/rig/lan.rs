@@ -164,7 +164,9 @@ impl<'a> Lan<'a> {
     /// Checks that the published port works, and that the container sees the client's address.
     #[track_caller]
     pub(crate) fn check_published(&self, heddle: &Heddle) {
-        eventually(|| require(heddle.mode()?, |mode| !mode.contains("published ports unavailable")));
+        eventually(|| {
+            require(heddle.mode()?, |mode| !mode.contains("published ports unavailable"))
+        });
         self.peer.wait_for_ping(self.host_address(), self.mtu);
         self.peer.check_tcp(self.host_address(), PUBLISHED_PORT);
     }

@@ -1,0 +1,43 @@
+//! Reads JSON request bodies, with a size limit and a timeout.
+
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::StatusCode;
+use hyper::body::Body;
+use serde_json::Value;
+
+use super::CLIENT_TIMEOUT;
+use super::response::ApiResponse;
+
+/// Maximum size of a request body.
+pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
+
+/// Reads a body whatever its content type says; nothing is an empty object.
+pub(crate) async fn json<B>(body: B) -> Result<Value, ApiResponse>
+where
+    B: Body,
+    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+{
+    let collected =
+        tokio::time::timeout(CLIENT_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;
+    let bytes = match collected {
+        Err(_) => {
+            let late = format!("request body not received within {CLIENT_TIMEOUT:?}");
+            return Err(ApiResponse::refusal(StatusCode::REQUEST_TIMEOUT, late));
+        }
+        Ok(Err(error)) if error.is::<LengthLimitError>() => {
+            let long = format!("request body exceeds {MAX_BODY_BYTES} bytes");
+            return Err(ApiResponse::refusal(StatusCode::PAYLOAD_TOO_LARGE, long));
+        }
+        Ok(Err(error)) => {
+            return Err(ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()));
+        }
+        Ok(Ok(collected)) => collected.to_bytes(),
+    };
+    if bytes.trim_ascii().is_empty() {
+        return Ok(Value::Object(serde_json::Map::new()));
+    }
+    serde_json::from_slice(&bytes).map_err(|error| {
+        let message = format!("the body is not JSON: {error}");
+        ApiResponse::refusal(StatusCode::BAD_REQUEST, message)
+    })
+}

@@ -1,0 +1,152 @@
+//! `/v1/cluster/*`: admin commands, passed to the cluster thread. The control thread does other
+//! work while the managers respond.
+
+use base::unix_socket::access::Role;
+use cluster::Role::Manager;
+use cluster::ipam::allocator::Pool;
+use cluster::{AdminCommand, AdminReply, Error};
+use config::seed::Seed;
+use hyper::{Method, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::Api;
+use super::response::ApiResponse;
+
+/// The body of `join`.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Join {
+    token: String,
+    /// A manager's address. Default: the managers listed in the configuration file.
+    manager: Option<Seed>,
+}
+
+/// The body of `leave`.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Leave {
+    #[serde(default)]
+    force: bool,
+}
+
+/// The body of `token`.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Token {
+    role: cluster::Role,
+    #[serde(default)]
+    rotate: bool,
+}
+
+/// The body of `appoint`.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Appoint {
+    host: String,
+    role: cluster::Role,
+}
+
+/// The body of `pools`.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Pools {
+    pools: Vec<Pool>,
+}
+
+/// The body of `dismiss`.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Dismiss {
+    host: String,
+}
+
+impl Api {
+    /// Does what is asked of the cluster: `action` is the rest of the path.
+    pub async fn cluster(
+        &self,
+        method: &Method,
+        action: &str,
+        body: Value,
+        role: Role,
+    ) -> Result<ApiResponse, ApiResponse> {
+        let order = self.order(method, action, body)?;
+        // A manager knows all that the others do, their secrets too.
+        let makes_manager =
+            matches!(order, AdminCommand::Token(Manager, _) | AdminCommand::Appoint(_, Manager));
+        if makes_manager && role < Role::Root {
+            let sentence = "permission denied: adding a manager requires root";
+            return Err(ApiResponse::refusal(StatusCode::FORBIDDEN, sentence));
+        }
+        // Nobody else waits for the daemon meanwhile.
+        let outcome = self.daemon.borrow().cluster().order(order);
+        match outcome.await.unwrap_or(Err(Error::Ended)) {
+            Ok(AdminReply::Done) => Ok(ApiResponse::ok(json!({}))),
+            Ok(AdminReply::Usage(usage)) => Ok(ApiResponse::ok(json!({ "usage": usage }))),
+            Ok(AdminReply::Token(token)) => {
+                Ok(ApiResponse::ok(json!({ "token": token.to_string() })))
+            }
+            Err(error) => {
+                let status = match error {
+                    Error::NoHost(_) => StatusCode::NOT_FOUND,
+                    Error::System(..) | Error::Ended => StatusCode::INTERNAL_SERVER_ERROR,
+                    _ => StatusCode::CONFLICT,
+                };
+                Err(ApiResponse::refusal(status, error.to_string()))
+            }
+        }
+    }
+
+    fn order(
+        &self,
+        method: &Method,
+        action: &str,
+        body: Value,
+    ) -> Result<AdminCommand, ApiResponse> {
+        let own = || {
+            let sentence =
+                "a cluster needs an [underlay] with an address that other hosts can reach";
+            let own = self.daemon.borrow().introduction();
+            own.ok_or_else(|| ApiResponse::refusal(StatusCode::CONFLICT, sentence))
+        };
+        Ok(match (method, action) {
+            (&Method::POST, "init") => AdminCommand::Found(own()?),
+            (&Method::POST, "join") => {
+                let Join { token, manager } = read(body)?;
+                let token = token.parse();
+                let bad = |error: cluster::pki::token::BadToken| {
+                    ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string())
+                };
+                let named = || self.daemon.borrow().seeds().to_vec();
+                let seeds = manager.map_or_else(named, |manager| vec![manager]);
+                if seeds.is_empty() {
+                    let sentence = "no manager given: name one, or set `join` in [cluster]";
+                    return Err(ApiResponse::refusal(StatusCode::BAD_REQUEST, sentence));
+                }
+                AdminCommand::Join(own()?, token.map_err(bad)?, seeds)
+            }
+            (&Method::POST, "leave") => AdminCommand::Leave(read::<Leave>(body)?.force),
+            (&Method::POST, "token") => {
+                let Token { role, rotate } = read(body)?;
+                AdminCommand::Token(role, rotate)
+            }
+            (&Method::POST, "appoint") => {
+                let Appoint { host, role } = read(body)?;
+                AdminCommand::Appoint(host, role)
+            }
+            (&Method::POST, "dismiss") => AdminCommand::Dismiss(read::<Dismiss>(body)?.host),
+            (&Method::POST, "rotate-keys") => AdminCommand::RotateKeys,
+            (&Method::GET, "pools") => AdminCommand::Usage,
+            (&Method::POST, "pools") => AdminCommand::Configure(read::<Pools>(body)?.pools),
+            (method, _) => {
+                let error = format!("method {method} is not allowed for this path");
+                return Err(ApiResponse::refusal(StatusCode::METHOD_NOT_ALLOWED, error));
+            }
+        })
+    }
+}
+
+fn read<T: for<'a> Deserialize<'a>>(body: Value) -> Result<T, ApiResponse> {
+    serde_json::from_value(body)
+        .map_err(|error| ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()))
+}

@@ -1,0 +1,272 @@
+//! The Prometheus metric families and their HELP text. Names, labels and units are stable.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::page::{Label, NONE, Page};
+use super::ports::Row;
+use super::snapshot::MetricsSnapshot;
+use crate::show::cluster::View;
+use crate::show::counters::Counts;
+use crate::show::descriptions;
+use crate::show::dns::Questions;
+use crate::show::workers::Worker;
+
+/// A port or tunnel counter: the family name after `port_` or `peer_`, the name in `show counters`,
+/// and an accessor for the value, if there is one.
+type PortCounter = (&'static str, &'static str, fn(&Counts) -> Option<u64>);
+
+const PORT_COUNTERS: [PortCounter; 16] = [
+    ("received_packets_total", "rx_packets", |c| Some(c.rx_packets)),
+    ("received_bytes_total", "rx_bytes", |c| Some(c.rx_bytes)),
+    ("transmitted_packets_total", "tx_packets", |c| Some(c.tx_packets)),
+    ("transmitted_bytes_total", "tx_bytes", |c| Some(c.tx_bytes)),
+    ("flood_copies_total", "copies", |c| Some(c.copies)),
+    ("segments_total", "segments", |c| Some(c.segments)),
+    ("punted_packets_total", "punted", |c| Some(c.punted)),
+    ("xdp_taken_packets_total", "xdp.taken", |c| c.xdp.map(|x| x.taken)),
+    ("xdp_passed_packets_total", "xdp.passed", |c| c.xdp.map(|x| x.passed)),
+    ("xdp_unserved_packets_total", "xdp.unserved", |c| c.xdp.map(|x| x.unserved)),
+    ("xdp_malformed_packets_total", "xdp.malformed", |c| c.xdp.map(|x| x.malformed)),
+    ("xdp_fragments_total", "xdp.fragments", |c| c.xdp.map(|x| x.fragments)),
+    ("af_xdp_empty_total", "af_xdp.fill_ring_empty", |c| c.af_xdp.map(|x| x.fill_ring_empty)),
+    ("af_xdp_invalid_packets_total", "af_xdp.tx_invalid", |c| c.af_xdp.map(|x| x.tx_invalid)),
+    ("af_xdp_foreign_frames_total", "af_xdp.foreign", |c| c.af_xdp.map(|x| x.foreign)),
+    ("af_xdp_quarantined_frames_total", "af_xdp.quarantined", |c| c.af_xdp.map(|x| x.quarantined)),
+];
+
+const DROPPED: &str = "Dropped frames by reason; `heddle show drops` explains each reason.";
+
+/// A DNS counter: the family name, its HELP text and an accessor.
+type DnsCounter = (&'static str, &'static str, fn(&Questions) -> u64);
+
+const DNS_COUNTERS: [DnsCounter; 9] = [
+    ("dns_questions_total", "DNS queries received.", |q| q.received),
+    ("dns_own_answers_total", "Queries answered from heddle's own records.", |q| q.own),
+    ("dns_cached_answers_total", "Queries answered from the cache.", |q| q.cached),
+    ("dns_forwarded_total", "Queries forwarded to upstream resolvers.", |q| q.forwarded),
+    ("dns_failed_total", "Queries that no upstream resolver answered.", |q| q.failed),
+    ("dns_refused_total", "Malformed or unsupported queries.", |q| q.refused),
+    ("dns_crowded_total", "Queries rejected because too many were in flight.", |q| q.crowded),
+    ("dns_lost_answers_total", "Responses that could not be sent.", |q| q.lost),
+    ("dns_strange_answers_total", "Upstream responses that matched no query.", |q| q.strange),
+];
+
+/// The page of a reading.
+pub(super) fn page(reading: &MetricsSnapshot) -> String {
+    let mut page = Page::default();
+    host(&mut page, reading);
+    workers(&mut page, reading);
+    ports(&mut page, reading);
+    networks(&mut page, reading);
+    peers(&mut page, reading);
+    services(&mut page, reading);
+    names(&mut page, reading);
+    cluster(&mut page, reading);
+    page.into_text()
+}
+
+fn host(page: &mut Page, reading: &MetricsSnapshot) {
+    let own = std::process::id();
+    let cpu = perf::lab::process::cpu_time(own).unwrap_or_default().as_secs_f64();
+    let memory = perf::lab::process::own_memory(own).unwrap_or_default();
+    let version = [([("version", env!("CARGO_PKG_VERSION"))], 1)];
+    page.gauges("build_info", "The running version.", version);
+    let help = "Start time of the process, in seconds since the Unix epoch.";
+    page.gauges("start_time_seconds", help, [(NONE, reading.started.as_secs_f64())]);
+    page.counters("cpu_seconds_total", "CPU time of all threads.", [(NONE, cpu)]);
+    let help = "Private memory of the process, excluding packet memory and shared tables.";
+    page.gauges("memory_bytes", help, [(NONE, memory)]);
+    let help = "Time that the control thread spent collecting these metrics.";
+    page.gauges("metrics_reading_seconds", help, [(NONE, reading.took.as_secs_f64())]);
+    let help = "Objects that have no series because their kind exceeds the series limit.";
+    let omitted = reading.omitted.iter().map(|(kind, count)| ([("kind", *kind)], count));
+    page.gauges("metrics_omitted", help, omitted);
+}
+
+fn workers(page: &mut Page, reading: &MetricsSnapshot) {
+    let named = reading.workers.iter().map(|worker| (worker.worker.to_string(), worker));
+    let all: Vec<(String, &Worker)> = named.collect();
+    let each = || all.iter().map(|(name, worker)| ([("worker", &**name)], worker));
+    let help = "Batches processed by the pipeline.";
+    page.counters("worker_batches_total", help, each().map(|(l, worker)| (l, worker.batches)));
+    let help = "Packets processed by the pipeline.";
+    page.counters("worker_packets_total", help, each().map(|(l, worker)| (l, worker.packets)));
+    let help = "Times that the worker went to sleep.";
+    page.counters("worker_sleeps_total", help, each().map(|(l, worker)| (l, worker.sleeps)));
+    let asleep = each().map(|(labels, worker)| (labels, worker.asleep_seconds));
+    page.counters("worker_asleep_seconds_total", "Time that the worker spent asleep.", asleep);
+}
+
+fn labels(row: &Row) -> [Label<'_>; 2] {
+    [("port", &row.port), ("network", &row.network)]
+}
+
+fn ports(page: &mut Page, reading: &MetricsSnapshot) {
+    let served = reading.ports.iter().map(|row| (labels(row), row.served));
+    let help = "Whether the port forwards frames: 0 while its container or device is missing.";
+    page.gauges("port_served", help, served);
+    let rows = reading.ports.iter().map(|row| (labels(row), &row.counts));
+    counted(page, "port", &rows.collect::<Vec<_>>());
+}
+
+/// What was counted at ports or tunnels.
+fn counted<'r, L: AsRef<[Label<'r>]>>(page: &mut Page, of: &str, rows: &[(L, &'r Counts)]) {
+    for (name, meaning, count) in PORT_COUNTERS {
+        let samples = rows.iter().filter_map(|(labels, c)| Some((labels.as_ref(), count(c)?)));
+        page.counters(&format!("{of}_{name}"), descriptions::of(meaning), samples);
+    }
+    let drops = rows.iter().flat_map(|(labels, counts)| {
+        counts.drops.iter().map(move |(reason, count)| (with(labels.as_ref(), reason), count))
+    });
+    page.counters(&format!("{of}_dropped_packets_total"), DROPPED, drops);
+}
+
+/// Labels of which the last is a reason.
+fn with<'r>(labels: &[Label<'r>], reason: &'r str) -> Vec<Label<'r>> {
+    labels.iter().copied().chain([("reason", reason)]).collect()
+}
+
+fn networks(page: &mut Page, reading: &MetricsSnapshot) {
+    let each = || reading.networks.iter().map(|one| ([("network", &*one.name)], one));
+    let endpoints = each().map(|(labels, one)| (labels, one.endpoints));
+    page.gauges("network_endpoints", "Endpoints of this host in the network.", endpoints);
+    let left = reading.networks.iter().flat_map(|one| {
+        let left = one.left.iter();
+        left.map(|(range, left)| ([("network", &*one.name), ("range", &**range)], left))
+    });
+    let help = "Free addresses in an allocation range.";
+    page.gauges("network_free_addresses", help, left);
+    let received = each().map(|(labels, one)| (labels, one.received));
+    let help = "Packets received by heddle's host stack.";
+    page.counters("host_stack_received_packets_total", help, received);
+    let sent = each().map(|(labels, one)| (labels, one.sent));
+    let help = "Packets sent by heddle's host stack.";
+    page.counters("host_stack_transmitted_packets_total", help, sent);
+    let drops = each().flat_map(|(labels, one)| {
+        one.drops.iter().map(move |(reason, count)| (with(&labels, reason), count))
+    });
+    page.counters("host_stack_dropped_packets_total", DROPPED, drops);
+    let stations = [(NONE, reading.stations)];
+    page.gauges("learned_addresses", descriptions::of("stations"), stations);
+    let outcomes = reading.learning.named().map(|(name, count)| ([("outcome", name)], count));
+    let help = "MAC learning events by outcome.";
+    page.counters("address_learning_total", help, outcomes);
+    let help = "MAC addresses recently seen on more than one port.";
+    page.gauges("duplicate_addresses", help, [(NONE, reading.duplicates)]);
+    let help = "Multicast memberships of ports and peers, summed over all groups.";
+    page.gauges("multicast_listeners", help, [(NONE, reading.listeners)]);
+}
+
+fn peers(page: &mut Page, reading: &MetricsSnapshot) {
+    let each = || reading.peers.iter().map(|(peer, _)| ([("peer", &*peer.name)], peer));
+    let reached = each().map(|(labels, peer)| (labels, u8::from(peer.reason.is_none())));
+    page.gauges("peer_routed", "Whether there is a route to the peer.", reached);
+    let mtus = each().map(|(labels, peer)| (labels, peer.mtu));
+    page.gauges("peer_mtu_bytes", "The largest inner packet sent to the peer.", mtus);
+    let trips = each().filter_map(|(l, peer)| Some((l, peer.path?.round_trip_us?)));
+    let trips = trips.map(|(l, us)| (l, Duration::from_micros(us).as_secs_f64()));
+    page.gauges("peer_round_trip_seconds", "The smoothed round-trip time to the peer.", trips);
+    let rows = reading.peers.iter().map(|(peer, counts)| ([("peer", &*peer.name)], counts));
+    counted(page, "peer", &rows.collect::<Vec<_>>());
+    associations(page, reading);
+    keys(page, reading);
+}
+
+fn associations(page: &mut Page, reading: &MetricsSnapshot) {
+    let each = || {
+        reading
+            .sas
+            .iter()
+            .map(|sa| ([("peer", &*sa.peer), ("direction", &*sa.direction), ("spi", &*sa.spi)], sa))
+    };
+    let help = "Packets that a security association has encrypted or decrypted.";
+    page.counters("sa_packets_total", help, each().map(|(labels, sa)| (labels, sa.packets)));
+    let help = "Bytes that a security association has encrypted or decrypted.";
+    page.counters("sa_bytes_total", help, each().map(|(labels, sa)| (labels, sa.bytes)));
+}
+
+fn keys(page: &mut Page, reading: &MetricsSnapshot) {
+    let each = || reading.keys.iter().map(|peer| ([("peer", &*peer.name)], peer));
+    let ages = each().filter_map(|(labels, peer)| Some((labels, peer.age?)));
+    let help = "Age of the keys shared with the peer.";
+    page.gauges("key_age_seconds", help, ages);
+    let left = each().filter_map(|(labels, peer)| Some((labels, peer.left?)));
+    let help = "Time until the keys shared with the peer expire unless they are renewed.";
+    page.gauges("key_remaining_seconds", help, left);
+    let failing = each().map(|(labels, peer)| (labels, u8::from(peer.failure.is_some())));
+    let help = "Whether the last key negotiation with the peer failed.";
+    page.gauges("key_agreement_failing", help, failing);
+}
+
+fn services(page: &mut Page, reading: &MetricsSnapshot) {
+    // One that several ports lead to has all of their connections.
+    let mut backends: BTreeMap<[Label<'_>; 3], (u8, usize)> = BTreeMap::new();
+    for listener in &reading.services.services {
+        for one in &listener.backends {
+            let (network, service) = (&*listener.network, &*listener.service);
+            let labels = [("network", network), ("service", service), ("backend", &*one.backend)];
+            let (serves, connections) = backends.entry(labels).or_default();
+            *serves |= u8::from(one.serves());
+            *connections += one.connections;
+        }
+    }
+    let serves = backends.iter().map(|(labels, (serves, _))| (labels, serves));
+    let help = "Whether the backend receives new connections.";
+    page.gauges("service_backend_serves", help, serves);
+    let connections = backends.iter().map(|(labels, (_, connections))| (labels, connections));
+    let help = "Connections from this host's clients to the backend.";
+    page.gauges("service_backend_connections", help, connections);
+    let connections = reading.connections.iter();
+    let connections = connections
+        .map(|((protocol, state), count)| ([("protocol", *protocol), ("state", *state)], count));
+    let help = "Tracked connections to services and external hosts.";
+    page.gauges("connections", help, connections);
+    let limit = [(NONE, reading.connections_limit)];
+    page.gauges("connections_limit", "Capacity of the connection table.", limit);
+    for (name, count) in reading.balancing.named() {
+        let help = descriptions::of(&format!("balancing.{name}"));
+        page.counters(&format!("connections_{name}_total"), help, [(NONE, count)]);
+    }
+}
+
+fn names(page: &mut Page, reading: &MetricsSnapshot) {
+    for (name, help, count) in DNS_COUNTERS {
+        page.counters(name, help, [(NONE, count(&reading.questions))]);
+    }
+    let [cached, under_way, containers] = reading.names.map(|count| [(NONE, count)]);
+    page.gauges("dns_cache_entries", "Upstream responses in the DNS cache.", cached);
+    page.gauges("dns_under_way", "Queries in flight to upstream resolvers.", under_way);
+    let help = "Containers in which heddle serves DNS on 127.0.0.11.";
+    page.gauges("dns_containers", help, containers);
+}
+
+fn cluster(page: &mut Page, reading: &MetricsSnapshot) {
+    let View { host, members, refused, convergence } = &reading.cluster;
+    let Some(own) = host else { return };
+    let mut hosts: BTreeMap<[Label<'_>; 2], usize> = BTreeMap::new();
+    for member in members {
+        let labels = [("role", member.role.name()), ("state", member.state.name())];
+        *hosts.entry(labels).or_default() += 1;
+    }
+    page.gauges("cluster_hosts", "Cluster members, as seen from this host.", &hosts);
+    let leads = members.iter().any(|member| member.host == *own && member.leads);
+    let help = "Whether this host is the Raft leader.";
+    page.gauges("cluster_leads", help, [(NONE, u8::from(leads))]);
+    let help = "Gossip datagrams that failed authentication or were malformed.";
+    page.counters("cluster_refused_datagrams_total", help, [(NONE, refused)]);
+    let seconds = |us: u64| [(NONE, Duration::from_micros(us).as_secs_f64())];
+    let help = "Median time from a remote endpoint's creation to the first packet that reaches it \
+                from this host, over recent endpoints.";
+    page.gauges("cluster_convergence_median_seconds", help, seconds(convergence.median_us));
+    let help = "Longest time from a remote endpoint's creation to the first packet that reaches it \
+                from this host, over recent endpoints.";
+    page.gauges("cluster_convergence_slowest_seconds", help, seconds(convergence.slowest_us));
+    let help = "New endpoints on live hosts that were not reached within ten seconds.";
+    page.counters("cluster_unreached_endpoints_total", help, [(NONE, convergence.unreached)]);
+    let pools = || reading.pools.iter().map(|pool| ([("pool", &*pool.of)], pool));
+    let help = "Allocated entries of a pool. Reported by managers only.";
+    page.gauges("cluster_pool_taken", help, pools().map(|(labels, pool)| (labels, pool.taken)));
+    let help = "Total entries of a pool.";
+    page.gauges("cluster_pool_size", help, pools().map(|(labels, pool)| (labels, pool.all)));
+}

@@ -1,0 +1,172 @@
+//! Tests of the metrics page and of the exporter's HTTP server.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use ::cluster::ipam::allocator::Usage;
+use daemon::Kind;
+use daemon::testing::TestDaemon;
+use serde_json::{Value, json};
+
+use super::snapshot::{MetricsSnapshot, Network, Reader};
+use super::{families, ports};
+use crate::show::counters::{AfXdp, Counts, Xdp};
+use crate::show::peers::Peer;
+use crate::show::{cluster, keys, sas, services, workers};
+
+/// One of everything.
+fn full() -> MetricsSnapshot {
+    let drops = BTreeMap::from([("runt".to_owned(), 67)]);
+    let counts = || Counts {
+        rx_packets: 257,
+        drops: drops.clone(),
+        xdp: Some(Xdp::default()),
+        af_xdp: Some(AfXdp::default()),
+        ..Counts::default()
+    };
+    let path = json!({
+        "mtu": 1500, "state": "complete", "confirmed_ms": 1, "round_trip_us": 1500, "sent": 1,
+        "answered": 1, "lost": 0, "too_big": 0, "unbelieved": 0, "unreachable": 0,
+    });
+    let path = serde_json::from_value(path).unwrap();
+    let peer = Peer { name: "host-b".to_owned(), path: Some(path), ..Peer::default() };
+    let (port, network) = ("web-1".to_owned(), "web".to_owned());
+    let usage = Usage { of: "subnets /24 of 10.0.0.0/8".to_owned(), taken: 1, all: 65_536 };
+    let listeners = [80, 81].map(|port| {
+        json!({
+            "network": "web", "service": "front", "origin": "file", "protocol": "tcp",
+            "address": format!("10.0.9.2:{port}"),
+            "backends": [{ "backend": "web-1", "weight": 1, "state": "active", "connections": 3 }],
+        })
+    });
+    let left = vec![("10.0.9.0/24".to_owned(), 251)];
+    MetricsSnapshot {
+        took: Duration::from_micros(257),
+        ports: vec![ports::Row { port, network: network.clone(), served: 1, counts: counts() }],
+        peers: vec![(peer, counts())],
+        networks: vec![Network { name: network, left, drops: drops.clone(), ..Network::default() }],
+        workers: read::<workers::View>(json!({ "workers": [{
+            "worker": 0, "core": null, "batches": 1, "packets": 67, "packets_per_batch": 67.0,
+            "sleeps": 1, "asleep_share": 0.5, "asleep_seconds": 1.5, "tracing": false,
+            "capturing": false,
+        }]}))
+        .workers,
+        sas: read::<sas::View>(json!({ "sas": [{
+            "peer": "host-b", "direction": "in", "spi": "0x1", "cipher": "aes-128-gcm",
+            "udp_encap": null, "packets": 1, "bytes": 67, "sequence_number": 1,
+        }]}))
+        .sas,
+        keys: read::<keys::View>(json!({ "fingerprint": "", "peers": [{
+            "name": "host-b", "cipher": null, "age": 67, "renewal": null, "left": 257, "failure": null,
+        }]}))
+        .peers,
+        services: read::<services::View>(json!({ "services": listeners })),
+        omitted: BTreeMap::from([("peers", 0)]),
+        connections: BTreeMap::from([(("tcp", "open"), 67)]),
+        cluster: read::<cluster::View>(json!({ "host": 1, "refused": 0, "members": [{
+            "host": 1, "name": "host-a", "role": "manager", "decides": true, "leads": true,
+            "state": "alive", "state_for": null, "address": "192.0.2.1:7946", "underlay": [],
+            "fingerprint": format!("sha256:{}", "0f".repeat(32)), "version": 1,
+        }]})),
+        pools: vec![usage],
+        ..MetricsSnapshot::default()
+    }
+}
+
+fn read<T: serde::de::DeserializeOwned>(body: Value) -> T {
+    serde_json::from_value(body).unwrap()
+}
+
+/// The families of a page, of which each has its help and type before its samples, and no sample twice.
+fn families_of(page: &str) -> BTreeSet<&str> {
+    let (mut families, mut samples) = (BTreeSet::new(), BTreeSet::new());
+    let mut lines = page.lines();
+    let mut family = "";
+    while let Some(line) = lines.next() {
+        if let Some(help) = line.strip_prefix("# HELP ") {
+            let (name, sentence) = help.split_once(' ').unwrap();
+            assert!(sentence.ends_with('.'), "{line}");
+            let kind = lines.next().and_then(|line| line.strip_prefix("# TYPE ")).unwrap();
+            let kind = kind.strip_prefix(name).unwrap().trim();
+            assert_eq!(kind == "counter", name.ends_with("_total"), "{name} is a {kind}");
+            assert!(families.insert(name), "{name} is there twice");
+            family = name;
+        } else {
+            let (sample, value) = line.rsplit_once(' ').unwrap();
+            assert_eq!(sample.split('{').next(), Some(family));
+            assert!(value.parse::<f64>().unwrap().is_finite(), "{line}");
+            assert!(samples.insert(sample), "{sample} is there twice");
+        }
+    }
+    families
+}
+
+#[test]
+fn everything_that_is_known_has_a_family() {
+    let page = families::page(&full());
+    let families = families_of(&page);
+    assert!(families.len() > 80, "{families:?}");
+    for line in [
+        "heddle_port_received_packets_total{port=\"web-1\",network=\"web\"} 257",
+        "heddle_port_dropped_packets_total{port=\"web-1\",network=\"web\",reason=\"runt\"} 67",
+        "heddle_peer_round_trip_seconds{peer=\"host-b\"} 0.0015",
+        "heddle_service_backend_connections{network=\"web\",service=\"front\",backend=\"web-1\"} 6",
+        "heddle_cluster_hosts{role=\"manager\",state=\"alive\"} 1",
+        "heddle_network_free_addresses{network=\"web\",range=\"10.0.9.0/24\"} 251",
+    ] {
+        assert!(page.lines().any(|other| other == line), "{line} is not in\n{page}");
+    }
+}
+
+/// The expressions anywhere in a dashboard.
+fn expressions<'d>(json: &'d Value, found: &mut Vec<&'d str>) {
+    match json {
+        Value::Object(members) => {
+            let of = ["expr", "definition"].iter().filter_map(|key| members.get(*key)?.as_str());
+            found.extend(of);
+            members.values().for_each(|value| expressions(value, found));
+        }
+        Value::Array(values) => values.iter().for_each(|value| expressions(value, found)),
+        _ => {}
+    }
+}
+
+#[test]
+fn the_dashboard_asks_for_metrics_that_there_are() {
+    let dashboard: Value =
+        serde_json::from_str(include_str!("../../../grafana/heddle.json")).unwrap();
+    let page = families::page(&full());
+    let families = families_of(&page);
+    let mut found = Vec::new();
+    expressions(&dashboard, &mut found);
+    assert!(found.len() > 25, "{found:?}");
+    for expression in found {
+        let words = expression.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let names: Vec<_> = words.filter(|word| word.starts_with("heddle_")).collect();
+        assert!(!names.is_empty(), "{expression}");
+        for name in names {
+            assert!(families.contains(name), "{name} of {expression}");
+        }
+    }
+}
+
+#[test]
+fn a_running_heddle_is_read() {
+    let mut world = TestDaemon::new(
+        "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/29\"]\n\
+         [[port]]\nnetwork = \"web\"\nname = \"web-1\"\nkind = \"memory\"\n",
+    );
+    let mut reader = Reader::new();
+    let mut page = |world: &TestDaemon| families::page(&reader.read(&world.daemon).0);
+    let first = page(&world);
+    families_of(&first);
+    let free = "heddle_network_free_addresses{network=\"web\",range=\"10.0.9.0/29\"} 4";
+    assert!(first.contains(free), "{first}");
+    assert!(first.contains("heddle_port_served{port=\"web-1\",network=\"web\"} 1"), "{first}");
+    assert!(!first.contains("heddle_cluster"), "{first}");
+    let more = json!({ "network": "web", "name": "x", "kind": "memory" });
+    world.daemon.create(Kind::Endpoint, more).unwrap();
+    let second = page(&world);
+    assert!(second.contains("heddle_network_endpoints{network=\"web\"} 2"), "{second}");
+    assert!(second.contains(&free.replace("} 4", "} 3")), "{second}");
+}

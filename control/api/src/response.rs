@@ -1,0 +1,155 @@
+//! API responses: a status with JSON or a stream, and the mapping of daemon errors to statuses.
+
+use std::convert::Infallible;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use base::unix_socket::access::Role;
+use config::Problem;
+use daemon::Error;
+use http_body_util::{Either, Full};
+use hyper::body::{Body, Bytes, Frame};
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode};
+use serde::Serialize;
+use serde_json::{Value, json};
+use tokio::sync::mpsc::Receiver;
+
+/// The response to an API request.
+pub struct ApiResponse {
+    status: StatusCode,
+    contents: Contents,
+}
+
+enum Contents {
+    Json(Value),
+    /// What comes, and its content type.
+    Stream(Stream, &'static str),
+}
+
+/// Pieces that come one after the other, until their sender is gone.
+pub(crate) struct Stream(pub(crate) Receiver<Bytes>);
+
+impl ApiResponse {
+    /// What was asked for.
+    pub(crate) fn ok(body: impl Serialize) -> Self {
+        Self::with(StatusCode::OK, body)
+    }
+
+    /// What was asked for, with a status that says more.
+    pub(crate) fn with(status: StatusCode, body: impl Serialize) -> Self {
+        match serde_json::to_value(body) {
+            Ok(body) => Self { status, contents: Contents::Json(body) },
+            Err(error) => Self::refusal(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                format!("cannot encode response: {error}"),
+            ),
+        }
+    }
+
+    /// Lines of JSON, as they come.
+    pub(crate) fn lines(lines: Receiver<Bytes>) -> Self {
+        let contents = Contents::Stream(Stream(lines), "application/x-ndjson");
+        Self { status: StatusCode::OK, contents }
+    }
+
+    /// A capture, as it comes.
+    pub(crate) fn pcapng(blocks: Receiver<Bytes>) -> Self {
+        let contents = Contents::Stream(Stream(blocks), "application/x-pcapng");
+        Self { status: StatusCode::OK, contents }
+    }
+
+    /// Why not.
+    pub(crate) fn refusal(status: StatusCode, error: impl Into<String>) -> Self {
+        Self::problems(status, error.into(), &[])
+    }
+
+    /// To someone who may not ask for it, with who may.
+    pub(crate) fn forbidden(needed: Role) -> Self {
+        let error = match needed {
+            Role::Root => "permission denied: this request requires root",
+            Role::Admin => {
+                "permission denied: this request requires root or the group heddle; other users \
+                 have read-only access, without packet contents"
+            }
+            Role::Viewer | Role::Stranger => {
+                "permission denied: the API requires root or the group heddle or heddle-view"
+            }
+        };
+        Self::refusal(StatusCode::FORBIDDEN, error)
+    }
+
+    fn problems(status: StatusCode, error: String, problems: &[Problem]) -> Self {
+        Self::with(status, json!({ "error": error, "problems": problems }))
+    }
+
+    /// Whether it goes on for as long as the client wants.
+    pub(crate) fn is_stream(&self) -> bool {
+        matches!(self.contents, Contents::Stream(..))
+    }
+
+    /// As it is sent.
+    pub(crate) fn into_response(self) -> Response<Either<Full<Bytes>, Stream>> {
+        let (kind, body) = match self.contents {
+            Contents::Json(json) => {
+                let text = format!("{json}\n");
+                ("application/json", Either::Left(Full::new(Bytes::from(text))))
+            }
+            Contents::Stream(stream, kind) => (kind, Either::Right(stream)),
+        };
+        let mut response = Response::new(body);
+        *response.status_mut() = self.status;
+        response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+        response
+    }
+}
+
+impl From<Error> for ApiResponse {
+    fn from(error: Error) -> Self {
+        let text = error.to_string();
+        match &error {
+            Error::Config(report) => {
+                Self::problems(StatusCode::UNPROCESSABLE_ENTITY, text, &report.problems)
+            }
+            Error::Invalid { problems, .. } => {
+                Self::problems(StatusCode::UNPROCESSABLE_ENTITY, text, problems)
+            }
+            Error::Clash { problem, .. } => {
+                Self::problems(StatusCode::CONFLICT, text, std::slice::from_ref(&**problem))
+            }
+            Error::NotFound { .. } | Error::NoBackend { .. } => {
+                Self::refusal(StatusCode::NOT_FOUND, text)
+            }
+            Error::Exists { .. }
+            | Error::Occupied { .. }
+            | Error::OwnedByFile { .. }
+            | Error::OwnedByCluster(_)
+            | Error::SharedNetwork(_)
+            | Error::OwnedByHost { .. }
+            | Error::Renamed { .. }
+            | Error::InUse { .. }
+            | Error::Keys(_)
+            | Error::Plan(_) => Self::refusal(StatusCode::CONFLICT, text),
+            Error::Store(_)
+            | Error::Switch(_)
+            | Error::Identity(_)
+            | Error::Agreement(_)
+            | Error::Cluster(_) => {
+                tracing::error!(error = text, "a request failed");
+                Self::refusal(StatusCode::INTERNAL_SERVER_ERROR, text)
+            }
+        }
+    }
+}
+
+impl Body for Stream {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0.poll_recv(context).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
+    }
+}

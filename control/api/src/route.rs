@@ -1,0 +1,259 @@
+//! Request routing: maps a method and path to its handler and to the role that it requires.
+
+use base::unix_socket::access::Role;
+use daemon::{Daemon, Kind, ShutdownMode};
+use hyper::body::Body;
+use hyper::{Method, Request, StatusCode};
+use serde::Deserialize;
+use serde_json::{Value, json};
+
+use super::response::ApiResponse;
+use super::secrets::Secrets;
+use super::{Api, body, query};
+use crate::show::{self, Topic};
+
+/// What a path stands for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Target<'a> {
+    Topic(Topic),
+    /// All objects of a kind.
+    Objects(Kind),
+    Object(Kind, &'a str),
+    /// What is asked of the cluster.
+    Cluster(&'a str),
+    Reload,
+    Stop,
+    Upgrade,
+    Trace,
+    Capture,
+    Explain,
+    /// The keys of security associations.
+    Secrets,
+}
+
+/// The body of `/v1/stop`.
+#[derive(Debug, Default, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct Stop {
+    detach: bool,
+}
+
+impl Api {
+    /// Does what a request asks for, if its client may ask for it.
+    pub async fn answer<B>(&self, request: Request<B>, role: Role) -> ApiResponse
+    where
+        B: Body,
+        B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
+    {
+        let (head, body) = request.into_parts();
+        let path = head.uri.path();
+        // Who may nothing learns nothing.
+        if role == Role::Stranger {
+            return ApiResponse::forbidden(Role::Viewer);
+        }
+        let Some(target) = Target::of(path) else {
+            let status = StatusCode::NOT_FOUND;
+            return ApiResponse::refusal(status, format!("unknown API path `{path}`"));
+        };
+        let needed = target.role(&head.method);
+        if role < needed {
+            return ApiResponse::forbidden(needed);
+        }
+        // Read first, so that the daemon is taken and given back in one go.
+        let mut body = match body::json(body).await {
+            Ok(body) => body,
+            Err(refusal) => return refusal,
+        };
+        let done = match target {
+            Target::Cluster(action) => self.cluster(&head.method, action, body, role).await,
+            Target::Explain if head.method == Method::POST => self.explain(body).await,
+            Target::Upgrade => self.upgrade(&head.method, body).await,
+            target => match self.prepare(&head.method, &target, &mut body).await {
+                Ok(None) => self.act(&head.method, target, head.uri.query(), body),
+                Ok(Some(answer)) => Ok(answer),
+                Err(refusal) => Err(refusal),
+            },
+        };
+        done.unwrap_or_else(|refusal| refusal)
+    }
+
+    /// Does the part of it that is the cluster's to do. The answer, if that is all.
+    async fn prepare(
+        &self,
+        method: &Method,
+        target: &Target<'_>,
+        body: &mut Value,
+    ) -> Result<Option<ApiResponse>, ApiResponse> {
+        match target {
+            Target::Objects(kind) => self.supply(method, *kind, None, body).await,
+            Target::Object(kind, name) => self.supply(method, *kind, Some(name), body).await,
+            _ => Ok(None),
+        }
+    }
+
+    fn act(
+        &self,
+        method: &Method,
+        target: Target<'_>,
+        asked: Option<&str>,
+        body: Value,
+    ) -> Result<ApiResponse, ApiResponse> {
+        // What goes on for longer takes the daemon by itself.
+        match (method, &target) {
+            (&Method::GET, Target::Trace) => return self.trace(asked),
+            (&Method::GET, Target::Capture) => return self.capture(asked),
+            (&Method::DELETE, Target::Capture) => return self.end_capture(),
+            _ => {}
+        }
+        let daemon = &mut *self.daemon.borrow_mut();
+        match (method, target) {
+            (&Method::GET, Target::Topic(topic)) => show(daemon, topic, asked),
+            (&Method::GET, Target::Secrets) => {
+                Ok(ApiResponse::ok(Secrets::of(daemon.switch().ways())))
+            }
+            (&Method::GET, Target::Objects(Kind::Network)) => show(daemon, Topic::Networks, asked),
+            (&Method::GET, Target::Objects(Kind::Endpoint)) => show(daemon, Topic::Ports, asked),
+            (&Method::GET, Target::Objects(Kind::Peer)) => show(daemon, Topic::Peers, asked),
+            (&Method::GET, Target::Objects(Kind::Remote)) => show(daemon, Topic::Neighbors, asked),
+            (&Method::GET, Target::Objects(Kind::Service)) => show(daemon, Topic::Services, asked),
+            (&Method::GET, Target::Object(kind, name)) => {
+                daemon.inspect(kind, name).map(ApiResponse::ok).map_err(ApiResponse::from)
+            }
+            (&Method::POST, Target::Objects(kind)) => create(daemon, kind, body),
+            (&Method::PATCH, Target::Object(kind, name)) => update(daemon, kind, name, body),
+            (&Method::DELETE, Target::Object(kind, name)) => daemon
+                .remove(kind, name)
+                .map(|()| ApiResponse::ok(json!({})))
+                .map_err(ApiResponse::from),
+            (&Method::POST, Target::Reload) => {
+                daemon::reload::reload(daemon).map(ApiResponse::ok).map_err(ApiResponse::from)
+            }
+            (&Method::POST, Target::Stop) => stop(daemon, body),
+            (method, _) => {
+                let error = format!("method {method} is not allowed for this path");
+                Err(ApiResponse::refusal(StatusCode::METHOD_NOT_ALLOWED, error))
+            }
+        }
+    }
+}
+
+impl<'a> Target<'a> {
+    /// Who may ask for it. What packets hold, and keys to read them, is not for who may only look.
+    fn role(&self, method: &Method) -> Role {
+        match self {
+            Self::Secrets | Self::Upgrade => Role::Root,
+            Self::Topic(_) | Self::Objects(_) | Self::Object(..) | Self::Cluster(_)
+                if method == Method::GET =>
+            {
+                Role::Viewer
+            }
+            _ => Role::Admin,
+        }
+    }
+
+    fn of(path: &'a str) -> Option<Self> {
+        let mut parts = path.strip_prefix("/v1/")?.splitn(2, '/');
+        let (first, name) = (parts.next()?, parts.next());
+        let kind = match first {
+            "networks" => Some(Kind::Network),
+            "endpoints" => Some(Kind::Endpoint),
+            "peers" => Some(Kind::Peer),
+            "remotes" => Some(Kind::Remote),
+            "services" => Some(Kind::Service),
+            _ => None,
+        };
+        match (first, kind, name) {
+            (_, Some(kind), None) => Some(Self::Objects(kind)),
+            (_, Some(kind), Some(name)) => Some(Self::Object(kind, name)),
+            ("cluster", None, Some(action)) => Some(Self::Cluster(action)),
+            ("reload", None, None) => Some(Self::Reload),
+            ("stop", None, None) => Some(Self::Stop),
+            ("upgrade", None, None) => Some(Self::Upgrade),
+            ("trace", None, None) => Some(Self::Trace),
+            ("capture", None, None) => Some(Self::Capture),
+            ("explain", None, None) => Some(Self::Explain),
+            ("secrets", None, None) => Some(Self::Secrets),
+            (topic, None, None) => Topic::named(topic).map(Self::Topic),
+            (_, None, Some(_)) => None,
+        }
+    }
+}
+
+fn show(daemon: &Daemon, topic: Topic, asked: Option<&str>) -> Result<ApiResponse, ApiResponse> {
+    let switch = daemon.switch();
+    Ok(match topic {
+        Topic::Ports => ApiResponse::ok(show::ports::View::of(switch)),
+        Topic::Networks => ApiResponse::ok(show::networks::View::of(daemon)),
+        Topic::Fdb => ApiResponse::ok(show::fdb::View::of(switch, limit(asked)?)),
+        Topic::Neighbors => {
+            ApiResponse::ok(show::neighbors::View::of(switch.inventory.model(), limit(asked)?))
+        }
+        Topic::Groups => ApiResponse::ok(show::groups::View::of(switch, limit(asked)?)),
+        Topic::Rules => ApiResponse::ok(show::rules::View::of(switch, limit(asked)?)),
+        Topic::Peers => ApiResponse::ok(show::peers::View::of(switch)),
+        Topic::Sas => ApiResponse::ok(show::sas::View::of(switch)),
+        Topic::Keys => ApiResponse::ok(show::keys::View::of(daemon)),
+        Topic::Cluster => ApiResponse::ok(show::cluster::View::of(daemon)),
+        Topic::Services => ApiResponse::ok(show::services::View::of(switch)),
+        Topic::Connections => ApiResponse::ok(show::connections::View::of(switch, limit(asked)?)),
+        Topic::Duplicates => ApiResponse::ok(show::duplicates::View::of(switch)),
+        Topic::Dns => ApiResponse::ok(show::dns::View::of(switch, limit(asked)?)),
+        Topic::Drops => ApiResponse::ok(show::drops::View::of(switch)),
+        Topic::Counters => ApiResponse::ok(show::counters::View::of(switch)),
+        Topic::Workers => match show::workers::View::of(switch) {
+            Ok(view) => ApiResponse::ok(view),
+            Err(error) => {
+                return Err(ApiResponse::refusal(
+                    StatusCode::INTERNAL_SERVER_ERROR,
+                    error.to_string(),
+                ));
+            }
+        },
+    })
+}
+
+fn limit(asked: Option<&str>) -> Result<usize, ApiResponse> {
+    let Some(text) = query::value(asked, "limit") else { return Ok(show::fdb::LIMIT) };
+    text.parse().map_err(|_| {
+        ApiResponse::refusal(StatusCode::BAD_REQUEST, format!("limit={text:?}: expected a number"))
+    })
+}
+
+fn create(daemon: &mut Daemon, kind: Kind, body: Value) -> Result<ApiResponse, ApiResponse> {
+    let name = daemon.create(kind, body)?;
+    Ok(ApiResponse::with(StatusCode::CREATED, daemon.inspect(kind, &name)?))
+}
+
+fn update(
+    daemon: &mut Daemon,
+    kind: Kind,
+    name: &str,
+    patch: Value,
+) -> Result<ApiResponse, ApiResponse> {
+    daemon.update(kind, name, patch)?;
+    Ok(ApiResponse::ok(daemon.inspect(kind, name)?))
+}
+
+fn stop(daemon: &Daemon, body: Value) -> Result<ApiResponse, ApiResponse> {
+    let Stop { detach } = serde_json::from_value(body)
+        .map_err(|error| ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()))?;
+    daemon.ending().wish(if detach { ShutdownMode::Detach } else { ShutdownMode::Leave });
+    Ok(ApiResponse::with(StatusCode::ACCEPTED, json!({ "detach": detach })))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_have_targets() {
+        assert_eq!(Target::of("/v1/ports"), Some(Target::Topic(Topic::Ports)));
+        assert_eq!(Target::of("/v1/networks"), Some(Target::Objects(Kind::Network)));
+        let object = Target::Object(Kind::Endpoint, "web-1");
+        assert_eq!(Target::of("/v1/endpoints/web-1"), Some(object));
+        assert_eq!(Target::of("/v1/reload"), Some(Target::Reload));
+        for nothing in ["/", "/v1", "/v1/", "/v2/ports", "/v1/ports/web-1", "/v1/stop/now"] {
+            assert_eq!(Target::of(nothing), None);
+        }
+    }
+}

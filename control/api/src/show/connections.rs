@@ -1,0 +1,185 @@
+//! `show connections`: the conntrack table, with connections to services and to external hosts.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, SocketAddr};
+
+use config::service::protocol_name;
+use dataplane::wire::protocol;
+use pipelines::tables::conntrack::Phase;
+use pipelines::tables::maps::Neighbor;
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+
+use super::table::{Align, Table};
+
+/// The body of `/v1/connections`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// The connections, unsorted.
+    pub connections: Vec<Connection>,
+    /// Number of connections beyond the limit.
+    pub omitted: usize,
+    /// Capacity of the connection table.
+    pub capacity: usize,
+    /// The clients with the most connections, in descending order.
+    #[serde(default)]
+    pub clients: Vec<Client>,
+}
+
+/// A client and its connection count.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Client {
+    /// The client's network.
+    pub network: String,
+    /// The client's address.
+    pub address: IpAddr,
+    /// Number of connections.
+    pub connections: usize,
+}
+
+/// Maximum number of top clients listed.
+const MAX_TOP_CLIENTS: usize = 10;
+
+/// One connection.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Connection {
+    /// The connection's network.
+    pub network: String,
+    /// `tcp` or `udp`; `icmp` for echo requests to external hosts.
+    pub protocol: String,
+    /// The initiator's address and port.
+    pub client: SocketAddr,
+    /// The service address that the client uses; for an outbound connection, the client's address
+    /// after SNAT.
+    pub service: SocketAddr,
+    /// The responder's address and port.
+    pub backend: SocketAddr,
+    /// The connection's state.
+    pub state: String,
+}
+
+impl View {
+    /// At most `limit` of the connections that there are now.
+    pub fn of(switch: &Switch, limit: usize) -> Self {
+        let (table, now) = (switch.plane.connections(), switch.plane.now().tick());
+        let names = switch.inventory.model().segments();
+        let tables = switch.plane.tables();
+        let connection = |(one, phase): (pipelines::tables::conntrack::Connection, Phase)| {
+            // There it is the host outside that takes a client's place in the table.
+            let (client, backend) = match tables.is_turned(&one) {
+                true => (one.backend, one.client),
+                false => (one.client, one.backend),
+            };
+            Connection {
+                network: names.get(&one.segment).cloned().unwrap_or_default(),
+                protocol: name(one.protocol).to_owned(),
+                client: client.into(),
+                service: one.service.into(),
+                backend: backend.into(),
+                state: state(phase).to_owned(),
+            }
+        };
+        let (mut connections, mut omitted) = (Vec::new(), 0);
+        let mut counts: HashMap<Neighbor, usize> = HashMap::new();
+        for one in table.iter(now) {
+            *counts.entry(tables.client_of(&one.0)).or_default() += 1;
+            if connections.len() < limit {
+                connections.push(connection(one));
+            } else {
+                omitted += 1;
+            }
+        }
+        let client = |(client, connections): (Neighbor, usize)| Client {
+            network: names.get(&client.segment).cloned().unwrap_or_default(),
+            address: client.address.into(),
+            connections,
+        };
+        let mut clients: Vec<_> = counts.into_iter().map(client).collect();
+        clients.sort_unstable_by(|a, b| {
+            (b.connections, &a.network, a.address).cmp(&(a.connections, &b.network, b.address))
+        });
+        clients.truncate(MAX_TOP_CLIENTS);
+        Self { connections, omitted, capacity: table.capacity(), clients }
+    }
+
+    /// The same for people.
+    pub fn text(&self) -> String {
+        let columns = ["network", "protocol", "client", "service", "backend", "state"];
+        let mut table = Table::new(&columns.map(|name| (name, Align::Left)), "no connections");
+        for one in &self.connections {
+            table.row([
+                one.network.clone(),
+                one.protocol.clone(),
+                one.client.to_string(),
+                one.service.to_string(),
+                one.backend.to_string(),
+                one.state.clone(),
+            ]);
+        }
+        let more = match self.omitted {
+            0 => String::new(),
+            omitted => format!("and {omitted} more\n"),
+        };
+        let clients = self.clients.iter().map(|client| {
+            let Client { network, address, connections } = client;
+            format!("\n  {connections}  {address} in {network}")
+        });
+        let clients = match self.clients.len() {
+            0 | 1 => String::new(),
+            _ => format!("top clients:{}\n", clients.collect::<String>()),
+        };
+        format!("{table}{more}{clients}")
+    }
+}
+
+/// What a protocol is called.
+pub(crate) fn name(protocol: u8) -> &'static str {
+    match protocol {
+        protocol::ICMP | protocol::ICMPV6 => "icmp",
+        other => protocol_name(other),
+    }
+}
+
+/// How far a connection is, in words.
+pub(crate) const fn state(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Vacant | Phase::Filling => "-",
+        Phase::Opening | Phase::Answered | Phase::Doubted | Phase::DoneDoubted => "opening",
+        Phase::Open => "open",
+        Phase::ClientDone | Phase::BackendDone => "half closed",
+        Phase::Closing | Phase::ClientGone | Phase::BackendGone => "closing",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn connections_are_shown_in_columns() {
+        let connection = Connection {
+            network: "web".to_owned(),
+            protocol: "tcp".to_owned(),
+            client: "10.0.9.65:40000".parse().unwrap(),
+            service: "10.0.9.2:80".parse().unwrap(),
+            backend: "10.0.9.66:8080".parse().unwrap(),
+            state: "open".to_owned(),
+        };
+        let expected = "\
+NETWORK  PROTOCOL  CLIENT           SERVICE      BACKEND         STATE
+web      tcp       10.0.9.65:40000  10.0.9.2:80  10.0.9.66:8080  open
+and 3 more
+top clients:
+  3  10.0.9.65 in web
+  1  10.0.9.67 in web
+";
+        let client = |(address, connections): (&str, usize)| Client {
+            network: "web".to_owned(),
+            address: address.parse().unwrap(),
+            connections,
+        };
+        let clients = [("10.0.9.65", 3), ("10.0.9.67", 1)].map(client).to_vec();
+        let view = View { connections: vec![connection], omitted: 3, capacity: 67, clients };
+        assert_eq!(view.text(), expected);
+    }
+}

@@ -1,0 +1,360 @@
+//! `show counters`: all port, MAC learning and load-balancing counters. The metrics reuse them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dataplane::counters::{Counter, PortCounters};
+use dataplane::device::xdp;
+use dataplane::drops::Reason;
+use pipelines::context::state::{Balancing, Learning};
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+use switch::plane::{Port, XskStats, sum};
+
+use super::descriptions;
+use super::table::{Align, Table};
+
+/// The body of `/v1/counters`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// Counters by port or peer name. A peer's traffic, except its drops, is also counted on the
+    /// underlay port.
+    pub ports: BTreeMap<String, Counts>,
+    /// MAC learning counters.
+    pub learning: Learned,
+    /// Load-balancing and connection counters.
+    #[serde(default)]
+    pub balancing: Balanced,
+    /// Current number of learned MAC addresses.
+    pub stations: usize,
+    /// A description of each counter, by its name without the port: `xdp.taken`, `drops.runt`.
+    #[serde(default)]
+    pub meanings: BTreeMap<String, String>,
+}
+
+/// The counters of one port.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Counts {
+    /// Frames received.
+    pub rx_packets: u64,
+    /// Bytes received.
+    pub rx_bytes: u64,
+    /// Frames passed to the device for transmission.
+    pub tx_packets: u64,
+    /// Bytes passed to the device for transmission.
+    pub tx_bytes: u64,
+    /// Extra copies made when flooding frames received on this port.
+    pub copies: u64,
+    /// Extra frames made by segmenting GSO packets received on this port.
+    pub segments: u64,
+    /// Frames from this port that were punted to heddle's host stack.
+    pub punted: u64,
+    /// Frames received on this port and dropped, by reason. Reasons with no drops are omitted.
+    pub drops: BTreeMap<String, u64>,
+    /// Counters of the device's XDP program, if it has one.
+    pub xdp: Option<Xdp>,
+    /// Counters of the port's AF_XDP sockets, if it has had any.
+    pub af_xdp: Option<AfXdp>,
+}
+
+/// Counters of an XDP program since it was attached, possibly by an earlier heddle process.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
+)]
+pub struct Xdp {
+    /// Frames redirected to heddle.
+    pub taken: u64,
+    /// Frames passed to the kernel.
+    pub passed: u64,
+    /// Frames for heddle that were dropped because no socket was bound.
+    pub unserved: u64,
+    /// Passed frames with a truncated or inconsistent header.
+    pub malformed: u64,
+    /// Passed packets from peers that were IP fragments.
+    pub fragments: u64,
+}
+
+/// AF_XDP socket counters since the port was created. Frames lost at these sockets are counted as
+/// `queue_full` drops.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
+)]
+pub struct AfXdp {
+    /// Times the kernel found the fill ring empty.
+    pub fill_ring_empty: u64,
+    /// Transmit descriptors that the kernel rejected as invalid.
+    pub tx_invalid: u64,
+    /// UMEM addresses that the kernel returned but had never been given.
+    pub foreign: u64,
+    /// UMEM frames that the kernel did not return.
+    pub quarantined: u64,
+}
+
+/// MAC learning outcomes.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Learned {
+    /// MAC addresses inserted.
+    pub learned: u64,
+    /// MAC addresses that moved to another port.
+    pub moved: u64,
+    /// MAC addresses evicted in favour of a port with fewer entries.
+    pub evicted: u64,
+    /// MAC addresses not learned because the port was at its limit.
+    pub refused: u64,
+    /// MAC addresses not learned because the table was full.
+    pub full: u64,
+}
+
+/// Counters of new connections.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Balanced {
+    /// Tracked connections created, to services and elsewhere.
+    pub begun: u64,
+    /// Connections whose client port was translated.
+    pub other_ports: u64,
+    /// Connections from external clients that were source-translated to the gateway address.
+    pub masqueraded: u64,
+    /// Connections for which no backend was available.
+    pub without_backend: u64,
+    /// Flows allowed by access rules.
+    pub allowed: u64,
+}
+
+impl View {
+    /// The counters as they are now.
+    pub fn of(switch: &Switch) -> Self {
+        let ports = switch.ports.iter().map(|(_, port)| (port.name().to_owned(), of_port(port)));
+        let peers = switch.inventory.model().peers.values().map(|peer| {
+            let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
+            (peer.spec.name.clone(), counts(counters))
+        });
+        Self {
+            ports: ports.chain(peers).collect(),
+            learning: learned(switch.plane.learning()),
+            balancing: balanced(switch.plane.balancing()),
+            stations: switch.plane.fdb().len(),
+            meanings: descriptions::all(),
+        }
+    }
+
+    /// The same for people: one counter that is not zero per line.
+    pub fn table(&self) -> Table {
+        use Align::{Count, Left};
+        let columns = [("counter", Left), ("value", Count), ("description", Left)];
+        let mut table = Table::new(&columns, "all counters are zero");
+        let mut add = |port: &str, name: String, value: u64| {
+            if value > 0 {
+                let meaning = self.meanings.get(&name).cloned().unwrap_or_default();
+                table.row([format!("{port}{name}"), value.to_string(), meaning]);
+            }
+        };
+        for (port, counts) in &self.ports {
+            let port = format!("port.{port}.");
+            counts.named().into_iter().for_each(|(name, value)| add(&port, name, value));
+        }
+        for (name, value) in self.learning.named() {
+            add("", format!("learning.{name}"), value);
+        }
+        for (name, value) in self.balancing.named() {
+            add("", format!("balancing.{name}"), value);
+        }
+        add("", "stations".to_owned(), u64::try_from(self.stations).unwrap_or(u64::MAX));
+        table
+    }
+}
+
+impl Counts {
+    fn named(&self) -> Vec<(String, u64)> {
+        let own = [
+            ("rx_packets", self.rx_packets),
+            ("rx_bytes", self.rx_bytes),
+            ("tx_packets", self.tx_packets),
+            ("tx_bytes", self.tx_bytes),
+            ("copies", self.copies),
+            ("segments", self.segments),
+            ("punted", self.punted),
+        ];
+        let below = self.xdp.map(Xdp::named).into_iter().flatten();
+        let below = below.chain(self.af_xdp.map(AfXdp::named).into_iter().flatten());
+        let named = own.into_iter().chain(below).map(|(name, value)| (name.to_owned(), value));
+        let drops = self.drops.iter().map(|(reason, &value)| (format!("drops.{reason}"), value));
+        named.chain(drops).collect()
+    }
+}
+
+impl Xdp {
+    fn named(self) -> [(&'static str, u64); 5] {
+        [
+            ("xdp.taken", self.taken),
+            ("xdp.passed", self.passed),
+            ("xdp.unserved", self.unserved),
+            ("xdp.malformed", self.malformed),
+            ("xdp.fragments", self.fragments),
+        ]
+    }
+}
+
+impl AfXdp {
+    fn named(self) -> [(&'static str, u64); 4] {
+        [
+            ("af_xdp.fill_ring_empty", self.fill_ring_empty),
+            ("af_xdp.tx_invalid", self.tx_invalid),
+            ("af_xdp.foreign", self.foreign),
+            ("af_xdp.quarantined", self.quarantined),
+        ]
+    }
+}
+
+impl Learned {
+    /// Each with its name.
+    pub(crate) fn named(&self) -> [(&'static str, u64); 5] {
+        [
+            ("learned", self.learned),
+            ("moved", self.moved),
+            ("evicted", self.evicted),
+            ("refused", self.refused),
+            ("full", self.full),
+        ]
+    }
+}
+
+impl Balanced {
+    /// Each with its name.
+    pub(crate) fn named(&self) -> [(&'static str, u64); 5] {
+        [
+            ("begun", self.begun),
+            ("other_ports", self.other_ports),
+            ("masqueraded", self.masqueraded),
+            ("without_backend", self.without_backend),
+            ("allowed", self.allowed),
+        ]
+    }
+}
+
+/// What was counted at a port.
+pub(crate) fn of_port(port: &Port) -> Counts {
+    let (xdp, af_xdp) = (port.program().map(Xdp::from), port.sockets().map(AfXdp::from));
+    Counts { xdp, af_xdp, ..counts(&port.counters) }
+}
+
+/// What was counted by these together.
+pub(crate) fn counts(counters: &[Arc<PortCounters>]) -> Counts {
+    let of = |counter: fn(&PortCounters) -> &Counter| sum(counters, |c| counter(c).read());
+    Counts {
+        rx_packets: of(|c| &c.rx_packets),
+        rx_bytes: of(|c| &c.rx_bytes),
+        tx_packets: of(|c| &c.tx_packets),
+        tx_bytes: of(|c| &c.tx_bytes),
+        copies: of(|c| &c.copies),
+        segments: of(|c| &c.segments),
+        punted: of(|c| &c.punted),
+        drops: drops(|reason| sum(counters, |c| c.drops.of(reason).read())),
+        xdp: None,
+        af_xdp: None,
+    }
+}
+
+/// Drops by their reasons' names, of those that occurred.
+pub(crate) fn drops(count: impl Fn(Reason) -> u64) -> BTreeMap<String, u64> {
+    let counted = pipelines::drops::explanations().map(|known| (known, count(known.reason)));
+    let counted = counted.filter(|(_, count)| *count > 0);
+    counted.map(|(known, count)| (known.symbol.to_owned(), count)).collect()
+}
+
+impl From<xdp::Counters> for Xdp {
+    fn from(counters: xdp::Counters) -> Self {
+        let xdp::Counters { taken, passed, unserved, malformed, fragments } = counters;
+        Self { taken, passed, unserved, malformed, fragments }
+    }
+}
+
+impl From<XskStats> for AfXdp {
+    fn from(sockets: XskStats) -> Self {
+        let XskStats { fill_ring_empty, tx_invalid, foreign, quarantined } = sockets;
+        Self { fill_ring_empty, tx_invalid, foreign, quarantined }
+    }
+}
+
+/// What sharing connections out came to.
+pub(crate) fn balanced(workers: &[Arc<Balancing>]) -> Balanced {
+    let of = |counter: fn(&Balancing) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
+    Balanced {
+        begun: of(|b| &b.begun),
+        other_ports: of(|b| &b.other_ports),
+        masqueraded: of(|b| &b.masqueraded),
+        without_backend: of(|b| &b.without_backend),
+        allowed: of(|b| &b.allowed),
+    }
+}
+
+/// What learning of addresses came to.
+pub(crate) fn learned(workers: &[Arc<Learning>]) -> Learned {
+    let of = |counter: fn(&Learning) -> &Counter| workers.iter().map(|w| counter(w).read()).sum();
+    Learned {
+        learned: of(|l| &l.learned),
+        moved: of(|l| &l.moved),
+        evicted: of(|l| &l.evicted),
+        refused: of(|l| &l.refused),
+        full: of(|l| &l.full),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn view(counts: Counts) -> View {
+        View {
+            ports: BTreeMap::from([("a".to_owned(), counts)]),
+            learning: Learned { moved: 1, ..Learned::default() },
+            balancing: Balanced::default(),
+            stations: 0,
+            meanings: descriptions::all(),
+        }
+    }
+
+    #[test]
+    fn zeroes_are_not_shown_to_people() {
+        let drops = BTreeMap::from([("runt".to_owned(), 67)]);
+        let xdp = Some(Xdp { passed: 17, ..Xdp::default() });
+        let af_xdp = Some(AfXdp { foreign: 3, ..AfXdp::default() });
+        let counts = Counts { rx_packets: 257, drops, xdp, af_xdp, ..Counts::default() };
+        let text = view(counts).table().to_string();
+        let lines: Vec<Vec<&str>> =
+            text.lines().map(|line| line.split_whitespace().take(3).collect()).collect();
+        let expected = [
+            ["COUNTER", "VALUE", "DESCRIPTION"],
+            ["port.a.rx_packets", "257", "Frames"],
+            ["port.a.xdp.passed", "17", "Frames"],
+            ["port.a.af_xdp.foreign", "3", "UMEM"],
+            ["port.a.drops.runt", "67", "The"],
+            ["learning.moved", "1", "MAC"],
+        ];
+        assert_eq!(lines, expected, "{text}");
+    }
+
+    #[test]
+    fn every_counter_has_a_meaning() {
+        let counts = Counts {
+            xdp: Some(Xdp::default()),
+            af_xdp: Some(AfXdp::default()),
+            ..Counts::default()
+        };
+        let learned = Learned::default().named().map(|(name, _)| format!("learning.{name}"));
+        let balanced = Balanced::default().named().map(|(name, _)| format!("balancing.{name}"));
+        let names = counts.named().into_iter().map(|(name, _)| name).chain(learned).chain(balanced);
+        let meanings = descriptions::all();
+        for name in names.chain(["stations".to_owned()]) {
+            assert!(meanings.get(&name).is_some_and(|meaning| meaning.ends_with('.')), "{name}");
+        }
+    }
+
+    #[test]
+    fn bodies_of_an_earlier_version_are_read() {
+        let body = serde_json::json!({
+            "ports": {}, "stations": 67,
+            "learning": { "learned": 0, "moved": 0, "evicted": 0, "refused": 0, "full": 0 },
+        });
+        assert_eq!(serde_json::from_value::<View>(body).unwrap().stations, 67);
+    }
+}

@@ -1,0 +1,142 @@
+//! `show dns`: the DNS names of all networks, and query and cache counters.
+
+use std::net::IpAddr;
+
+use protocols::dns::{self, Counters};
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+
+use super::table::{Align, Table};
+
+/// The body of `/v1/dns`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// Names, sorted by network and name, up to the limit.
+    pub names: Vec<Name>,
+    /// Whether there are names beyond the limit.
+    pub more: bool,
+    /// Query counters since heddle started.
+    pub questions: Questions,
+    /// Upstream responses in the cache.
+    pub cached: usize,
+    /// Queries in flight to upstream resolvers.
+    pub under_way: usize,
+    /// Containers in which heddle listens on 127.0.0.11.
+    pub containers: usize,
+}
+
+/// A DNS name in a network. A name with several owners is listed once per owner.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
+pub struct Name {
+    /// The network's name.
+    pub network: String,
+    /// The name, in lower case.
+    pub name: String,
+    /// The addresses that it resolves to.
+    pub addresses: Vec<IpAddr>,
+}
+
+/// DNS query counters.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, schemars::JsonSchema,
+)]
+pub struct Questions {
+    /// Queries received.
+    pub received: u64,
+    /// Queries answered from heddle's own records.
+    pub own: u64,
+    /// Queries answered from the cache.
+    pub cached: u64,
+    /// Queries forwarded to upstream resolvers.
+    pub forwarded: u64,
+    /// Queries for which no upstream resolver returned an answer.
+    pub failed: u64,
+    /// Malformed or unsupported queries.
+    pub refused: u64,
+    /// Queries rejected because too many were in flight.
+    pub crowded: u64,
+    /// Responses that could not be sent.
+    pub lost: u64,
+    /// Upstream responses that matched no query.
+    pub strange: u64,
+}
+
+impl View {
+    /// What there is now, with so many names at most.
+    pub fn of(switch: &Switch, limit: usize) -> Self {
+        let mut all = dns::list(switch.inventory.model());
+        let name = |(network, name, addresses)| Name { network, name, addresses };
+        let mut names: Vec<Name> = all.by_ref().take(limit).map(name).collect();
+        names.sort();
+        let counters = switch.plane.names().counters();
+        let [cached, under_way, containers] = counters.now();
+        let questions = counters.into();
+        Self { names, more: all.next().is_some(), questions, cached, under_way, containers }
+    }
+
+    /// The same for people.
+    pub fn text(&self) -> String {
+        let columns = [("network", Align::Left), ("name", Align::Left), ("addresses", Align::Left)];
+        let mut table = Table::new(&columns, "no names");
+        for Name { network, name, addresses } in &self.names {
+            let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+            table.row([network.clone(), name.clone(), addresses.join(" ")]);
+        }
+        let more = if self.more { "and more; raise --limit to show them\n" } else { "" };
+        let Questions { received, own, cached, forwarded, failed, refused, crowded, lost, strange } =
+            self.questions;
+        let (kept, under_way, containers) = (self.cached, self.under_way, self.containers);
+        format!(
+            "{table}{more}\n{received} queries: {own} answered by heddle, {cached} from the cache, \
+             {forwarded} forwarded\n{failed} failed, {refused} refused, {crowded} over the limit, \
+             {lost} responses lost, {strange} mismatched responses\n{kept} responses cached, \
+             {under_way} queries in flight, 127.0.0.11 in {containers} containers\n"
+        )
+    }
+}
+
+impl From<&Counters> for Questions {
+    fn from(counters: &Counters) -> Self {
+        Self {
+            received: counters.questions.read(),
+            own: counters.own.read(),
+            cached: counters.cached.read(),
+            forwarded: counters.forwarded.read(),
+            failed: counters.failed.read(),
+            refused: counters.refused.read(),
+            crowded: counters.crowded.read(),
+            lost: counters.lost.read(),
+            strange: counters.strange.read(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_stand_above_what_was_asked() {
+        let name = |name: &str, addresses: &[&str]| Name {
+            network: "web".to_owned(),
+            name: name.to_owned(),
+            addresses: addresses.iter().map(|address| address.parse().unwrap()).collect(),
+        };
+        let names = vec![name("db", &["10.0.9.2", "fd00:9::2"]), name("idle", &[])];
+        let questions = Questions { received: 67, own: 60, forwarded: 7, ..Questions::default() };
+        let view = View { names, more: true, questions, cached: 5, under_way: 1, containers: 2 };
+        let expected = "\
+NETWORK  NAME  ADDRESSES
+web      db    10.0.9.2 fd00:9::2
+web      idle
+and more; raise --limit to show them
+
+67 queries: 60 answered by heddle, 0 from the cache, 7 forwarded
+0 failed, 0 refused, 0 over the limit, 0 responses lost, 0 mismatched responses
+5 responses cached, 1 queries in flight, 127.0.0.11 in 2 containers
+";
+        assert_eq!(view.text(), expected);
+    }
+}

@@ -1,0 +1,122 @@
+//! `show drops`: drop counts by reason, with the ports that have the most.
+
+use dataplane::drops::Reason;
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+use switch::plane::sum;
+
+use super::table::{Align, Table};
+
+/// The body of `/v1/drops`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// All drop reasons, most frequent first.
+    pub drops: Vec<Drop>,
+}
+
+/// One drop reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Drop {
+    /// The reason's stable name.
+    pub reason: String,
+    /// Frames dropped for this reason, summed over all current ports.
+    pub count: u64,
+    /// The ingress ports and peers with the most drops. A gateway entry stands for heddle's host
+    /// stack.
+    pub ports: Vec<AtPort>,
+    /// What the reason means and what to check.
+    pub sentence: String,
+}
+
+/// One port's drops for a reason.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct AtPort {
+    /// The port's name.
+    pub port: String,
+    /// Number of drops.
+    pub count: u64,
+}
+
+/// Maximum number of ports listed per reason.
+const MAX_PORTS_PER_REASON: usize = 3;
+
+impl View {
+    /// The drops as they are now.
+    pub fn of(switch: &Switch) -> Self {
+        let explanations = pipelines::drops::explanations();
+        let mut drops: Vec<Drop> = explanations
+            .map(|explanation| {
+                let (count, ports) = at_ports(switch, explanation.reason);
+                let reason = explanation.symbol.to_owned();
+                Drop { reason, count, ports, sentence: explanation.sentence.to_owned() }
+            })
+            .collect();
+        // Stable: reasons that never occurred stay in their own order.
+        drops.sort_by_key(|drop| std::cmp::Reverse(drop.count));
+        Self { drops }
+    }
+
+    /// The reasons that occurred, for people.
+    pub fn table(&self) -> Table {
+        let columns = [
+            ("reason", Align::Left),
+            ("count", Align::Count),
+            ("ports", Align::Left),
+            ("description", Align::Left),
+        ];
+        let mut table = Table::new(&columns, "nothing was dropped");
+        for drop in self.drops.iter().filter(|drop| drop.count > 0) {
+            let ports = drop.ports.iter().map(|at| format!("{} ({})", at.port, at.count));
+            table.row([
+                drop.reason.clone(),
+                drop.count.to_string(),
+                ports.collect::<Vec<_>>().join(", "),
+                drop.sentence.clone(),
+            ]);
+        }
+        table
+    }
+}
+
+/// All drops of one reason, and the ports with most of them.
+fn at_ports(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
+    let counted = switch.ports.iter().map(|(_, port)| {
+        let count = sum(&port.counters, |c| c.drops.of(reason).read());
+        (count, port.name().to_owned())
+    });
+    let gateways = switch.inventory.model().networks.values().map(|network| {
+        (switch.plane.gateway_drops(network, reason), format!("gateway of {}", network.spec.name))
+    });
+    let peers = switch.inventory.model().peers.values().map(|peer| {
+        let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
+        (sum(counters, |c| c.drops.of(reason).read()), peer.spec.name.clone())
+    });
+    let counted = counted.chain(gateways).chain(peers).filter(|(count, _)| *count > 0);
+    let mut ports: Vec<(u64, String)> = counted.collect();
+    let total = ports.iter().map(|(count, _)| count).sum();
+    ports.sort_by(|a, b| b.cmp(a));
+    let most = ports.into_iter().take(MAX_PORTS_PER_REASON);
+    (total, most.map(|(count, port)| AtPort { port, count }).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn drop(reason: &str, count: u64) -> Drop {
+        let ports = vec![AtPort { port: "web-1".to_owned(), count }];
+        Drop { reason: reason.to_owned(), count, ports, sentence: "It was.".to_owned() }
+    }
+
+    #[test]
+    fn only_what_occurred_is_shown_to_people() {
+        let view = View { drops: vec![drop("spoofed_mac", 67), drop("runt", 0)] };
+        let expected = "\
+REASON       COUNT  PORTS       DESCRIPTION
+spoofed_mac     67  web-1 (67)  It was.
+";
+        assert_eq!(view.table().to_string(), expected);
+        let none = View { drops: vec![drop("runt", 0)] };
+        assert_eq!(none.table().to_string(), "nothing was dropped\n");
+    }
+}

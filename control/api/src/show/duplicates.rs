@@ -1,0 +1,155 @@
+//! `show duplicates`: MAC addresses recently seen on more than one port (moves and damping).
+
+use dataplane::time::Tick;
+use pipelines::tables::duplicates::Outcome;
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+use switch::duplicates::Row;
+
+use super::table::{Align, Table};
+
+/// The body of `/v1/duplicates`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// The duplicates, sorted by network and MAC address.
+    pub duplicates: Vec<Duplicate>,
+    /// Events not recorded because too many occurred at once.
+    pub missed: u64,
+}
+
+/// A MAC address seen on a port other than its own.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
+pub struct Duplicate {
+    /// The network's name.
+    pub network: String,
+    /// The MAC address.
+    pub mac: String,
+    /// The port on which the address is configured, is held or was last seen; `gateway` for
+    /// heddle's own address. Null if no endpoint of the network has it.
+    pub belongs: Option<String>,
+    /// The name of the port where it was seen.
+    pub seen_at: String,
+    /// The action taken.
+    pub state: State,
+    /// Frames that moved the address or were dropped.
+    pub count: u64,
+    /// Seconds since the last such frame.
+    pub age: u32,
+    /// Remaining hold-down time, in seconds.
+    pub held: Option<u32>,
+}
+
+/// The action taken for a duplicate MAC address.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    /// The address moved to the new port.
+    Moved,
+    /// The address moved too often. Frames from the new port are dropped during the hold-down.
+    Damped,
+    /// The address is configured on another port, or on none. Frames from this port are dropped.
+    Misplaced,
+}
+
+impl View {
+    /// What is known now.
+    pub fn of(switch: &Switch) -> Self {
+        let now = switch.plane.now().tick();
+        let mut duplicates: Vec<_> =
+            switch.duplicates().rows().map(|row| Duplicate::of(row, now)).collect();
+        duplicates.sort();
+        let missed = switch.plane.duplicates().map(|notes| notes.missed()).sum();
+        Self { duplicates, missed }
+    }
+
+    /// The same for people.
+    pub fn text(&self) -> String {
+        let columns = [
+            ("network", Align::Left),
+            ("mac", Align::Left),
+            ("home port", Align::Left),
+            ("seen on", Align::Left),
+            ("state", Align::Left),
+            ("count", Align::Right),
+            ("age", Align::Right),
+            ("hold-down", Align::Right),
+        ];
+        let mut table = Table::new(&columns, "no duplicate MAC addresses");
+        for duplicate in &self.duplicates {
+            let seconds = |seconds: u32| format!("{seconds}s");
+            let state = match duplicate.state {
+                State::Moved => "moved",
+                State::Damped => "damped",
+                State::Misplaced => "misplaced",
+            };
+            table.row([
+                duplicate.network.clone(),
+                duplicate.mac.clone(),
+                duplicate.belongs.clone().unwrap_or_else(|| "-".to_owned()),
+                duplicate.seen_at.clone(),
+                state.to_owned(),
+                duplicate.count.to_string(),
+                seconds(duplicate.age),
+                duplicate.held.map_or("-".to_owned(), seconds),
+            ]);
+        }
+        match self.missed {
+            0 => table.to_string(),
+            more => format!("{table}and {more} events not recorded (too many at once)\n"),
+        }
+    }
+}
+
+impl Duplicate {
+    fn of(row: &Row, now: Tick) -> Self {
+        let (state, held) = match row.outcome {
+            Outcome::Moved => (State::Moved, None),
+            Outcome::Damped(until) => (State::Damped, Some(now.age(until)).filter(|&s| s > 0)),
+            Outcome::Misplaced => (State::Misplaced, None),
+        };
+        Self {
+            network: row.network.clone(),
+            mac: row.key.mac().to_string(),
+            belongs: row.belongs.as_ref().map(|place| place.name().to_owned()),
+            seen_at: row.seen_at.name().to_owned(),
+            state,
+            count: row.count,
+            age: row.last.age(now),
+            held,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_are_shown_with_both_places() {
+        let duplicate = |mac: &str, state, belongs: Option<&str>, held| Duplicate {
+            network: "web".to_owned(),
+            mac: mac.to_owned(),
+            belongs: belongs.map(str::to_owned),
+            seen_at: "host-c".to_owned(),
+            state,
+            count: 67,
+            age: 5,
+            held,
+        };
+        let duplicates = vec![
+            duplicate("02:42:0a:00:09:41", State::Damped, Some("web-1"), Some(25)),
+            duplicate("02:42:0a:00:09:42", State::Misplaced, None, None),
+        ];
+        let expected = "\
+NETWORK  MAC                HOME PORT  SEEN ON  STATE      COUNT  AGE  HOLD-DOWN
+web      02:42:0a:00:09:41  web-1      host-c   damped        67   5s        25s
+web      02:42:0a:00:09:42  -          host-c   misplaced     67   5s          -
+and 3 events not recorded (too many at once)
+";
+        assert_eq!(View { duplicates, missed: 3 }.text(), expected);
+    }
+}

@@ -1,0 +1,153 @@
+//! `show groups`: multicast group memberships from IGMP and MLD snooping.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use dataplane::ids::{PortId, SegmentId};
+use protocols::snooping::{ForwardReason, Row};
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+
+use super::table::{Align, Table};
+
+/// The body of `/v1/groups`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// The memberships, sorted by network and group.
+    pub groups: Vec<Listener>,
+    /// Number of entries beyond the limit.
+    pub omitted: usize,
+}
+
+/// A multicast group and a port that receives it.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
+pub struct Listener {
+    /// The network's name.
+    pub network: String,
+    /// The group address; null means all groups.
+    pub group: Option<String>,
+    /// The port's name, or the peer's.
+    pub port: String,
+    /// Seconds until the entry expires unless it is refreshed.
+    pub expires: Option<u64>,
+    /// Why the port receives the group.
+    pub why: Reason,
+}
+
+/// Why a port receives a multicast group.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// A listener on the port has joined the group.
+    Member,
+    /// A listener has left, and the port is being queried for others.
+    Leaving,
+    /// A multicast router is on the port.
+    Router,
+    /// The port's memberships are not known yet.
+    NotYetKnown,
+    /// The port has joined more groups than can be tracked.
+    TooManyGroups,
+}
+
+impl View {
+    /// At most `limit` rows, as they are now.
+    pub fn of(switch: &Switch, limit: usize) -> Self {
+        let networks = switch.inventory.model().segments();
+        let ports: HashMap<PortId, &str> = switch.inventory.model().ports().collect();
+        let (rows, now) = (|| switch.snooper().rows(), switch.plane.now().into());
+        let row = |row| listener(&networks, &ports, now, row);
+        let mut groups: Vec<_> = rows().take(limit).map(row).collect();
+        let omitted = rows().count() - groups.len();
+        groups.sort();
+        Self { groups, omitted }
+    }
+
+    /// The same for people.
+    pub fn text(&self) -> String {
+        let columns = [
+            ("network", Align::Left),
+            ("group", Align::Left),
+            ("port", Align::Left),
+            ("expires", Align::Right),
+            ("reason", Align::Left),
+        ];
+        let mut table = Table::new(&columns, "no listeners: no network uses multicast snooping");
+        for row in &self.groups {
+            table.row([
+                row.network.clone(),
+                row.group.clone().unwrap_or_else(|| "all".to_owned()),
+                row.port.clone(),
+                row.expires.map_or("-".to_owned(), |seconds| format!("{seconds}s")),
+                row.why.text().to_owned(),
+            ]);
+        }
+        match self.omitted {
+            0 => table.to_string(),
+            more => format!("{table}and {more} more; raise --limit to show them\n"),
+        }
+    }
+}
+
+impl Reason {
+    fn text(self) -> &'static str {
+        match self {
+            Self::Member => "member",
+            Self::Leaving => "leaving",
+            Self::Router => "router",
+            Self::NotYetKnown => "not yet known",
+            Self::TooManyGroups => "too many groups",
+        }
+    }
+}
+
+fn listener(
+    networks: &HashMap<SegmentId, String>,
+    ports: &HashMap<PortId, &str>,
+    now: Duration,
+    row: Row,
+) -> Listener {
+    Listener {
+        network: networks.get(&row.segment).cloned().unwrap_or_default(),
+        group: row.group.map(|group| group.to_string()),
+        port: ports.get(&row.port).copied().unwrap_or("-").to_owned(),
+        expires: row.until.map(|until| until.saturating_sub(now).as_secs()),
+        why: match row.why {
+            ForwardReason::Member => Reason::Member,
+            ForwardReason::Leaving => Reason::Leaving,
+            ForwardReason::Router => Reason::Router,
+            ForwardReason::Unknown => Reason::NotYetKnown,
+            ForwardReason::TooMany => Reason::TooManyGroups,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_group_is_one_word() {
+        let row = |group: Option<&str>, expires, why| Listener {
+            network: "web".to_owned(),
+            group: group.map(str::to_owned),
+            port: "web-1".to_owned(),
+            expires,
+            why,
+        };
+        let groups = vec![
+            row(None, None, Reason::NotYetKnown),
+            row(Some("239.1.2.3"), Some(257), Reason::Member),
+        ];
+        let expected = "\
+NETWORK  GROUP      PORT   EXPIRES  REASON
+web      all        web-1        -  not yet known
+web      239.1.2.3  web-1     257s  member
+";
+        assert_eq!(View { groups, omitted: 0 }.text(), expected);
+    }
+}

@@ -1,0 +1,123 @@
+//! `show keys`: this host's certificate fingerprint and the rekeying state of each peer. Contains
+//! no secrets.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use daemon::Daemon;
+use keys::{PeerId, Status};
+use serde::{Deserialize, Serialize};
+
+use super::table::{Align, Table, or_dash};
+
+/// The body of `/v1/keys`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// This host's certificate fingerprint, for peers' configurations: `sha256:` and 64 hex digits.
+    pub fingerprint: String,
+    /// Peers that share an encrypted network with this host and negotiate keys with it.
+    pub peers: Vec<Peer>,
+}
+
+/// The key state of one peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Peer {
+    /// The peer's name.
+    pub name: String,
+    /// The cipher for outbound packets; null if there is no outbound key.
+    pub cipher: Option<String>,
+    /// Age of the current keys, in seconds.
+    pub age: Option<u64>,
+    /// Seconds until rekeying; null while rekeying is in progress.
+    pub renewal: Option<u64>,
+    /// Seconds until the current keys expire.
+    pub left: Option<u64>,
+    /// The error of the last key negotiation, if it failed.
+    pub failure: Option<String>,
+}
+
+impl View {
+    /// The keys as they are.
+    pub fn of(daemon: &Daemon) -> Self {
+        let keys: HashMap<_, _> = daemon.keys().into_iter().map(|key| (key.peer, key)).collect();
+        let peers = daemon.switch().inventory.model().peers.values();
+        let peers = peers.filter_map(|peer| {
+            let status = keys.get(&PeerId::from(&**peer))?;
+            Some(row(peer.spec.name.clone(), status))
+        });
+        Self { fingerprint: daemon.fingerprint().to_string(), peers: peers.collect() }
+    }
+
+    /// The same for people.
+    pub fn text(&self) -> String {
+        let columns = [
+            ("peer", Align::Left),
+            ("cipher", Align::Left),
+            ("age", Align::Right),
+            ("rekey in", Align::Right),
+            ("expires in", Align::Right),
+            ("problem", Align::Left),
+        ];
+        let mut table = Table::new(&columns, "no keys negotiated with any peer");
+        for peer in &self.peers {
+            let seconds =
+                |time: Option<u64>| time.map_or("-".to_owned(), |seconds| format!("{seconds}s"));
+            table.row([
+                peer.name.clone(),
+                or_dash(peer.cipher.as_deref()),
+                seconds(peer.age),
+                seconds(peer.renewal),
+                seconds(peer.left),
+                or_dash(peer.failure.as_deref()),
+            ]);
+        }
+        format!("this host is {}\n{table}", self.fingerprint)
+    }
+}
+
+fn row(name: String, status: &Status) -> Peer {
+    let sending = status.sending.as_ref();
+    Peer {
+        name,
+        cipher: sending.map(|sending| sending.cipher.to_string()),
+        age: sending.map(|sending| sending.age.as_secs()),
+        renewal: status.renewal.as_ref().map(Duration::as_secs),
+        left: sending.map(|sending| sending.left.as_secs()),
+        failure: status.failure.as_ref().map(ToString::to_string),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_and_what_is_wrong_with_them_are_shown() {
+        let good = Peer {
+            name: "host-b".to_owned(),
+            cipher: Some("aes-128-gcm".to_owned()),
+            age: Some(67),
+            renewal: Some(41_000),
+            left: Some(86_333),
+            failure: None,
+        };
+        let bad = Peer {
+            name: "host-c".to_owned(),
+            cipher: None,
+            age: None,
+            renewal: Some(30),
+            left: None,
+            failure: Some("no answer".to_owned()),
+        };
+        let view = View { fingerprint: "sha256:0f".to_owned(), peers: vec![good, bad] };
+        let expected = "\
+this host is sha256:0f
+PEER    CIPHER       AGE  REKEY IN  EXPIRES IN  PROBLEM
+host-b  aes-128-gcm  67s    41000s      86333s  -
+host-c  -              -       30s           -  no answer
+";
+        assert_eq!(view.text(), expected);
+        let none = View { peers: vec![], ..view };
+        assert_eq!(none.text(), "this host is sha256:0f\nno keys negotiated with any peer\n");
+    }
+}

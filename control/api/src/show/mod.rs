@@ -1,0 +1,171 @@
+//! The topics of `heddle show`. Each has a view that the daemon builds on the control thread and
+//! returns as an API response, and that the command line formats as a table.
+//!
+//! JSON keys are stable; later versions only add keys. Counters are summed over all workers since
+//! the port came up, and are read while the workers run.
+
+pub mod cluster;
+pub mod connections;
+pub mod counters;
+pub(crate) mod descriptions;
+pub mod dns;
+pub mod drops;
+pub mod duplicates;
+pub mod fdb;
+pub mod groups;
+pub mod keys;
+pub mod neighbors;
+pub mod networks;
+pub mod peers;
+pub mod ports;
+pub mod rules;
+pub mod sas;
+pub mod services;
+mod table;
+pub mod workers;
+
+use std::fmt;
+
+use serde::de::DeserializeOwned;
+
+pub use table::{Align, Table};
+
+/// What can be shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Topic {
+    /// Endpoints' ports.
+    Ports,
+    /// Networks.
+    Networks,
+    /// Station addresses and the ports that they are behind.
+    Fdb,
+    /// The addresses in overlay networks and who has them.
+    Neighbors,
+    /// Who gets which multicast group.
+    Groups,
+    /// Access rules.
+    Rules,
+    /// Other hosts.
+    Peers,
+    /// Security associations with other hosts.
+    Sas,
+    /// How others know this host, and the keys that it has agreed on with them.
+    Keys,
+    /// Hosts that know each other.
+    Cluster,
+    /// What listens at virtual IP addresses.
+    Services,
+    /// Who has connections to services.
+    Connections,
+    /// MAC addresses that were seen in two places.
+    Duplicates,
+    /// Names, and what happened to questions for them.
+    Dns,
+    /// Why frames went no further.
+    Drops,
+    /// Everything that is counted.
+    Counters,
+    /// How the workers' time goes.
+    Workers,
+}
+
+impl Topic {
+    /// Every topic.
+    pub const ALL: [Self; 17] = [
+        Self::Ports,
+        Self::Networks,
+        Self::Fdb,
+        Self::Neighbors,
+        Self::Groups,
+        Self::Rules,
+        Self::Peers,
+        Self::Sas,
+        Self::Keys,
+        Self::Cluster,
+        Self::Services,
+        Self::Connections,
+        Self::Duplicates,
+        Self::Dns,
+        Self::Drops,
+        Self::Counters,
+        Self::Workers,
+    ];
+
+    /// Its name, on the command line and in the API's paths.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Ports => "ports",
+            Self::Networks => "networks",
+            Self::Fdb => "fdb",
+            Self::Neighbors => "neighbors",
+            Self::Groups => "groups",
+            Self::Rules => "rules",
+            Self::Peers => "peers",
+            Self::Sas => "sas",
+            Self::Keys => "keys",
+            Self::Cluster => "cluster",
+            Self::Services => "services",
+            Self::Connections => "connections",
+            Self::Duplicates => "duplicates",
+            Self::Dns => "dns",
+            Self::Drops => "drops",
+            Self::Counters => "counters",
+            Self::Workers => "workers",
+        }
+    }
+
+    /// The topic of this name.
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|topic| topic.name() == name)
+    }
+
+    /// The API's body, as people read it.
+    ///
+    /// # Errors
+    ///
+    /// When the body is not this topic's: the two ends are of different versions.
+    pub fn shown(self, body: serde_json::Value) -> Result<Shown, serde_json::Error> {
+        use Shown::{Counts, Text};
+        Ok(match self {
+            Self::Ports => Counts(read::<ports::View>(body)?.table()),
+            Self::Networks => Text(read::<networks::View>(body)?.table().to_string()),
+            Self::Fdb => Text(read::<fdb::View>(body)?.text()),
+            Self::Neighbors => Text(read::<neighbors::View>(body)?.text()),
+            Self::Groups => Text(read::<groups::View>(body)?.text()),
+            Self::Rules => Text(read::<rules::View>(body)?.text()),
+            Self::Peers => Counts(read::<peers::View>(body)?.table()),
+            Self::Sas => Counts(read::<sas::View>(body)?.table()),
+            Self::Keys => Text(read::<keys::View>(body)?.text()),
+            Self::Cluster => Text(read::<cluster::View>(body)?.table().to_string()),
+            Self::Services => Text(read::<services::View>(body)?.table().to_string()),
+            Self::Connections => Text(read::<connections::View>(body)?.text()),
+            Self::Duplicates => Text(read::<duplicates::View>(body)?.text()),
+            Self::Dns => Text(read::<dns::View>(body)?.text()),
+            Self::Drops => Counts(read::<drops::View>(body)?.table()),
+            Self::Counters => Counts(read::<counters::View>(body)?.table()),
+            Self::Workers => Counts(read::<workers::View>(body)?.table()),
+        })
+    }
+}
+
+/// A topic formatted for the terminal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Shown {
+    /// Something is counted in it.
+    Counts(Table),
+    /// Nothing is.
+    Text(String),
+}
+
+impl fmt::Display for Shown {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Counts(table) => table.fmt(f),
+            Self::Text(text) => text.fmt(f),
+        }
+    }
+}
+
+fn read<T: DeserializeOwned>(body: serde_json::Value) -> Result<T, serde_json::Error> {
+    serde_json::from_value(body)
+}

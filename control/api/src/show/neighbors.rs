@@ -1,0 +1,133 @@
+//! `show neighbors`: IP-to-MAC bindings in overlay networks, local and on peers. heddle answers ARP
+//! and neighbour discovery from them.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use dataplane::ids::PortId;
+use ipnet::IpNet;
+use model::{Endpoint, Model, Network, Remote};
+use serde::{Deserialize, Serialize};
+
+use super::table::{Align, Table};
+
+/// The body of `/v1/neighbors`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// The bindings, sorted by network and address.
+    pub neighbors: Vec<Neighbor>,
+    /// Number of entries beyond the limit.
+    pub omitted: usize,
+}
+
+/// An IP address and its owner.
+#[derive(
+    Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema,
+)]
+pub struct Neighbor {
+    /// The network's name.
+    pub network: String,
+    /// The IP address.
+    pub address: String,
+    /// The MAC address.
+    pub mac: String,
+    /// The local endpoint that has the address, or the peer that hosts the endpoint.
+    pub port: String,
+    /// Whether the endpoint is on another host.
+    pub remote: bool,
+}
+
+impl View {
+    /// At most `limit` neighbours of the model.
+    pub fn of(model: &Model, limit: usize) -> Self {
+        let all = || here(model).chain(elsewhere(model));
+        let mut neighbors: Vec<_> = all().take(limit).collect();
+        let omitted = all().count() - neighbors.len();
+        neighbors.sort();
+        Self { neighbors, omitted }
+    }
+
+    /// The same for people.
+    pub fn text(&self) -> String {
+        let columns = ["network", "address", "mac", "port", "location"];
+        let columns = columns.map(|heading| (heading, Align::Left));
+        let mut table = Table::new(&columns, "no neighbours: there is no overlay network");
+        for neighbor in &self.neighbors {
+            table.row([
+                neighbor.network.clone(),
+                neighbor.address.clone(),
+                neighbor.mac.clone(),
+                neighbor.port.clone(),
+                if neighbor.remote { "peer" } else { "here" }.to_owned(),
+            ]);
+        }
+        match self.omitted {
+            0 => table.to_string(),
+            more => format!("{table}and {more} more; raise --limit to show them\n"),
+        }
+    }
+}
+
+fn here(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
+    let of_overlay = |endpoint: &&Arc<Endpoint>| {
+        let network = model.networks.get(&endpoint.spec.network);
+        network.is_some_and(|network: &Arc<Network>| network.spec.overlay.is_some())
+    };
+    let endpoints = model.endpoints.values().filter(of_overlay);
+    endpoints.flat_map(|endpoint| {
+        endpoint.addresses.iter().map(|address| Neighbor {
+            network: endpoint.spec.network.clone(),
+            address: address.addr().to_string(),
+            mac: endpoint.mac.to_string(),
+            port: endpoint.spec.name.clone(),
+            remote: false,
+        })
+    })
+}
+
+fn elsewhere(model: &Model) -> impl Iterator<Item = Neighbor> + '_ {
+    let peers: HashMap<PortId, &str> =
+        model.peers.values().map(|peer| (peer.id, &*peer.spec.name)).collect();
+    let of = move |remote: &Remote, address: &IpNet| Neighbor {
+        network: remote.spec.network.clone(),
+        address: address.addr().to_string(),
+        mac: remote.mac.to_string(),
+        port: peers.get(&remote.peer).copied().unwrap_or("-").to_owned(),
+        remote: true,
+    };
+    let pairs = model
+        .remotes
+        .values()
+        .flat_map(|remote| remote.addresses.iter().map(move |address| (remote, address)));
+    pairs.map(move |(remote, address)| of(remote, address))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use config::Config;
+    use model::{Desired, Inventory};
+
+    use super::*;
+
+    #[test]
+    fn neighbours_of_overlays_are_shown_with_who_has_them() {
+        let text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
+                    [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
+                    [[network]]\nname = \"web\"\ndriver = \"overlay\"\nsubnets = [\"10.0.9.0/24\"]\n\
+                    [[network]]\nname = \"own\"\ndriver = \"bridge\"\nsubnets = [\"10.0.8.0/24\"]\n\
+                    [[port]]\nnetwork = \"web\"\nname = \"p\"\nkind = \"memory\"\naddress = \"10.0.9.2\"\n\
+                    [[port]]\nnetwork = \"own\"\nname = \"q\"\nkind = \"memory\"\n\
+                    [[remote]]\nnetwork = \"web\"\npeer = \"b\"\naddress = \"10.0.9.70\"\n";
+        let (desired, _) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
+        let plan = Inventory::default().plan(&desired, Duration::ZERO).unwrap();
+        let expected = "\
+NETWORK  ADDRESS    MAC                PORT  LOCATION
+web      10.0.9.2   02:42:0a:00:09:02  p     here
+web      10.0.9.70  02:42:0a:00:09:46  b     peer
+";
+        assert_eq!(View::of(plan.next.model(), 9).text(), expected);
+        assert_eq!(View::of(plan.next.model(), 1).omitted, 1);
+    }
+}

@@ -1,0 +1,180 @@
+//! `show peers`: other hosts, their reachability and path MTU, and tunnel counters.
+
+use std::collections::HashMap;
+
+use dataplane::ids::PortId;
+use model::Peer as Planned;
+use protocols::pmtu::{State, Status as Path};
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+use switch::plane::{Device, sum};
+
+use super::table::{Align, Table};
+
+/// The body of `/v1/peers`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// The peers, sorted by name.
+    pub peers: Vec<Peer>,
+}
+
+/// One peer.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Peer {
+    /// The peer's name.
+    pub name: String,
+    /// The peer's underlay address.
+    pub address: String,
+    /// Networks in which the peer has endpoints.
+    pub networks: Vec<String>,
+    /// Number of endpoints on the peer.
+    pub endpoints: usize,
+    /// The largest inner packet sent to the peer, in bytes.
+    pub mtu: u16,
+    /// The result of path MTU probing; null if there are no probe sockets.
+    pub path: Option<Path>,
+    /// Number of next hops to the peer; null if the kernel routes the packets.
+    pub next_hops: Option<usize>,
+    /// Why the peer is unreachable or the underlay is not ready.
+    pub reason: Option<String>,
+    /// Frames received from the peer's endpoints.
+    pub rx_packets: u64,
+    /// Bytes received, excluding outer headers.
+    pub rx_bytes: u64,
+    /// Frames sent to the peer.
+    pub tx_packets: u64,
+    /// Bytes sent, excluding outer headers.
+    pub tx_bytes: u64,
+    /// Frames received from the peer and dropped.
+    pub drops: u64,
+}
+
+impl View {
+    /// The peers as they are now.
+    pub fn of(switch: &Switch) -> Self {
+        let model = switch.inventory.model();
+        let mut endpoints: HashMap<PortId, usize> = HashMap::new();
+        for remote in model.remotes.values() {
+            *endpoints.entry(remote.peer).or_default() += 1;
+        }
+        let endpoints = |peer: &Planned| endpoints.get(&peer.id).copied().unwrap_or_default();
+        let names = model.segments();
+        let row = |peer: &Planned| Peer {
+            networks: peer.segments.iter().filter_map(|s| names.get(s).cloned()).collect(),
+            endpoints: endpoints(peer),
+            ..counted(switch, peer)
+        };
+        Self { peers: model.peers.values().map(|peer| row(peer)).collect() }
+    }
+
+    /// The same for people.
+    pub fn table(&self) -> Table {
+        let columns = [
+            ("peer", Align::Left),
+            ("address", Align::Left),
+            ("networks", Align::Left),
+            ("endpoints", Align::Right),
+            ("mtu", Align::Right),
+            ("path mtu", Align::Right),
+            ("path", Align::Left),
+            ("rx packets", Align::Count),
+            ("rx bytes", Align::Count),
+            ("tx packets", Align::Count),
+            ("tx bytes", Align::Count),
+            ("drops", Align::Count),
+        ];
+        let mut table = Table::new(&columns, "no peers");
+        for peer in &self.peers {
+            table.row([
+                peer.name.clone(),
+                peer.address.clone(),
+                peer.networks.join(" "),
+                peer.endpoints.to_string(),
+                peer.mtu.to_string(),
+                peer.path.map_or("-".to_owned(), |path| path.mtu.to_string()),
+                peer.state(),
+                peer.rx_packets.to_string(),
+                peer.rx_bytes.to_string(),
+                peer.tx_packets.to_string(),
+                peer.tx_bytes.to_string(),
+                peer.drops.to_string(),
+            ]);
+        }
+        table
+    }
+}
+
+impl Peer {
+    /// The state of the path, in words.
+    fn state(&self) -> String {
+        let path = match self.path.map(|path| path.state) {
+            None => "-",
+            Some(State::Base) => "new",
+            Some(State::Searching) => "searching",
+            Some(State::Complete) => "found",
+            Some(State::Error) => "mtu too small",
+            Some(State::Unanswered) => "no response",
+        };
+        self.reason.clone().unwrap_or_else(|| path.to_owned())
+    }
+}
+
+/// What the underlay waits for.
+fn waits(switch: &Switch) -> Option<&str> {
+    let underlay = switch.inventory.model().underlay.as_ref()?;
+    match &switch.ports.port(underlay.id)?.device {
+        Device::Waiting { reason, .. } => Some(reason),
+        _ => None,
+    }
+}
+
+/// What a peer is, and what its tunnel has counted.
+pub(crate) fn counted(switch: &Switch, peer: &Planned) -> Peer {
+    let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
+    let way = switch.ways().way(peer.id);
+    let waits = waits(switch).map(|reason| format!("underlay not ready: {reason}"));
+    Peer {
+        name: peer.spec.name.clone(),
+        address: peer.spec.address.to_string(),
+        mtu: switch.plane.tables().port(peer.id).mtu.bytes(),
+        path: switch.prober().and_then(|prober| prober.status(peer.id)),
+        next_hops: way.and_then(|way| Some(way.as_ref().ok()?.len())),
+        reason: waits.or_else(|| way.and_then(|way| Some(way.as_ref().err()?.to_string()))),
+        rx_packets: sum(counters, |c| c.rx_packets.read()),
+        rx_bytes: sum(counters, |c| c.rx_bytes.read()),
+        tx_packets: sum(counters, |c| c.tx_packets.read()),
+        tx_bytes: sum(counters, |c| c.tx_bytes.read()),
+        drops: sum(counters, |c| c.drops.total()),
+        ..Peer::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn peers_are_shown_in_columns() {
+        let peer = Peer {
+            name: "host-b".to_owned(),
+            address: "192.0.2.12".to_owned(),
+            networks: vec!["db".to_owned(), "web".to_owned()],
+            endpoints: 67,
+            mtu: 1450,
+            path: None,
+            next_hops: None,
+            reason: None,
+            rx_packets: 1,
+            rx_bytes: 98,
+            tx_packets: 12,
+            tx_bytes: 3456,
+            drops: 0,
+        };
+        let expected = "\
+PEER    ADDRESS     NETWORKS  ENDPOINTS   MTU  PATH MTU  PATH  RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS
+host-b  192.0.2.12  db web           67  1450         -  -              1        98          12      3456      0
+";
+        assert_eq!(View { peers: vec![peer] }.table().to_string(), expected);
+        assert_eq!(View { peers: vec![] }.table().to_string(), "no peers\n");
+    }
+}

@@ -1,0 +1,285 @@
+//! `show ports`: every port with its device, I/O backend, state and traffic counters.
+
+use std::sync::Arc;
+
+use model::{Endpoint, Model, Network, Origin, Underlay};
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+use switch::plane::{Device, Owner, sum};
+
+use super::table::{Align, Table, or_dash};
+
+/// The body of `/v1/ports`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// The ports, sorted by network and name.
+    pub ports: Vec<Port>,
+}
+
+/// One port.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Port {
+    /// The name of the endpoint or parent device.
+    pub name: String,
+    /// The port's network; for a parent device, all of its networks.
+    pub network: String,
+    /// `file` or `api`; `network` for a parent device.
+    pub origin: String,
+    /// `tap`, `veth`, `device`, `memory` or `pcap`, `uplink` or `underlay`.
+    pub kind: String,
+    /// The I/O backend and the reason for it, where there is a choice.
+    pub io: Option<String>,
+    /// The device's current name in its namespace.
+    pub device: Option<String>,
+    /// The namespace's name or path; null for heddle's own namespace.
+    pub netns: Option<String>,
+    /// The MAC address; for an uplink, that of the host's device.
+    pub mac: String,
+    /// Addresses with prefix lengths.
+    pub addresses: Vec<String>,
+    /// Whether the port forwards frames.
+    pub state: State,
+    /// Why the port is waiting, or a problem with its device.
+    pub reason: Option<String>,
+    /// Frames received. A GSO packet counts as one.
+    pub rx_packets: u64,
+    /// Bytes received, excluding FCS.
+    pub rx_bytes: u64,
+    /// Frames transmitted.
+    pub tx_packets: u64,
+    /// Bytes transmitted.
+    pub tx_bytes: u64,
+    /// Frames received on this port and dropped.
+    pub drops: u64,
+}
+
+/// The state of a port.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema,
+)]
+#[serde(rename_all = "snake_case")]
+pub enum State {
+    /// The port forwards frames.
+    Serving,
+    /// The container or device does not exist.
+    #[default]
+    Waiting,
+}
+
+impl View {
+    /// The ports as they are now.
+    pub fn of(switch: &Switch) -> Self {
+        let mut ports: Vec<Port> = switch.ports.iter().map(|(_, port)| row(switch, port)).collect();
+        ports.sort_by(|a, b| (&a.network, &a.name).cmp(&(&b.network, &b.name)));
+        Self { ports }
+    }
+
+    /// The same for people.
+    pub fn table(&self) -> Table {
+        use Align::{Count, Left};
+        let columns = [
+            ("port", Left),
+            ("network", Left),
+            ("origin", Left),
+            ("device", Left),
+            ("mac", Left),
+            ("addresses", Left),
+            ("rx packets", Count),
+            ("rx bytes", Count),
+            ("tx packets", Count),
+            ("tx bytes", Count),
+            ("drops", Count),
+            ("state", Left),
+        ];
+        let mut table = Table::new(&columns, "no ports");
+        for port in &self.ports {
+            table.row([
+                port.name.clone(),
+                port.network.clone(),
+                port.origin.clone(),
+                port.place(),
+                port.mac.clone(),
+                or_dash(Some(&port.addresses.join(" "))),
+                port.rx_packets.to_string(),
+                port.rx_bytes.to_string(),
+                port.tx_packets.to_string(),
+                port.tx_bytes.to_string(),
+                port.drops.to_string(),
+                port.condition(),
+            ]);
+        }
+        table
+    }
+}
+
+impl Port {
+    fn place(&self) -> String {
+        match (&self.device, &self.netns) {
+            (Some(device), Some(netns)) => format!("{device} in {netns}"),
+            (Some(device), None) => device.clone(),
+            (None, _) => self.kind.clone(),
+        }
+    }
+
+    fn condition(&self) -> String {
+        match (self.state, &self.reason) {
+            (State::Serving, reason) => {
+                let by = self.io.as_ref().map(|io| format!(" by {io}"));
+                let but = reason.as_ref().map(|reason| format!(", but {reason}"));
+                format!("serving{}{}", by.unwrap_or_default(), but.unwrap_or_default())
+            }
+            (State::Waiting, None) => "waiting".to_owned(),
+            (State::Waiting, Some(reason)) => format!("waiting: {reason}"),
+        }
+    }
+}
+
+/// How `origin` is called for people and programs.
+pub(super) fn origin(origin: Origin) -> String {
+    match origin {
+        Origin::File => "file",
+        Origin::Api => "api",
+        Origin::Cluster => "cluster",
+    }
+    .to_owned()
+}
+
+fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
+    let (state, reason) = match &port.device {
+        Device::Waiting { reason, .. } => (State::Waiting, Some(reason.clone())),
+        Device::Tap { .. } | Device::Driven { .. } | Device::Memory(_) => {
+            (State::Serving, port.narrow.as_ref().map(ToString::to_string))
+        }
+    };
+    let io = match &port.device {
+        Device::Driven { drive, .. } => Some(drive.to_string()),
+        _ => None,
+    };
+    let row = Port {
+        name: port.name().to_owned(),
+        network: networks(&port.owner, switch.inventory.model()),
+        device: port.device_name(),
+        state,
+        reason,
+        io,
+        rx_packets: sum(&port.counters, |c| c.rx_packets.read()),
+        rx_bytes: sum(&port.counters, |c| c.rx_bytes.read()),
+        tx_packets: sum(&port.counters, |c| c.tx_packets.read()),
+        tx_bytes: sum(&port.counters, |c| c.tx_bytes.read()),
+        drops: sum(&port.counters, |c| c.drops.total()),
+        ..Port::default()
+    };
+    match &port.owner {
+        Owner::Endpoint(endpoint) => of_endpoint(row, endpoint),
+        Owner::Uplink(_) => of_uplink(row, &port.device),
+        Owner::Underlay(underlay) => of_underlay(row, underlay, &port.device),
+    }
+}
+
+fn of_endpoint(row: Port, endpoint: &Endpoint) -> Port {
+    let device = &endpoint.spec.device;
+    Port {
+        origin: origin(endpoint.origin),
+        kind: device.kind().to_owned(),
+        netns: device.netns().map(ToString::to_string),
+        mac: endpoint.mac.to_string(),
+        addresses: endpoint.addresses.iter().map(ToString::to_string).collect(),
+        ..row
+    }
+}
+
+/// The network that a port is in, or all that are plugged into it.
+pub(crate) fn networks(owner: &Owner, model: &Model) -> String {
+    match owner {
+        Owner::Endpoint(endpoint) => endpoint.spec.network.clone(),
+        Owner::Uplink(uplink) => {
+            let is_plugged = |network: &&Arc<Network>| {
+                network.spec.parent.as_ref().is_some_and(|parent| parent.device == uplink.device)
+            };
+            let names = model.networks.values().filter(is_plugged).map(|n| &*n.spec.name);
+            names.collect::<Vec<_>>().join(" ")
+        }
+        Owner::Underlay(_) => String::new(),
+    }
+}
+
+fn of_uplink(row: Port, device: &Device) -> Port {
+    Port { origin: "network".to_owned(), kind: "uplink".to_owned(), mac: mac(device), ..row }
+}
+
+fn of_underlay(row: Port, underlay: &Underlay, device: &Device) -> Port {
+    let own = Some(underlay.address).filter(|address| !address.is_unspecified()).into_iter();
+    Port {
+        origin: origin(Origin::File),
+        kind: "underlay".to_owned(),
+        mac: mac(device),
+        addresses: own.map(|address| address.to_string()).collect(),
+        ..row
+    }
+}
+
+/// What the host has on a device.
+fn mac(device: &Device) -> String {
+    match device {
+        Device::Driven { link, .. } => link.mac.to_string(),
+        _ => String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn port(name: &str) -> Port {
+        Port {
+            name: name.to_owned(),
+            network: "web".to_owned(),
+            origin: "file".to_owned(),
+            kind: "tap".to_owned(),
+            io: None,
+            device: Some("eth0".to_owned()),
+            netns: Some("box".to_owned()),
+            mac: "02:42:0a:00:09:41".to_owned(),
+            addresses: vec!["10.0.9.65/24".to_owned(), "fd00:9::65/64".to_owned()],
+            state: State::Serving,
+            reason: None,
+            rx_packets: 1,
+            rx_bytes: 98,
+            tx_packets: 12,
+            tx_bytes: 3456,
+            drops: 0,
+        }
+    }
+
+    #[test]
+    fn ports_are_shown_in_columns() {
+        let waiting = Port {
+            state: State::Waiting,
+            reason: Some("no namespace".to_owned()),
+            addresses: vec![],
+            kind: "memory".to_owned(),
+            device: None,
+            netns: None,
+            ..port("b")
+        };
+        let driven = Port { io: Some("af_packet".to_owned()), ..port("c") };
+        let narrow = Port { reason: Some("its MTU is 67".to_owned()), ..driven.clone() };
+        let view = View { ports: vec![port("web-1"), waiting, driven, narrow] };
+        let expected = "\
+PORT   NETWORK  ORIGIN  DEVICE       MAC                ADDRESSES                   RX PACKETS  RX BYTES  TX PACKETS  TX BYTES  DROPS  STATE
+web-1  web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving
+b      web      file    memory       02:42:0a:00:09:41  -                                    1        98          12      3456      0  waiting: no namespace
+c      web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet
+c      web      file    eth0 in box  02:42:0a:00:09:41  10.0.9.65/24 fd00:9::65/64           1        98          12      3456      0  serving by af_packet, but its MTU is 67
+";
+        assert_eq!(view.table().to_string(), expected);
+    }
+
+    #[test]
+    fn programs_read_what_they_are_given() {
+        let view = View { ports: vec![port("a")] };
+        let json = serde_json::to_value(&view).unwrap();
+        assert_eq!(json["ports"][0]["state"], "serving");
+        assert_eq!(serde_json::from_value::<View>(json).unwrap(), view);
+    }
+}

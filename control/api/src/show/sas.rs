@@ -1,0 +1,134 @@
+//! `show sas`: the ESP security associations with peers, and their counters. Contains no keys.
+
+use config::Direction;
+use pipelines::tables::sa::{Inbound, Outbound};
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+
+use super::table::{Align, Table, or_dash};
+
+/// The body of `/v1/sas`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// The associations, sorted by peer, inbound first.
+    pub sas: Vec<Sa>,
+}
+
+/// One security association.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Sa {
+    /// The peer's name.
+    pub peer: String,
+    /// `in` or `out`.
+    pub direction: String,
+    /// The security parameter index, in hex.
+    pub spi: String,
+    /// The cipher.
+    pub cipher: String,
+    /// Whether outbound packets are UDP-encapsulated; null for inbound associations, which accept
+    /// both forms.
+    pub udp_encap: Option<bool>,
+    /// Packets encrypted, or received packets that passed authentication and the replay check.
+    pub packets: u64,
+    /// Bytes encrypted or decrypted.
+    pub bytes: u64,
+    /// The highest sequence number so far; zero if none.
+    pub sequence_number: u64,
+}
+
+impl View {
+    /// The associations as they are now.
+    pub fn of(switch: &Switch) -> Self {
+        Self { sas: all(switch).collect() }
+    }
+
+    /// The same for people.
+    pub fn table(&self) -> Table {
+        let columns = [
+            ("peer", Align::Left),
+            ("direction", Align::Left),
+            ("spi", Align::Left),
+            ("cipher", Align::Left),
+            ("udp encap", Align::Left),
+            ("packets", Align::Count),
+            ("bytes", Align::Count),
+            ("sequence number", Align::Right),
+        ];
+        let mut table = Table::new(&columns, "no security associations");
+        for sa in &self.sas {
+            table.row([
+                sa.peer.clone(),
+                sa.direction.clone(),
+                sa.spi.clone(),
+                sa.cipher.clone(),
+                or_dash(sa.udp_encap.map(|is_in_udp| if is_in_udp { "yes" } else { "no" })),
+                sa.packets.to_string(),
+                sa.bytes.to_string(),
+                sa.sequence_number.to_string(),
+            ]);
+        }
+        table
+    }
+}
+
+/// All associations, one after the other.
+pub(crate) fn all(switch: &Switch) -> impl Iterator<Item = Sa> {
+    let (peers, ways) = (switch.inventory.model().peers.values(), switch.ways());
+    peers.flat_map(|peer| {
+        let inbound = ways.inbound(peer.id).map(|end| received(&peer.spec.name, end));
+        let outbound = ways.sealing(peer.id).into_iter().flat_map(|sealing| sealing.iter());
+        inbound.chain(outbound.map(|end| sent(&peer.spec.name, end)))
+    })
+}
+
+fn received(peer: &str, end: &Inbound) -> Sa {
+    Sa {
+        peer: peer.to_owned(),
+        direction: Direction::In.to_string(),
+        spi: end.spi.to_string(),
+        cipher: end.cipher().to_string(),
+        udp_encap: None,
+        packets: end.packets(),
+        bytes: end.bytes(),
+        sequence_number: end.top(),
+    }
+}
+
+fn sent(peer: &str, end: &Outbound) -> Sa {
+    Sa {
+        peer: peer.to_owned(),
+        direction: Direction::Out.to_string(),
+        spi: end.spi.to_string(),
+        cipher: end.cipher().to_string(),
+        udp_encap: Some(end.in_udp.is_some()),
+        packets: end.packets(),
+        bytes: end.bytes(),
+        // They count packets from one on.
+        sequence_number: end.packets(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn associations_are_shown_in_columns() {
+        let sa = Sa {
+            peer: "host-b".to_owned(),
+            direction: "out".to_owned(),
+            spi: "0x00001001".to_owned(),
+            cipher: "aes-128-gcm".to_owned(),
+            udp_encap: Some(true),
+            packets: 67,
+            bytes: 89012,
+            sequence_number: 67,
+        };
+        let expected = "\
+PEER    DIRECTION  SPI         CIPHER       UDP ENCAP  PACKETS  BYTES  SEQUENCE NUMBER
+host-b  out        0x00001001  aes-128-gcm  yes             67  89012               67
+";
+        assert_eq!(View { sas: vec![sa] }.table().to_string(), expected);
+        assert_eq!(View { sas: vec![] }.table().to_string(), "no security associations\n");
+    }
+}

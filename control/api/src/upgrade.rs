@@ -1,0 +1,41 @@
+//! `/v1/upgrade`: passes a hot restart request to the control loop and waits for the result.
+
+use std::path::PathBuf;
+
+use daemon::hot_restart::UpgradeRequest;
+use hyper::{Method, StatusCode};
+use serde::Deserialize;
+use serde_json::Value;
+use tokio::sync::oneshot;
+
+use super::Api;
+use super::response::ApiResponse;
+
+/// The body of `/v1/upgrade`.
+#[derive(Debug, Default, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub(crate) struct Upgrade {
+    /// Path of the new executable. Default: the path that the daemon was started from.
+    binary: Option<PathBuf>,
+}
+
+impl Api {
+    /// Has it done, and answers when it is, or why this heddle goes on. Whoever chooses the program does what root can.
+    pub async fn upgrade(&self, method: &Method, body: Value) -> Result<ApiResponse, ApiResponse> {
+        if method != Method::POST {
+            let error = format!("method {method} is not allowed for this path");
+            return Err(ApiResponse::refusal(StatusCode::METHOD_NOT_ALLOWED, error));
+        }
+        let Upgrade { binary } = serde_json::from_value(body)
+            .map_err(|error| ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()))?;
+        let (answer, outcome) = oneshot::channel();
+        // Without anybody who does it, the answer is that nobody will.
+        let upgrades = self.upgrades.as_ref();
+        let _ = upgrades.map(|upgrades| upgrades.send(UpgradeRequest { binary, answer }));
+        match outcome.await {
+            Ok(Ok(report)) => Ok(ApiResponse::ok(report)),
+            Ok(Err(error)) => Err(ApiResponse::refusal(StatusCode::CONFLICT, error.to_string())),
+            Err(_) => Err(ApiResponse::refusal(StatusCode::CONFLICT, "heddle is shutting down")),
+        }
+    }
+}

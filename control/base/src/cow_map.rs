@@ -1,0 +1,341 @@
+//! A persistent (copy-on-write) ordered map. Cloning is O(1), and a change copies only the entries
+//! near it.
+//!
+//! This lets a planned state coexist with the active one, and either can be dropped, however large
+//! they are.
+
+use std::borrow::Borrow;
+use std::cmp::Ordering;
+use std::ops::Index;
+use std::sync::Arc;
+
+/// Maximum number of entries in a chunk.
+const MAX_CHUNK_LEN: usize = 128;
+
+/// A chunk of entries in the order of their keys.
+type Chunk<K, V> = Arc<Vec<(K, V)>>;
+
+/// A map in the order of its keys, as a row of chunks of which none is empty. A change copies one
+/// chunk, and the row if that is shared: a pointer for each hundred entries or so.
+#[derive(Debug, Clone)]
+pub struct Map<K, V> {
+    chunks: Arc<Vec<Chunk<K, V>>>,
+    len: usize,
+}
+
+impl<K, V> Default for Map<K, V> {
+    fn default() -> Self {
+        Self { chunks: Arc::default(), len: 0 }
+    }
+}
+
+impl<K, V> Map<K, V> {
+    /// How many entries there are.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Whether there are none.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// All entries, by key.
+    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.chunks.iter().flat_map(|chunk| chunk.iter()).map(|(key, value)| (key, value))
+    }
+
+    /// All keys, in their order.
+    pub fn keys(&self) -> impl Iterator<Item = &K> {
+        self.iter().map(|(key, _)| key)
+    }
+
+    /// All values, by key.
+    pub fn values(&self) -> impl Iterator<Item = &V> {
+        self.iter().map(|(_, value)| value)
+    }
+
+    /// What a key leads to.
+    pub fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
+    where
+        K: Borrow<Q>,
+    {
+        let chunk = self.chunks.get(self.chunk(key))?;
+        let place = search(chunk, key).ok()?;
+        Some(&chunk[place].1)
+    }
+
+    /// Whether a key leads to anything.
+    pub fn contains_key<Q: Ord + ?Sized>(&self, key: &Q) -> bool
+    where
+        K: Borrow<Q>,
+    {
+        self.get(key).is_some()
+    }
+
+    /// The entries from a key on, whether or not that is one.
+    pub fn from<'a, Q: Ord + ?Sized>(
+        &'a self,
+        key: &Q,
+    ) -> impl Iterator<Item = (&'a K, &'a V)> + use<'a, K, V, Q>
+    where
+        K: Borrow<Q>,
+    {
+        let first = self.chunk(key);
+        let chunks = self.chunks.get(first..).unwrap_or_default();
+        let skipped =
+            chunks.first().map_or(0, |chunk| chunk.partition_point(|(k, _)| k.borrow() < key));
+        let entries = chunks.iter().flat_map(|chunk| chunk.iter());
+        entries.skip(skipped).map(|(key, value)| (key, value))
+    }
+
+    /// The last entry up to a key, whether or not that is one.
+    pub fn last_up_to<Q: Ord + ?Sized>(&self, key: &Q) -> Option<(&K, &V)>
+    where
+        K: Borrow<Q>,
+    {
+        let index = self.chunks.partition_point(|chunk| first(chunk).borrow() <= key);
+        let chunk = self.chunks.get(index.checked_sub(1)?)?;
+        let place = chunk.partition_point(|(k, _)| k.borrow() <= key);
+        let (key, value) = chunk.get(place.checked_sub(1)?)?;
+        Some((key, value))
+    }
+
+    /// The number of the chunk that the key is in or, if it is in none, would be put into.
+    fn chunk<Q: Ord + ?Sized>(&self, key: &Q) -> usize
+    where
+        K: Borrow<Q>,
+    {
+        self.chunks.partition_point(|chunk| first(chunk).borrow() <= key).saturating_sub(1)
+    }
+}
+
+impl<K: Ord, V: PartialEq> Map<K, V> {
+    /// The keys that lead to something else than in another map, in their order, with what it was and is. What both
+    /// share is not looked at.
+    pub fn changes<'a>(
+        &'a self,
+        before: &'a Self,
+    ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
+        let (mut old, mut new) = (Cursor::new(before), Cursor::new(self));
+        let pairs = std::iter::from_fn(move || {
+            old.pass_shared(&mut new);
+            let order = match (old.peek(), new.peek()) {
+                (Some((old, _)), Some((new, _))) => old.cmp(new),
+                (Some(_), None) => Ordering::Less,
+                (None, _) => Ordering::Greater,
+            };
+            let old = order.is_le().then(|| old.take()).flatten();
+            let new = order.is_ge().then(|| new.take()).flatten();
+            let (key, _) = old.or(new)?;
+            Some((key, old.map(|(_, value)| value), new.map(|(_, value)| value)))
+        });
+        pairs.filter(|(_, old, new)| old != new)
+    }
+}
+
+/// What is left of a map: these chunks, but for so many entries of the first.
+struct Cursor<'a, K, V> {
+    chunks: &'a [Chunk<K, V>],
+    passed: usize,
+}
+
+impl<'a, K, V> Cursor<'a, K, V> {
+    fn new(map: &'a Map<K, V>) -> Self {
+        Self { chunks: &map.chunks, passed: 0 }
+    }
+
+    fn peek(&self) -> Option<&'a (K, V)> {
+        self.chunks.first()?.get(self.passed)
+    }
+
+    fn take(&mut self) -> Option<&'a (K, V)> {
+        let entry = self.peek()?;
+        self.passed += 1;
+        if self.peek().is_none() {
+            *self = Self { chunks: &self.chunks[1..], passed: 0 };
+        }
+        Some(entry)
+    }
+
+    /// Has both pass the chunks that they have in common from here on.
+    fn pass_shared(&mut self, other: &mut Self) {
+        if self.passed == 0 && other.passed == 0 {
+            let pairs = self.chunks.iter().zip(other.chunks);
+            let shared = pairs.take_while(|(own, other)| Arc::ptr_eq(own, other)).count();
+            (self.chunks, other.chunks) = (&self.chunks[shared..], &other.chunks[shared..]);
+        }
+    }
+}
+
+impl<K: Ord + Clone, V: Clone> Map<K, V> {
+    /// Adds an entry, or changes what its key leads to; answers what that was.
+    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
+        let index = self.chunk(&key);
+        let chunks = Arc::make_mut(&mut self.chunks);
+        let Some(chunk) = chunks.get_mut(index) else {
+            chunks.push(Arc::new(vec![(key, value)]));
+            self.len += 1;
+            return None;
+        };
+        let chunk = Arc::make_mut(chunk);
+        match search(chunk, &key) {
+            Ok(place) => return Some(std::mem::replace(&mut chunk[place].1, value)),
+            Err(place) => chunk.insert(place, (key, value)),
+        }
+        self.len += 1;
+        if chunk.len() > MAX_CHUNK_LEN {
+            let upper = chunk.split_off(MAX_CHUNK_LEN / 2);
+            chunks.insert(index + 1, Arc::new(upper));
+        }
+        None
+    }
+
+    /// Removes an entry; answers what its key led to.
+    pub fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
+    where
+        K: Borrow<Q>,
+    {
+        let index = self.chunk(key);
+        let place = search(self.chunks.get(index)?, key).ok()?;
+        let chunks = Arc::make_mut(&mut self.chunks);
+        let (_, value) = Arc::make_mut(&mut chunks[index]).remove(place);
+        self.len -= 1;
+        if chunks[index].is_empty() {
+            chunks.remove(index);
+        } else {
+            join(chunks, index);
+            if let Some(before) = index.checked_sub(1) {
+                join(chunks, before);
+            }
+        }
+        Some(value)
+    }
+}
+
+impl<K: Ord + Clone, V: Clone> FromIterator<(K, V)> for Map<K, V> {
+    /// Of several entries with one key the last one counts.
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
+        let mut entries: Vec<(K, V)> = entries.into_iter().collect();
+        entries.sort_by(|(one, _), (other, _)| one.cmp(other));
+        entries.dedup_by(|later, kept| {
+            let same = later.0 == kept.0;
+            if same {
+                std::mem::swap(later, kept);
+            }
+            same
+        });
+        let len = entries.len();
+        let chunks = entries.chunks(MAX_CHUNK_LEN / 4 * 3).map(|chunk| Arc::new(chunk.to_vec()));
+        Self { chunks: Arc::new(chunks.collect()), len }
+    }
+}
+
+impl<K: Borrow<Q>, V, Q: Ord + ?Sized> Index<&Q> for Map<K, V> {
+    type Output = V;
+
+    /// # Panics
+    ///
+    /// If the key leads to nothing.
+    fn index(&self, key: &Q) -> &V {
+        self.get(key).expect("there is an entry with this key")
+    }
+}
+
+/// Where chunks end makes no difference.
+impl<K: PartialEq, V: PartialEq> PartialEq for Map<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.len == other.len && self.iter().eq(other.iter())
+    }
+}
+
+impl<K: Eq, V: Eq> Eq for Map<K, V> {}
+
+/// Makes one of a chunk and the next if they are half full together, so that there are never too
+/// many.
+fn join<K: Clone, V: Clone>(chunks: &mut Vec<Chunk<K, V>>, index: usize) {
+    let Some([one, next]) = chunks.get(index..index + 2) else { return };
+    if one.len() + next.len() <= MAX_CHUNK_LEN / 2 {
+        let next = chunks.remove(index + 1);
+        Arc::make_mut(&mut chunks[index]).extend(next.iter().cloned());
+    }
+}
+
+/// The key that a chunk begins with.
+fn first<K, V>(chunk: &[(K, V)]) -> &K {
+    &chunk[0].0
+}
+
+fn search<K: Borrow<Q>, V, Q: Ord + ?Sized>(chunk: &[(K, V)], key: &Q) -> Result<usize, usize> {
+    chunk.binary_search_by(|(other, _)| other.borrow().cmp(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::{BTreeMap, BTreeSet};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn agree(map: &Map<u16, u32>, model: &BTreeMap<u16, u32>) -> Result<(), TestCaseError> {
+        prop_assert!(map.iter().eq(model));
+        prop_assert_eq!(map.len(), model.len());
+        let lens = map.chunks.iter().map(|chunk| chunk.len()).collect::<Vec<_>>();
+        prop_assert!(lens.iter().all(|len| (1..=MAX_CHUNK_LEN).contains(len)), "{:?}", lens);
+        for key in [0, 1, 67, 257, 700, 1000, u16::MAX] {
+            prop_assert_eq!(map.get(&key), model.get(&key));
+            prop_assert!(map.from(&key).eq(model.range(key..)));
+            prop_assert_eq!(map.last_up_to(&key), model.range(..=key).next_back());
+        }
+        Ok(())
+    }
+
+    proptest! {
+        /// It is what the standard library's map is, and a copy stays what it was.
+        #[test]
+        fn a_map_is_a_map(
+            begun in prop::collection::vec((0u16..1024, any::<u32>()), 0..800),
+            edits in prop::collection::vec((0u16..1024, prop::option::of(any::<u32>())), 0..800),
+        ) {
+            let mut map: Map<u16, u32> = begun.iter().copied().collect();
+            let mut model: BTreeMap<u16, u32> = begun.into_iter().collect();
+            agree(&map, &model)?;
+            let before = (map.clone(), model.clone());
+            for (key, value) in edits {
+                match value {
+                    Some(value) => prop_assert_eq!(map.insert(key, value), model.insert(key, value)),
+                    None => prop_assert_eq!(map.remove(&key), model.remove(&key)),
+                }
+            }
+            agree(&map, &model)?;
+            agree(&before.0, &before.1)?;
+            let keys: BTreeSet<_> = model.keys().chain(before.1.keys()).collect();
+            let changes = keys.into_iter().map(|key| (key, before.1.get(key), model.get(key)));
+            prop_assert!(map.changes(&before.0).eq(changes.filter(|(_, old, new)| old != new)));
+        }
+    }
+
+    #[test]
+    fn changes_are_found_without_a_look_at_the_rest() {
+        // Whichever of these is looked at seems to have changed.
+        let old: Map<u32, f32> = (0..100_003).map(|key| (2 * key, f32::NAN)).collect();
+        let mut new = old.clone();
+        (0..67).for_each(|key| _ = new.insert(2 * key + 1, 0.0));
+        new.remove(&150_000);
+        let seen = new.changes(&old).count();
+        assert!((68..3 * MAX_CHUNK_LEN).contains(&seen), "{seen}");
+    }
+
+    #[test]
+    fn a_change_copies_one_chunk() {
+        let old: Map<u32, u32> = (0..100_003).map(|key| (key, key)).collect();
+        let mut new = old.clone();
+        new.insert(67, 1);
+        let shared = old.chunks.iter().zip(new.chunks.iter());
+        assert_eq!(shared.filter(|(one, other)| !Arc::ptr_eq(one, other)).count(), 1);
+        (0..100_003).filter(|key| key % 257 != 0).for_each(|key| _ = new.remove(&key));
+        assert_eq!(new.len(), 390);
+        assert!(new.chunks.len() < 20, "{} chunks are left", new.chunks.len());
+    }
+}

@@ -1,0 +1,37 @@
+//! File descriptors passed to another process with a message that refers to them by index.
+
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+
+use serde::{Deserialize, Serialize};
+
+/// The index by which a message refers to a descriptor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FdIndex(usize);
+
+/// The descriptors that accompany one message.
+#[derive(Debug, Default)]
+pub struct FdList(Vec<Option<OwnedFd>>);
+
+impl FdList {
+    /// Has one more go along.
+    pub fn add(&mut self, file: OwnedFd) -> FdIndex {
+        self.0.push(Some(file));
+        FdIndex(self.0.len() - 1)
+    }
+
+    /// The one that a text names; `None` if it was taken before, or never came.
+    pub fn take(&mut self, file: FdIndex) -> Option<OwnedFd> {
+        self.0.get_mut(file.0)?.take()
+    }
+
+    /// All that are left, in their order.
+    pub fn iter(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
+        self.0.iter().flatten().map(AsFd::as_fd)
+    }
+}
+
+impl FromIterator<OwnedFd> for FdList {
+    fn from_iter<T: IntoIterator<Item = OwnedFd>>(files: T) -> Self {
+        Self(files.into_iter().map(Some).collect())
+    }
+}

@@ -1,0 +1,16 @@
+//! Building blocks of the control plane that know nothing about networks: files, service threads,
+//! sandboxing, TLS, Unix sockets and a copy-on-write map. Every other crate under `control/` may use it.
+#![forbid(unsafe_code)]
+
+pub mod clock;
+pub mod cow_map;
+pub mod descriptors;
+pub mod files;
+pub mod hash;
+pub mod host_listeners;
+pub mod privileges;
+pub mod secret_string;
+pub mod service_thread;
+pub mod systemd;
+pub mod tls;
+pub mod unix_socket;

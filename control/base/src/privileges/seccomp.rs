@@ -1,0 +1,252 @@
+//! The seccomp(2) filters: the system calls allowed in each sandbox profile.
+
+use std::collections::BTreeMap;
+use std::env::consts::ARCH;
+use std::io;
+
+use dataplane::sigsys;
+use libc::c_long;
+use rustix::time::{ClockId, clock_gettime};
+use seccompiler::SeccompAction::{Allow, Errno, Trap};
+use seccompiler::{
+    BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+    SeccompRule, apply_filter,
+};
+
+use super::SandboxProfile;
+
+type Rules = BTreeMap<i64, Vec<SeccompRule>>;
+
+/// Memory, time, synchronisation, and thread or process exit.
+const BASIC_CALLS: &[c_long] = &[
+    libc::SYS_brk,
+    libc::SYS_munmap,
+    libc::SYS_mremap,
+    libc::SYS_madvise,
+    libc::SYS_futex,
+    libc::SYS_membarrier,
+    libc::SYS_rseq,
+    libc::SYS_sched_yield,
+    libc::SYS_sched_getaffinity,
+    libc::SYS_sched_getparam,
+    libc::SYS_sched_getscheduler,
+    libc::SYS_sched_setscheduler,
+    libc::SYS_getcpu,
+    libc::SYS_clock_gettime,
+    libc::SYS_clock_getres,
+    libc::SYS_clock_nanosleep,
+    libc::SYS_gettimeofday,
+    libc::SYS_nanosleep,
+    libc::SYS_restart_syscall,
+    libc::SYS_getrandom,
+    libc::SYS_getpid,
+    libc::SYS_gettid,
+    libc::SYS_tgkill,
+    libc::SYS_uname,
+    libc::SYS_prlimit64,
+    libc::SYS_rt_sigprocmask,
+    libc::SYS_rt_sigreturn,
+    libc::SYS_sigaltstack,
+    libc::SYS_exit,
+    libc::SYS_exit_group,
+];
+
+/// I/O on file descriptors that are already open.
+const IO_CALLS: &[c_long] = &[
+    libc::SYS_read,
+    libc::SYS_readv,
+    libc::SYS_pread64,
+    libc::SYS_write,
+    libc::SYS_writev,
+    libc::SYS_pwrite64,
+    libc::SYS_lseek,
+    libc::SYS_fstat,
+    libc::SYS_fcntl,
+    libc::SYS_dup,
+    libc::SYS_close,
+    libc::SYS_recvfrom,
+    libc::SYS_recvmsg,
+    libc::SYS_recvmmsg,
+    libc::SYS_sendto,
+    libc::SYS_sendmsg,
+    libc::SYS_sendmmsg,
+    libc::SYS_getsockopt,
+    libc::SYS_setsockopt,
+    libc::SYS_getsockname,
+    libc::SYS_getpeername,
+    libc::SYS_shutdown,
+    libc::SYS_ppoll,
+    libc::SYS_pselect6,
+    libc::SYS_eventfd2,
+    libc::SYS_timerfd_settime,
+    libc::SYS_epoll_create1,
+    libc::SYS_epoll_ctl,
+    libc::SYS_epoll_pwait,
+    libc::SYS_epoll_pwait2,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_epoll_wait,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_poll,
+];
+
+const SOCKETS: &[c_long] = &[
+    libc::SYS_bind,
+    libc::SYS_connect,
+    libc::SYS_listen,
+    libc::SYS_accept4,
+    // Whether they wait.
+    libc::SYS_ioctl,
+];
+
+/// Also for who looks up a name, which the system's resolver does on threads of their own.
+const FILES_AND_THREADS: &[c_long] = &[
+    libc::SYS_socket,
+    libc::SYS_socketpair,
+    libc::SYS_mmap,
+    libc::SYS_mprotect,
+    libc::SYS_openat,
+    libc::SYS_newfstatat,
+    libc::SYS_statx,
+    libc::SYS_statfs,
+    libc::SYS_fstatfs,
+    libc::SYS_faccessat,
+    libc::SYS_faccessat2,
+    libc::SYS_readlinkat,
+    libc::SYS_getcwd,
+    libc::SYS_getdents64,
+    libc::SYS_mkdirat,
+    libc::SYS_unlinkat,
+    SYS_RENAMEAT,
+    libc::SYS_renameat2,
+    libc::SYS_fchmod,
+    libc::SYS_fchmodat,
+    libc::SYS_ftruncate,
+    libc::SYS_fallocate,
+    libc::SYS_fadvise64,
+    libc::SYS_fsync,
+    libc::SYS_fdatasync,
+    libc::SYS_flock,
+    libc::SYS_sysinfo,
+    libc::SYS_getuid,
+    libc::SYS_geteuid,
+    libc::SYS_getgid,
+    libc::SYS_getegid,
+    libc::SYS_clone,
+    libc::SYS_clone3,
+    libc::SYS_set_robust_list,
+    libc::SYS_rt_sigaction,
+    // To leave these threads less.
+    libc::SYS_capget,
+    libc::SYS_capset,
+    libc::SYS_seccomp,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_open,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_stat,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_lstat,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_access,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_readlink,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_mkdir,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_unlink,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_rename,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_chmod,
+];
+
+/// glibc's rename(3) calls renameat(2) on aarch64, where the `libc` crate has no constant for it. The number is from
+/// the kernel's `include/uapi/asm-generic/unistd.h`.
+#[cfg(target_arch = "aarch64")]
+const SYS_RENAMEAT: c_long = 38;
+#[cfg(not(target_arch = "aarch64"))]
+const SYS_RENAMEAT: c_long = libc::SYS_renameat;
+
+/// Allowed prctl(2) operations: naming the thread and dropping privileges.
+const PRCTL_OPERATIONS: &[i32] = &[
+    libc::PR_GET_NAME,
+    libc::PR_SET_NAME,
+    libc::PR_CAPBSET_READ,
+    libc::PR_CAPBSET_DROP,
+    libc::PR_SET_NO_NEW_PRIVS,
+];
+
+/// What the libraries below us try, such as for the trace of a panic, and can do without.
+const REFUSED: &[c_long] = &[
+    libc::SYS_openat,
+    libc::SYS_newfstatat,
+    libc::SYS_statx,
+    libc::SYS_faccessat,
+    libc::SYS_faccessat2,
+    libc::SYS_readlinkat,
+    libc::SYS_getcwd,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_open,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_stat,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_access,
+    #[cfg(target_arch = "x86_64")]
+    libc::SYS_readlink,
+];
+
+/// Has the kernel let the calling thread, and what it starts, make no other calls than its duty's. Any other one ends
+/// the process.
+pub(super) fn filter(duty: SandboxProfile) -> io::Result<()> {
+    sigsys::install_handler()?;
+    // The first time, what reads clocks looks in a file for where the kernel has them.
+    let _ = clock_gettime(ClockId::Monotonic);
+    let mut rules = any(&[BASIC_CALLS, IO_CALLS]);
+    rules.extend(without_code()?);
+    rules.insert(libc::SYS_prctl, one_of(0, PRCTL_OPERATIONS)?);
+    if duty != SandboxProfile::Packets {
+        rules.extend(any(&[SOCKETS]));
+        rules.insert(libc::SYS_socket, one_of(0, &[libc::AF_INET, libc::AF_INET6])?);
+    }
+    if duty == SandboxProfile::Record {
+        rules.extend(any(&[FILES_AND_THREADS]));
+    } else {
+        rules.extend(any(&[REFUSED]));
+        // The stricter answer of two filters counts.
+        let refused = Errno(libc::EACCES.unsigned_abs());
+        apply_filter(&program(any(&[REFUSED]), refused, Allow)?).map_err(io::Error::other)?;
+    }
+    apply_filter(&program(rules, Allow, Trap)?).map_err(io::Error::other)
+}
+
+/// Calls with whatever they are given.
+fn any(groups: &[&[c_long]]) -> Rules {
+    groups.iter().flat_map(|group| group.iter()).map(|&call| (call, Vec::new())).collect()
+}
+
+/// Memory that is no program.
+fn without_code() -> io::Result<Rules> {
+    let execute = u64::from(libc::PROT_EXEC.unsigned_abs());
+    let plain = SeccompCmpOp::MaskedEq(execute);
+    let plain = SeccompCondition::new(2, SeccompCmpArgLen::Dword, plain, 0).map_err(failed)?;
+    let rule = SeccompRule::new(vec![plain]).map_err(failed)?;
+    Ok([libc::SYS_mmap, libc::SYS_mprotect].map(|call| (call, vec![rule.clone()])).into())
+}
+
+/// That an argument is one of these.
+fn one_of(argument: u8, values: &[i32]) -> io::Result<Vec<SeccompRule>> {
+    let rule = |value: &i32| {
+        let (length, value) = (SeccompCmpArgLen::Dword, u64::from(value.unsigned_abs()));
+        let condition = SeccompCondition::new(argument, length, SeccompCmpOp::Eq, value)?;
+        SeccompRule::new(vec![condition])
+    };
+    values.iter().map(rule).collect::<Result<_, _>>().map_err(failed)
+}
+
+fn program(rules: Rules, matched: SeccompAction, others: SeccompAction) -> io::Result<BpfProgram> {
+    let machine = ARCH.try_into().map_err(failed)?;
+    SeccompFilter::new(rules, others, matched, machine).and_then(TryInto::try_into).map_err(failed)
+}
+
+fn failed(error: seccompiler::BackendError) -> io::Error {
+    io::Error::other(error)
+}

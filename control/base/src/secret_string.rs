@@ -1,0 +1,54 @@
+//! A string type for secrets, redacted in logs and zeroized on drop.
+
+use std::fmt::{self, Write};
+
+use aws_lc_rs::rand;
+use serde::{Deserialize, Serialize};
+use zeroize::{Zeroize, Zeroizing};
+
+/// A secret that is redacted in `Debug` output and zeroized on drop.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct SecretString(pub String);
+
+impl SecretString {
+    /// So many random octets, in hex.
+    ///
+    /// # Panics
+    ///
+    /// Never: AWS-LC ends the process rather than give no random numbers.
+    pub fn random<const OCTETS: usize>() -> Self {
+        let mut octets = Zeroizing::new([0_u8; OCTETS]);
+        rand::fill(&mut *octets).expect("AWS-LC gives random numbers");
+        let mut text = String::with_capacity(2 * OCTETS);
+        for octet in &*octets {
+            write!(text, "{octet:02x}").expect("a string takes all text");
+        }
+        Self(text)
+    }
+
+    /// The octets that it gives in hex; `None` if it does not, or gives more or fewer.
+    pub fn octets<const OCTETS: usize>(&self) -> Option<Zeroizing<[u8; OCTETS]>> {
+        let mut octets = Zeroizing::new([0; OCTETS]);
+        let (pairs, rest) = self.0.as_bytes().as_chunks::<2>();
+        if pairs.len() != OCTETS || !rest.is_empty() {
+            return None;
+        }
+        for (octet, pair) in octets.iter_mut().zip(pairs) {
+            *octet = u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok()?;
+        }
+        Some(octets)
+    }
+}
+
+impl fmt::Debug for SecretString {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a secret")
+    }
+}
+
+impl Drop for SecretString {
+    fn drop(&mut self) {
+        self.0.zeroize();
+    }
+}

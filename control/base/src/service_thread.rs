@@ -1,0 +1,48 @@
+//! A service thread: a named thread that handles requests from the control thread over a channel.
+
+use std::io;
+use std::thread::{Builder, JoinHandle};
+
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+/// A running thread with a request channel. Dropping it closes the channel and joins the thread.
+#[derive(Debug)]
+pub struct ServiceThread<Request> {
+    requests: Option<UnboundedSender<Request>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+impl<Request: Send + 'static> ServiceThread<Request> {
+    /// Starts a thread of this name.
+    pub fn start(
+        name: &str,
+        work: impl FnOnce(UnboundedReceiver<Request>) + Send + 'static,
+    ) -> io::Result<Self> {
+        let (requests, asked) = unbounded_channel();
+        let thread = Builder::new().name(name.to_owned()).spawn(move || work(asked))?;
+        Ok(Self { requests: Some(requests), thread: Some(thread) })
+    }
+
+    /// Asks for something. A thread that is gone does nothing any more.
+    pub fn ask(&self, request: Request) {
+        if let Some(requests) = &self.requests {
+            let _ = requests.send(request);
+        }
+    }
+}
+
+impl<Request> ServiceThread<Request> {
+    /// Ends the thread before its time.
+    pub fn end(&mut self) {
+        self.requests = None;
+        if let Some(thread) = self.thread.take() {
+            let _ = thread.join();
+        }
+    }
+}
+
+impl<Request> Drop for ServiceThread<Request> {
+    fn drop(&mut self) {
+        self.end();
+    }
+}

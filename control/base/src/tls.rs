@@ -1,0 +1,168 @@
+//! Mutual TLS 1.3 between hosts. The caller supplies the policy for which certificates to trust.
+//!
+//! The peer's handshake signature (RFC 8446, 4.4.3), which proves that it holds the certificate's
+//! private key, is always verified. Sessions are never resumed, so each connection has its own key
+//! exchange: X25519MLKEM768 if both sides support it.
+
+use std::fmt::Debug;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{ClientConfig, ResolvesClientCert, Resumption};
+use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
+use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature};
+use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert, ServerConfig};
+use rustls::sign::CertifiedKey;
+use rustls::version::TLS13;
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, PeerIncompatible, SignatureScheme};
+
+/// Says whose certificates are good.
+pub trait Trust: Debug + Send + Sync + 'static {
+    /// Looks at what a host shows: its certificate, and those of who has issued it.
+    fn verify(&self, own: &CertificateDer<'_>, issuers: &[CertificateDer<'_>])
+    -> Result<(), Error>;
+}
+
+/// This host's TLS configuration for one application protocol (ALPN, RFC 7301).
+#[derive(Clone)]
+pub struct TlsEndpoint {
+    provider: Arc<CryptoProvider>,
+    shown: Arc<CertResolver>,
+    protocol: &'static [u8],
+}
+
+/// The certificate that this host presents in new connections.
+#[derive(Debug)]
+struct CertResolver(RwLock<Arc<CertifiedKey>>);
+
+impl TlsEndpoint {
+    /// An endpoint that presents `certified` and negotiates `protocol` by ALPN.
+    pub fn new(certified: CertifiedKey, protocol: &'static [u8]) -> Self {
+        let kx_groups = vec![kx_group::X25519MLKEM768, kx_group::X25519];
+        let provider = Arc::new(CryptoProvider { kx_groups, ..default_provider() });
+        Self { provider, shown: Arc::new(CertResolver(RwLock::new(Arc::new(certified)))), protocol }
+    }
+
+    /// Shows another certificate in all connections that are made from now on.
+    pub fn show(&self, certified: CertifiedKey) {
+        *self.shown.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(certified);
+    }
+
+    /// For connections that others make.
+    pub fn server(&self, trust: Arc<dyn Trust>) -> Result<Arc<ServerConfig>, Error> {
+        let mut server = ServerConfig::builder_with_provider(Arc::clone(&self.provider))
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(self.verifier(trust))
+            .with_cert_resolver(Arc::clone(&self.shown) as _);
+        server.alpn_protocols = vec![self.protocol.to_vec()];
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        Ok(Arc::new(server))
+    }
+
+    /// For connections that this host makes.
+    pub fn client(&self, trust: Arc<dyn Trust>) -> Result<Arc<ClientConfig>, Error> {
+        let mut client = ClientConfig::builder_with_provider(Arc::clone(&self.provider))
+            .with_protocol_versions(&[&TLS13])?
+            .dangerous()
+            .with_custom_certificate_verifier(self.verifier(trust))
+            .with_client_cert_resolver(Arc::clone(&self.shown) as _);
+        client.alpn_protocols = vec![self.protocol.to_vec()];
+        client.resumption = Resumption::disabled();
+        client.enable_sni = false;
+        Ok(Arc::new(client))
+    }
+
+    fn verifier(&self, trust: Arc<dyn Trust>) -> Arc<Verifier> {
+        Arc::new(Verifier { trust, algorithms: self.provider.signature_verification_algorithms })
+    }
+}
+
+impl CertResolver {
+    fn certified(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl ResolvesServerCert for CertResolver {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.certified())
+    }
+}
+
+impl ResolvesClientCert for CertResolver {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.certified())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+#[derive(Debug)]
+struct Verifier {
+    trust: Arc<dyn Trust>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+/// What both roles verify in the same way.
+macro_rules! verify_signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            _: &[u8],
+            _: &CertificateDer<'_>,
+            _: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            Err(PeerIncompatible::Tls12NotOffered.into())
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            certificate: &CertificateDer<'_>,
+            signature: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            verify_tls13_signature(message, certificate, signature, &self.algorithms)
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.algorithms.supported_schemes()
+        }
+    };
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        _: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.trust.verify(own, issuers).map(|()| ServerCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}
+
+impl ClientCertVerifier for Verifier {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        issuers: &[CertificateDer<'_>],
+        _: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.trust.verify(own, issuers).map(|()| ClientCertVerified::assertion())
+    }
+
+    verify_signatures!();
+}

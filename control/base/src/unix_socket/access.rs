@@ -1,0 +1,154 @@
+//! API authorization by Unix peer credentials.
+//!
+//! | client | access |
+//! |---|---|
+//! | root | everything; only root may read secrets, upgrade, or make a host a cluster manager |
+//! | the daemon's user, and the group `heddle` | everything else |
+//! | the group `heddle-view`, and users listed in `viewers` of `[host]` | read-only, without packet contents |
+//!
+//! The socket's mode and ACL already restrict access, but they are easily changed, so the peer
+//! credentials are checked too. Users and groups are looked up per client, so changes apply at
+//! once.
+
+use std::fs;
+
+use tokio::net::UnixStream;
+
+const ADMINS: &str = "heddle";
+const VIEWERS: &str = "heddle-view";
+
+/// What a client may do. Each role includes the rights of those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// Nothing.
+    Stranger,
+    /// To look.
+    Viewer,
+    /// To change things, and to follow packets.
+    Admin,
+    /// Root, who may also read secrets and replace the binary.
+    Root,
+}
+
+/// The users and groups that may connect, besides root.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct AllowedClients {
+    /// The group of those who may change things.
+    pub(crate) admins: Option<u32>,
+    /// Users who may look.
+    pub(crate) users: Vec<u32>,
+    /// Groups who may.
+    pub(crate) groups: Vec<u32>,
+}
+
+/// The users and groups of this host, as texts in the formats of passwd(5) and group(5).
+#[derive(Debug, Default)]
+struct Accounts {
+    users: String,
+    groups: String,
+}
+
+impl AllowedClients {
+    /// Those that this host has, and of its users the `viewers`.
+    pub fn of_host(viewers: &[String]) -> Self {
+        Accounts::of_host().guests(viewers)
+    }
+}
+
+/// What the client at the other end of `stream` may do, where `viewers` may look.
+pub fn role(stream: &UnixStream, viewers: &[String]) -> Role {
+    let Ok(peer) = stream.peer_cred() else { return Role::Stranger };
+    if peer.uid() == 0 {
+        return Role::Root;
+    }
+    if peer.uid() == rustix::process::geteuid().as_raw() {
+        return Role::Admin;
+    }
+    let role = Accounts::of_host().role((peer.uid(), peer.gid()), viewers);
+    if role == Role::Stranger {
+        tracing::warn!(
+            uid = peer.uid(),
+            gid = peer.gid(),
+            "API access denied to unauthorized user"
+        );
+    }
+    role
+}
+
+impl Accounts {
+    fn of_host() -> Self {
+        let read = |file| fs::read_to_string(file).unwrap_or_default();
+        Self { users: read("/etc/passwd"), groups: read("/etc/group") }
+    }
+
+    fn guests(&self, viewers: &[String]) -> AllowedClients {
+        let number = |text, name: &String| entry(text, 0, name)?.get(2)?.parse().ok();
+        let group = |name: &str| number(&self.groups, &name.to_owned());
+        AllowedClients {
+            admins: group(ADMINS),
+            users: viewers.iter().filter_map(|name| number(&self.users, name)).collect(),
+            groups: group(VIEWERS).into_iter().collect(),
+        }
+    }
+
+    /// What a user with this number and group may do.
+    fn role(&self, (uid, gid): (u32, u32), viewers: &[String]) -> Role {
+        let user = entry(&self.users, 2, &uid.to_string());
+        let name = user.and_then(|user| user.first().copied());
+        if self.is_member(ADMINS, name, gid) {
+            return Role::Admin;
+        }
+        let is_named = name.is_some_and(|name| viewers.iter().any(|viewer| viewer == name));
+        if is_named || self.is_member(VIEWERS, name, gid) { Role::Viewer } else { Role::Stranger }
+    }
+
+    /// Whether a group is a user's first one, or a further one.
+    fn is_member(&self, group: &str, name: Option<&str>, gid: u32) -> bool {
+        let Some(group) = entry(&self.groups, 0, group) else { return false };
+        let members = group.get(3).into_iter().flat_map(|members| members.split(','));
+        let is_first = group.get(2).is_some_and(|number| *number == gid.to_string());
+        is_first || name.is_some_and(|name| members.into_iter().any(|member| member == name))
+    }
+}
+
+/// The line of a text whose `field`, counted from zero, is `value`.
+fn entry<'t>(text: &'t str, field: usize, value: &str) -> Option<Vec<&'t str>> {
+    let mut entries = text.lines().map(|line| line.split(':').collect::<Vec<_>>());
+    entries.find(|fields| fields.get(field) == Some(&value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn accounts() -> Accounts {
+        Accounts {
+            users: "root:x:0:0::/root:/bin/sh\nada:x:257:100::/:/bin/sh\ngrace:x:258:100::/:/bin/sh\n\
+                    prometheus:x:67:67::/:/bin/false\nbroken\n"
+                .to_owned(),
+            groups: "root:x:0:\nheddle-x:x:66:grace\nheddle:x:68:ada\nheddle-view:x:69:joan,grace\nbroken\n"
+                .to_owned(),
+        }
+    }
+
+    #[test]
+    fn groups_and_names_say_who_may_what() {
+        let viewers = ["prometheus".to_owned(), "nobody".to_owned()];
+        let role = |uid, gid| accounts().role((uid, gid), &viewers);
+        assert_eq!((role(257, 100), role(9, 68)), (Role::Admin, Role::Admin));
+        assert_eq!(
+            (role(258, 100), role(67, 67), role(9, 69)),
+            (Role::Viewer, Role::Viewer, Role::Viewer)
+        );
+        assert_eq!((role(9, 66), role(25, 100)), (Role::Stranger, Role::Stranger));
+        assert_eq!(Accounts::default().role((257, 68), &viewers), Role::Stranger);
+    }
+
+    #[test]
+    fn guests_are_those_that_the_host_has() {
+        let viewers = ["nobody".to_owned(), "prometheus".to_owned()];
+        let guests = AllowedClients { admins: Some(68), users: vec![67], groups: vec![69] };
+        assert_eq!(accounts().guests(&viewers), guests);
+        assert_eq!(Accounts::default().guests(&viewers), AllowedClients::default());
+    }
+}

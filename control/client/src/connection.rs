@@ -1,0 +1,269 @@
+//! HTTP client for the daemon's API socket, used by the commands and the container plug-ins.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Full};
+use hyper::body::{Bytes, Incoming};
+use hyper::client::conn::http1;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::TokioIo;
+use serde_json::Value;
+use tokio::net::UnixStream;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use crate::Error;
+
+/// Asynchronous client for the local daemon's API socket.
+#[derive(Debug, Clone)]
+pub struct AsyncClient {
+    socket: PathBuf,
+}
+
+/// Blocking API client for commands.
+#[derive(Debug)]
+pub struct Client {
+    heddle: AsyncClient,
+    runtime: Runtime,
+}
+
+/// Timeout for a response; streams may pause for longer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Polling interval while waiting for the daemon to exit.
+const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+impl Client {
+    /// Will talk to the heddle at `socket`.
+    pub fn new(socket: &Path) -> Result<Self, Error> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| Error::System("start the async runtime", error))?;
+        Ok(Self { heddle: AsyncClient::at(socket), runtime })
+    }
+
+    /// Asks for `path`.
+    pub fn fetch(&self, path: &str) -> Result<Value, Error> {
+        self.call(Method::GET, path, None)
+    }
+
+    /// Sends a request and waits for the whole answer.
+    pub fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
+        self.runtime.block_on(self.heddle.call(method, path, body))
+    }
+
+    /// Asks for `path` and hands over each line of the answer, until it ends or `take` fails.
+    pub fn lines<E: From<Error>>(
+        &self,
+        path: &str,
+        mut take: impl FnMut(&str) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.runtime.block_on(async {
+            let mut lines = self.heddle.lines(path).await?;
+            while let Some(line) = lines.next().await? {
+                take(&line)?;
+            }
+            Ok(())
+        })
+    }
+
+    /// The heddle that it talks to.
+    pub fn heddle(&self) -> &AsyncClient {
+        &self.heddle
+    }
+
+    /// Does something that talks to it, and waits for the end.
+    pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
+        self.runtime.block_on(work)
+    }
+
+    /// Asks for `path` and hands over the answer piece by piece, until it ends or `take` fails.
+    /// Ctrl-C, or SIGTERM, deletes `path`, so that the answer ends in good order; the second time
+    /// it ends at once.
+    pub fn until_interrupted<E: From<Error>>(
+        &self,
+        path: &str,
+        query: &str,
+        mut take: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        self.runtime.block_on(async {
+            let mut signals = Signals::listen()?;
+            let mut body = self.heddle.open(&format!("{path}?{query}")).await?;
+            let mut asked = false;
+            loop {
+                tokio::select! {
+                    piece = self.heddle.piece(&mut body) => match piece? {
+                        Some(piece) => take(&piece)?,
+                        None => return Ok(()),
+                    },
+                    () = signals.next() => {
+                        if std::mem::replace(&mut asked, true) {
+                            return Ok(());
+                        }
+                        // If it has ended by itself meanwhile, so much the better.
+                        let _ = self.heddle.send(Method::DELETE, path, None).await?;
+                    }
+                }
+            }
+        })
+    }
+
+    /// Waits until nobody listens at the socket any more.
+    pub fn wait_until_gone(&self) -> Result<(), Error> {
+        let gone = async {
+            while self.heddle.is_there().await {
+                tokio::time::sleep(EXIT_POLL_INTERVAL).await;
+            }
+        };
+        let late = |_| Error::StillRunning(RESPONSE_TIMEOUT);
+        self.runtime
+            .block_on(async { tokio::time::timeout(RESPONSE_TIMEOUT, gone).await.map_err(late) })
+    }
+}
+
+impl AsyncClient {
+    /// The one whose API is at `socket`.
+    pub fn at(socket: &Path) -> Self {
+        Self { socket: socket.to_owned() }
+    }
+
+    /// Whether somebody listens there.
+    pub async fn is_there(&self) -> bool {
+        UnixStream::connect(&self.socket).await.is_ok()
+    }
+
+    /// Sends a request and waits for the whole answer.
+    pub async fn call(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Value, Error> {
+        let exchange = async { self.read(self.send(method, path, body).await?).await };
+        let late = || Error::Timeout(RESPONSE_TIMEOUT);
+        tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| late())?
+    }
+
+    /// The same about something that may not be there: `None` then.
+    pub async fn try_call(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Option<Value>, Error> {
+        match self.call(method, path, body).await {
+            Ok(answer) => Ok(Some(answer)),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Asks for `path`, whose answer is lines.
+    pub async fn lines(&self, path: &str) -> Result<Lines<'_>, Error> {
+        Ok(Lines { heddle: self, body: self.open(path).await?, text: Vec::new() })
+    }
+
+    /// Asks for `path`; the body of the answer, which may go on for long.
+    async fn open(&self, path: &str) -> Result<Incoming, Error> {
+        let response = self.send(Method::GET, path, None).await?;
+        if response.status().is_success() {
+            return Ok(response.into_body());
+        }
+        Err(rejection(response.status(), &self.json(response).await?))
+    }
+
+    /// The next piece of a body, unless it has ended.
+    async fn piece(&self, body: &mut Incoming) -> Result<Option<Bytes>, Error> {
+        let Some(frame) = body.frame().await else { return Ok(None) };
+        let frame = frame.map_err(|error| self.broken(error))?;
+        Ok(Some(frame.into_data().unwrap_or_default()))
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<Response<Incoming>, Error> {
+        let stream = UnixStream::connect(&self.socket)
+            .await
+            .map_err(|source| Error::Unreachable { socket: self.socket.clone(), source })?;
+        let (mut sender, connection) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(|e| self.broken(e))?;
+        tokio::spawn(connection);
+        let body = body.map(Value::to_string).unwrap_or_default();
+        let request = Request::builder().method(method).uri(path).header("host", "heddle");
+        let request = request.body(Full::new(Bytes::from(body)))?;
+        sender.send_request(request).await.map_err(|e| self.broken(e))
+    }
+
+    /// The body of a successful response, or the error that it reports.
+    async fn read(&self, response: Response<Incoming>) -> Result<Value, Error> {
+        let status = response.status();
+        let body = self.json(response).await?;
+        if status.is_success() { Ok(body) } else { Err(rejection(status, &body)) }
+    }
+
+    /// The whole body of a response; null if it is not JSON.
+    async fn json(&self, response: Response<Incoming>) -> Result<Value, Error> {
+        let body = response.into_body().collect().await.map_err(|error| self.broken(error))?;
+        Ok(serde_json::from_slice(&body.to_bytes()).unwrap_or(Value::Null))
+    }
+
+    fn broken(&self, source: hyper::Error) -> Error {
+        Error::Disconnected { socket: self.socket.clone(), source }
+    }
+}
+
+/// The lines of an answer that goes on.
+pub struct Lines<'h> {
+    heddle: &'h AsyncClient,
+    body: Incoming,
+    text: Vec<u8>,
+}
+
+impl Lines<'_> {
+    /// The next one; `None` after the last.
+    pub async fn next(&mut self) -> Result<Option<String>, Error> {
+        loop {
+            if let Some(end) = self.text.iter().position(|&byte| byte == b'\n') {
+                let line: Vec<u8> = self.text.drain(..=end).collect();
+                return Ok(Some(String::from_utf8_lossy(&line).trim_end().to_owned()));
+            }
+            match self.heddle.piece(&mut self.body).await? {
+                Some(piece) => self.text.extend_from_slice(&piece),
+                None => return Ok(None),
+            }
+        }
+    }
+}
+
+/// The signals that end a command: SIGINT and SIGTERM.
+pub struct Signals {
+    interrupt: Signal,
+    terminate: Signal,
+}
+
+impl Signals {
+    /// Installs handlers for SIGINT and SIGTERM.
+    pub fn listen() -> Result<Self, Error> {
+        let failed = |error| Error::System("install signal handlers", error);
+        let listen = |kind| signal(kind).map_err(failed);
+        let interrupt = listen(SignalKind::interrupt())?;
+        Ok(Self { interrupt, terminate: listen(SignalKind::terminate())? })
+    }
+
+    /// The next wish that it ends.
+    pub async fn next(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
+}
+
+/// The error that a response with an error status reports.
+fn rejection(status: StatusCode, body: &Value) -> Error {
+    let message = body.get("error").and_then(Value::as_str);
+    let message = message.map_or_else(|| format!("heddle returned HTTP {status}"), str::to_owned);
+    Error::Rejected { status, message }
+}

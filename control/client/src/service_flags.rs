@@ -1,0 +1,194 @@
+//! The flags of `heddle service create`, which the labels of swarm services use too.
+
+use clap::{Args, Parser};
+use config::service::BackendTarget;
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+/// The keys of a service as command-line flags.
+#[derive(Debug, Default, Args)]
+pub struct ServiceKeys {
+    /// The name of the service's network.
+    #[arg(long)]
+    pub network: Option<String>,
+    /// What the service name resolves to: vip (default), its virtual IP addresses, or dnsrr, its
+    /// backends.
+    #[arg(long)]
+    pub mode: Option<String>,
+    /// A static virtual IP address; repeatable. Default: allocated automatically.
+    #[arg(long, value_name = "ADDRESS")]
+    pub vip: Vec<String>,
+    /// How long a draining backend keeps its connections. Default: 30s.
+    #[arg(long, value_name = "DURATION")]
+    pub drain: Option<String>,
+    /// The backend health check: tcp, udp or http, with optional keys, as in
+    /// http,path=/health,interval=2s,timeout=1s,rise=2,fall=3,port=8080.
+    #[arg(long, value_name = "CHECK[,KEY=VALUE...]", value_parser = health)]
+    pub health: Option<Value>,
+    /// The load-balancing algorithm: maglev (default), least_connections or local_first.
+    #[arg(long)]
+    pub balance: Option<String>,
+    /// Session affinity: none (default), or client_ip with a timeout, as in "client_ip 3h".
+    #[arg(long, value_name = "AFFINITY")]
+    pub affinity: Option<String>,
+    /// Idle timeouts of tracked connections, as in tcp=12h,udp=1m.
+    #[arg(long, value_name = "PROTOCOL=DURATION[,...]", value_parser = idle)]
+    pub idle: Option<Value>,
+    /// Translate external clients' addresses to the gateway's (SNAT): true or false (default).
+    #[arg(long, value_name = "WHETHER")]
+    pub masquerade: Option<bool>,
+    /// A service port such as 80 or 53/udp; repeatable. To publish it on the hosts' own addresses,
+    /// prefix the published port, as in 8080:80, or use auto:80 to have one allocated. With
+    /// mode=host, only hosts that have a backend publish it.
+    #[arg(long, value_name = "[PUBLISHED:]PORT[/PROTOCOL][,mode=MODE]", value_parser = listener)]
+    pub port: Vec<Value>,
+    /// A backend: an endpoint name, or an address with an optional port, and an optional weight, as
+    /// in 10.0.9.66:8000,weight=2. Repeatable; replaces all existing backends.
+    #[arg(long, value_name = "BACKEND", value_parser = backend)]
+    pub backend: Vec<Backend>,
+    /// Add a backend or change its weight; repeatable.
+    #[arg(long, value_name = "BACKEND", value_parser = backend, conflicts_with = "backend")]
+    pub backend_add: Vec<Backend>,
+    /// Remove a backend; repeatable.
+    #[arg(long, value_name = "BACKEND", conflicts_with = "backend")]
+    pub backend_rm: Vec<String>,
+}
+
+impl ServiceKeys {
+    /// The keys that were given, as the API takes them.
+    pub fn json(&self) -> Map<String, Value> {
+        given([
+            ("network", self.network.as_ref().map(|network| json!(network))),
+            ("mode", self.mode.as_ref().map(|mode| json!(mode))),
+            ("vip", some_list(&self.vip)),
+            ("drain", self.drain.as_ref().map(|drain| json!(drain))),
+            ("health", self.health.clone()),
+            ("balance", self.balance.as_ref().map(|balance| json!(balance))),
+            ("affinity", self.affinity.as_ref().map(|affinity| json!(affinity))),
+            ("idle", self.idle.clone()),
+            ("masquerade", self.masquerade.map(Value::from)),
+            ("ports", some_list(&self.port)),
+            ("backends", self.backends()),
+        ])
+    }
+
+    /// All backends as a list, or those that change as a table.
+    fn backends(&self) -> Option<Value> {
+        let gone = self.backend_rm.iter().map(|name| (name.clone(), Value::Null));
+        let come = self.backend_add.iter().map(|one| (one.name.clone(), json!(one.keys)));
+        let changes: Map<String, Value> = gone.chain(come).collect();
+        if !changes.is_empty() {
+            return Some(changes.into());
+        }
+        some_list(&self.backend.iter().map(Backend::json).collect::<Vec<_>>())
+    }
+}
+
+/// What a backend is called, and its further keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Backend {
+    /// An endpoint's name, or an address.
+    pub name: String,
+    /// Its other keys, as the API takes them.
+    pub keys: Map<String, Value>,
+}
+
+impl Backend {
+    fn json(&self) -> Value {
+        let key = match BackendTarget::named(&self.name) {
+            BackendTarget::Endpoint(_) => "endpoint",
+            BackendTarget::Address(..) => "address",
+        };
+        let mut keys = self.keys.clone();
+        keys.insert(key.to_owned(), self.name.as_str().into());
+        keys.into()
+    }
+}
+
+/// A service's keys by what `heddle service create` takes: flags without their dashes, with their values.
+///
+/// # Errors
+///
+/// What is wrong with them.
+pub fn parse_flags<'f>(
+    flags: impl Iterator<Item = (&'f str, &'f str)>,
+) -> Result<Map<String, Value>, String> {
+    #[derive(Parser)]
+    #[command(no_binary_name = true, disable_help_flag = true)]
+    struct Flags {
+        #[command(flatten)]
+        keys: ServiceKeys,
+    }
+    let words = flags.map(|(flag, value)| format!("--{flag}={value}"));
+    let parsed = Flags::try_parse_from(words);
+    // What follows is for people at a terminal.
+    let first =
+        |error: clap::Error| error.to_string().lines().next().unwrap_or_default().to_owned();
+    parsed.map(|flags| flags.keys.json()).map_err(first)
+}
+
+fn listener(text: &str) -> Result<Value, String> {
+    let (ports, mode) = match text.split_once(",mode=") {
+        Some((ports, mode)) => (ports, Some(mode)),
+        None => (text, None),
+    };
+    let (ports, protocol) = ports.split_once('/').unwrap_or((ports, "tcp"));
+    let (published, target) = match ports.split_once(':') {
+        Some((published, target)) => (Some(published), target),
+        None => (None, ports),
+    };
+    let port = |port: &str| {
+        port.parse::<u16>().map_err(|_| "expected a port such as 80, 53/udp or 8080:80".to_owned())
+    };
+    let mut listener = json!({ "target": port(target)?, "protocol": protocol });
+    if let Some(published) = published {
+        let chosen = published == "auto";
+        listener["published"] = if chosen { "auto".into() } else { port(published)?.into() };
+    }
+    if let Some(mode) = mode {
+        listener["mode"] = mode.into();
+    }
+    Ok(listener)
+}
+
+/// An `idle` table as the API takes it.
+fn idle(text: &str) -> Result<Value, String> {
+    let pairs =
+        text.split(',').map(|part| part.split_once('=').ok_or("expected PROTOCOL=DURATION"));
+    let pairs = pairs.map(|pair| pair.map(|(key, time)| (key.to_owned(), Value::from(time))));
+    Ok(Value::Object(pairs.collect::<Result<_, _>>()?))
+}
+
+fn backend(text: &str) -> Result<Backend, String> {
+    let mut parts = text.split(',');
+    let (name, mut keys) = (parts.next().unwrap_or_default().to_owned(), Map::new());
+    for part in parts {
+        let weight = part.strip_prefix("weight=").and_then(|weight| weight.parse::<u32>().ok());
+        let weight = weight.ok_or("expected BACKEND or BACKEND,weight=NUMBER")?;
+        keys.insert("weight".to_owned(), weight.into());
+    }
+    Ok(Backend { name, keys })
+}
+
+/// A `health` table as the API takes it.
+fn health(text: &str) -> Result<Value, String> {
+    let (check, keys) = text.split_once(',').unwrap_or((text, ""));
+    let mut health = json!({ "check": check });
+    for part in keys.split(',').filter(|part| !part.is_empty()) {
+        let (key, value) = part.split_once('=').ok_or("expected CHECK,KEY=VALUE")?;
+        let number = value.parse::<u32>().map(Value::from);
+        health[key] = number.unwrap_or_else(|_| value.into());
+    }
+    Ok(health)
+}
+
+/// `values` as a JSON array, or `None` if there are none.
+pub fn some_list<T: Serialize>(values: &[T]) -> Option<Value> {
+    (!values.is_empty()).then(|| json!(values))
+}
+
+/// A JSON object of the keys that have a value.
+pub fn given<const N: usize>(keys: [(&str, Option<Value>); N]) -> Map<String, Value> {
+    let given = keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
+    given.collect()
+}

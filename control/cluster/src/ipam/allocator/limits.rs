@@ -1,0 +1,150 @@
+//! Limits on what members can make the managers store and distribute. A cluster view larger than
+//! the maximum RPC response would cut all hosts off from updates.
+
+use std::time::Duration;
+
+use config::is_name;
+
+use super::{AllocRequest, Allocations, SubnetRequest};
+
+/// Maximum networks per cluster, and subnets and reserved addresses per network.
+pub(super) const MAX_NETWORKS: usize = 4096;
+pub(super) const MAX_SUBNETS: usize = 16;
+pub(super) const MAX_RESERVED: usize = 256;
+/// Maximum size of one network's settings, and of all together. Escaping at most doubles it on the
+/// wire.
+pub(super) const MAX_SETTINGS_BYTES: usize = 16 << 10;
+pub(super) const MAX_TOTAL_SETTINGS_BYTES: usize = 8 << 20;
+/// Maximum blocks and single addresses in all networks, including those in quarantine.
+pub(super) const MAX_BLOCKS: usize = 1 << 19;
+/// Maximum published ports over all protocols.
+pub(super) const MAX_PUBLISHED_PORTS: usize = 1 << 16;
+/// Maximum networks that a host is in. Those in its configuration file need not be cluster
+/// networks.
+const MAX_NETWORKS_PER_HOST: usize = 2 * MAX_NETWORKS;
+
+impl AllocRequest {
+    /// Whether it may go into the managers' log, whatever they will answer.
+    pub fn is_bounded(&self) -> bool {
+        let reserved = |subnet: &SubnetRequest| match subnet {
+            SubnetRequest::Given { kept, .. } => kept.len(),
+            SubnetRequest::V4 | SubnetRequest::V6 => 0,
+        };
+        match self {
+            Self::Review => true,
+            Self::Attend { networks } => networks.len() <= MAX_NETWORKS_PER_HOST,
+            Self::CreateNetwork { name, subnets, settings, .. } => {
+                let subnets = subnets.as_deref().unwrap_or_default();
+                is_name(name)
+                    && subnets.len() <= MAX_SUBNETS
+                    && subnets.iter().map(reserved).sum::<usize>() <= MAX_RESERVED
+                    && settings.len() <= MAX_SETTINGS_BYTES
+                    && settings.bytes().all(|octet| octet >= b' ')
+            }
+            Self::Publish { service, network, .. } => is_name(service) && is_name(network),
+            Self::RemoveNetwork { name }
+            | Self::Lease { network: name, .. }
+            | Self::Claim { network: name, .. }
+            | Self::Return { network: name, .. }
+            | Self::Unpublish { service: name, .. } => is_name(name),
+        }
+    }
+
+    /// Whether it, or its answer, may have many thousands of octets.
+    pub fn is_long(&self) -> bool {
+        matches!(self, Self::Review | Self::Attend { .. } | Self::CreateNetwork { .. })
+    }
+}
+
+impl Allocations {
+    /// Whether the cluster can keep what this would add.
+    pub(super) fn has_room_for(&mut self, ask: &AllocRequest, now: Duration) -> bool {
+        match ask {
+            AllocRequest::CreateNetwork { settings, .. } => {
+                let told: usize = self.networks.values().map(|one| one.settings.len()).sum();
+                self.networks.len() < MAX_NETWORKS
+                    && told + settings.len() <= MAX_TOTAL_SETTINGS_BYTES
+                    && self.has_room_for_block(now)
+            }
+            AllocRequest::Lease { .. } | AllocRequest::Claim { .. } => self.has_room_for_block(now),
+            AllocRequest::Publish { .. } => {
+                self.ports.expire(now);
+                self.ports.count() < MAX_PUBLISHED_PORTS
+            }
+            _ => true,
+        }
+    }
+
+    fn has_room_for_block(&mut self, now: Duration) -> bool {
+        if self.blocks() < MAX_BLOCKS {
+            return true;
+        }
+        let subnets = self.networks.values_mut().flat_map(|network| &mut network.subnets);
+        subnets.for_each(|subnet| subnet.blocks.expire(now));
+        self.blocks() < MAX_BLOCKS
+    }
+
+    fn blocks(&self) -> usize {
+        let subnets = self.networks.values().flat_map(|network| &network.subnets);
+        subnets.map(|subnet| subnet.blocks.count()).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::HostId;
+    use crate::ipam::allocator::{AllocError, Grant, address};
+    use crate::rpc::limits::MAX_RESPONSE_BYTES;
+
+    fn apply(all: &mut Allocations, ask: AllocRequest, seconds: u64) -> Result<Grant, AllocError> {
+        assert!(ask.is_bounded());
+        all.apply(HostId(1), ask, &[], Duration::from_secs(seconds))
+    }
+
+    /// Asks for more and more, until it is too much. Answers how much was given.
+    fn fill(all: &mut Allocations, ask: impl Fn(u32) -> AllocRequest) -> usize {
+        let refusal = |number| Some((number, apply(all, ask(number), 0).err()?));
+        let (given, refusal) = (0..1 << 20).find_map(refusal).expect("it comes to an end");
+        assert_eq!(refusal, AllocError::TooMuch);
+        given as usize
+    }
+
+    fn create(name: String, settings: String) -> AllocRequest {
+        let prefix = "fd00::/64".parse().unwrap();
+        let subnets = Some(vec![SubnetRequest::Given { prefix, range: None, kept: Vec::new() }]);
+        AllocRequest::CreateNetwork { name, subnets, vni: None, settings }
+    }
+
+    #[test]
+    fn all_that_a_member_can_ask_for_can_be_told_to_every_host() {
+        let mut all = Allocations::default();
+        let name = |number| format!("{number:063}");
+        let networks =
+            fill(&mut all, |number| create(name(number), "\"".repeat(MAX_SETTINGS_BYTES)));
+        assert_eq!(networks, MAX_TOTAL_SETTINGS_BYTES / MAX_SETTINGS_BYTES);
+        let ports = fill(&mut all, |number| {
+            let [_, protocol, high, low] = number.to_be_bytes();
+            let port = Some(u16::from_be_bytes([high, low]));
+            AllocRequest::Publish { protocol, port, service: name(number), network: name(number) }
+        });
+        assert_eq!(ports, MAX_PUBLISHED_PORTS);
+        let told = serde_json::to_vec(&(all.networks().collect::<Vec<_>>(), all.publishing()));
+        // The rest is for more subnets, and for the hosts.
+        assert!(told.unwrap().len() < MAX_RESPONSE_BYTES * 2 / 3);
+    }
+
+    #[test]
+    fn addresses_that_have_rested_make_room() {
+        let mut all = Allocations::default();
+        apply(&mut all, create("web".to_owned(), String::new()), 0).unwrap();
+        let own = |number| address((0xfd << 120) + 2 + u128::from(number));
+        let claim =
+            |number| AllocRequest::Claim { network: "web".to_owned(), address: own(number) };
+        assert_eq!(fill(&mut all, claim), MAX_BLOCKS - 2, "but for the subnet's and the gateway's");
+        apply(&mut all, AllocRequest::Return { network: "web".to_owned(), first: own(67) }, 0)
+            .unwrap();
+        assert_eq!(apply(&mut all, claim(u32::MAX), 59), Err(AllocError::TooMuch));
+        apply(&mut all, claim(u32::MAX), 60).unwrap();
+    }
+}

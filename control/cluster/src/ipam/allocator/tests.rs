@@ -1,0 +1,205 @@
+//! Tests of the allocator: subnets, VNIs, address blocks and published ports.
+
+use dataplane::wire::protocol;
+
+use super::*;
+
+const NOW: Duration = Duration::from_secs(1_000);
+const UNDERLAY: [IpAddr; 1] = [IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 1, 12))];
+
+fn apply(
+    all: &mut Allocations,
+    host: u64,
+    ask: AllocRequest,
+    now: Duration,
+) -> Result<Grant, AllocError> {
+    let before = all.networks.clone();
+    let answer = all.apply(HostId(host), ask, &UNDERLAY, now);
+    assert!(answer.is_ok() || all.networks.keys().eq(before.keys()));
+    answer
+}
+
+fn create(name: &str, subnets: Vec<SubnetRequest>, vni: Option<u32>) -> AllocRequest {
+    let subnets = (!subnets.is_empty()).then_some(subnets);
+    AllocRequest::CreateNetwork { name: name.to_owned(), subnets, vni, settings: String::new() }
+}
+
+fn given(prefix: &str) -> SubnetRequest {
+    SubnetRequest::Given { prefix: prefix.parse().unwrap(), range: None, kept: Vec::new() }
+}
+
+fn network(all: &mut Allocations, name: &str, subnets: Vec<SubnetRequest>) -> (u32, Vec<String>) {
+    match apply(all, 1, create(name, subnets, None), NOW).unwrap() {
+        Grant::Network(made) => (made.vni, made.subnets.iter().map(ToString::to_string).collect()),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn slice(answer: Result<Grant, AllocError>) -> (IpAddr, IpAddr) {
+    match answer.unwrap() {
+        Grant::Addresses { first, last, .. } => (first, last),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn lease(all: &mut Allocations, host: u64, now: Duration) -> Result<Grant, AllocError> {
+    apply(all, host, AllocRequest::Lease { network: "web".to_owned(), v6: false }, now)
+}
+
+#[test]
+fn networks_have_subnets_and_numbers_of_their_own() {
+    let mut all = Allocations::default();
+    assert_eq!(network(&mut all, "web", Vec::new()), (4096, vec!["10.0.0.0/24".to_owned()]));
+    let both = vec![given("10.0.2.0/23"), given("fd00:9::/64")];
+    assert_eq!(network(&mut all, "db", both).0, 4097);
+    // The second one is where a host is, and the next two are somebody's.
+    assert_eq!(network(&mut all, "cache", Vec::new()).1, ["10.0.4.0/24"]);
+    let exists = apply(&mut all, 2, create("web", Vec::new(), None), NOW).unwrap_err();
+    assert_eq!(exists, AllocError::Exists("web".to_owned()));
+    let taken = apply(&mut all, 2, create("new", Vec::new(), Some(4097)), NOW).unwrap_err();
+    assert_eq!(
+        taken.to_string(),
+        "VNI 4097 is in use by network `db`, or was recently released by it"
+    );
+    let none = apply(&mut all, 2, create("new", vec![SubnetRequest::V6], None), NOW).unwrap_err();
+    assert_eq!(none, AllocError::NoSubnet("IPv6: none".to_owned()));
+    let removed = AllocRequest::RemoveNetwork { name: "web".to_owned() };
+    assert_eq!(apply(&mut all, 2, removed, NOW), Ok(Grant::Done));
+    assert_eq!(network(&mut all, "next", Vec::new()), (4099, vec!["10.0.0.0/24".to_owned()]));
+    let names: Vec<_> = all.networks().map(|network| network.name).collect();
+    assert_eq!(names, ["cache", "db", "next"]);
+}
+
+#[test]
+fn pools_are_used_up_to_their_last_subnet() {
+    let mut all = Allocations::default();
+    let pool = |base: &str, length| Pool { base: base.parse().unwrap(), length };
+    let pools = vec![pool("10.0.0.0/22", 24), pool("fd00::/63", 64), pool("192.0.2.64/26", 27)];
+    all.configure(Settings { pools, ..Settings::default() });
+    let subnets: Vec<_> = ["a", "b"].map(|name| network(&mut all, name, Vec::new()).1).concat();
+    assert_eq!(subnets, ["10.0.0.0/24", "fd00::/64", "10.0.2.0/24", "fd00:0:0:1::/64"]);
+    let more =
+        ["c", "d", "e"].map(|name| network(&mut all, name, vec![SubnetRequest::V4]).1).concat();
+    assert_eq!(more, ["10.0.3.0/24", "192.0.2.64/27", "192.0.2.96/27"]);
+    let usage = |usage: &Usage| format!("{}: {} of {}", usage.of, usage.taken, usage.all);
+    let usage: Vec<_> = all.usage().iter().map(usage).collect();
+    assert_eq!(
+        usage[..2],
+        ["subnets /24 of 10.0.0.0/22: 3 of 4", "subnets /64 of fd00::/63: 2 of 2"]
+    );
+    assert_eq!(usage[3], "VXLAN identifiers: 5 of 16773120");
+    assert_eq!(usage[7], "addresses of `a` in 10.0.0.0/24: 3 of 256");
+    let refused = apply(&mut all, 1, create("f", Vec::new(), None), NOW).unwrap_err();
+    assert_eq!(refused, AllocError::NoSubnet("10.0.0.0/22, 192.0.2.64/26".to_owned()));
+}
+
+#[test]
+fn hosts_take_slices_until_the_subnet_is_empty_and_what_is_returned_rests() {
+    let mut all = Allocations::default();
+    network(&mut all, "web", vec![given("10.0.9.0/24")]);
+    let mut count = 0;
+    let refused = loop {
+        match lease(&mut all, count % 7 + 1, NOW) {
+            Ok(_) => count += 1,
+            Err(refused) => break refused,
+        }
+    };
+    let held = (1..=7).flat_map(|host| all.held_by(HostId(host)));
+    let held: u128 =
+        held.map(|grant| slice(Ok(grant))).map(|(a, b)| number(b) - number(a) + 1).sum();
+    assert_eq!(held, 253, "all but the network's, the gateway's and the last one");
+    assert_eq!(
+        refused.to_string(),
+        "no address is left in 10.0.9.0 to 10.0.9.255 of the network `web`: 256 of 256 are \
+         allocated or were recently released"
+    );
+    let back = slice(Ok(all.held_by(HostId(3)).remove(0)));
+    let give = AllocRequest::Return { network: "web".to_owned(), first: back.0 };
+    assert_eq!(apply(&mut all, 4, give.clone(), NOW), Err(AllocError::NotHeld));
+    assert_eq!(apply(&mut all, 3, give, NOW), Ok(Grant::Done));
+    let rest = all.settings().rest;
+    assert!(lease(&mut all, 4, NOW + rest - Duration::from_secs(1)).is_err());
+    // Of what is little, everybody gets little.
+    assert_eq!(slice(lease(&mut all, 4, NOW + rest)), (back.0, back.0));
+    let in_use = apply(&mut all, 1, AllocRequest::RemoveNetwork { name: "web".to_owned() }, NOW)
+        .unwrap_err();
+    assert!(
+        in_use
+            .to_string()
+            .ends_with("`web` still has endpoints or services on these hosts: 1, 2, 3, 4, 5, 6, 7"),
+        "{in_use}"
+    );
+    (1..=7).for_each(|host| all.forget(HostId(host), NOW + rest));
+    assert!((1..=7).all(|host| all.held_by(HostId(host)).is_empty()));
+    assert_eq!(
+        apply(&mut all, 1, AllocRequest::RemoveNetwork { name: "web".to_owned() }, NOW),
+        Ok(Grant::Done)
+    );
+}
+
+#[test]
+fn an_address_that_is_asked_for_is_nobody_elses() {
+    let mut all = Allocations::default();
+    network(&mut all, "web", vec![given("10.0.9.0/24"), given("fd00:9::/64")]);
+    let mut claim = |host, address: &str| {
+        let ask =
+            AllocRequest::Claim { network: "web".to_owned(), address: address.parse().unwrap() };
+        apply(&mut all, host, ask, NOW)
+            .map(|grant| slice(Ok(grant)).0.to_string())
+            .map_err(|e| e.to_string())
+    };
+    for address in ["10.0.9.77", "fd00:9::77"] {
+        assert_eq!(claim(1, address), Ok(address.to_owned()));
+        assert_eq!(claim(1, address), Ok(address.to_owned()), "it is the same again");
+        assert!(claim(2, address).unwrap_err().contains("is allocated to host 1,"));
+    }
+    for kept in ["10.0.9.0", "10.0.9.1", "10.0.9.255", "fd00:9::", "fd00:9::1"] {
+        assert!(
+            claim(1, kept).unwrap_err().contains("is the gateway or a reserved address"),
+            "{kept}"
+        );
+    }
+    assert_eq!(claim(1, "10.0.8.1").unwrap_err(), "the network `web` has no subnet for 10.0.8.1");
+}
+
+#[test]
+fn a_port_is_published_once() {
+    let mut all = Allocations::default();
+    let publish = |port, service: &str| AllocRequest::Publish {
+        protocol: protocol::TCP,
+        port,
+        service: service.to_owned(),
+        network: format!("{service}-net"),
+    };
+    let port = |answer| match answer {
+        Ok(Grant::Port { port, .. }) => port,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(port(apply(&mut all, 1, publish(Some(8080), "web"), NOW)), 8080);
+    assert_eq!(port(apply(&mut all, 1, publish(None, "web"), NOW)), 30_000);
+    assert!(all.publishing().into_iter().eq(["web-net"]));
+    let moved = AllocRequest::Publish {
+        protocol: protocol::TCP,
+        port: Some(8080),
+        service: "web".to_owned(),
+        network: "other".to_owned(),
+    };
+    assert_eq!(port(apply(&mut all, 1, moved, NOW)), 8080);
+    assert!(all.publishing().into_iter().eq(["other", "web-net"]));
+    assert_eq!(port(apply(&mut all, 2, publish(None, "db"), NOW)), 30_001);
+    let taken = apply(&mut all, 2, publish(Some(8080), "db"), NOW).unwrap_err();
+    assert_eq!(taken.to_string(), "port 8080 is already published for the service `web` of host 1");
+    let udp = AllocRequest::Publish {
+        protocol: protocol::UDP,
+        port: Some(8080),
+        service: "db".to_owned(),
+        network: "db-net".to_owned(),
+    };
+    assert_eq!(port(apply(&mut all, 2, udp, NOW)), 8080);
+    let give =
+        AllocRequest::Unpublish { protocol: protocol::TCP, port: 8080, service: "web".to_owned() };
+    assert_eq!(apply(&mut all, 1, give, NOW), Ok(Grant::Done));
+    assert_eq!(port(apply(&mut all, 2, publish(Some(8080), "db"), NOW)), 8080);
+    (30_002..=32_767).for_each(|_| _ = port(apply(&mut all, 1, publish(None, "web"), NOW)));
+    assert_eq!(apply(&mut all, 1, publish(None, "web"), NOW), Err(AllocError::NoPort));
+}

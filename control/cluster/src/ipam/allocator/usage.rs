@@ -1,0 +1,60 @@
+//! Utilization of pools, VNIs, published ports and subnets, for the API and the metrics.
+
+use config::service::protocol_name;
+use dataplane::wire::protocol::{SCTP, TCP, UDP};
+use serde::{Deserialize, Serialize};
+
+use super::{Allocations, DYNAMIC_PORTS, FIRST_VNI, LAST_VNI, Pool, number, range};
+
+/// The utilization of one cluster-wide resource.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Usage {
+    /// The resource: a pool with its subnets' prefix length, VXLAN identifiers, published ports, or
+    /// a network's subnet.
+    pub of: String,
+    /// How many are allocated or were recently released.
+    pub taken: u64,
+    /// The total number.
+    pub all: u64,
+}
+
+impl Allocations {
+    /// Of subnets in the pools, of identifiers and ports that can be chosen, and of addresses in networks.
+    pub fn usage(&self) -> Vec<Usage> {
+        let subnets = || self.networks.values().flat_map(|network| &network.subnets);
+        let pools = self.settings.pools.iter().map(|pool| {
+            let taken = subnets().filter(|subnet| pool.base.contains(&subnet.prefix));
+            let Pool { base, length } = pool;
+            let more = u32::from(length.saturating_sub(base.prefix_len()));
+            let all = 1_u64.checked_shl(more).unwrap_or(u64::MAX);
+            usage(format!("subnets /{length} of {base}"), taken.count() as u128, all.into())
+        });
+        let networks = self.networks.iter().flat_map(|(name, network)| {
+            network.subnets.iter().map(move |subnet| {
+                let taken = subnet.blocks.taken(range(&subnet.prefix));
+                let all = number(subnet.prefix.broadcast()) - number(subnet.prefix.network());
+                let of = format!("addresses of `{name}` in {}", subnet.prefix);
+                usage(of, taken, all.saturating_add(1))
+            })
+        });
+        let taken = self.vnis.taken((FIRST_VNI, LAST_VNI));
+        let vnis = usage("VXLAN identifiers".to_owned(), taken, LAST_VNI - FIRST_VNI + 1);
+        let ports = [TCP, UDP, SCTP].map(|protocol| {
+            let [first, last] = [DYNAMIC_PORTS.0, DYNAMIC_PORTS.1]
+                .map(|port| u128::from(protocol) << 16 | u128::from(port));
+            let of = format!(
+                "published {} ports from {} to {}",
+                protocol_name(protocol),
+                DYNAMIC_PORTS.0,
+                DYNAMIC_PORTS.1
+            );
+            usage(of, self.ports.taken((first, last)), last - first + 1)
+        });
+        pools.chain([vnis]).chain(ports).chain(networks).collect()
+    }
+}
+
+fn usage(of: String, taken: u128, all: u128) -> Usage {
+    let [taken, all] = [taken, all].map(|count| u64::try_from(count).unwrap_or(u64::MAX));
+    Usage { of, taken, all }
+}

@@ -1,0 +1,5 @@
+//! Cluster-wide IPAM on the managers: the deterministic allocator of subnets, VNIs, addresses and
+//! ports.
+
+pub mod allocator;
+pub mod ranges;

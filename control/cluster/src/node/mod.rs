@@ -1,0 +1,10 @@
+//! This host as a cluster member: the cluster thread and the tasks that it runs.
+
+pub(crate) mod admin_client;
+pub(crate) mod credentials;
+pub(crate) mod gossip_transport;
+pub(crate) mod lifecycle;
+pub(crate) mod record_sync;
+pub(crate) mod rpc_handler;
+pub(crate) mod session;
+pub(crate) mod thread;

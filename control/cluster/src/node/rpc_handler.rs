@@ -1,0 +1,432 @@
+//! The handler of cluster RPCs, on the cluster thread: paths, authorization and dispatch. Every
+//! member serves records; only managers serve the other requests.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::time::Duration;
+
+use base::clock::since_epoch;
+use base::secret_string::SecretString;
+use config::Peer;
+use keys::identity::fingerprint;
+use rustls::pki_types::CertificateDer;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use crate::pki::certificate::{HostClaims, der, issued};
+use crate::raft::manager::{HostAddresses, Manager};
+use crate::records::replica::ReplicaStore;
+use crate::rpc::paths::{
+    ALLOCATE_PATH, CHANGE_PATH, JOIN_PATH, NODE_INFO_PATH, RECORDS_PATH, RENEW_PATH,
+    ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH, VIEW_PATH,
+};
+use crate::rpc::transport::{Caller, RpcError, RpcHandler};
+use crate::state::members::{Change, Member, default_version};
+use crate::state::{RaftOperation, Reply, Request};
+use crate::{HostId, Role};
+
+/// How long a poll for the view waits before it returns nothing.
+pub(crate) const VIEW_POLL_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// What a joining host sends: the token's secret, and its name, addresses and version.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct JoinRequest {
+    pub(crate) secret: SecretString,
+    pub(crate) name: String,
+    pub(crate) address: SocketAddr,
+    pub(crate) underlay: Vec<IpAddr>,
+    #[serde(default = "default_version")]
+    pub(crate) version: u32,
+}
+
+/// What makes a host a member.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Admission {
+    pub(crate) host: HostId,
+    pub(crate) role: Role,
+    /// The authority's certificate, in PEM.
+    pub(crate) authority: String,
+    /// The host's own one, in PEM.
+    pub(crate) certificate: String,
+}
+
+impl Admission {
+    /// When it was given, since 1970. One that can't be read is as old as can be.
+    pub(crate) fn issued(&self) -> Duration {
+        let read = || issued(&der(&self.certificate).ok()?, &der(&self.authority).ok()?);
+        read().unwrap_or_default()
+    }
+}
+
+/// Serves the requests of other hosts.
+pub(crate) struct ClusterRpcHandler {
+    /// The authority's certificate.
+    authority: CertificateDer<'static>,
+    /// What hosts say of themselves.
+    library: Rc<ReplicaStore>,
+    /// Those who may hear it, and where they are, as managers say.
+    members: RefCell<BTreeMap<HostId, SocketAddr>>,
+    places: HostAddresses,
+    /// This host's part among the managers, if it has one.
+    manager: RefCell<Option<Manager>>,
+}
+
+impl ClusterRpcHandler {
+    pub(crate) fn new(authority: CertificateDer<'static>, library: Rc<ReplicaStore>) -> Self {
+        let (members, places, manager) = Default::default();
+        Self { authority, library, members, places, manager }
+    }
+
+    /// Answers these hosts, and no others.
+    pub(crate) fn know(&self, members: BTreeMap<HostId, SocketAddr>) {
+        let before = self.members.replace(members);
+        let members = self.members.borrow();
+        let moved = members.iter().filter(|(host, at)| before.get(host) != Some(at));
+        self.places.borrow_mut().extend(moved.map(|(host, at)| (*host, *at)));
+    }
+
+    /// Where hosts are.
+    pub(crate) fn places(&self) -> HostAddresses {
+        Rc::clone(&self.places)
+    }
+
+    /// Answers as a manager, or no longer does.
+    pub(crate) fn appoint(&self, manager: Option<Manager>) {
+        self.manager.replace(manager);
+    }
+
+    /// What this host does as a manager, if it is one.
+    pub(crate) fn manager(&self) -> Option<Manager> {
+        self.manager.borrow().clone()
+    }
+}
+
+impl Manager {
+    /// Takes a host in that knows a secret.
+    async fn admit(&self, caller: &Caller, who: JoinRequest) -> Result<Admission, RpcError> {
+        let role = self.machine().state().roster.role_for(&who.secret);
+        let role = role.ok_or_else(|| {
+            let sentence =
+                "invalid join token: run `heddle cluster token` on a manager to get the current \
+                 one";
+            RpcError::Refused(sentence.to_owned())
+        })?;
+        let JoinRequest { name, address, underlay, version, .. } = who;
+        let fingerprint = fingerprint(&caller.certificate);
+        let member = Member { name, role, address, underlay, fingerprint, version };
+        validate_member(&member)?;
+        let known = self.machine().state().roster.known_by(fingerprint);
+        if let Some(host) = known.filter(|host| self.counts_on(*host)) {
+            let sentence = format!(
+                "this host is still a manager of the cluster, as host {host}: remove it with \
+                 `heddle cluster rm` on another manager first"
+            );
+            return Err(RpcError::Refused(sentence));
+        }
+        let host = self.change(Change::Admit(member)).await?;
+        self.issue(&caller.certificate, host)
+    }
+
+    async fn change(&self, change: Change) -> Result<HostId, RpcError> {
+        match self.command(RaftOperation::Change(change)).await? {
+            Reply::Changed(changed) => {
+                changed.map_err(|error| RpcError::Refused(error.to_string()))
+            }
+            _ => Err(RpcError::Refused("unexpected reply from the managers".to_owned())),
+        }
+    }
+
+    /// A certificate for the key that somebody has shown one for.
+    pub(crate) fn issue(
+        &self,
+        shown: &CertificateDer<'_>,
+        host: HostId,
+    ) -> Result<Admission, RpcError> {
+        let state = self.machine().state();
+        let member = state.roster.members().get(&host);
+        let role =
+            member.map(|member| member.role).ok_or_else(|| RpcError::Refused(unknown(host)))?;
+        let authority = state.roster.authority();
+        let authority = authority
+            .ok_or_else(|| RpcError::Refused("the cluster is not initialized yet".to_owned()))?;
+        let pass = HostClaims { host, role };
+        let issued = authority.issue(shown, pass, since_epoch());
+        let certificate = issued.map_err(|error| RpcError::Refused(error.to_string()))?;
+        Ok(Admission { host, role, authority: authority.certificate.clone(), certificate })
+    }
+
+    /// Refuses to do without the only one who decides: others may be managers, and not be able to do it yet.
+    fn spare(&self, change: &Change) -> Result<(), RpcError> {
+        let (Change::Dismiss(host) | Change::Appoint { host, role: Role::Worker }) = change else {
+            return Ok(());
+        };
+        if self.machine().view().deciding.iter().eq([host]) {
+            let sentence = format!(
+                "host {host} is the only voting manager: wait until another manager has caught up"
+            );
+            return Err(RpcError::Refused(sentence));
+        }
+        Ok(())
+    }
+
+    /// Answers a request that only managers answer.
+    async fn serve(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError> {
+        // What was agreed on counts, and not what this manager has heard of it.
+        if path == JOIN_PATH
+            || caller.pass.is_some()
+                && [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH].contains(&path)
+        {
+            self.catch_up().await?;
+        }
+        if path == JOIN_PATH {
+            return encode_response(&self.admit(caller, serde_json::from_slice(body)?).await?);
+        }
+        let refused = |why: &str| Err(RpcError::Refused(why.to_owned()));
+        let Some(HostClaims { host, role }) = caller.pass else {
+            return refused("only cluster members may make this request");
+        };
+        // A manager is told when the others no longer need it to decide that.
+        if self.machine().state().roster.was_dismissed(host) && !self.counts_on(host) {
+            return Err(RpcError::Dismissed);
+        }
+        if role == Role::Manager
+            && let Some(answer) = self.hear(path, body).await
+        {
+            return answer;
+        }
+        // A certificate may say what the host was.
+        let known = self.machine().state().roster.members().get(&host).map(|member| member.role);
+        let Some(role) = known else { return refused(&unknown(host)) };
+        match path {
+            VIEW_PATH => {
+                let next = self.machine().next(host, serde_json::from_slice(body)?);
+                encode_response(&timeout(VIEW_POLL_TIMEOUT, next).await.ok())
+            }
+            USAGE_PATH => encode_response(&self.machine().state().allocations.usage()),
+            RENEW_PATH => encode_response(&self.issue(&caller.certificate, host)?),
+            ALLOCATE_PATH => {
+                let request: Request = serde_json::from_slice(body)?;
+                if request.host != host {
+                    return refused("a host may only request allocations for itself");
+                }
+                if !request.is_bounded() {
+                    return refused(
+                        "the request exceeds the cluster's limits or contains an invalid name",
+                    );
+                }
+                encode_response(&self.command(RaftOperation::Serve(request)).await?)
+            }
+            NODE_INFO_PATH => {
+                let member = serde_json::from_slice(body)?;
+                validate_member(&member)?;
+                encode_response(&self.change(Change::Update { host, member }).await?)
+            }
+            CHANGE_PATH => {
+                let change: Change = serde_json::from_slice(body)?;
+                if role != Role::Manager && change != Change::Dismiss(host) {
+                    return refused(
+                        "only managers may change the cluster's membership or settings",
+                    );
+                }
+                self.spare(&change)?;
+                encode_response(&self.change(change).await?)
+            }
+            ROTATE_KEYS_PATH if role != Role::Manager => {
+                refused("only managers may rotate the cluster's keys")
+            }
+            ROTATE_KEYS_PATH => encode_response(&self.turn(true).await?),
+            SECRET_PATH if role != Role::Manager => {
+                refused("only managers may read the cluster's join tokens")
+            }
+            SECRET_PATH => {
+                let role = serde_json::from_slice(body)?;
+                encode_response(&self.machine().state().roster.secret(role))
+            }
+            _ => refused("unknown request: the hosts may run different versions of heddle"),
+        }
+    }
+}
+
+impl RpcHandler for ClusterRpcHandler {
+    fn pass(&self, shown: &CertificateDer<'_>) -> Option<HostClaims> {
+        HostClaims::of(shown, &self.authority, since_epoch()).ok()
+    }
+
+    fn expects(&self, from: IpAddr) -> bool {
+        self.members.borrow().values().any(|at| at.ip() == from.to_canonical())
+    }
+
+    async fn answer(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError> {
+        if path == RECORDS_PATH {
+            let is_known = |host: &HostId| self.members.borrow().contains_key(host);
+            let asker = caller.pass.map(|pass| pass.host).filter(is_known);
+            let stranger =
+                || RpcError::Refused("the caller is not a known cluster member".to_owned());
+            let (asker, question) = (asker.ok_or_else(stranger)?, serde_json::from_slice(body)?);
+            return encode_response(&self.library.answer(asker, &question).await);
+        }
+        if path == NODE_INFO_PATH
+            && let Some(HostClaims { host, .. }) = caller.pass
+        {
+            // Before managers agree on it: as long as they don't find each other, they can't.
+            let Member { address, .. } = serde_json::from_slice(body)?;
+            self.places.borrow_mut().insert(host, address);
+        }
+        let Some(manager) = self.manager() else {
+            // Somebody who wants to join asks nobody else.
+            let refused = || {
+                RpcError::Refused("the contacted host is not a manager of its cluster".to_owned())
+            };
+            return Err(if path == JOIN_PATH { refused() } else { RpcError::Elsewhere(None) });
+        };
+        manager.serve(caller, path, body).await
+    }
+}
+
+fn encode_response(answer: &impl Serialize) -> Result<Vec<u8>, RpcError> {
+    Ok(serde_json::to_vec(answer)?)
+}
+
+/// Refuses what no other host could take for a peer.
+pub(crate) fn validate_member(member: &Member) -> Result<(), RpcError> {
+    Peer::from_json(member.as_peer()).map(drop).map_err(|problems| {
+        let problems: Vec<_> = problems.iter().map(ToString::to_string).collect();
+        RpcError::Refused(format!("the host is not valid as a peer: {}", problems.join("; ")))
+    })
+}
+
+fn unknown(host: HostId) -> String {
+    format!("host {host} is not a member of the cluster")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::sync::Arc;
+    use std::time::Instant;
+
+    use base::tls::TlsEndpoint;
+    use keys::Identity;
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    use rustix::time::{ClockId, clock_gettime};
+    use tokio::net::TcpListener;
+    use tokio::sync::watch;
+    use tokio::task::{LocalSet, spawn_local};
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::fuzz::signer_for;
+    use crate::node::lifecycle::{certified, self_signed_certificate};
+    use crate::pki::certificate::Authority;
+    use crate::pki::verifiers::{AcceptAnyClient, CaVerifier};
+    use crate::records::relays::{RELAY_THRESHOLD, RecordScope, Subscriptions};
+    use crate::records::replica::sync_from;
+    use crate::records::{EndpointRecord, LocalRecords};
+    use crate::rpc::transport::{PROTOCOL, RpcClient, serve};
+
+    const HOSTS: usize = RELAY_THRESHOLD;
+    const IDLE: Duration = Duration::from_secs(60);
+
+    fn own(endpoints: u8) -> LocalRecords {
+        let record = |number: u8| EndpointRecord {
+            vni: 5000,
+            name: format!("web-{number}"),
+            aliases: Vec::new(),
+            addresses: vec![format!("10.0.0.{number}/24").parse().unwrap()],
+            mac: format!("02:42:0a:00:00:{number:02x}"),
+        };
+        let records = (0..endpoints).map(record).collect();
+        LocalRecords { records, networks: [5000].into() }
+    }
+
+    /// Octets in memory.
+    fn resident() -> usize {
+        let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
+        4096 * pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap()
+    }
+
+    fn worked() -> Duration {
+        let time = clock_gettime(ClockId::ProcessCPUTime);
+        Duration::new(time.tv_sec.try_into().unwrap(), time.tv_nsec.try_into().unwrap())
+    }
+
+    /// What it costs to be in a network with so many that each host still listens to all others. By itself:
+    /// `cargo test --release -p control --lib many_neighbours -- --ignored --nocapture`.
+    #[test]
+    #[ignore = "it measures, for more than a minute"]
+    fn many_neighbours_listen() {
+        let files = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(LocalSet::new().run_until(async {
+            let directory = tempfile::tempdir().unwrap();
+            let identity = Identity::open(directory.path()).unwrap();
+            let issuer = Authority::new().unwrap();
+            let authority = der(&issuer.certificate).unwrap();
+            let side = |host| {
+                let role = Role::Worker;
+                let certificate = issuer.issue(
+                    self_signed_certificate(&identity),
+                    HostClaims { host, role },
+                    since_epoch(),
+                );
+                let (authority, certificate) = (issuer.certificate.clone(), certificate.unwrap());
+                let admission = Admission { host, role, authority, certificate };
+                TlsEndpoint::new(certified(&admission, &identity).unwrap(), PROTOCOL)
+            };
+            let library = |host| {
+                let (authority, pen) = signer_for(&issuer, host).unwrap();
+                Rc::new(ReplicaStore::new(host, authority, pen, 1))
+            };
+            let host = HostId(1);
+            let said = library(host);
+            said.publish(own(100));
+            let office = Rc::new(ClusterRpcHandler::new(authority.clone(), Rc::clone(&said)));
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let at = listener.local_addr().unwrap();
+            let others: Vec<_> = (2..).map(HostId).take(HOSTS).collect();
+            office.know(others.iter().chain([&host]).map(|host| (*host, at)).collect());
+            spawn_local(serve(
+                listener,
+                side(host).server(Arc::new(AcceptAnyClient)).unwrap(),
+                office,
+            ));
+            let trusted = Arc::new(CaVerifier { authority, host: Some(host) });
+            let (before, begun, heard) = (resident(), Instant::now(), Rc::new(Cell::new(0)));
+            for other in others {
+                let client = side(other).client(Arc::<CaVerifier>::clone(&trusted)).unwrap();
+                let (line, library) = (RpcClient::new(at, client), library(other));
+                library.publish(own(0));
+                let heard = Rc::clone(&heard);
+                let (wanted, asked) =
+                    watch::channel(Subscriptions::from([(5000, RecordScope::Own)]));
+                spawn_local(async move {
+                    let _wanted = wanted;
+                    let tell = |_, _| heard.set(heard.get() + 1);
+                    sync_from(host, line, &library, asked, tell).await;
+                });
+            }
+            let all = async |times: usize| {
+                while heard.get() < times * HOSTS {
+                    sleep(Duration::from_millis(1)).await;
+                }
+            };
+            all(1).await;
+            println!("figure: {HOSTS} hosts are heard after {:.2?}", begun.elapsed());
+            println!("figure: both ends of a connection take {} B", (resident() - before) / HOSTS);
+            let before = worked();
+            sleep(IDLE).await;
+            println!("figure: nothing new for {IDLE:?} takes {:.2?} of CPU", worked() - before);
+            let (before, begun) = (worked(), Instant::now());
+            said.publish(own(101));
+            all(2).await;
+            println!(
+                "figure: a change is heard by all after {:.2?}, for {:.2?} of CPU",
+                begun.elapsed(),
+                worked() - before
+            );
+        }));
+    }
+}

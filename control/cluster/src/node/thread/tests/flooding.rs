@@ -1,0 +1,94 @@
+//! Tests of a manager under arbitrary traffic from unauthenticated clients.
+
+use std::io::{ErrorKind, Read, Write};
+use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use base::tls::TlsEndpoint;
+use rustix::net::{AddressFamily, SocketType, bind, socket};
+use rustls::ClientConnection;
+
+use super::*;
+use crate::pki::verifiers::AcceptAnyClient;
+use crate::rpc::rate_limit::{BURST, EMISSION_INTERVAL};
+use crate::rpc::transport::{MAX_UNAUTHENTICATED, PROTOCOL};
+
+/// From one of many addresses.
+fn connect(from: u8, to: SocketAddr) -> TcpStream {
+    let socket = socket(AddressFamily::INET, SocketType::STREAM, None).unwrap();
+    bind(&socket, &SocketAddr::from(([127, 0, 68, from], 0))).unwrap();
+    rustix::net::connect(&socket, &to).unwrap();
+    socket.into()
+}
+
+#[test]
+fn who_floods_a_manager_with_handshakes_gets_few_and_keeps_nobody_out() {
+    let [first, second] = [1, 2].map(Host::start);
+    first.found(17);
+    let to = first.own(17).address;
+    let directory = tempfile::tempdir().unwrap();
+    let side = TlsEndpoint::new(
+        Identity::open(directory.path()).unwrap().certified.as_ref().clone(),
+        PROTOCOL,
+    );
+    let mut client =
+        ClientConnection::new(side.client(Arc::new(AcceptAnyClient)).unwrap(), to.ip().into())
+            .unwrap();
+    let mut hello = Vec::new();
+    client.write_tls(&mut hello).unwrap();
+    let is_answered = || {
+        let (mut stream, mut kind) = (connect(1, to), [0]);
+        // The type of a handshake's records (RFC 8446, 5.1).
+        stream.write_all(&hello).is_ok() && stream.read_exact(&mut kind).is_ok() && kind == [22]
+    };
+    let (begun, has_joined) = (Instant::now(), AtomicBool::new(false));
+    let count = |tries: &mut dyn Iterator<Item = u32>| {
+        u32::try_from(tries.filter(|_| is_answered()).count()).unwrap()
+    };
+    let before = count(&mut (0..2_000));
+    let meanwhile = std::thread::scope(|scope| {
+        let flood = scope
+            .spawn(|| count(&mut (0..10_000).take_while(|_| !has_joined.load(Ordering::Relaxed))));
+        second.join(17, first.token(Role::Worker), &first).unwrap();
+        has_joined.store(true, Ordering::Relaxed);
+        flood.join().unwrap()
+    });
+    let (answered, took) = (before + meanwhile, begun.elapsed());
+    assert!(
+        answered >= BURST && (answered - BURST) * EMISSION_INTERVAL <= took,
+        "{answered} in {took:?}"
+    );
+}
+
+#[test]
+fn strangers_get_little_room_and_keep_nobody_out() {
+    let [mut first, second] = [1, 2].map(Host::start);
+    first.found(16);
+    let to = first.own(16).address;
+    let datagrams = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    // Half of them talk nonsense, the others begin the longest record of a handshake and never end it.
+    let stranger = |number: usize| {
+        let mut stream = connect(u8::try_from(number % 200).unwrap(), to);
+        let said = [&[0x43; 257][..], &[0x16, 3, 1, 0x40, 0, 1]][number % 2];
+        stream.write_all(said).unwrap();
+        stream.set_nonblocking(true).unwrap();
+        for length in 0..67 {
+            datagrams.send_to(&[0x43; 1_500][..length * 22], to).unwrap();
+        }
+        stream
+    };
+    let streams: Vec<_> = (0..4 * MAX_UNAUTHENTICATED + 1).map(stranger).collect();
+    second.join(16, first.token(Role::Worker), &first).unwrap();
+    // The manager has met all of them before the one who has joined.
+    let is_kept = |mut stream: &TcpStream| {
+        let end = stream.read_to_end(&mut Vec::new());
+        end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock)
+    };
+    let kept = streams.iter().filter(|stream| is_kept(stream)).count();
+    assert!(kept <= MAX_UNAUTHENTICATED, "{kept} connections");
+    first.waits("datagrams are counted", |host| host.refused > 0);
+    first.waits("the other one answers", |host| {
+        host.liveness.get(&HostId(2)) == Some(&Liveness::Alive)
+    });
+}

@@ -1,0 +1,256 @@
+//! The Raft log store of a manager: its vote, its log and the latest Raft snapshot, in redb.
+//! Everything is on disk before it is acknowledged.
+//!
+//! Reads are served from a copy in memory: the log is never much longer than the snapshot interval.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::fs::OpenOptions;
+use std::ops::RangeBounds;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+use openraft::storage::{LogFlushed, RaftLogStorage};
+use openraft::{BasicNode, LogState, RaftLogReader, SnapshotMeta, StorageIOError};
+use redb::backends::FileBackend;
+use redb::{
+    Database, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition, TableError,
+    WriteTransaction,
+};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+pub use thiserror::Error;
+
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::types::{Entry, LogId, RaftTypes, StorageError, Vote};
+use crate::HostId;
+
+/// Entries of the log in JSON, by their places.
+const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
+/// The vote, the purge position and the snapshot, in JSON, by name.
+const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
+const VOTE: &str = "vote";
+const PURGED: &str = "purged";
+const SNAPSHOT: &str = "snapshot";
+/// How long a purge waits for the snapshot that covers it to be written.
+const SNAPSHOT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The log is read from memory, so that the file's own cache need not be large.
+const CACHE_BYTES: usize = 1 << 20;
+
+/// Why the journal can't be read or written.
+#[derive(Debug, Error)]
+pub enum Error {
+    /// The file, or the disk.
+    #[error(transparent)]
+    Storage(#[from] redb::Error),
+    /// Something in it makes no sense.
+    #[error("the Raft log store is damaged: {0}")]
+    Damaged(#[from] serde_json::Error),
+}
+
+/// The open Raft log store. Clones share it.
+#[derive(Debug, Clone)]
+pub struct LogStore(Rc<File>);
+
+#[derive(Debug)]
+struct File {
+    database: Database,
+    log: RefCell<Log>,
+    snapshot: watch::Sender<Option<Rc<Snapshot>>>,
+}
+
+#[derive(Debug, Default)]
+struct Log {
+    entries: BTreeMap<u64, Entry>,
+    purged: Option<LogId>,
+}
+
+/// The state as it was after some entry.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// After which one.
+    pub meta: SnapshotMeta<HostId, BasicNode>,
+    /// The state in JSON.
+    pub state: Box<serde_json::value::RawValue>,
+}
+
+impl LogStore {
+    /// Opens the journal in a file, which is made if it is not there.
+    ///
+    /// # Errors
+    ///
+    /// [`enum@Error`].
+    pub fn open(path: &Path) -> Result<Self, Error> {
+        // It holds what lets hosts into the cluster.
+        let mut options = OpenOptions::new();
+        let options = options.read(true).write(true).create(true).truncate(false).mode(0o600);
+        let file = options.open(path).map_err(redb::Error::from)?;
+        Self::open_on(FileBackend::new(file).map_err(redb::Error::from)?)
+    }
+
+    /// The same on something else than a file.
+    ///
+    /// # Errors
+    ///
+    /// [`enum@Error`].
+    pub fn open_on(backend: impl StorageBackend) -> Result<Self, Error> {
+        let opened = Database::builder().set_cache_size(CACHE_BYTES).create_with_backend(backend);
+        Self::new(opened.map_err(redb::Error::from)?)
+    }
+
+    fn new(database: Database) -> Result<Self, Error> {
+        let file = File { database, log: RefCell::default(), snapshot: watch::Sender::default() };
+        let mut log = Log { purged: file.read(PURGED)?, ..Log::default() };
+        let read = file.database.begin_read().map_err(redb::Error::from)?;
+        match read.open_table(LOG) {
+            Err(TableError::TableDoesNotExist(_)) => {}
+            table => {
+                for entry in table.map_err(redb::Error::from)?.iter().map_err(redb::Error::from)? {
+                    let (index, entry) = entry.map_err(redb::Error::from)?;
+                    log.entries.insert(index.value(), serde_json::from_slice(entry.value())?);
+                }
+            }
+        }
+        file.log.replace(log);
+        file.snapshot.send_replace(file.read(SNAPSHOT)?);
+        Ok(Self(Rc::new(file)))
+    }
+
+    /// The latest snapshot.
+    pub fn snapshot(&self) -> Option<Rc<Snapshot>> {
+        self.0.snapshot.borrow().clone()
+    }
+
+    /// Keeps a snapshot in place of the one before.
+    ///
+    /// # Errors
+    ///
+    /// [`enum@Error`].
+    pub fn keep(&self, snapshot: Rc<Snapshot>) -> Result<(), Error> {
+        self.0.put(SNAPSHOT, &*snapshot)?;
+        self.0.snapshot.send_replace(Some(snapshot));
+        Ok(())
+    }
+}
+
+impl File {
+    fn read<T: DeserializeOwned>(&self, what: &str) -> Result<Option<T>, Error> {
+        let read = self.database.begin_read().map_err(redb::Error::from)?;
+        let table = match read.open_table(METADATA) {
+            Err(TableError::TableDoesNotExist(_)) => return Ok(None),
+            table => table.map_err(redb::Error::from)?,
+        };
+        let found = table.get(what).map_err(redb::Error::from)?;
+        Ok(found.map(|bytes| serde_json::from_slice(bytes.value())).transpose()?)
+    }
+
+    fn put(&self, what: &str, value: &impl Serialize) -> Result<(), Error> {
+        let bytes = serde_json::to_vec(value)?;
+        self.write(|write| {
+            write.open_table(METADATA)?.insert(what, &*bytes)?;
+            Ok(())
+        })
+    }
+
+    /// Makes a change, which is on the disk when this returns.
+    fn write(
+        &self,
+        change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+    ) -> Result<(), Error> {
+        let write = self.database.begin_write().map_err(redb::Error::from)?;
+        change(&write)?;
+        write.commit().map_err(redb::Error::from)?;
+        Ok(())
+    }
+}
+
+impl RaftLogReader<RaftTypes> for LogStore {
+    async fn try_get_log_entries<R: RangeBounds<u64> + Clone + Debug>(
+        &mut self,
+        range: R,
+    ) -> Result<Vec<Entry>, StorageError> {
+        Ok(self.0.log.borrow().entries.range(range).map(|(_, entry)| entry.clone()).collect())
+    }
+}
+
+impl RaftLogStorage<RaftTypes> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<RaftTypes>, StorageError> {
+        let log = self.0.log.borrow();
+        let last = log.entries.last_key_value().map(|(_, entry)| entry.log_id);
+        Ok(LogState { last_purged_log_id: log.purged, last_log_id: last.or(log.purged) })
+    }
+
+    async fn get_log_reader(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+        Ok(self.0.put(VOTE, vote).map_err(|error| StorageIOError::write_vote(&error))?)
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
+        Ok(self.0.read(VOTE).map_err(|error| StorageIOError::read_vote(&error))?)
+    }
+
+    async fn append<I: IntoIterator<Item = Entry>>(
+        &mut self,
+        entries: I,
+        kept: LogFlushed<RaftTypes>,
+    ) -> Result<(), StorageError> {
+        let entries: Vec<_> = entries.into_iter().collect();
+        let texts: Result<Vec<_>, _> = entries.iter().map(serde_json::to_vec).collect();
+        let written = texts.map_err(Error::from).and_then(|texts| {
+            self.0.write(|write| {
+                let mut log = write.open_table(LOG)?;
+                for (entry, text) in entries.iter().zip(&texts) {
+                    log.insert(entry.log_id.index, &**text)?;
+                }
+                Ok(())
+            })
+        });
+        written.map_err(|error| StorageIOError::write_logs(&error))?;
+        let entries = entries.into_iter().map(|entry| (entry.log_id.index, entry));
+        self.0.log.borrow_mut().entries.extend(entries);
+        kept.log_io_completed(Ok(()));
+        Ok(())
+    }
+
+    async fn truncate(&mut self, from: LogId) -> Result<(), StorageError> {
+        let written = self
+            .0
+            .write(|write| Ok(write.open_table(LOG)?.retain_in(from.index.., |_, _| false)?));
+        written.map_err(|error| StorageIOError::write_logs(&error))?;
+        self.0.log.borrow_mut().entries.split_off(&from.index);
+        Ok(())
+    }
+
+    async fn purge(&mut self, up_to: LogId) -> Result<(), StorageError> {
+        // Another task may be about to write a snapshot of another manager. If the log went first, nobody would know after
+        // a crash what it had come to.
+        let covers = |kept: &Option<Rc<Snapshot>>| {
+            kept.as_ref().is_some_and(|kept| kept.meta.last_log_id >= Some(up_to))
+        };
+        let mut snapshots = self.0.snapshot.subscribe();
+        let kept = timeout(SNAPSHOT_WRITE_TIMEOUT, snapshots.wait_for(covers)).await.map(drop);
+        kept.map_err(|late| StorageIOError::write_logs(&late))?;
+        let purge = || {
+            let text = serde_json::to_vec(&up_to)?;
+            self.0.write(|write| {
+                write.open_table(METADATA)?.insert(PURGED, &*text)?;
+                Ok(write.open_table(LOG)?.retain_in(..=up_to.index, |_, _| false)?)
+            })
+        };
+        purge().map_err(|error| StorageIOError::write_logs(&error))?;
+        let mut log = self.0.log.borrow_mut();
+        log.entries = log.entries.split_off(&(up_to.index + 1));
+        log.purged = Some(up_to);
+        Ok(())
+    }
+}

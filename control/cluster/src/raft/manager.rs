@@ -1,0 +1,403 @@
+//! The manager role: runs Raft on the cluster thread and carries its RPCs. On the leader, it also
+//! keeps voters and learners in step with member roles and rotates the gossip keys.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::clock::since_epoch;
+use base::secret_string::SecretString;
+use openraft::error::{
+    CheckIsLeaderError, ClientWriteError, Fatal, ForwardToLeader, RPCError, RaftError,
+    ReplicationClosed, StreamingError, Unreachable,
+};
+use openraft::network::RPCOption;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
+use openraft::{
+    BasicNode, ChangeMembers, Raft, RaftMetrics, RaftNetwork, RaftNetworkFactory, Snapshot,
+    SnapshotMeta,
+};
+use rustls::client::ClientConfig;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+pub use thiserror::Error;
+
+use tokio::time::{sleep, timeout};
+
+use super::log_store::{self, LogStore};
+use super::state_machine::StateMachine;
+use super::types::{RaftTypes, Vote, config};
+use crate::rpc::transport::{RpcClient, RpcError};
+use crate::state::members::Change;
+use crate::state::version::since;
+use crate::state::{Command, RaftOperation, Reply};
+use crate::{HostId, Role};
+
+/// The journal's name in the state directory.
+const FILE_NAME: &str = "managers.redb";
+/// Log entries between Raft snapshots.
+const SNAPSHOT_INTERVAL: u64 = 8_192;
+/// How long to wait for a quorum.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How many entries a learner may lag behind when it is promoted to voter.
+const MAX_LEARNER_LAG: u64 = 64;
+/// How often it is looked after who decides.
+const TICK: Duration = Duration::from_secs(1);
+
+/// Paths of what managers tell each other.
+const APPEND: &str = "/v1/managers/append";
+const VOTE: &str = "/v1/managers/vote";
+const SNAPSHOT: &str = "/v1/managers/snapshot";
+
+/// Why a host can't be a manager.
+#[derive(Debug, Error)]
+pub enum Error {
+    /// Its journal can't be read or written.
+    #[error(transparent)]
+    Journal(#[from] log_store::Error),
+    /// It has failed.
+    #[error("Raft has failed on this manager: {0}")]
+    Failed(#[from] Box<Fatal<HostId>>),
+    /// Nobody knows what it had agreed to.
+    #[error(
+        "the Raft log {} is missing: remove this host with `heddle cluster rm` on another manager, \
+         then join it again",
+        .0.display()
+    )]
+    Lost(PathBuf),
+    /// It was one before, in another cluster.
+    #[error("cannot initialize Raft; this host may have been a manager before: {0}")]
+    Used(String),
+}
+
+/// This host as a manager. Copies are the same one.
+#[derive(Clone)]
+pub(crate) struct Manager {
+    own: HostId,
+    pub(crate) raft: Raft<RaftTypes>,
+    machine: StateMachine,
+}
+
+/// A Raft snapshot as it is sent to another manager.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SnapshotMessage {
+    vote: Vote,
+    meta: SnapshotMeta<HostId, BasicNode>,
+    state: Box<RawValue>,
+}
+
+impl Manager {
+    /// Goes on where the journal in the state directory ends.
+    /// Without a journal only a new manager begins: others count on what one has kept who `decides`.
+    pub(crate) async fn open(
+        own: HostId,
+        directory: &Path,
+        wires: RaftTransport,
+        decides: bool,
+    ) -> Result<Self, Error> {
+        let path = directory.join(FILE_NAME);
+        if decides && !path.exists() {
+            return Err(Error::Lost(path));
+        }
+        Self::start(own, LogStore::open(&path)?, wires, SNAPSHOT_INTERVAL).await
+    }
+
+    /// Goes on where a journal ends, which has a snapshot after so many entries.
+    pub(crate) async fn start(
+        own: HostId,
+        journal: LogStore,
+        wires: impl RaftNetworkFactory<RaftTypes>,
+        entries: u64,
+    ) -> Result<Self, Error> {
+        let machine = StateMachine::new(journal.clone())?;
+        let raft = Raft::new(own, Arc::new(config(entries)), wires, journal, machine.clone()).await;
+        Ok(Self { own, raft: raft.map_err(Box::new)?, machine })
+    }
+
+    /// Forgets what a manager must not forget as long as it is one.
+    pub(crate) fn forget(directory: &Path) {
+        match std::fs::remove_file(directory.join(FILE_NAME)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => {
+                tracing::error!(%error, "cannot delete the Raft log");
+            }
+            _ => {}
+        }
+    }
+
+    /// Begins as the only manager, with a first change.
+    pub(crate) async fn begin(&self, address: SocketAddr, first: Change) -> Result<(), Error> {
+        let all = BTreeMap::from([(self.own, BasicNode::new(address))]);
+        let begun = self.raft.initialize(all).await;
+        begun.map_err(|error| Error::Used(error.to_string()))?;
+        let leads = |metrics: &RaftMetrics<_, _>| metrics.current_leader == Some(self.own);
+        let led =
+            self.raft.wait(Some(COMMIT_TIMEOUT)).metrics(leads, "this manager is the leader").await;
+        led.map_err(|error| Error::Used(error.to_string()))?;
+        match self.command(RaftOperation::Change(first)).await {
+            Ok(Reply::Changed(Ok(_))) => Ok(()),
+            answer => Err(Error::Used(format!("{answer:?}"))),
+        }
+    }
+
+    /// What the managers have agreed on, as far as this one knows.
+    pub(crate) fn machine(&self) -> &StateMachine {
+        &self.machine
+    }
+
+    /// Knows all that was agreed on, if this one leads.
+    pub(crate) async fn catch_up(&self) -> Result<(), RpcError> {
+        match timeout(COMMIT_TIMEOUT, self.raft.ensure_linearizable()).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(to)))) => {
+                Err(RpcError::Elsewhere(address(to)))
+            }
+            _ => Err(RpcError::Elsewhere(None)),
+        }
+    }
+
+    /// Has the managers agree on something, if all hosts understand it.
+    pub(crate) async fn command(&self, wish: RaftOperation) -> Result<Reply, RpcError> {
+        let lacks = || self.machine.state().roster.lacks(since(&wish)).cloned();
+        if lacks().is_some() {
+            self.catch_up().await?;
+        }
+        if let Some(old) = lacks() {
+            let sentence = format!(
+                "`{}` runs an older heddle, which does not support this operation: upgrade it \
+                 first",
+                old.name
+            );
+            return Err(RpcError::Refused(sentence));
+        }
+        let command = Command { time: since_epoch(), wish };
+        match timeout(COMMIT_TIMEOUT, self.raft.client_write(command)).await {
+            Err(_) => Err(RpcError::Elsewhere(None)),
+            Ok(Ok(done)) => Ok(done.data),
+            Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
+                Err(RpcError::Elsewhere(address(to)))
+            }
+            // This one has failed, and others may do it.
+            Ok(Err(_)) => Err(RpcError::Elsewhere(None)),
+        }
+    }
+
+    /// Why this manager does nothing any more, if that is so.
+    pub(crate) fn failure(&self) -> Option<Fatal<HostId>> {
+        let metrics = self.raft.metrics();
+        let is_gone = metrics.has_changed().is_err();
+        let failure = metrics.borrow().running_state.clone().err();
+        failure.or_else(|| is_gone.then_some(Fatal::Panicked))
+    }
+
+    /// Whenever this one leads, has those decide who are managers by now. It never ends.
+    pub(crate) async fn tend(self) {
+        loop {
+            self.follow_roles().await;
+            sleep(TICK).await;
+        }
+    }
+
+    /// Whenever this one leads, goes on with the keys by which hosts seal datagrams. It never ends.
+    pub(crate) async fn turn_keys(self) {
+        loop {
+            let leads = self.raft.metrics().borrow().current_leader == Some(self.own);
+            if leads && self.machine.state().is_turn_due(since_epoch()) {
+                // Without a majority, it is tried again.
+                let _ = self.turn(false).await;
+            }
+            sleep(TICK).await;
+        }
+    }
+
+    /// Goes on with them if it is time, or wished.
+    pub(crate) async fn turn(&self, is_wished: bool) -> Result<Reply, RpcError> {
+        let secret = SecretString::random::<32>();
+        #[cfg(feature = "next")]
+        if is_wished {
+            return self.command(RaftOperation::Renew(secret)).await;
+        }
+        self.command(RaftOperation::Turn { secret, is_wished }).await
+    }
+
+    async fn follow_roles(&self) {
+        if !self.machine.is_kept() && self.machine.state().roster.authority().is_some() {
+            // Managers whose certificates have all run out need the authority before they can talk.
+            let _ = self.raft.trigger().snapshot().await;
+        }
+        let metrics = self.raft.metrics().borrow().clone();
+        let members = self.machine.state().roster.members().clone();
+        if metrics.current_leader != Some(self.own) || members.is_empty() {
+            return;
+        }
+        let wanted = members.iter().filter(|(_, member)| member.role == Role::Manager);
+        let wanted: BTreeMap<_, _> =
+            wanted.map(|(host, member)| (*host, BasicNode::new(member.address))).collect();
+        let membership = metrics.membership_config.membership();
+        if membership.get_node(&self.own).is_none() {
+            // It has taken itself out, and only seems to lead until Raft's next tick.
+            return;
+        }
+        let deciding: BTreeSet<_> = membership.voter_ids().collect();
+        let unheard = wanted.iter().find(|(host, node)| membership.get_node(host) != Some(*node));
+        if let Some((host, node)) = unheard {
+            // A new one only listens at first. One that is elsewhere by now goes on with what it does.
+            self.regroup(ChangeMembers::SetNodes([(*host, node.clone())].into())).await;
+            return;
+        }
+        // Whoever decides has to know what was agreed on: without that, nothing would be any more.
+        let last = metrics.last_log_index.unwrap_or_default();
+        let known = |host: &HostId| Some((*metrics.replication.as_ref()?.get(host)?)?.index);
+        let is_ready =
+            |host: &HostId| known(host).is_some_and(|known| known + MAX_LEARNER_LAG >= last);
+        let hosts = wanted.keys().filter(|&host| deciding.contains(host) || is_ready(host));
+        let hosts = match &membership.get_joint_config()[..] {
+            // A change that was begun is ended first: on the way to another one, this host might be out halfway.
+            [_, next] => next.clone(),
+            _ => hosts.copied().collect(),
+        };
+        if !hosts.is_empty() && *membership.get_joint_config() != [hosts.clone()] {
+            self.regroup(ChangeMembers::ReplaceAllVoters(hosts)).await;
+            return;
+        }
+        let gone = membership.nodes().map(|(host, _)| *host);
+        let gone = gone.filter(|host| !wanted.contains_key(host) && !deciding.contains(host));
+        let gone: BTreeSet<_> = gone.collect();
+        if !gone.is_empty() {
+            self.regroup(ChangeMembers::RemoveNodes(gone)).await;
+        }
+    }
+
+    /// Changes who decides, and who listens. One that decides no more is out of both.
+    async fn regroup(&self, change: ChangeMembers<HostId, BasicNode>) {
+        let changed = timeout(COMMIT_TIMEOUT, self.raft.change_membership(change, false)).await;
+        if !matches!(changed, Ok(Ok(_))) {
+            tracing::warn!("Raft membership change failed; retrying");
+        }
+    }
+
+    /// Whether the others still need a host as a manager.
+    pub(crate) fn counts_on(&self, host: HostId) -> bool {
+        self.machine.view().keeping.contains(&host)
+    }
+
+    /// Hears another manager. `None` if it says nothing that managers say.
+    pub(crate) async fn hear(&self, path: &str, body: &[u8]) -> Option<Result<Vec<u8>, RpcError>> {
+        Some(match path {
+            APPEND => {
+                self.answer(body, async |entries| self.raft.append_entries(entries).await).await
+            }
+            VOTE => self.answer(body, async |vote| self.raft.vote(vote).await).await,
+            SNAPSHOT => {
+                let install = async |SnapshotMessage { vote, meta, state }| {
+                    let snapshot = Box::new(state.get().as_bytes().to_vec());
+                    self.raft.install_full_snapshot(vote, Snapshot { meta, snapshot }).await
+                };
+                self.answer(body, install).await
+            }
+            _ => return None,
+        })
+    }
+
+    async fn answer<A: DeserializeOwned, T: Serialize, E: std::error::Error>(
+        &self,
+        body: &[u8],
+        work: impl AsyncFnOnce(A) -> Result<T, E>,
+    ) -> Result<Vec<u8>, RpcError> {
+        let done = work(serde_json::from_slice(body)?).await;
+        let done = done.map_err(|error| RpcError::Refused(error.to_string()))?;
+        Ok(serde_json::to_vec(&done)?)
+    }
+}
+
+/// Where somebody is who leads.
+fn address(to: ForwardToLeader<HostId, BasicNode>) -> Option<SocketAddr> {
+    to.leader_node.and_then(|node| node.addr.parse().ok())
+}
+
+/// Builds a TLS configuration that accepts only the given host.
+pub(crate) type TlsClientFactory = Rc<dyn Fn(HostId) -> Option<Arc<ClientConfig>>>;
+
+/// The address of each host. One that a host reported itself applies until the managers commit a
+/// new one.
+pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
+
+/// Creates Raft connections to other managers.
+pub(crate) struct RaftTransport {
+    pub(crate) client: TlsClientFactory,
+    pub(crate) places: HostAddresses,
+}
+
+/// The Raft connection to one manager.
+pub(crate) struct RaftConnection {
+    to: HostId,
+    places: HostAddresses,
+    /// There is none if its address makes no sense.
+    line: Option<RpcClient>,
+}
+
+impl RaftNetworkFactory<RaftTypes> for RaftTransport {
+    type Network = RaftConnection;
+
+    async fn new_client(&mut self, to: HostId, node: &BasicNode) -> RaftConnection {
+        let way = node.addr.parse().ok().zip((self.client)(to));
+        let line = way.map(|(address, client)| RpcClient::new(address, client));
+        RaftConnection { to, places: Rc::clone(&self.places), line }
+    }
+}
+
+impl RaftConnection {
+    /// After a failure, whatever it is, the other manager is left alone for a moment.
+    async fn ask<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, Unreachable> {
+        let nowhere = || RpcError::Elsewhere(None);
+        let line = self.line.as_mut().ok_or_else(|| Unreachable::new(&nowhere()))?;
+        let place = self.places.borrow().get(&self.to).copied();
+        place.into_iter().for_each(|place| line.turn(place));
+        line.ask(path, body).await.map_err(|failure| Unreachable::new(&failure))
+    }
+}
+
+type Failed = RPCError<HostId, BasicNode, RaftError<HostId>>;
+
+impl RaftNetwork<RaftTypes> for RaftConnection {
+    async fn append_entries(
+        &mut self,
+        entries: AppendEntriesRequest<RaftTypes>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<HostId>, Failed> {
+        Ok(self.ask(APPEND, &entries).await?)
+    }
+
+    async fn vote(
+        &mut self,
+        wish: VoteRequest<HostId>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<HostId>, Failed> {
+        Ok(self.ask(VOTE, &wish).await?)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        Snapshot { meta, snapshot }: Snapshot<RaftTypes>,
+        _: impl Future<Output = ReplicationClosed> + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
+        let state = serde_json::from_slice(&snapshot).map_err(|error| Unreachable::new(&error))?;
+        let sent = SnapshotMessage { vote, meta, state };
+        let installed = timeout(option.hard_ttl(), self.ask(SNAPSHOT, &sent)).await;
+        Ok(installed.map_err(|late| Unreachable::new(&late))??)
+    }
+}

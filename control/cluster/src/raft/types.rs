@@ -1,0 +1,164 @@
+//! Raft types and timing for `openraft`, and its single-threaded runtime with seedable randomness
+//! for simulations.
+
+use std::cell::RefCell;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use openraft::{AsyncRuntime, BasicNode, Config, OptionalSend, SnapshotPolicy, TokioRuntime};
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+
+use crate::HostId;
+use crate::state::{Command, Reply};
+
+openraft::declare_raft_types!(
+    /// The types of the managers' Raft group. A snapshot is the replicated state in JSON.
+    pub RaftTypes:
+        D = Command,
+        R = Reply,
+        NodeId = HostId,
+        Node = BasicNode,
+        Entry = openraft::Entry<RaftTypes>,
+        SnapshotData = Vec<u8>,
+        AsyncRuntime = Runtime,
+);
+
+/// An entry of the log.
+pub type Entry = openraft::Entry<RaftTypes>;
+/// Where an entry is in the log, and who led when it came there.
+pub type LogId = openraft::LogId<HostId>;
+/// Whom a manager follows.
+pub type Vote = openraft::Vote<HostId>;
+/// Why something could not be kept. It ends this manager's part.
+pub type StorageError = openraft::StorageError<HostId>;
+
+/// The leader's heartbeat interval. Followers have the same time to respond.
+const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
+/// The range of the election timeout. It allows for slow disks.
+const ELECTION_TIMEOUT_MS: (u64, u64) = (3_000, 6_000);
+
+/// How managers take turns. A snapshot is made after so many `entries`, and an eighth of them kept for those who are a
+/// little behind.
+pub fn config(entries: u64) -> Config {
+    Config {
+        cluster_name: "heddle".to_owned(),
+        heartbeat_interval: HEARTBEAT_INTERVAL_MS,
+        election_timeout_min: ELECTION_TIMEOUT_MS.0,
+        election_timeout_max: ELECTION_TIMEOUT_MS.1,
+        install_snapshot_timeout: 30_000,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(entries),
+        replication_lag_threshold: entries,
+        max_in_snapshot_log_to_keep: entries / 8,
+        ..Config::default()
+    }
+}
+
+/// Tokio, with random numbers that [can be repeated](seed).
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Runtime;
+
+/// The random numbers of this thread.
+#[derive(Debug)]
+pub struct Random;
+
+thread_local! {
+    static RANDOM: RefCell<SmallRng> = RefCell::new(SmallRng::from_entropy());
+}
+
+/// Begins a sequence of random numbers on this thread, by which a simulation repeats itself.
+pub fn seed(seed: u64) {
+    RANDOM.set(SmallRng::seed_from_u64(seed));
+}
+
+impl RngCore for Random {
+    fn next_u32(&mut self) -> u32 {
+        RANDOM.with_borrow_mut(RngCore::next_u32)
+    }
+
+    fn next_u64(&mut self) -> u64 {
+        RANDOM.with_borrow_mut(RngCore::next_u64)
+    }
+
+    fn fill_bytes(&mut self, bytes: &mut [u8]) {
+        RANDOM.with_borrow_mut(|random| random.fill_bytes(bytes));
+    }
+
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), rand::Error> {
+        RANDOM.with_borrow_mut(|random| random.try_fill_bytes(bytes))
+    }
+}
+
+/// The same for `foca`.
+impl rand_core::TryRng for Random {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok(self.next_u32())
+    }
+
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(self.next_u64())
+    }
+
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        RngCore::fill_bytes(self, bytes);
+        Ok(())
+    }
+}
+
+impl AsyncRuntime for Runtime {
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
+    type Instant = <TokioRuntime as AsyncRuntime>::Instant;
+    type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> =
+        <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
+    type ThreadLocalRng = Random;
+    type OneshotSender<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotSender<T>;
+    type OneshotReceiverError = <TokioRuntime as AsyncRuntime>::OneshotReceiverError;
+    type OneshotReceiver<T: OptionalSend> = <TokioRuntime as AsyncRuntime>::OneshotReceiver<T>;
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        TokioRuntime::spawn(future)
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        TokioRuntime::sleep(duration)
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        TokioRuntime::sleep_until(deadline)
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout(duration, future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: Self::Instant,
+        future: F,
+    ) -> Self::Timeout<R, F> {
+        TokioRuntime::timeout_at(deadline, future)
+    }
+
+    fn is_panic(error: &Self::JoinError) -> bool {
+        TokioRuntime::is_panic(error)
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        Random
+    }
+
+    fn oneshot<T: OptionalSend>() -> (Self::OneshotSender<T>, Self::OneshotReceiver<T>) {
+        TokioRuntime::oneshot()
+    }
+}

@@ -1,0 +1,75 @@
+//! Requests to any manager: follows redirects to the leader, and fails over to the next manager.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustls::client::ClientConfig;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use crate::rpc::transport::{RpcClient, RpcError};
+
+/// How long a request to the managers may take, including retries.
+pub(crate) const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The delay before the next manager is tried.
+pub(crate) const FAILOVER_DELAY: Duration = Duration::from_millis(300);
+
+/// Asks one manager after the other, until one answers. Meanwhile it may become known where they are.
+pub(crate) async fn ask_any<T: DeserializeOwned>(
+    client: &Arc<ClientConfig>,
+    managers: &watch::Receiver<Vec<SocketAddr>>,
+    path: &str,
+    body: &impl Serialize,
+) -> Result<T, RpcError> {
+    Ok(ask_for(client, managers, path, body).await?.0)
+}
+
+/// The same, and where the one is who has answered.
+pub(crate) async fn ask_for<T: DeserializeOwned>(
+    client: &Arc<ClientConfig>,
+    managers: &watch::Receiver<Vec<SocketAddr>>,
+    path: &str,
+    body: &impl Serialize,
+) -> Result<(T, SocketAddr), RpcError> {
+    try_each(managers, async |to| RpcClient::new(to, Arc::clone(client)).ask(path, body).await)
+        .await
+}
+
+/// The same, whatever the way to a manager is.
+pub(crate) async fn try_each<T>(
+    managers: &watch::Receiver<Vec<SocketAddr>>,
+    ask: impl AsyncFn(SocketAddr) -> Result<T, RpcError>,
+) -> Result<(T, SocketAddr), RpcError> {
+    let mut last = RpcError::Elsewhere(None);
+    let mut turns = 0..;
+    let mut next = || {
+        let managers = managers.borrow();
+        managers.get(turns.next()? % managers.len().max(1)).copied()
+    };
+    let work = async {
+        let (mut to, mut workers) = (next()?, BTreeSet::new());
+        loop {
+            let answer = ask(to).await;
+            if let Err(RpcError::Worker(_)) = answer {
+                workers.insert(to);
+            }
+            let is_vain = || managers.borrow().iter().all(|at| workers.contains(at));
+            match answer {
+                Err(worker @ RpcError::Worker(_)) if is_vain() => return Some(Err(worker)),
+                Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,
+                Err(failure) if failure.is_passing() => {
+                    last = failure;
+                    to = next()?;
+                    sleep(FAILOVER_DELAY).await;
+                }
+                answer => return Some(answer.map(|answer| (answer, to))),
+            }
+        }
+    };
+    timeout(MANAGER_TIMEOUT, work).await.ok().flatten().unwrap_or(Err(last))
+}

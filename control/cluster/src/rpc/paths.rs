@@ -1,0 +1,33 @@
+//! The paths of the cluster RPCs, with their request and response types.
+
+/// Joins the cluster: takes a `JoinRequest` and returns an `Admission`.
+pub(crate) const JOIN_PATH: &str = "/v1/join";
+
+/// A member's allocations: takes a `Request` and returns a `Reply`.
+pub(crate) const ALLOCATE_PATH: &str = "/v1/ask";
+
+/// Long poll for changes since a `Revision`: returns an `Update`, or nothing on timeout.
+pub(crate) const VIEW_PATH: &str = "/v1/view";
+
+/// Renews a host's certificate, with its current role: returns an `Admission`.
+pub(crate) const RENEW_PATH: &str = "/v1/renew";
+
+/// Changes membership or settings, also for a host that leaves: takes a `Change` and returns the
+/// host concerned.
+pub(crate) const CHANGE_PATH: &str = "/v1/change";
+
+/// Reports a member's own address and version: takes a `Member` and returns its number.
+pub(crate) const NODE_INFO_PATH: &str = "/v1/tell";
+
+/// Returns the join secret of a role, a `SecretString`.
+pub(crate) const SECRET_PATH: &str = "/v1/secret";
+
+/// Rotates the gossip keys: takes nothing and returns a `Reply`.
+pub(crate) const ROTATE_KEYS_PATH: &str = "/v1/keys/turn";
+
+/// Returns a `Usage` for each cluster-wide resource.
+pub(crate) const USAGE_PATH: &str = "/v1/usage";
+
+/// Long poll for records: takes a `SyncRequest` and returns a `SyncResponse`, or nothing on
+/// timeout.
+pub(crate) const RECORDS_PATH: &str = "/v1/records";

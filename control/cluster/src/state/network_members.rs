@@ -1,0 +1,156 @@
+//! Which hosts are in which overlay networks, as part of the replicated state. Hosts that share a
+//! network become peers.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::HostId;
+
+/// The other hosts in each of a host's networks, by VNI.
+pub type NetworkPeers = BTreeMap<u32, BTreeSet<HostId>>;
+
+/// Distinguishes a host's current membership of a network from earlier ones, so that its old
+/// records do not return when it rejoins.
+///
+/// The managers number the occasions on which hosts leave networks. A host writes its latest such
+/// number into its record sets, and a set is valid only if that number is at least what it was when
+/// the host joined the network.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MembershipEpochs {
+    /// The last number of the host that knows this; zero if it has never left a network.
+    pub own: u64,
+    /// With which numbers others came to its networks, unless that is zero.
+    pub others: BTreeMap<u32, BTreeMap<HostId, u64>>,
+}
+
+/// The networks of every host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkMembers {
+    hosts: BTreeMap<HostId, HostNetworks>,
+    /// When somebody last came to a network or left it.
+    changed: BTreeMap<u32, u64>,
+    /// Counts changes.
+    count: u64,
+}
+
+/// One host's networks, and when they last changed.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct HostNetworks {
+    networks: BTreeSet<u32>,
+    since: u64,
+    /// When it last left one.
+    #[serde(default)]
+    left: u64,
+    /// What that was when it came to each of them, unless it was zero.
+    #[serde(default)]
+    stays: BTreeMap<u32, u64>,
+}
+
+impl MembershipEpochs {
+    /// The lowest number with which a host's sheet counts in a network.
+    pub fn of(&self, host: HostId, vni: u32) -> u64 {
+        self.others.get(&vni).and_then(|hosts| hosts.get(&host)).copied().unwrap_or_default()
+    }
+}
+
+impl NetworkMembers {
+    /// A host is in these networks from now on, and in no others.
+    pub fn attend(&mut self, host: HostId, networks: BTreeSet<u32>) {
+        if self.hosts.get(&host).is_some_and(|place| place.networks == networks) {
+            return;
+        }
+        self.count += 1;
+        let HostNetworks { networks: before, left, mut stays, .. } =
+            self.hosts.remove(&host).unwrap_or_default();
+        stays.retain(|vni, _| networks.contains(vni));
+        stays.extend(networks.difference(&before).filter(|_| left > 0).map(|vni| (*vni, left)));
+        let left = if before.is_subset(&networks) { left } else { self.count };
+        let others: Vec<_> = before.symmetric_difference(&networks).copied().collect();
+        self.hosts.insert(host, HostNetworks { networks, since: self.count, left, stays });
+        for network in others {
+            if self.hosts.values().any(|place| place.networks.contains(&network)) {
+                self.changed.insert(network, self.count);
+            } else {
+                self.changed.remove(&network);
+            }
+        }
+    }
+
+    /// A host is gone.
+    pub fn forget(&mut self, host: HostId) {
+        self.attend(host, BTreeSet::new());
+        self.hosts.remove(&host);
+    }
+
+    /// Counts all changes.
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// The last change that makes a difference to a host.
+    pub fn revision(&self, host: HostId) -> u64 {
+        let Some(HostNetworks { networks, since, .. }) = self.hosts.get(&host) else { return 0 };
+        let changed = networks.iter().filter_map(|network| self.changed.get(network));
+        changed.copied().max().unwrap_or_default().max(*since)
+    }
+
+    /// The others in each of a host's networks.
+    pub fn around(&self, host: HostId) -> NetworkPeers {
+        let Some(own) = self.hosts.get(&host) else { return NetworkPeers::new() };
+        let mut present: NetworkPeers =
+            own.networks.iter().map(|vni| (*vni, BTreeSet::new())).collect();
+        for (other, place) in self.hosts.iter().filter(|(other, _)| **other != host) {
+            for vni in place.networks.intersection(&own.networks) {
+                present.entry(*vni).or_default().insert(*other);
+            }
+        }
+        present
+    }
+
+    /// Which stays there it is for all of them.
+    pub fn stays(&self, host: HostId) -> MembershipEpochs {
+        let Some(own) = self.hosts.get(&host) else { return MembershipEpochs::default() };
+        let mut stays = MembershipEpochs { own: own.left, ..MembershipEpochs::default() };
+        for (other, place) in self.hosts.iter().filter(|(other, _)| **other != host) {
+            for (vni, stay) in place.stays.iter().filter(|(vni, _)| own.networks.contains(vni)) {
+                stays.others.entry(*vni).or_default().insert(*other, *stay);
+            }
+        }
+        stays
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_told_of_its_own_networks_alone() {
+        let mut presence = NetworkMembers::default();
+        let mut attend = |host, networks: &[u32]| {
+            let hosts = [1, 2, 3].map(HostId);
+            let before = hosts.map(|host| presence.revision(host));
+            presence.attend(HostId(host), networks.iter().copied().collect());
+            let near = hosts.map(|host| {
+                let near: BTreeSet<_> = presence.around(host).into_values().flatten().collect();
+                near.iter().map(|h| h.0).collect()
+            });
+            let is_told: Vec<_> = (1..)
+                .zip(hosts)
+                .filter(|(n, host)| presence.revision(*host) > before[n - 1])
+                .collect();
+            (near, is_told.iter().map(|(_, host)| host.0).collect::<Vec<_>>())
+        };
+        let none = Vec::<u64>::new;
+        assert_eq!(attend(1, &[5000, 6000]), ([none(), none(), none()], vec![1]));
+        assert_eq!(attend(2, &[5000]), ([vec![2], vec![1], none()], vec![1, 2]));
+        assert_eq!(attend(3, &[7000]), ([vec![2], vec![1], none()], vec![3]));
+        assert_eq!(attend(3, &[7000, 6000]), ([vec![2, 3], vec![1], vec![1]], vec![1, 3]));
+        assert_eq!(attend(3, &[7000, 6000]).1, none());
+        assert_eq!(attend(1, &[5000]), ([vec![2], vec![1], none()], vec![1, 3]));
+        presence.forget(HostId(2));
+        assert!(presence.around(HostId(1)).values().all(BTreeSet::is_empty));
+        assert_eq!(presence.changed.keys().copied().collect::<Vec<_>>(), [5000, 6000, 7000]);
+    }
+}

@@ -1,0 +1,71 @@
+//! Tests of the `[encryption]` table and peer fingerprints.
+
+use std::time::Duration;
+
+use dataplane::aead::Cipher;
+
+use super::refused::refused;
+use super::*;
+use crate::encryption::Policy;
+
+#[test]
+fn every_key_of_encryption_is_read() {
+    let time = Duration::from_secs(5400);
+    let (cipher, udp_encap) = (Cipher::Aes256Gcm, Some(true));
+    let policy = Policy { cipher, udp_encap, time, packets: 1_000_000, bytes: 1 << 40 };
+    let expected = Encryption { port: 7000, policy };
+    assert_eq!(parse(FULL).unwrap().encryption, expected);
+}
+
+#[test]
+fn defaults_of_encryption() {
+    let default = Encryption { port: 7947, policy: Policy::default() };
+    let auto = "[encryption]\nrotate = { packets = \"auto\", bytes = \"auto\" }";
+    for text in ["", "[encryption]", "[encryption]\nrotate = {}", auto] {
+        assert_eq!(parse(text).unwrap().encryption, default, "{text}");
+    }
+}
+
+#[test]
+fn values_of_encryption() {
+    for (line, column, key, kind) in [
+        ("port = 0", 8, "port", Kind::BadValue),
+        ("port = \"7947\"", 8, "port", Kind::WrongType),
+        ("cipher = \"aes-128-cbc\"", 10, "cipher", Kind::BadValue),
+        ("rotate = \"12h\"", 10, "rotate", Kind::WrongType),
+        ("rotate = { time = \"999ms\" }", 19, "rotate.time", Kind::BadValue),
+        ("rotate = { time = \"31d\" }", 19, "rotate.time", Kind::BadValue),
+        ("rotate = { packets = 0 }", 22, "rotate.packets", Kind::BadValue),
+        ("rotate = { packets = 1099511627777 }", 22, "rotate.packets", Kind::BadValue),
+        ("rotate = { bytes = \"257TiB\" }", 20, "rotate.bytes", Kind::BadValue),
+        ("rotate = { bytes = 1 }", 20, "rotate.bytes", Kind::WrongType),
+        ("rotate = { hours = 1 }", 12, "rotate.hours", Kind::UnknownKey),
+        ("udp_encap = true", 13, "udp_encap", Kind::WrongType),
+    ] {
+        refused(&format!("[encryption]\n{line}"), 2, column, &format!("encryption.{key}"), kind);
+    }
+}
+
+#[test]
+fn sockets_send_esp_in_udp() {
+    let text = |io| {
+        format!("[underlay]\ndevice = \"eth0\"\nio = \"{io}\"\n[encryption]\nudp_encap = \"never\"")
+    };
+    assert_eq!(parse(&text("af_xdp")).unwrap().encryption.policy.udp_encap, Some(false));
+    refused(&text("udp"), 5, 13, "encryption.udp_encap", Kind::Conflict);
+}
+
+/// Who connects is known by nothing else.
+#[test]
+fn two_peers_are_not_one_host() {
+    let peer = |name: &str, address: &str| {
+        let fingerprint = "ab".repeat(32);
+        format!(
+            "[[peer]]\nname = \"{name}\"\naddress = \"{address}\"\nfingerprint = \"sha256:{fingerprint}\"\n"
+        )
+    };
+    let text =
+        ["[underlay]\ndevice = \"eth0\"\n", &peer("b", "192.0.2.1"), &peer("c", "192.0.2.2")];
+    let problem = refused(&text.concat(), 10, 15, "peer[1].fingerprint", Kind::Conflict);
+    assert_eq!(problem.expected, "a fingerprint not used by peer `b`");
+}

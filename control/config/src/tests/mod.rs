@@ -1,0 +1,113 @@
+//! Tests of configuration parsing and defaults.
+
+mod cluster;
+mod dns;
+mod egress;
+mod encryption;
+mod overlay;
+mod parent_devices;
+mod refused;
+mod robust;
+mod schema_agreement;
+mod service;
+
+use super::*;
+
+/// Every key of this version.
+const FULL: &str = include_str!("full.toml");
+
+pub(crate) fn parse(text: &str) -> Result<Config, Report> {
+    Config::parse(text, "heddle.toml")
+}
+
+#[test]
+fn every_key_is_read() {
+    let config = parse(FULL).unwrap();
+    assert_eq!(config.host.workers, Workers::Cores(vec![2, 3]));
+    assert_eq!(config.host.memory.bytes(), 256 << 20);
+    assert_eq!(config.host.metrics, None);
+    let web = &config.networks[0];
+    assert_eq!(web.subnets[0].gateway.unwrap().to_string(), "10.0.9.254");
+    assert_eq!(web.subnets[0].range.to_string(), "10.0.9.64/26");
+    assert_eq!(web.subnets[1].gateway.unwrap().to_string(), "fd00:9::ff");
+    assert_eq!(web.subnets[1].range, web.subnets[1].prefix);
+    assert_eq!(web.reserved[0].name, "router");
+    assert!(web.internal && web.isolated && !web.anti_spoof && !web.multicast_snooping);
+    assert_eq!((web.mtu.bytes(), web.mac_limit), (9000, 7));
+    assert_eq!(web.ageing, units::Interval::from_secs(120));
+    let port = &config.ports[0];
+    let tap = Device::Tap { netns: Netns::Name("web-1".into()), name: "net0".into() };
+    assert_eq!(port.device, tap);
+    assert_eq!(port.addresses[0].to_string(), "10.0.9.65/24");
+    assert_eq!(port.addresses[1].to_string(), "fd00:9::65");
+    assert_eq!(port.mac.unwrap().to_string(), "02:42:0a:00:09:41");
+    assert_eq!(port.aliases, ["db", "db.local"]);
+    assert_eq!(port.acl.as_ref().map(Vec::len), Some(2));
+    assert_eq!(port.dscp.unwrap().to_string(), "af41");
+    assert_eq!(port.limits.storm, Some(units::PacketRate(1000)));
+    let packets = Some(units::PacketRate(100_000));
+    let egress = Rates { bits: Some(units::BitRate(1_000_000_000)), packets, burst: None };
+    assert_eq!(port.limits.egress, egress);
+    let (bits, burst) = (Some(units::BitRate(2_000_000_000)), Some(units::Size(1 << 20)));
+    assert_eq!(port.limits.ingress, Rates { bits, packets, burst });
+}
+
+#[test]
+fn defaults_are_filled_in() {
+    let text = "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = \"10.1.0.0/16\"\nmtu = \"auto\"\n\
+                [[port]]\nnetwork = \"n\"\nname = \"p\"\nkind = \"tap\"\nnetns = \"/run/netns/p\"\n\
+                [[port]]\nnetwork = \"n\"\nname = \"q\"\nkind = \"handover\"\ndevice = \"q\"";
+    let config = parse(text).unwrap();
+    assert_eq!(config.host, Host::default());
+    let network = &config.networks[0];
+    assert_eq!(network.subnets[0].gateway.unwrap().to_string(), "10.1.0.1");
+    assert!(network.anti_spoof && !network.internal && !network.isolated);
+    assert!(network.multicast_snooping);
+    assert_eq!((network.mtu.bytes(), network.mac_limit), (1500, 1024));
+    let netns = Netns::Path("/run/netns/p".into());
+    assert_eq!(config.ports[0].device, Device::Tap { netns, name: "eth0".into() });
+    assert_eq!([&config.ports[0], &config.ports[1]].map(|port| port.reuse), [false, true]);
+    assert_eq!(parse("").unwrap(), Config::default());
+}
+
+#[test]
+fn different_networks_may_use_the_same_addresses() {
+    let network = |name: &str| {
+        format!(
+            "[[network]]\nname = \"{name}\"\ndriver = \"bridge\"\nsubnets = [\"10.0.0.0/24\"]\n"
+        )
+    };
+    let port = |name: &str, network: &str| {
+        format!(
+            "[[port]]\nnetwork = \"{network}\"\nname = \"{name}\"\nkind = \"memory\"\n\
+             address = \"10.0.0.2\"\nmac = \"02:00:00:00:00:01\"\n"
+        )
+    };
+    let text = [network("a"), network("b"), port("p", "a"), port("q", "b")].concat();
+    assert_eq!(parse(&text).unwrap().ports.len(), 2);
+}
+
+#[test]
+fn json_bodies_read_back() {
+    let config = parse(FULL).unwrap();
+    for network in &config.networks {
+        assert_eq!(Network::from_json(network.to_json()).as_ref(), Ok(network));
+    }
+    for port in &config.ports {
+        assert_eq!(Port::from_json(port.to_json()).as_ref(), Ok(port));
+    }
+}
+
+#[test]
+fn json_bodies_are_checked_like_the_file() {
+    let body = serde_json::json!({ "name": "n", "driver": "bridge", "subnet": ["10.0.0.0/24"], "mtu": 1.5 });
+    let problems = Network::from_json(body).unwrap_err();
+    let words: Vec<String> = problems.iter().map(Problem::to_string).collect();
+    assert!(
+        words[0].contains("subnet: unknown key") && words[0].contains("`subnets`"),
+        "{words:?}"
+    );
+    assert!(words[1].starts_with("mtu: wrong type: found float 1.5"), "{words:?}");
+    assert!(Network::from_json(serde_json::json!([])).is_err());
+    assert!(Port::from_json(serde_json::json!({})).unwrap_err().len() == 3);
+}

@@ -1,0 +1,196 @@
+//! Tests of `[[service]]` tables and their conflicts with a network.
+
+use dataplane::wire::protocol;
+
+use super::refused::refused;
+use super::*;
+use crate::service::{Backend, BackendTarget, Listener, Published, State};
+use crate::units::Interval;
+use crate::{Affinity, Balance, BalancingPolicy, Check, Idle};
+
+const NETWORK: &str =
+    "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+
+fn service(more: &str) -> String {
+    format!("{NETWORK}[[service]]\nname = \"a\"\nnetwork = \"web\"\n{more}\n")
+}
+
+const PORTS: &str = "ports = [{ target = 80 }]";
+
+#[test]
+fn every_key_of_a_service_is_read() {
+    let text = service(
+        "vip = \"10.0.9.2\"\nports = [{ target = 80 }, { target = 53, protocol = \"udp\" }]\n\
+         backends = [{ endpoint = \"web-1\", weight = 2 }, { address = \"10.0.9.66:8000\" }, \
+         { address = \"10.0.9.67\", weight = 0, state = \"draining\" }]\ndrain = \"1m\"",
+    );
+    let config = parse(&text).unwrap();
+    let [service] = &config.services[..] else { panic!("one service") };
+    assert_eq!(service.vips, ["10.0.9.2".parse::<std::net::IpAddr>().unwrap()]);
+    let listeners = [(80, protocol::TCP), (53, protocol::UDP)];
+    assert_eq!(
+        service.ports,
+        listeners.map(|(port, protocol)| Listener { port, protocol, published: None })
+    );
+    let at = |address: &str, port| BackendTarget::Address(address.parse().unwrap(), port);
+    let backends = [
+        (BackendTarget::Endpoint("web-1".to_owned()), 2, State::Active),
+        (at("10.0.9.66", Some(8000)), 1, State::Active),
+        (at("10.0.9.67", None), 0, State::Draining),
+    ];
+    let backend = |(place, weight, state)| Backend { place, weight, state };
+    assert_eq!(service.backends, backends.map(backend));
+    assert_eq!(service.drain.to_string(), "1m");
+    // Nobody is given its address.
+    let taken = format!(
+        "{text}[[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\naddress = \"10.0.9.2\"\n"
+    );
+    let problem = refused(&taken, 16, 11, "port[0].address", Kind::Conflict);
+    assert!(problem.expected.contains("service `a`"), "{problem}");
+}
+
+#[test]
+fn services_fit_their_network() {
+    for (vip, expected) in [
+        ("10.0.9.1", "other than the gateway's"),
+        ("10.0.9.255", "a host address"),
+        ("10.0.8.2", "in a subnet of `web`"),
+    ] {
+        let text = service(&format!("vip = \"{vip}\"\n{PORTS}"));
+        let problem = refused(&text, 8, 7, "service[0].vip", Kind::Conflict);
+        assert!(problem.expected.contains(expected), "{problem}");
+    }
+    let text = service(&format!("vip = \"10.0.9.2\"\n{PORTS}"));
+    let isolated = text.replace("driver", "isolated = true\ndriver");
+    refused(&isolated, 8, 11, "service[0].network", Kind::Conflict);
+    let nowhere = text.replace("network = \"web\"", "network = \"lan\"");
+    refused(&nowhere, 7, 11, "service[0].network", Kind::Conflict);
+    let twice =
+        format!("{text}{}", &service(&format!("vip = \"10.0.9.3\"\n{PORTS}"))[NETWORK.len()..]);
+    refused(&twice, 11, 8, "service[1].name", Kind::Conflict);
+}
+
+#[test]
+fn what_a_service_needs_is_missed() {
+    refused(&service("vip = \"10.0.9.2\""), 5, 1, "service[0].ports", Kind::MissingKey);
+    let with =
+        |backend: &str| service(&format!("vip = \"10.0.9.2\"\n{PORTS}\nbackends = [{backend}]"));
+    refused(&with("{}"), 10, 13, "service[0].backends[0].endpoint", Kind::MissingKey);
+    let both = with("{ endpoint = \"b\", address = \"10.0.9.3\" }");
+    refused(&both, 10, 31, "service[0].backends[0].address", Kind::Conflict);
+    let place = with("{ address = \"here\" }");
+    refused(&place, 10, 25, "service[0].backends[0].address", Kind::BadValue);
+}
+
+#[test]
+fn a_service_needs_no_address_of_its_own() {
+    let parsed = |more: &str| parse(&service(&format!("{PORTS}\n{more}"))).unwrap();
+    assert!(parsed("").services[0].is_allocated());
+    let by_name = parsed("mode = \"dnsrr\"");
+    assert!(!by_name.services[0].is_allocated());
+    let both = service(&format!("{PORTS}\nmode = \"dnsrr\"\nvip = \"10.0.9.2\""));
+    refused(&both, 10, 1, "service[0].vip", Kind::Conflict);
+    // Nobody would answer for it, or each host at another address.
+    let text = service(PORTS);
+    let plain = text.replace("subnets = [\"10.0.9.0/24\"]\n", "");
+    refused(&plain, 6, 11, "service[0].network", Kind::Conflict);
+    let overlay = text.replace("bridge", "overlay");
+    let overlay = format!("[underlay]\ndevice = \"eth0\"\n{overlay}");
+    let problem = refused(&overlay, 7, 1, "service[0].vip", Kind::Conflict);
+    assert!(problem.expected.contains("same on every host"), "{problem}");
+}
+
+#[test]
+fn a_service_is_read_as_it_is_shown() {
+    let text = service(
+        "vip = \"10.0.9.2\"\nports = [{ target = 53, protocol = \"udp\" }]\n\
+         backends = [{ endpoint = \"b\", weight = 2, state = \"down\" }, { address = \"[fd00::1]:80\" }]\n\
+         health = { check = \"http\", path = \"/up\", port = 81 }",
+    );
+    let service = parse(&text).unwrap().services.remove(0);
+    assert_eq!(Service::from_json(service.to_json()).unwrap(), *service);
+}
+
+#[test]
+fn health_has_defaults_and_limits() {
+    let with = |health: &str| service(&format!("{PORTS}\nhealth = {{ {health} }}"));
+    let health = |text: &str| parse(&with(text)).unwrap().services[0].health.clone().unwrap();
+    let tcp = health("check = \"tcp\"");
+    assert_eq!((tcp.interval.to_string(), tcp.timeout.to_string()), ("2s".into(), "1s".into()));
+    assert_eq!((tcp.rise, tcp.fall, tcp.port), (2, 3, None));
+    assert_eq!(health("check = \"http\"").check, Check::Http("/".to_owned()));
+    assert_eq!(health("check = \"udp\", interval = \"500ms\"").timeout.to_string(), "500ms");
+    for (text, key, kind) in [
+        ("interval = \"2s\"", "check", Kind::MissingKey),
+        ("check = \"tcp\", path = \"/\"", "path", Kind::Conflict),
+        ("check = \"http\", path = \"/ HTTP/1.1\"", "path", Kind::BadValue),
+        ("check = \"tcp\", interval = \"1ms\"", "interval", Kind::BadValue),
+        ("check = \"tcp\", timeout = \"3s\"", "timeout", Kind::Conflict),
+        ("check = \"tcp\", fall = 0", "fall", Kind::BadValue),
+    ] {
+        let report = parse(&with(text)).unwrap_err();
+        let [problem] = &report.problems[..] else { panic!("{report}") };
+        assert_eq!(
+            (problem.key.to_string(), problem.kind),
+            (format!("service[0].health.{key}"), kind)
+        );
+    }
+}
+
+#[test]
+fn published_ports_lead_out_by_the_underlay_and_are_of_one_service() {
+    let published = |name: &str, port: &str| {
+        let keys = format!("name = \"{name}\"\nnetwork = \"web\"\nports = [{{ {port} }}]");
+        format!("[[service]]\n{keys}\n")
+    };
+    let port = "target = 80, published = 8080";
+    let text = format!("[underlay]\ndevice = \"eth0\"\n{NETWORK}{}", published("a", port));
+    let listener = parse(&text).unwrap().services[0].ports[0];
+    assert_eq!(listener.published, Some(Published { port: Some(8080), is_local: false }));
+    let is_refused = |text: &str, expected: &str| {
+        let problems = parse(text).unwrap_err();
+        assert!(problems.to_string().contains(expected), "{problems}");
+    };
+    is_refused(&text.replace("[underlay]\ndevice = \"eth0\"\n", ""), "[underlay]");
+    is_refused(&text.replace("\"eth0\"", "\"eth0\"\nio = \"udp\""), "af_xdp");
+    is_refused(&format!("{text}{}", published("b", port)), "not used by service `a`");
+    let other =
+        published("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
+    assert!(
+        parse(&format!("{text}{other}")).unwrap().services[1].ports[0].published.unwrap().is_local
+    );
+    is_refused(&service("ports = [{ target = 80, mode = \"host\" }]"), "`mode`");
+    let chosen = text.replace("8080", "\"auto\"");
+    let service = &parse(&chosen).unwrap().services[0];
+    assert_eq!(service.ports[0].published, Some(Published { port: None, is_local: false }));
+    assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
+    is_refused(&chosen.replace("[underlay]\ndevice = \"eth0\"\n", ""), "[underlay]");
+    // Each host would choose another one, which is as good where it leads to that host's backends.
+    let overlay =
+        chosen.replace("bridge", "overlay").replace("\nports", "\nvip = \"10.0.9.2\"\nports");
+    is_refused(&overlay, "the same on every host");
+    assert!(parse(&overlay.replace("\"auto\"", "\"auto\", mode = \"host\"")).is_ok());
+}
+
+#[test]
+fn connections_are_shared_out_and_known_as_asked() {
+    let text = service(&format!(
+        "{PORTS}\nbalance = \"local_first\"\naffinity = \"client_ip 10m\"\nidle = {{ tcp = \"3h\" }}"
+    ));
+    let service = parse(&text).unwrap().services.remove(0);
+    let tcp = Some(Interval::from_secs(3 * 3600));
+    let affinity = Affinity(Some(Interval::from_secs(600)));
+    let expected = BalancingPolicy {
+        balance: Balance::LocalFirst,
+        affinity,
+        idle: Idle { tcp, udp: None },
+        masquerade: false,
+    };
+    assert_eq!(service.sharing, expected);
+    assert_eq!(Service::from_json(service.to_json()).unwrap(), *service);
+    for (key, value) in
+        [("balance", "\"random\""), ("affinity", "\"cookie\""), ("idle", "{ udp = \"1s\" }")]
+    {
+        assert!(parse(&self::service(&format!("{PORTS}\n{key} = {value}"))).is_err(), "{key}");
+    }
+}

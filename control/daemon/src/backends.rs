@@ -1,0 +1,81 @@
+//! Patches to individual backends of a service, applied before the rest of a merge patch.
+
+use config::service::BackendTarget;
+use serde_json::{Map, Value, json};
+
+/// Carries out what a patch says of single backends. Its `backends` are a table then, by endpoint or address: of
+/// keys that change, or null for one that goes. One that isn't there comes, unless all that is said of it is its
+/// `state`. A list is left for the patch to put in the place of all.
+///
+/// # Errors
+///
+/// What one is called that is to go or to change its state, and isn't there.
+pub(crate) fn patch(body: &mut Value, patch: &mut Value) -> Result<(), String> {
+    let Some(changes @ Value::Object(_)) = patch.get_mut("backends") else { return Ok(()) };
+    let Value::Object(changes) = changes.take() else { return Ok(()) };
+    let mut backends = body["backends"].as_array().cloned().unwrap_or_default();
+    for (name, change) in changes {
+        let wanted = BackendTarget::named(&name);
+        let found =
+            backends.iter().position(|backend| backend_target(backend).as_ref() == Some(&wanted));
+        match (found, change) {
+            (Some(index), Value::Null) => _ = backends.remove(index),
+            (None, Value::Null) => return Err(name),
+            (None, change) if is_state(&change) => return Err(name),
+            (Some(index), change) => super::change::merge(&mut backends[index], change),
+            (None, change) => {
+                let mut backend = match &wanted {
+                    BackendTarget::Endpoint(name) => json!({ "endpoint": name }),
+                    BackendTarget::Address(..) => json!({ "address": name }),
+                };
+                super::change::merge(&mut backend, change);
+                backends.push(backend);
+            }
+        }
+    }
+    patch["backends"] = backends.into();
+    Ok(())
+}
+
+fn is_state(change: &Value) -> bool {
+    change.as_object().is_some_and(|keys| keys.len() == 1 && keys.contains_key("state"))
+}
+
+/// The endpoint or address that a backend's JSON refers to.
+fn backend_target(backend: &Value) -> Option<BackendTarget> {
+    let text = |key: &str| backend.as_object().and_then(|keys: &Map<_, _>| keys.get(key)?.as_str());
+    let endpoint = text("endpoint").map(|name| BackendTarget::Endpoint(name.to_owned()));
+    endpoint.or_else(|| text("address")?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_backends_change() {
+        let service =
+            json!({ "backends": [{ "endpoint": "a", "weight": 2 }, { "address": "::1" }] });
+        let changed = |changes: Value| {
+            let (mut body, mut changes) = (service.clone(), json!({ "backends": changes }));
+            patch(&mut body, &mut changes).map(|()| changes["backends"].clone())
+        };
+        let b = json!({ "endpoint": "b" });
+        let cases = [
+            (json!({}), service["backends"].clone()),
+            (json!({ "a": null, "b": {} }), json!([{ "address": "::1" }, b])),
+            (json!({ "a": { "weight": null }, "0::1": null }), json!([{ "endpoint": "a" }])),
+            (
+                json!({ "::1": { "weight": 3 }, "a": null }),
+                json!([{ "address": "::1", "weight": 3 }]),
+            ),
+            (json!([b]), json!([b])),
+        ];
+        for (changes, expected) in cases {
+            assert_eq!(changed(changes).unwrap(), expected);
+        }
+        for change in [json!(null), json!({ "state": "draining" })] {
+            assert_eq!(changed(json!({ "c": change })).unwrap_err(), "c");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Derives the records that this host publishes from the model, in time proportional to the change.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use base::cow_map::Map;
+use cluster::records::{self, EndpointRecord, FailingBackend, Item, LocalRecords};
+use model::{Endpoint, Model, Network, Service};
+
+use super::services::settled;
+
+/// The records last published, and the model objects that they were derived from.
+#[derive(Debug, Default)]
+pub(super) struct PublishedRecords {
+    pub(super) own: LocalRecords,
+    networks: Map<String, Arc<Network>>,
+    endpoints: Map<String, Arc<Endpoint>>,
+    services: Map<String, Arc<Service>>,
+}
+
+impl PublishedRecords {
+    /// Says what there is now. Answers whether that is anything else.
+    pub(super) fn follow(&mut self, model: &Model) -> bool {
+        let before = self.own.clone();
+        // Any record may be in another one now.
+        if model.networks.changes(&self.networks).next().is_some() {
+            *self = Self::default();
+            self.own.networks = model.networks.keys().filter_map(|name| vni(model, name)).collect();
+        }
+        let records = &mut self.own.records;
+        let mut concerned = BTreeSet::new();
+        for (_, old, new) in model.endpoints.changes(&self.endpoints) {
+            old.and_then(|old| endpoint(model, old)).inspect(|old| records.remove(old));
+            new.and_then(|new| endpoint(model, new)).into_iter().for_each(|new| records.put(new));
+            let backed = old.into_iter().chain(new).flat_map(|one| model.backed_here(one));
+            concerned.extend(backed.map(|service| &service.spec.name));
+        }
+        for (name, old, new) in model.services.changes(&self.services) {
+            old.and_then(|old| service(model, old)).inspect(|old| records.remove(old));
+            new.and_then(|new| service(model, new)).into_iter().for_each(|new| records.put(new));
+            concerned.insert(name);
+        }
+        for name in concerned {
+            let old: Vec<_> = records.failing_of(name).cloned().map(Item::Failing).collect();
+            old.iter().for_each(|old| records.remove(old));
+            let new = model.services.get(name).into_iter().flat_map(|one| failing(model, one));
+            new.for_each(|new| records.put(new));
+        }
+        let Model { networks, endpoints, services, .. } = model.clone();
+        (self.networks, self.endpoints, self.services) = (networks, endpoints, services);
+        self.own.networks != before.networks
+            || self.own.records.changes(&before.records).next().is_some()
+    }
+}
+
+/// A network's number on the wire, if it is an overlay.
+fn vni(model: &Model, network: &str) -> Option<u32> {
+    Some(model.networks.get(network)?.vni?.to_u32())
+}
+
+fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
+    Some(Item::Endpoint(EndpointRecord {
+        vni: vni(model, &endpoint.spec.network)?,
+        name: endpoint.spec.name.clone(),
+        aliases: endpoint.spec.aliases.clone(),
+        addresses: endpoint.addresses.clone(),
+        mac: endpoint.mac.to_string(),
+    }))
+}
+
+fn service(model: &Model, service: &Service) -> Option<Item> {
+    let (vni, body) = (vni(model, &service.spec.network)?, settled(service)?.to_json());
+    Some(Item::Service(records::Service { vni, body }))
+}
+
+fn failing(model: &Model, service: &Service) -> impl Iterator<Item = Item> {
+    service.failing_here(model).filter_map(|place| {
+        let vni = vni(model, &service.spec.network)?;
+        let (service, backend) = (service.spec.name.clone(), place.to_string());
+        Some(Item::Failing(FailingBackend { vni, service, backend }))
+    })
+}

@@ -1,0 +1,534 @@
+//! Tests of services across hosts, with daemons that are handed each other's records directly.
+
+use std::net::IpAddr;
+
+use cluster::raft::state_machine::View;
+use cluster::records::{EndpointRecord, Item, Records};
+use cluster::state::members::Member;
+use cluster::{ClusterEvent, Role};
+use config::Fingerprint;
+use config::cluster::PORT;
+use dataplane::alloc::allocations;
+use model::Model;
+use pipelines::tables::Tables;
+use proptest::prelude::*;
+use protocols::health::{CheckFailure, CheckResult};
+use switch::compile::compile_all;
+use switch::compile::testing::{SEED, print_tables};
+
+use super::*;
+use crate::cluster::local_records::PublishedRecords;
+use crate::cluster::tests::FAR;
+use crate::testing::TestDaemon;
+
+/// The configuration of a host with an endpoint `web-NUMBER` at 10.9.0.NUMBER0.
+fn file(number: u8) -> String {
+    let own =
+        format!("name = \"web-{number}\"\nkind = \"memory\"\naddress = \"10.9.0.{number}0/24\"");
+    FAR.replace("name = \"own\"\nkind = \"memory\"\naddress = \"10.9.0.9/24\"", &own)
+}
+
+fn host(number: u8) -> TestDaemon {
+    member(number, &file(number))
+}
+
+/// One of a cluster of four.
+fn member(number: u8, file: &str) -> TestDaemon {
+    let mut world = TestDaemon::new(file);
+    let member = |other: u8| {
+        let address = IpAddr::from([192, 0, 2, 10 + other]);
+        let own = world.daemon.fingerprint();
+        let member = Member {
+            name: format!("host-{other}"),
+            role: Role::Worker,
+            address: (address, PORT).into(),
+            underlay: vec![address],
+            fingerprint: if other == number { own } else { Fingerprint([other; 32]) },
+            version: 1,
+        };
+        (HostId(other.into()), member)
+    };
+    let members = (1..=4).map(member).collect();
+    world.daemon.follow_cluster([ClusterEvent::Cluster(View { members, ..View::default() })]);
+    world
+}
+
+fn model(world: &TestDaemon) -> &Model {
+    world.daemon.switch().inventory.model()
+}
+
+/// Has a host hear all that another one has to say.
+fn hear(world: &mut TestDaemon, (number, other): (u64, &TestDaemon)) {
+    tell(world, number, told(other).clone());
+}
+
+/// What a host says, which is what it would if it began anew.
+fn told(world: &TestDaemon) -> &Records {
+    let mut anew = PublishedRecords::default();
+    anew.follow(model(world));
+    let own = &world.daemon.cluster.told.as_ref().unwrap().own;
+    assert_eq!(*own, anew.own);
+    &own.records
+}
+
+fn tell(world: &mut TestDaemon, number: u64, records: Records) {
+    let said = records::RemoteRecords { records, ..records::RemoteRecords::default() };
+    world.daemon.follow_cluster([ClusterEvent::Said(HostId(number), said)]);
+}
+
+/// Has it hear of services alone, in a network by its number on the wire.
+fn say_in(world: &mut TestDaemon, vni: u32, number: u64, bodies: &[Value]) {
+    let own = bodies.iter().map(|body| records::Service { vni, body: body.clone() });
+    tell(world, number, own.map(Item::Service).collect());
+}
+
+fn say(world: &mut TestDaemon, number: u64, bodies: &[Value]) {
+    say_in(world, 5000, number, bodies);
+}
+
+fn body(name: &str, vip: u8, port: u16) -> Value {
+    json!({
+        "name": name, "network": "elsewhere", "vip": format!("10.9.0.{vip}"),
+        "ports": [{ "target": 80, "published": port }], "backends": [{ "endpoint": "web-1" }],
+    })
+}
+
+/// The services that there are, each with its host and first address.
+fn services(world: &TestDaemon) -> Vec<String> {
+    let host = |service: &Service| service.spec.host.clone().unwrap_or("here".to_owned());
+    let services = model(world).services.values();
+    services.map(|one| format!("{} {} {}", one.spec.name, host(one), one.vips[0])).collect()
+}
+
+/// The weights and addresses of who answers at a host's only service.
+fn backends(world: &TestDaemon) -> Vec<String> {
+    let tables = world.daemon.switch().plane.tables();
+    let all = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
+    let (_, service) = all.all().next().unwrap();
+    let backends = service.backends().iter();
+    backends.map(|one| format!("{} {}", one.weight, IpAddr::from(one.socket.address))).collect()
+}
+
+/// What a crash of a host at this moment would leave.
+fn on_disk(world: &TestDaemon) -> model::store::State {
+    let copy = tempfile::tempdir().unwrap();
+    for entry in std::fs::read_dir(world.directory.path().join("state")).unwrap() {
+        let entry = entry.unwrap();
+        std::fs::copy(entry.path(), copy.path().join(entry.file_name())).unwrap();
+    }
+    model::store::Store::open(copy.path()).unwrap().load().unwrap()
+}
+
+fn refused<T: std::fmt::Debug>(done: Result<T, Error>) -> String {
+    done.unwrap_err().to_string()
+}
+
+#[test]
+fn a_service_is_the_same_on_all_hosts_and_belongs_to_one() {
+    let [mut first, mut second] = [1, 2].map(host);
+    let service = json!({
+        "name": "frontend", "network": "far", "ports": [{ "target": 80, "published": 8080 }],
+        "backends": [{ "endpoint": "web-1" }, { "endpoint": "web-2", "weight": 2 }],
+        "health": { "check": "tcp" },
+    });
+    first.daemon.create(Kind::Service, service.clone()).unwrap();
+    let vip = model(&first).services["frontend"].vips[0];
+    hear(&mut second, (1, &first));
+    hear(&mut first, (2, &second));
+    assert_eq!(services(&second), [format!("frontend host-1 {vip}")]);
+    let both = ["1 10.9.0.10", "2 10.9.0.20"];
+    assert_eq!(
+        (backends(&first), backends(&second)),
+        (both.map(str::to_owned).into(), both.map(str::to_owned).into())
+    );
+    let shown = second.daemon.inspect(Kind::Service, "frontend").unwrap();
+    assert_eq!((&shown["origin"], &shown["host"]), (&json!("cluster"), &json!("host-1")));
+
+    // It is not for others to change, and nothing of it is on their disks.
+    for refused in [
+        refused(second.daemon.create(Kind::Service, service)),
+        refused(second.daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" }))),
+        refused(second.daemon.remove(Kind::Service, "frontend")),
+    ] {
+        assert!(refused.contains("belongs to host `host-1`"), "{refused}");
+    }
+    let at_vip = json!({ "name": "x", "network": "far", "kind": "memory", "address": vip });
+    let taken = refused(second.daemon.create(Kind::Endpoint, at_vip));
+    assert!(taken.contains("service `frontend` of host `host-1`"), "{taken}");
+    let draining = json!({ "backends": { "web-1": { "state": "draining" } } });
+    first.daemon.update(Kind::Service, "frontend", draining).unwrap();
+    hear(&mut second, (1, &first));
+    assert_eq!(backends(&second), ["0 10.9.0.10", "2 10.9.0.20"]);
+    let kept = on_disk(&second);
+    assert!(
+        kept.drains.is_empty() && kept.objects.iter().all(|object| object.name() != "frontend")
+    );
+    assert!(kept.leases.iter().all(|lease| lease.address != vip), "{:?}", kept.leases);
+
+    // A reload leaves it alone, and a network goes with it.
+    second.daemon.reload().unwrap();
+    assert_eq!(services(&second).len(), 1);
+    first.daemon.remove(Kind::Service, "frontend").unwrap();
+    hear(&mut second, (1, &first));
+    assert!(services(&second).is_empty());
+}
+
+#[test]
+fn the_next_heddle_begins_with_others_services_as_far_as_its_file_has_room() {
+    let [mut first, mut second] = [1, 2].map(host);
+    let service = json!({
+        "name": "frontend", "network": "far", "ports": [{ "target": 80, "published": 8080 }],
+    });
+    first.daemon.create(Kind::Service, service).unwrap();
+    hear(&mut second, (1, &first));
+    let remotes = |world: &TestDaemon| model(world).remotes.len();
+    let mut next = second.successor(&file(2));
+    for _ in 0..2 {
+        assert_eq!((services(&next), remotes(&next)), (services(&second), 1));
+        next.daemon.follow_again();
+    }
+    let own = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.77\"\n\
+               ports = [{ target = 80 }]\n";
+    let mut next = second.successor(&(file(2) + own));
+    for _ in 0..2 {
+        assert_eq!((services(&next), remotes(&next)), (vec!["frontend here 10.9.0.77".into()], 1));
+        next.daemon.follow_again();
+    }
+    assert_eq!(services(&next), ["frontend here 10.9.0.77"]);
+}
+
+#[test]
+fn a_backend_that_fails_on_its_host_is_nowhere_asked() {
+    let [mut first, mut second] = [1, 2].map(host);
+    let service = json!({
+        "name": "frontend", "network": "far", "ports": [{ "target": 80 }], "vip": "10.9.0.200",
+        "backends": [{ "endpoint": "web-1" }, { "endpoint": "web-2" }], "health": { "check": "tcp" },
+    });
+    first.daemon.create(Kind::Service, service).unwrap();
+    hear(&mut second, (1, &first));
+    hear(&mut first, (2, &second));
+    let find = |world: &mut TestDaemon, backend: &str, is_up: bool| {
+        let finding = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
+        world.daemon.switch().tell(
+            "frontend",
+            &BackendTarget::Endpoint(backend.to_owned()),
+            finding,
+        );
+        world.daemon.examine().unwrap();
+        told(world).failing().count()
+    };
+    assert_eq!(find(&mut second, "web-2", false), 1, "others are told at once");
+    hear(&mut first, (2, &second));
+    assert_eq!(
+        (backends(&first), backends(&second)),
+        (vec!["1 10.9.0.10".to_owned()], vec!["1 10.9.0.10".to_owned()])
+    );
+    let (service, web_2) = (&model(&first).services["frontend"], BackendTarget::named("web-2"));
+    let health =
+        first.daemon.switch().backend_health(service, &web_2, service.standings[1]).unwrap();
+    assert_eq!(health.to_string(), "down (reported by host-2)");
+    // What changes otherwise changes nothing of that.
+    first.daemon.update(Kind::Service, "frontend", json!({ "drain": "5s" })).unwrap();
+    assert_eq!(backends(&first).len(), 1);
+    // Nobody is believed what he says of others' backends.
+    let lie =
+        FailingBackend { vni: 5000, service: "frontend".to_owned(), backend: "web-1".to_owned() };
+    tell(&mut first, 3, [Item::Failing(lie)].into_iter().collect());
+    assert_eq!(backends(&first), ["1 10.9.0.10"]);
+    assert_eq!(find(&mut second, "web-2", true), 0);
+    hear(&mut first, (2, &second));
+    assert_eq!(backends(&first).len(), 2);
+    // Nor does it fail for a service that is gone.
+    assert_eq!(find(&mut second, "web-2", false), 1);
+    first.daemon.remove(Kind::Service, "frontend").unwrap();
+    hear(&mut second, (1, &first));
+    assert_eq!(told(&second).failing().count(), 0);
+}
+
+#[test]
+fn hosts_agree_on_whose_service_it_is() {
+    let frontend = |vip| body("frontend", vip, 8080);
+    for order in [[2, 3], [3, 2]] {
+        let mut world = host(1);
+        for number in order {
+            let vip = u8::try_from(200 + number).unwrap();
+            say(&mut world, number, &[frontend(vip), body("db", 99, 9000 + u16::from(vip))]);
+        }
+        assert_eq!(services(&world), ["db host-2 10.9.0.99", "frontend host-2 10.9.0.202"]);
+        let left_out: Vec<_> = world.daemon.cluster.services.left_out.iter().collect();
+        let [(db, _), (service, why)] = &left_out[..] else { panic!("{left_out:?}") };
+        assert_eq!(
+            [&**db, service],
+            ["service `db` of host `host-3`", "service `frontend` of host `host-3`"]
+        );
+        assert_eq!(*why, "its name is already used by service `frontend` of host `host-2`");
+        // The one that was left out takes its place.
+        say(&mut world, 2, &[]);
+        assert_eq!(services(&world), ["db host-3 10.9.0.99", "frontend host-3 10.9.0.203"]);
+        assert!(world.daemon.cluster.services.left_out.is_empty());
+    }
+    let mut world = host(1);
+    say(&mut world, 2, &[frontend(200), body("db", 201, 8081)]);
+    // The same table on several hosts is no conflict.
+    say(&mut world, 3, &[frontend(200), body("a", 201, 1), body("b", 202, 8081), body("c", 10, 2)]);
+    assert_eq!(services(&world), ["db host-2 10.9.0.201", "frontend host-2 10.9.0.200"]);
+    let why = |name: &str| {
+        &world.daemon.cluster.services.left_out[&format!("service `{name}` of host `host-3`")]
+    };
+    assert_eq!(why("a"), "its address 10.9.0.201 is already used by service `db` of host `host-2`");
+    assert_eq!(
+        why("b"),
+        "its published port tcp 8081 is already used by service `db` of host `host-2`"
+    );
+    assert!(why("c").contains("port `web-1`"), "{}", why("c"));
+
+    // What the file says comes first, and others' take its place when it goes.
+    let file = std::fs::read_to_string(world.directory.path().join("heddle.toml")).unwrap();
+    let (_, objects) = file.split_once("masquerade = false\n").unwrap();
+    let own = "[[service]]\nname = \"frontend\"\nnetwork = \"far\"\nvip = \"10.9.0.210\"\nports = [{ target = 81 }]\n";
+    world.configure(&format!("{objects}{own}"));
+    assert_eq!(world.daemon.reload().unwrap().left_out, [""; 0]);
+    assert_eq!(services(&world), ["db host-2 10.9.0.201", "frontend here 10.9.0.210"]);
+    world.daemon.fit_in();
+    let why = &world.daemon.cluster.services.left_out["service `frontend` of host `host-2`"];
+    assert_eq!(why, "its name is already used by service `frontend` of host `host-1`");
+    world.configure(objects);
+    world.daemon.reload().unwrap();
+    assert_eq!(services(&world)[1], "frontend host-2 10.9.0.200");
+    // They go with their hosts.
+    world.daemon.follow_cluster([ClusterEvent::Cluster(View::default())]);
+    assert!(services(&world).is_empty());
+}
+
+#[test]
+fn what_others_say_is_checked_and_what_they_know_beyond_is_left_out() {
+    let mut world = host(1);
+    let mut newer = body("newer", 200, 8080);
+    newer["colour"] = json!("red");
+    newer["ports"][0]["colour"] = json!("red");
+    newer["idle"] = json!({ "tcp": "1h", "colour": "red" });
+    let address = |vip: &str| json!({ "name": "x", "network": "far", "vip": vip, "ports": [{ "target": 80 }] });
+    let wrong = [
+        json!(null),
+        json!([[1]]),
+        json!({ "name": "../x" }),
+        address("10.8.0.1"),
+        address("10.9.0.1"),
+        address("10.9.0.10"),
+        json!({ "name": "x", "network": "far", "ports": [{ "target": 80 }] }),
+        json!({ "name": "x", "network": "far", "mode": "dnsrr", "ports": [{ "target": 0 }] }),
+    ];
+    for wrong in wrong {
+        say(&mut world, 2, &[wrong, newer.clone()]);
+        assert_eq!(services(&world), ["newer host-2 10.9.0.200"]);
+    }
+    let many: Vec<_> =
+        (0..=MAX_SERVICES_PER_HOST).map(|number| body(&format!("s{number}"), 201, 81)).collect();
+    say(&mut world, 2, &many);
+    let left_out = &world.daemon.cluster.services.left_out;
+    assert_eq!(left_out["service `…` of host `host-2`"], "the host has more than 10000 services");
+    assert_eq!(
+        (services(&world).len(), left_out.len()),
+        (1, MAX_SERVICES_PER_HOST),
+        "nor is the last one looked at"
+    );
+    // A network goes with other hosts' services.
+    let network =
+        json!({ "name": "db", "driver": "overlay", "vni": 6000, "subnets": ["10.9.0.0/24"] });
+    world.daemon.create(Kind::Network, network).unwrap();
+    say_in(&mut world, 6000, 2, &[body("db", 200, 8080)]);
+    assert_eq!(services(&world), ["db host-2 10.9.0.200"]);
+    world.daemon.remove(Kind::Network, "db").unwrap();
+    assert!(services(&world).is_empty());
+}
+
+#[test]
+fn many_services_come_and_go_at_once() {
+    let mut world = host(1);
+    let chosen = json!({ "name": "x", "network": "far", "kind": "memory" });
+    world.daemon.create(Kind::Endpoint, chosen).unwrap();
+    let chosen = model(&world).endpoints["x"].addresses[0].addr();
+    let many = |first: Value| {
+        let others = (0..67)
+            .map(|number| body(&format!("s{number}"), 100 + number, 8000 + u16::from(number)));
+        others.chain([first]).collect::<Vec<_>>()
+    };
+    let mut taken = body("taken", 0, 9000);
+    // One clashes with what was asked for, and one with what heddle has chosen.
+    for (address, owner) in
+        [("10.9.0.10".to_owned(), "port `web-1`"), (chosen.to_string(), "used by `x` on this host")]
+    {
+        taken["vip"] = json!(address);
+        say(&mut world, 2, &many(taken.clone()));
+        assert_eq!(services(&world).len(), 67);
+        let why = &world.daemon.cluster.services.left_out["service `taken` of host `host-2`"];
+        assert!(why.contains(owner), "{why}");
+        say(&mut world, 2, &[]);
+        assert!(services(&world).is_empty());
+    }
+}
+
+fn endpoint(name: String, [high, low]: [u8; 2]) -> Item {
+    let addresses = vec![format!("10.9.{high}.{low}/16").parse().unwrap()];
+    let mac = format!("02:42:0a:09:{high:02x}:{low:02x}");
+    Item::Endpoint(EndpointRecord { vni: 5000, name, aliases: Vec::new(), addresses, mac })
+}
+
+fn wide() -> TestDaemon {
+    member(1, &file(1).replace("/24", "/16"))
+}
+
+/// But for who listens to multicast, which is not in the model.
+fn rows(tables: &Tables) -> Vec<String> {
+    print_tables(tables)
+        .lines()
+        .filter(|line| !line.contains("Snooping"))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// What happens somewhere: on this host if that is the first one.
+#[derive(Debug, Clone)]
+enum Event {
+    /// A service by the numbers of its name, and of its address and port if it is there.
+    Service(u64, u8, Option<(u8, u16)>),
+    /// An endpoint by the numbers of its name, and of its address if it is there.
+    Endpoint(u64, u8, Option<u8>),
+}
+
+fn event() -> impl Strategy<Value = Event> {
+    let (host, name, at) = (1..4_u64, 0..3_u8, 20..26_u8);
+    prop_oneof![
+        (host.clone(), name.clone(), prop::option::of((at.clone(), 8080..8085_u16)))
+            .prop_map(|(host, name, at)| Event::Service(host, name, at)),
+        (host, name, prop::option::of(at))
+            .prop_map(|(host, name, at)| Event::Endpoint(host, name, at)),
+    ]
+}
+
+/// Has it happen, as far as it may on this host.
+fn happen(world: &mut TestDaemon, said: &mut BTreeMap<u64, Records>, event: Event) {
+    let (host, kind, mut body, item, is_there) = match event {
+        Event::Service(host, name, at) => {
+            let (vip, port) = at.unwrap_or_default();
+            let mut body = body(&format!("service-{name}"), vip, port);
+            body["backends"] = json!([{ "endpoint": "end-0" }, { "address": "10.9.0.21" }]);
+            let item = Item::Service(records::Service { vni: 5000, body: body.clone() });
+            (host, Kind::Service, body, item, at.is_some())
+        }
+        Event::Endpoint(host, name, at) => {
+            let (name, low) = (format!("end-{name}"), at.unwrap_or_default());
+            let body =
+                json!({ "name": name, "kind": "memory", "address": format!("10.9.0.{low}") });
+            (host, Kind::Endpoint, body, endpoint(name, [0, low]), at.is_some())
+        }
+    };
+    if host == 1 {
+        body["network"] = "far".into();
+        let _ = world.daemon.remove(kind, body["name"].as_str().unwrap());
+        let _ = is_there.then(|| world.daemon.create(kind, body));
+    } else {
+        let records = said.entry(host).or_default();
+        if is_there { records.put(item) } else { records.remove(&item) }
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    /// In the model, in the tables, and in what others are told.
+    #[test]
+    fn changes_come_to_what_a_look_at_everything_does(
+        batches in prop::collection::vec(prop::collection::vec(event(), 1..4), 1..20),
+    ) {
+        let (mut world, mut said) = (wide(), BTreeMap::new());
+        for events in batches {
+            events.into_iter().for_each(|event| happen(&mut world, &mut said, event));
+            let news = said.iter().map(|(host, records)| {
+                let said = records::RemoteRecords { records: records.clone(), ..records::RemoteRecords::default() };
+                ClusterEvent::Said(HostId(*host), said)
+            });
+            world.daemon.follow_cluster(news);
+            // What has gone by now may have made room.
+            (0..2).for_each(|_| world.daemon.follow_said());
+            told(&world);
+            let before = model(&world).clone();
+            world.daemon.follow_again();
+            prop_assert_eq!(Model::diff(&before, model(&world)), []);
+            let switch = world.daemon.switch();
+            let anew = compile_all(model(&world), switch.ways(), SEED);
+            prop_assert_eq!(rows(&switch.plane.tables()), rows(&anew));
+        }
+    }
+}
+
+/// Allocations for what happens among so many endpoints of another host, a tenth as many services, and as many endpoints of
+/// this host as services.
+fn costs(count: u16) -> [u64; 4] {
+    let port = |number| {
+        format!("[[port]]\nnetwork = \"far\"\nname = \"own-{number}\"\nkind = \"memory\"\n")
+    };
+    let ports: String = (0..count / 10).map(port).collect();
+    let mut world = member(1, &(file(1).replace("/24", "/16") + &ports));
+    let service = |number: u16, first: u16| {
+        let backends: Vec<_> =
+            (first..first + 5).map(|one| json!({ "endpoint": format!("end-{one}") })).collect();
+        let body = json!({
+            "name": format!("service-{number}"), "network": "far", "vip": format!("10.9.{}.{}", 200 + number / 256, number % 256),
+            "ports": [{ "target": 80 }], "backends": backends,
+        });
+        Item::Service(records::Service { vni: 5000, body })
+    };
+    let end = |number: u16| endpoint(format!("end-{number}"), (0x1000 + number).to_be_bytes());
+    let services = (0..count / 10).map(|number| service(number, 5 * number));
+    let mut records: Records = (1..count).map(end).chain(services).collect();
+    tell(&mut world, 2, records.clone());
+    world.daemon.follow_said();
+    let cost = |work: &mut dyn FnMut()| {
+        let before = allocations();
+        work();
+        allocations() - before
+    };
+    let [other, backend, service] = [end(count), end(0), service(1, 6)].map(|item| {
+        records.put(item);
+        let tables = world.daemon.switch().plane.tables();
+        let cost = cost(&mut || tell(&mut world, 2, records.clone()));
+        assert_ne!(print_tables(&world.daemon.switch().plane.tables()), print_tables(&tables));
+        cost
+    });
+    let mut before = PublishedRecords::default();
+    before.follow(model(&world));
+    let new = json!({ "network": "far", "name": "new", "kind": "memory" });
+    world.daemon.create(Kind::Endpoint, new).unwrap();
+    [other, backend, service, cost(&mut || assert!(before.follow(model(&world))))]
+}
+
+#[test]
+fn a_change_costs_the_same_however_much_there_is() {
+    let [few, many] = [1_000, 8_000].map(costs);
+    println!(
+        "figure: a remote, a backend, a service and an own record take {few:?} allocations, and {many:?} among eight times as many"
+    );
+    assert!(
+        few.iter().zip(many).all(|(few, many)| 2 * many < 3 * few + 256),
+        "{many:?} and {few:?}"
+    );
+}
+
+#[test]
+fn endpoints_that_are_heard_of_together_change_the_tables_once() {
+    let mut world = wide();
+    let all = |lows: std::ops::Range<u8>| {
+        lows.map(|low| endpoint(format!("end-{low}"), [1, low])).collect()
+    };
+    let backends: Vec<_> =
+        (0..12).map(|low| json!({ "address": format!("10.9.1.{low}") })).collect();
+    let mut service = body("all", 200, 8080);
+    service["backends"] = backends.into();
+    say(&mut world, 3, &[service]);
+    tell(&mut world, 2, all(0..5));
+    let changes = |world: &TestDaemon| world.daemon.switch().plane.tables().served;
+    let before = changes(&world);
+    tell(&mut world, 2, all(5..12));
+    assert_eq!((self::backends(&world).len(), changes(&world)), (7, before + 1));
+}

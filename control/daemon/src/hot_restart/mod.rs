@@ -1,0 +1,143 @@
+//! Hot restart (`heddle upgrade`): a new process takes over from the running one without packet
+//! loss.
+//!
+//! The old process starts the new one with one end of a socket pair as its standard input:
+//!
+//! ```text
+//! old process                                  new process
+//!                   ◀───────────────────────   Here: configuration loaded
+//! releases exclusive resources: state file,
+//! key exchange and cluster threads
+//!     handoff state ───────────────────────▶   starts from it, with workers paused
+//!                   ◀───────────────────────   Ready, and what was reinitialized
+//! workers finish their batches and pause
+//!     SA sequence numbers ─────────────────▶   workers start
+//!                   ◀───────────────────────   Forwards
+//!     port counters ───────────────────────▶
+//! responds to the API request and exits        acquires the exclusive resources
+//! ```
+//!
+//! During the pause, packets wait in the device queues. The descriptors of those queues and of the
+//! shared-memory tables are passed on. Port and segment IDs are preserved, because the tables
+//! contain them.
+//!
+//! On any failure before *Forwards*, the old process kills the new one and resumes. It also resumes
+//! if the new one exits right afterwards. Until then the new process modifies nothing shared: no
+//! device, no row of a shared table, and no file except updates from the cluster's managers.
+//!
+//! | part | versioned by | on a mismatch, the new process |
+//! |---|---|---|
+//! | message sequence | [`PROTOCOL`], passed as an argument | refuses, and reports its own version |
+//! | handoff state | field names; unknown fields and missing parts are skipped | refuses what it cannot parse |
+//! | shared-memory tables | a layout number in each header | reinitializes the table, and reports it |
+//!
+//! No SA sequence number is ever used twice. The process that hands over a counter can no longer
+//! use it ([`End::give_away`](switch::sa::end::SaEnd::give_away)), and a rollback skips the numbers that
+//! the new process may have used.
+
+mod channel;
+pub(crate) mod daemon_state;
+mod new_process;
+mod old_process;
+
+use std::io;
+use std::path::PathBuf;
+use std::process::ExitStatus;
+use std::time::Duration;
+
+use dataplane::worker::WorkerError;
+use serde::{Deserialize, Serialize};
+use switch::plane::PlaneHandoffError;
+pub use thiserror::Error;
+
+use tokio::sync::oneshot;
+
+pub use crate::handoff::{FixedSettings, HandoffRecords, HandoffState};
+
+pub use new_process::{OldProcess, TakenOver};
+pub use old_process::hand_over;
+
+/// The version of the conversation: it is raised when the meaning of what is said changes.
+pub const PROTOCOL: u32 = 1;
+
+/// A request for a hot restart, with the channel for its result.
+#[derive(Debug)]
+pub struct UpgradeRequest {
+    /// The program; without one it is the file that this one was started from, which may be another by now.
+    pub binary: Option<PathBuf>,
+    /// Where that is said.
+    pub answer: oneshot::Sender<Result<Report, Error>>,
+}
+
+/// The result of a hot restart.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Report {
+    /// Version of the new process.
+    pub version: String,
+    /// Process ID of the new process.
+    pub pid: u32,
+    /// How long forwarding was paused, in microseconds. Packets were queued during the pause.
+    pub pause_us: u64,
+    /// Duration of the whole hot restart, in milliseconds.
+    pub took_ms: u64,
+    /// One message for each piece of state that was reinitialized instead of taken over.
+    pub anew: Vec<String>,
+}
+
+/// Why the running heddle goes on.
+#[derive(Debug, Error)]
+pub enum Error {
+    /// There is no such program, or it can't be run.
+    #[error("cannot start {}: {source}", path.display())]
+    Start {
+        /// The program.
+        path: PathBuf,
+        /// What the system says.
+        source: io::Error,
+    },
+    /// It says why not.
+    #[error("the new process refused to take over: {0}")]
+    Refused(String),
+    /// It ended without a word.
+    #[error("the new process exited before it took over ({0}): see the log")]
+    Ended(ExitStatus),
+    /// It has not answered in time.
+    #[error("the new process did not respond within {0:?}")]
+    Silent(Duration),
+    /// It is not the program that was started, but one that this has started.
+    #[error(
+        "the new heddle (pid {0}) is a child of the program that was started: the wrapper must \
+         `exec` it"
+    )]
+    Indirect(u32),
+    /// It says something else than is expected.
+    #[error("unexpected message in the hot restart protocol")]
+    Confused,
+    /// The conversation broke off.
+    #[error("the connection between the old and the new process failed: {0}")]
+    Broken(#[from] io::Error),
+    /// Ports and tables can't be left to it.
+    #[error(transparent)]
+    Legacy(#[from] PlaneHandoffError),
+    /// A worker is gone.
+    #[error(transparent)]
+    Worker(#[from] WorkerError),
+    /// The daemon can't do its part.
+    #[error(transparent)]
+    Daemon(Box<crate::Error>),
+    /// Nobody has left anything.
+    #[error("`--take-over` is internal to a hot restart: use `heddle upgrade`")]
+    Alone,
+    /// The running heddle speaks another version.
+    #[error(
+        "the running heddle uses hot restart protocol version {0}, and this one version \
+         {PROTOCOL}: stop it, then start this one"
+    )]
+    Protocol(u32),
+}
+
+impl From<crate::Error> for Error {
+    fn from(error: crate::Error) -> Self {
+        Self::Daemon(Box::new(error))
+    }
+}

@@ -1,0 +1,256 @@
+//! The kinds of objects that can be created at run time, with the lookup, validation and JSON form
+//! of each.
+
+use std::fmt;
+use std::sync::Arc;
+
+use config::Problem;
+use config::step::Step;
+use dataplane::ids::{MacAddr, PortId};
+use model::store::Edit;
+use model::{Model, Network, Origin, PlanError, Remote, Stored, ipam};
+use serde_json::{Value, json};
+
+use super::Error;
+
+/// The kinds of objects that can be made at run time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// With the keys of `[[peer]]`.
+    Peer,
+    /// With the keys of `[[network]]`.
+    Network,
+    /// With the keys of `[[port]]`.
+    Endpoint,
+    /// With the keys of `[[remote]]`, and a name that no other one made at run time has.
+    Remote,
+    /// With the keys of `[[service]]`.
+    Service,
+}
+
+impl Kind {
+    /// An object as it is in force, but for remotes, which are not known by their names alone.
+    pub fn inspect(self, model: &Model, name: &str) -> Option<Value> {
+        match self {
+            Self::Network => model.networks.get(name).map(|network| network_json(model, network)),
+            Self::Endpoint => model.endpoints.get(name).map(|endpoint| {
+                let mut json = endpoint.spec.to_json();
+                json["origin"] = json!(endpoint.origin);
+                json["mac"] = endpoint.mac.to_string().into();
+                json["address"] = endpoint.addresses.iter().map(ToString::to_string).collect();
+                json
+            }),
+            Self::Peer => model.peers.get(name).map(|peer| {
+                let mut json = peer.spec.to_json();
+                json["origin"] = json!(peer.origin);
+                let networks = model.networks.values();
+                let on_it = networks.filter(|network| peer.segments.contains(&network.id));
+                json["networks"] = on_it.map(|network| &*network.spec.name).collect();
+                json
+            }),
+            Self::Service => model.services.get(name).map(|service| {
+                let mut json = service.spec.to_json();
+                json["origin"] = json!(service.origin);
+                json["vip"] = json!(service.vips);
+                json["ports"] = service.ports.iter().map(|port| port.to_json()).collect();
+                json
+            }),
+            Self::Remote => None,
+        }
+    }
+
+    /// Whom an object in force belongs to, but for remotes.
+    pub fn origin(self, model: &Model, name: &str) -> Option<Origin> {
+        match self {
+            Self::Peer => model.peers.get(name).map(|peer| peer.origin),
+            Self::Network => model.networks.get(name).map(|network| network.origin),
+            Self::Endpoint => model.endpoints.get(name).map(|endpoint| endpoint.origin),
+            Self::Service => model.services.get(name).map(|service| service.origin),
+            Self::Remote => None,
+        }
+    }
+
+    /// What an object can't go without, some of it: the endpoints, remotes and services of a network,
+    /// and the remotes of a peer.
+    pub(crate) fn users(self, model: &Model, name: &str, most: usize) -> Vec<String> {
+        let called = |remote: &Arc<Remote>| remote.spec.to_string();
+        match self {
+            Self::Network => {
+                let on_it = model.endpoints_of(name).map(|endpoint| endpoint.spec.name.clone());
+                let network = model.networks.get(name).into_iter();
+                let remotes = network.clone().flat_map(|network| remotes_of(model, network));
+                let services = network.flat_map(|network| model.services_of(network.id));
+                let services = services.map(|service| format!("service `{}`", service.spec.name));
+                on_it.chain(remotes.map(called)).chain(services).take(most).collect()
+            }
+            Self::Peer => {
+                // Looking for them takes a while.
+                let peer = model.peers.get(name).filter(|peer| !peer.segments.is_empty());
+                let peer: Option<PortId> = peer.map(|peer| peer.id);
+                let on_it = model.remotes.values().filter(|remote| Some(remote.peer) == peer);
+                on_it.map(called).take(if peer.is_some() { most } else { 0 }).collect()
+            }
+            Self::Endpoint | Self::Remote | Self::Service => Vec::new(),
+        }
+    }
+
+    pub(crate) fn stored(self, body: Value) -> Stored {
+        match self {
+            Self::Peer => Stored::Peer(body),
+            Self::Network => Stored::Network(body),
+            Self::Endpoint => Stored::Endpoint(body),
+            Self::Remote => Stored::Remote(body),
+            Self::Service => Stored::Service(body),
+        }
+    }
+
+    /// The kind of a stored object.
+    pub(crate) fn of(object: &Stored) -> Self {
+        match object {
+            Stored::Peer(_) => Self::Peer,
+            Stored::Network(_) => Self::Network,
+            Stored::Endpoint(_) => Self::Endpoint,
+            Stored::Remote(_) => Self::Remote,
+            Stored::Service(_) => Self::Service,
+        }
+    }
+
+    pub(crate) fn removal(self, name: &str) -> Edit {
+        let name = name.to_owned();
+        match self {
+            Self::Peer => Edit::RemovePeer(name),
+            Self::Network => Edit::RemoveNetwork(name),
+            Self::Endpoint => Edit::RemoveEndpoint(name),
+            Self::Remote => Edit::RemoveRemote(name),
+            Self::Service => Edit::RemoveService(name),
+        }
+    }
+
+    /// Reads the body for itself, to say everything that is wrong with it.
+    pub fn check(self, body: &Value) -> Result<(), Error> {
+        let body = body.clone();
+        let read: Result<(), Vec<Problem>> = match self {
+            Self::Peer => config::Peer::from_json(body).map(drop),
+            Self::Network => config::Network::from_json(body).map(drop),
+            Self::Endpoint => config::Port::from_json(body).map(drop),
+            Self::Remote => config::Remote::from_json(body).map(drop),
+            Self::Service => config::Service::from_json(body).map(drop),
+        };
+        read.map_err(|problems| Error::Invalid { kind: self, problems })
+    }
+
+    /// The step from one body to another; `None` for a network, on which others depend, and for what
+    /// can't be read.
+    pub(crate) fn step(self, old: Option<&Stored>, new: Option<&Stored>) -> Option<Step> {
+        fn read<T>(
+            stored: Option<&Stored>,
+            from_json: impl Fn(Value) -> Result<T, Vec<Problem>>,
+        ) -> Option<Option<T>> {
+            stored.map(|stored| from_json(stored.body().clone())).transpose().ok()
+        }
+        Some(match self {
+            Self::Network => return None,
+            Self::Peer => {
+                let from_json = config::Peer::from_json;
+                Step::Peer { old: read(old, from_json)?, new: read(new, from_json)? }
+            }
+            Self::Endpoint => {
+                let from_json = |body| config::Port::from_json(body).map(Arc::new);
+                Step::Endpoint { old: read(old, from_json)?, new: read(new, from_json)? }
+            }
+            Self::Remote => {
+                let from_json = |body| config::Remote::from_json(body).map(Arc::new);
+                Step::Remote { old: read(old, from_json)?, new: read(new, from_json)? }
+            }
+            Self::Service => {
+                let from_json = |body| config::Service::from_stored(body).map(Arc::new);
+                Step::Service { old: read(old, from_json)?, new: read(new, from_json)? }
+            }
+        })
+    }
+}
+
+/// Whether an object made at run time can't be had.
+pub(crate) fn concerns(error: &PlanError, object: &Stored) -> bool {
+    let kind = Kind::of(object);
+    match error {
+        PlanError::Address {
+            source: ipam::Error::Taken { .. } | ipam::Error::Resting { .. },
+            ..
+        }
+        | PlanError::Vip {
+            source: ipam::Error::Taken { .. } | ipam::Error::Resting { .. }, ..
+        } => false,
+        PlanError::Vip { service, .. }
+        | PlanError::Published { service, .. }
+        | PlanError::NoPort { service } => kind == Kind::Service && service == object.name(),
+        PlanError::Address { endpoint, .. }
+        | PlanError::GatewayMac { endpoint, .. }
+        | PlanError::TakenMac { endpoint, .. } => {
+            kind == Kind::Endpoint && endpoint == object.name()
+        }
+        PlanError::Vlans { network, .. } | PlanError::Mtu { network, .. } => {
+            kind == Kind::Network && network == object.name()
+        }
+        PlanError::PeerIsSelf { peer, .. } => kind == Kind::Peer && peer == object.name(),
+        PlanError::RemoteAddress { remote, .. } => match object {
+            Stored::Remote(body) => config::Remote::from_json(body.clone())
+                .is_ok_and(|spec| spec.to_string() == *remote),
+            Stored::Service(body) => {
+                config::Service::from_stored(body.clone()).is_ok_and(|spec| spec.title() == *remote)
+            }
+            _ => false,
+        },
+        PlanError::NoUnderlayAddress { .. } => false,
+        PlanError::Number { name, .. } => name == object.name(),
+    }
+}
+
+/// The remote in force that a stored body describes.
+pub(crate) fn remote<'m>(model: &'m Model, body: &Value) -> Option<&'m Arc<Remote>> {
+    let spec = config::Remote::from_json(body.clone()).ok()?;
+    let network = model.networks.get(&spec.network)?;
+    let remote = model.remotes.get(&(network.id, spec.station(&network.spec)))?;
+    (*remote.spec == spec).then_some(remote)
+}
+
+/// A remote as it is shown.
+pub(crate) fn remote_json(remote: &Remote) -> Value {
+    let mut json = remote.spec.to_json();
+    json["origin"] = json!(remote.origin);
+    json["mac"] = remote.mac.to_string().into();
+    json["address"] = remote.addresses.iter().map(ToString::to_string).collect();
+    json
+}
+
+fn network_json(model: &Model, network: &Network) -> Value {
+    let mut json = network.spec.to_json();
+    json["origin"] = json!(network.origin);
+    json["gateway_mac"] = network.gateway_mac.to_string().into();
+    json["mtu"] = network.spec.mtu.bytes().into();
+    if let Some(vni) = network.vni {
+        json["vni"] = vni.to_u32().into();
+    }
+    let endpoints = model.endpoints_of(&network.spec.name);
+    json["endpoints"] = endpoints.map(|endpoint| &*endpoint.spec.name).collect();
+    json
+}
+
+fn remotes_of<'m>(model: &'m Model, network: &Network) -> impl Iterator<Item = &'m Arc<Remote>> {
+    let segment = network.id;
+    let first = (segment, MacAddr([0; 6]));
+    let from = model.remotes.from(&first);
+    from.take_while(move |((other, _), _)| *other == segment).map(|(_, remote)| remote)
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Peer => "peer",
+            Self::Network => "network",
+            Self::Endpoint => "endpoint",
+            Self::Remote => "remote",
+            Self::Service => "service",
+        })
+    }
+}

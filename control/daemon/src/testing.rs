@@ -1,0 +1,43 @@
+//! A daemon with memory ports and a temporary state directory, for the tests of this crate and of
+//! those above it.
+
+use std::fs;
+
+use tempfile::TempDir;
+
+use crate::{Daemon, Error};
+
+/// A daemon and the directory of its configuration and state.
+pub struct TestDaemon {
+    /// The daemon.
+    pub daemon: Daemon,
+    /// Removed when this is dropped.
+    pub directory: TempDir,
+}
+
+impl TestDaemon {
+    /// Starts a daemon whose configuration file has `objects` after its `[host]` table.
+    ///
+    /// # Panics
+    ///
+    /// If it does not start.
+    pub fn new(objects: &str) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        Self::start(directory, objects).unwrap()
+    }
+
+    pub(crate) fn start(directory: TempDir, objects: &str) -> Result<Self, Error> {
+        configure(&directory, objects);
+        let daemon = Daemon::start(&directory.path().join("heddle.toml"))?;
+        Ok(Self { daemon, directory })
+    }
+}
+
+pub(crate) fn configure(directory: &TempDir, objects: &str) {
+    let path = directory.path().display();
+    let host = format!(
+        "[host]\nstate = \"{path}/state\"\napi = \"{path}/heddle.sock\"\nmemory = \"64MiB\"\n\
+         [outside]\nmasquerade = false\n"
+    );
+    fs::write(directory.path().join("heddle.toml"), format!("{host}{objects}")).unwrap();
+}

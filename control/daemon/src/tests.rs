@@ -1,0 +1,493 @@
+//! Tests of the daemon with in-memory ports: persistence across crashes, ownership, reloads and
+//! rejected changes.
+
+use std::fs;
+
+use config::service::BackendTarget;
+use dataplane::ids::SegmentId;
+use proptest::prelude::*;
+use protocols::health::{CheckFailure, CheckResult};
+use serde_json::{Value, json};
+use tempfile::TempDir;
+
+use super::*;
+use crate::testing::{TestDaemon, configure};
+
+const WEB: &str = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+
+impl TestDaemon {
+    pub(crate) fn configure(&self, objects: &str) {
+        configure(&self.directory, objects);
+    }
+
+    /// A heddle that finds what a crash of this one at this moment would leave on the disk.
+    pub(crate) fn after_crash(&self, objects: &str) -> Result<Self, Error> {
+        Self::start(self.copy(), objects)
+    }
+
+    /// One to which this one leaves what its cluster says, before it hears more of that.
+    pub(crate) fn successor(&self, objects: &str) -> Self {
+        let directory = self.copy();
+        configure(&directory, objects);
+        let cluster = &self.daemon.cluster;
+        let estate = HandoffState {
+            said: self.daemon.heard(),
+            services: cluster.services_of_others(),
+            ..HandoffState::default()
+        };
+        let path = directory.path().join("heddle.toml");
+        let mut daemon = Daemon::begin(&path, estate, &[], &mut FdList::default()).unwrap();
+        // There is no card on the disk, with which it would be a member.
+        daemon.cluster.known = self.daemon.known_of_cluster().clone();
+        Self { daemon, directory }
+    }
+
+    /// A copy of what is on the disk.
+    fn copy(&self) -> TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        let state = directory.path().join("state");
+        fs::create_dir(&state).unwrap();
+        for entry in fs::read_dir(self.directory.path().join("state")).unwrap() {
+            let entry = entry.unwrap();
+            fs::copy(entry.path(), state.join(entry.file_name())).unwrap();
+        }
+        directory
+    }
+
+    /// All objects in force.
+    fn objects(&self) -> Vec<Value> {
+        let model = self.daemon.switch().inventory.model();
+        let of = |kind, name: &String| self.daemon.inspect(kind, name).unwrap();
+        let networks = model.networks.keys().map(|name| of(Kind::Network, name));
+        let endpoints = model.endpoints.keys().map(|name| of(Kind::Endpoint, name));
+        let peers = model.peers.keys().map(|name| of(Kind::Peer, name));
+        let remotes = model.remotes.values().map(|remote| kind::remote_json(remote));
+        let services = model.services.keys().map(|name| of(Kind::Service, name));
+        networks.chain(endpoints).chain(peers).chain(remotes).chain(services).collect()
+    }
+
+    fn endpoint(&self, name: &str) -> Value {
+        self.daemon.inspect(Kind::Endpoint, name).unwrap()
+    }
+}
+
+fn port(name: &str) -> String {
+    format!("[[port]]\nnetwork = \"web\"\nname = \"{name}\"\nkind = \"memory\"\n")
+}
+
+fn endpoint(name: &str) -> Value {
+    json!({ "network": "web", "name": name, "kind": "memory" })
+}
+
+#[test]
+fn what_was_made_is_there_after_a_crash() {
+    let mut world = TestDaemon::new(WEB);
+    let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
+    world.daemon.create(Kind::Network, network).unwrap();
+    let on_db = json!({ "name": "x", "network": "db", "kind": "memory" });
+    assert_eq!(world.daemon.create(Kind::Endpoint, on_db).unwrap(), "x");
+    world.daemon.create(Kind::Endpoint, endpoint("gone")).unwrap();
+    let rests = world.endpoint("gone")["address"][0].clone();
+    world.daemon.remove(Kind::Endpoint, "gone").unwrap();
+
+    let mut next = world.after_crash(WEB).unwrap();
+    assert_eq!(next.objects(), world.objects());
+    assert_eq!(next.endpoint("x")["origin"], "api");
+    assert_eq!(next.endpoint("x")["address"], json!(["10.1.0.2/24"]));
+    next.daemon.create(Kind::Endpoint, endpoint("new")).unwrap();
+    assert_ne!(next.endpoint("new")["address"][0], rests, "it did not rest");
+}
+
+#[test]
+fn networks_are_plugged_in_at_run_time() {
+    // A device that no machine has.
+    let parent = "heddle-none0";
+    let mut world = TestDaemon::new(WEB);
+    let vlan = json!({ "name": "ten", "driver": "vlan", "parent": parent, "vlan": 10 });
+    world.daemon.create(Kind::Network, vlan).unwrap();
+    let trunk = json!({ "name": "all", "driver": "vlan", "parent": parent, "trunk": [10, 20], "native": 1 });
+    world.daemon.create(Kind::Network, trunk).unwrap();
+    let behind = json!({ "name": "vm", "network": "all", "kind": "memory" });
+    world.daemon.create(Kind::Endpoint, behind).unwrap();
+    let again = json!({ "name": "again", "driver": "vlan", "parent": parent, "vlan": 10 });
+    let refused = world.daemon.create(Kind::Network, again).unwrap_err().to_string();
+    assert!(refused.contains("not used by network `ten`"), "{refused}");
+
+    world.daemon.update(Kind::Network, "ten", json!({ "vlan": 11 })).unwrap();
+    let by = |io: &str| json!({ "native": null, "io": io });
+    let refused = world.daemon.update(Kind::Network, "all", by("af_xdp")).unwrap_err().to_string();
+    assert!(refused.contains("any MAC address may appear on this network"), "{refused}");
+    world.daemon.update(Kind::Network, "all", by("af_packet")).unwrap();
+    let all = world.daemon.inspect(Kind::Network, "all").unwrap();
+    assert_eq!(
+        (&all["trunk"], &all["native"], &all["io"]),
+        (&json!([10, 20]), &json!(null), &json!("af_packet"))
+    );
+    let model = world.daemon.switch().inventory.model();
+    let uplink = &model.uplinks[parent];
+    let vlans: Vec<bool> =
+        [0, 1, 10, 11, 20].map(|vid| uplink.trunk.segment(vid) == SegmentId::NONE).to_vec();
+    assert_eq!(vlans, [true, true, false, false, false]);
+    assert_eq!(world.after_crash(WEB).unwrap().objects(), world.objects());
+
+    world.daemon.remove(Kind::Endpoint, "vm").unwrap();
+    world.daemon.remove(Kind::Network, "all").unwrap();
+    world.daemon.remove(Kind::Network, "ten").unwrap();
+    assert!(world.daemon.switch().inventory.model().uplinks.is_empty());
+}
+
+#[test]
+fn the_file_owns_what_it_names() {
+    let mut world = TestDaemon::new(&format!("{WEB}{}", port("a")));
+    let daemon = &mut world.daemon;
+    let patch = json!({ "mtu": 9000 });
+    let refused = daemon.update(Kind::Network, "web", patch).unwrap_err();
+    assert!(matches!(refused, Error::OwnedByFile { kind: Kind::Network, .. }));
+    let refused = daemon.remove(Kind::Endpoint, "a").unwrap_err();
+    assert!(matches!(refused, Error::OwnedByFile { kind: Kind::Endpoint, .. }));
+    let refused = daemon.create(Kind::Endpoint, endpoint("a")).unwrap_err();
+    assert!(matches!(refused, Error::Exists { origin: Origin::File, .. }));
+
+    world.daemon.create(Kind::Endpoint, endpoint("b")).unwrap();
+    world.configure(&format!("{WEB}{}{}", port("a"), port("b")));
+    let reloaded = world.daemon.reload().unwrap();
+    assert_eq!(reloaded.left_out.len(), 1, "{reloaded:?}");
+    assert_eq!(world.endpoint("b")["origin"], "file");
+    world.configure(WEB);
+    assert_eq!(world.daemon.reload().unwrap().removed, 1);
+    assert_eq!(world.endpoint("b")["origin"], "api");
+    assert!(world.daemon.inspect(Kind::Endpoint, "a").is_err());
+}
+
+#[test]
+fn what_is_refused_changes_nothing() {
+    let mut world = TestDaemon::new(WEB);
+    let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
+    world.daemon.create(Kind::Network, network).unwrap();
+    let fixed = json!({ "name": "x", "network": "db", "kind": "memory", "address": "10.1.0.9" });
+    world.daemon.create(Kind::Endpoint, fixed).unwrap();
+    let before = world.objects();
+
+    let daemon = &mut world.daemon;
+    let in_use = daemon.remove(Kind::Network, "db").unwrap_err();
+    assert!(matches!(in_use, Error::InUse { users, .. } if users == ["x"]));
+    let elsewhere = json!({ "subnets": ["10.2.0.0/24"] });
+    let clash = daemon.update(Kind::Network, "db", elsewhere).unwrap_err();
+    assert!(matches!(clash, Error::Clash { name, .. } if name == "x"));
+    let renamed = daemon.update(Kind::Endpoint, "x", json!({ "name": "y" })).unwrap_err();
+    assert!(matches!(renamed, Error::Renamed { .. }));
+    let invalid = daemon.create(Kind::Endpoint, json!({ "colour": "red" })).unwrap_err();
+    assert!(matches!(invalid, Error::Invalid { problems, .. } if problems.len() > 2));
+    let taken = json!({ "name": "y", "network": "db", "kind": "memory", "address": "10.1.0.9" });
+    assert!(daemon.create(Kind::Endpoint, taken).is_err());
+    let unknown = daemon.update(Kind::Endpoint, "nobody", json!({})).unwrap_err();
+    assert!(matches!(unknown, Error::NotFound { .. }));
+
+    assert_eq!(world.objects(), before);
+    assert_eq!(world.after_crash(WEB).unwrap().objects(), before);
+}
+
+#[test]
+fn a_wrong_file_is_not_taken_up() {
+    let mut world = TestDaemon::new(&format!("{WEB}{}", port("a")));
+    let before = world.objects();
+    world.configure("[[network]]\nnane = \"web\"\n");
+    let Err(Error::Config(report)) = world.daemon.reload() else { panic!("it was taken up") };
+    assert!(report.to_string().contains("did you mean `name`?"), "{report}");
+    assert_eq!(world.objects(), before);
+
+    world.configure(&format!("{WEB}{}{}", port("a"), port("b")).replace("64MiB", "65MiB"));
+    let reloaded = world.daemon.reload().unwrap();
+    assert_eq!((reloaded.added, reloaded.changed, reloaded.removed), (1, 0, 0));
+    assert_eq!(reloaded.needs_restart, [""; 0]);
+    let path = world.directory.path().join("heddle.toml");
+    let text = fs::read_to_string(&path).unwrap().replace("64MiB", "65MiB");
+    fs::write(&path, text).unwrap();
+    assert_eq!(world.daemon.reload().unwrap().needs_restart, ["host.memory"]);
+}
+
+#[test]
+fn a_reload_names_what_is_not_there() {
+    let mut world = TestDaemon::new(WEB);
+    let late = "kind = \"device\"\ndevice = \"nobodys\"\nacl = [\"deny any to web-22\"]\n";
+    world.configure(&format!("{WEB}[[port]]\nnetwork = \"web\"\nname = \"late\"\n{late}"));
+    let waiting = world.daemon.reload().unwrap().waiting;
+    assert!(world.endpoint("late")["waiting"].as_str().unwrap().contains("`nobodys`"));
+    assert!(
+        matches!(&waiting[..], [device, name] if device.contains("`nobodys`") && name.contains("`web-22`")),
+        "{waiting:?}"
+    );
+}
+
+#[test]
+fn the_file_is_served_whatever_was_made_at_run_time() {
+    let mut world = TestDaemon::new(WEB);
+    world.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
+    let address = world.endpoint("x")["address"][0].as_str().unwrap().to_owned();
+    // While heddle is down, the file comes to want the address.
+    let wants = format!("{WEB}{}address = \"{address}\"\n", port("a"));
+    let next = world.after_crash(&wants).unwrap();
+    assert_eq!(next.endpoint("a")["address"], json!([address]));
+    assert_ne!(next.endpoint("x")["address"], json!([address]));
+    // Nor does one that rests keep the file from having it.
+    world.daemon.remove(Kind::Endpoint, "x").unwrap();
+    let next = world.after_crash(&wants).unwrap();
+    assert_eq!(next.endpoint("a")["address"], json!([address]));
+}
+
+#[test]
+fn what_finds_no_place_waits_and_keeps_nobody_from_changes() {
+    let web = |prefix: u8| WEB.replace("/24", &format!("/{prefix}"));
+    let mut world = TestDaemon::new(&web(30));
+    world.daemon.create(Kind::Endpoint, endpoint("x")).unwrap();
+    let file = format!("{}{}address = \"10.0.9.2\"\n", web(30), port("a"));
+    let mut next = world.after_crash(&file).unwrap();
+    assert!(next.daemon.inspect(Kind::Endpoint, "x").is_err(), "two have one address");
+
+    let network = json!({ "name": "db", "driver": "bridge", "subnets": ["10.1.0.0/24"] });
+    next.daemon.create(Kind::Network, network).unwrap();
+    let left_out = next.daemon.reload().unwrap().left_out;
+    assert!(matches!(&left_out[..], [why] if why.contains("`x`") && why.contains("address")));
+    let again = next.daemon.update(Kind::Endpoint, "x", json!({ "aliases": ["y"] })).unwrap_err();
+    assert!(matches!(again, Error::Plan(_)), "{again}");
+
+    next.configure(&format!("{}{}address = \"10.0.9.2\"\n", web(28), port("a")));
+    assert!(next.daemon.reload().unwrap().left_out.is_empty());
+    assert_eq!(next.endpoint("x")["origin"], "api");
+}
+
+#[test]
+fn a_device_is_known_until_it_is_gone_for_good() {
+    let mut world = TestDaemon::new(WEB);
+    let tap = json!({ "name": "t", "network": "web", "kind": "tap", "netns": "heddle-nowhere" });
+    let known = |world: &TestDaemon| world.daemon.store.load().unwrap().sites.len();
+    world.daemon.create(Kind::Endpoint, tap.clone()).unwrap();
+    assert_eq!(known(&world), 1);
+    world.daemon.remove(Kind::Endpoint, "t").unwrap();
+    world.daemon.create(Kind::Endpoint, tap).unwrap();
+    world.daemon.expire().unwrap();
+    assert_eq!(known(&world), 1, "it came back before it was forgotten");
+    world.daemon.remove(Kind::Endpoint, "t").unwrap();
+    world.daemon.expire().unwrap();
+    assert_eq!(known(&world), 0);
+}
+
+#[test]
+fn two_of_one_state_directory_are_refused() {
+    let world = TestDaemon::new(WEB);
+    let second = Daemon::start(&world.directory.path().join("heddle.toml"));
+    assert!(matches!(second.err(), Some(Error::Store(store::Error::InUse { .. }))));
+}
+
+/// An underlay that waits for its device, and a network over it.
+const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.11\"\n\
+                   [[network]]\nname = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.9.0.0/24\"]\n";
+
+#[test]
+fn a_peer_on_an_encrypted_network_keeps_its_fingerprint() {
+    let mut world = TestDaemon::new(&format!("{FAR}encrypted = true\n"));
+    for (name, number) in [("b", 12), ("c", 13)] {
+        let fingerprint = format!("sha256:{}", number.to_string().repeat(32));
+        let address = format!("192.0.2.{number}");
+        let peer = json!({ "name": name, "address": address, "fingerprint": fingerprint });
+        world.daemon.create(Kind::Peer, peer).unwrap();
+    }
+    let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
+    world.daemon.create(Kind::Remote, remote).unwrap();
+    let forget = || json!({ "fingerprint": null });
+    let refused = world.daemon.update(Kind::Peer, "b", forget()).unwrap_err();
+    assert!(matches!(&refused, Error::Clash { .. }), "{refused}");
+    world.daemon.update(Kind::Peer, "c", forget()).unwrap();
+    world.daemon.update(Kind::Peer, "b", json!({ "address": "192.0.2.99" })).unwrap();
+}
+
+#[test]
+fn hosts_and_what_they_have_come_and_go() {
+    let mut world = TestDaemon::new(FAR);
+    for (name, address) in [("b", "192.0.2.12"), ("c", "192.0.2.13")] {
+        world.daemon.create(Kind::Peer, json!({ "name": name, "address": address })).unwrap();
+    }
+    let remote = json!({ "name": "r", "network": "far", "peer": "b", "address": "10.9.0.7" });
+    world.daemon.create(Kind::Remote, remote.clone()).unwrap();
+    let nameless = json!({ "network": "far", "peer": "b", "address": "10.9.0.8" });
+    let refused = world.daemon.create(Kind::Remote, nameless).unwrap_err();
+    assert!(matches!(refused, Error::Invalid { .. }), "{refused}");
+    assert!(matches!(world.daemon.create(Kind::Remote, remote), Err(Error::Exists { .. })));
+    let twice = json!({ "name": "s", "network": "far", "peer": "c", "address": "10.9.0.7" });
+    assert!(matches!(world.daemon.create(Kind::Remote, twice), Err(Error::Clash { .. })));
+
+    world.daemon.update(Kind::Remote, "r", json!({ "peer": "c" })).unwrap();
+    let shown = world.daemon.inspect(Kind::Remote, "r").unwrap();
+    assert_eq!((&shown["peer"], &shown["mac"]), (&json!("c"), &json!("02:42:0a:09:00:07")));
+    assert_eq!(shown["address"], json!(["10.9.0.7/24"]));
+    let peer = |world: &TestDaemon, name| world.daemon.inspect(Kind::Peer, name).unwrap();
+    assert_eq!(peer(&world, "b")["networks"], json!([]));
+    assert_eq!(peer(&world, "c")["networks"], json!(["far"]));
+    let in_use = world.daemon.remove(Kind::Peer, "c").unwrap_err();
+    assert!(matches!(in_use, Error::InUse { users, .. } if users == ["`r` on `c`"]));
+    world.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.99" })).unwrap();
+    assert_eq!(peer(&world, "c")["address"], "192.0.2.99");
+    let own = world.daemon.update(Kind::Peer, "c", json!({ "address": "192.0.2.11" })).unwrap_err();
+    assert!(matches!(own, Error::Clash { .. }), "{own}");
+
+    let mut next = world.after_crash(FAR).unwrap();
+    assert_eq!(next.objects(), world.objects());
+    next.daemon.remove(Kind::Remote, "r").unwrap();
+    next.daemon.remove(Kind::Peer, "c").unwrap();
+    assert!(matches!(next.daemon.remove(Kind::Peer, "c"), Err(Error::NotFound { .. })));
+}
+
+#[test]
+fn services_have_their_addresses_for_as_long_as_they_live() {
+    let mut world = TestDaemon::new(&format!("{WEB}{}", port("a")));
+    let ports = json!([{ "target": 80 }]);
+    let service = json!({ "name": "s", "network": "web", "ports": ports });
+    world.daemon.create(Kind::Service, service.clone()).unwrap();
+    let shown = |world: &TestDaemon| world.daemon.inspect(Kind::Service, "s").unwrap();
+    let vip = shown(&world)["vip"].clone();
+    assert_eq!(vip, json!(["10.0.9.3"]), "the one after that of `a`");
+    let backends = json!({ "backends": [{ "endpoint": "a", "weight": 2, "state": "draining" }] });
+    world.daemon.update(Kind::Service, "s", backends.clone()).unwrap();
+    world.daemon.reload().unwrap();
+    let mut next = world.after_crash(&format!("{WEB}{}", port("a"))).unwrap();
+    assert_eq!((&shown(&next)["vip"], &shown(&next)["backends"]), (&vip, &backends["backends"]));
+
+    let wants = json!({ "name": "x", "network": "web", "kind": "memory", "address": vip[0] });
+    let refused = next.daemon.create(Kind::Endpoint, wants.clone()).unwrap_err().to_string();
+    assert!(refused.contains("belongs to `service s`"), "{refused}");
+    let in_use = next.daemon.remove(Kind::Network, "web").unwrap_err();
+    assert!(matches!(in_use, Error::OwnedByFile { .. }));
+    next.daemon.remove(Kind::Service, "s").unwrap();
+    let refused = next.daemon.create(Kind::Endpoint, wants).unwrap_err().to_string();
+    assert!(refused.contains("is quarantined"), "{refused}");
+
+    // The file's own comes first.
+    next.daemon.create(Kind::Service, service).unwrap();
+    let file = "[[service]]\nname = \"s\"\nnetwork = \"web\"\nports = [{ target = 81 }]\n";
+    next.configure(&format!("{WEB}{file}"));
+    let left_out = next.daemon.reload().unwrap().left_out;
+    assert!(matches!(&left_out[..], [why] if why.contains("the service `s`")), "{left_out:?}");
+    assert_eq!(shown(&next)["origin"], "file");
+}
+
+#[test]
+fn backends_that_fail_are_in_no_table() {
+    let mut world = TestDaemon::new(&format!("{WEB}{}{}", port("a"), port("b")));
+    let service = json!({
+        "name": "s", "network": "web", "ports": [{ "target": 80 }], "health": { "check": "tcp" },
+        "backends": [{ "endpoint": "a" }, { "endpoint": "b", "weight": 2 }],
+    });
+    world.daemon.create(Kind::Service, service).unwrap();
+    let weights = |world: &TestDaemon| {
+        let tables = world.daemon.switch().plane.tables();
+        let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
+        let (_, service) = services.all().next().unwrap();
+        service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()
+    };
+    let find = |world: &mut TestDaemon, is_up: bool| {
+        let finding = CheckResult { is_up, ailment: (!is_up).then_some(CheckFailure::Refused) };
+        let switch = world.daemon.switch_mut();
+        switch.tell("s", &BackendTarget::Endpoint("a".to_owned()), finding);
+        switch.examine().unwrap();
+    };
+    assert_eq!(weights(&world), [1, 2]);
+    find(&mut world, false);
+    assert_eq!(weights(&world), [2]);
+    world.daemon.update(Kind::Service, "s", json!({ "drain": "5s" })).unwrap();
+    world.daemon.create(Kind::Endpoint, endpoint("c")).unwrap();
+    assert_eq!(weights(&world), [2], "it still fails");
+    find(&mut world, true);
+    assert_eq!(weights(&world), [1, 2]);
+    find(&mut world, false);
+    world.daemon.update(Kind::Service, "s", json!({ "health": null })).unwrap();
+    assert_eq!(weights(&world), [1, 2], "nobody asks any more");
+}
+
+#[derive(Debug, Clone)]
+enum Step {
+    Create(Kind, u8, u8),
+    Update(Kind, u8, u8),
+    Remove(Kind, u8),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    let kinds = [Kind::Network, Kind::Endpoint, Kind::Peer, Kind::Remote, Kind::Service];
+    let kind = move || prop::sample::select(kinds.to_vec());
+    let (name, number) = (|| 0..4_u8, || 0..4_u8);
+    prop_oneof![
+        3 => (kind(), name(), number()).prop_map(|(k, n, x)| Step::Create(k, n, x)),
+        1 => (kind(), name(), number()).prop_map(|(k, n, x)| Step::Update(k, n, x)),
+        1 => (kind(), name()).prop_map(|(k, n)| Step::Remove(k, n)),
+    ]
+}
+
+fn take(daemon: &mut Daemon, step: &Step) {
+    let subnets = |x: u8| json!([format!("10.{x}.0.0/29"), format!("fd00:{x}::/64")]);
+    // Much of it is refused, which must not show either.
+    let _ = match step.clone() {
+        Step::Create(Kind::Network, n, x) => {
+            let body =
+                json!({ "name": format!("n{n}"), "driver": "bridge", "subnets": subnets(x) });
+            daemon.create(Kind::Network, body).map(drop)
+        }
+        Step::Create(Kind::Endpoint, n, x) => {
+            let (name, network) = (format!("e{n}"), format!("n{x}"));
+            let body = json!({ "name": name, "network": network, "kind": "memory" });
+            daemon.create(Kind::Endpoint, body).map(drop)
+        }
+        Step::Create(Kind::Peer, n, x) => {
+            let body = json!({ "name": format!("p{n}"), "address": format!("192.0.2.{}", 12 + x) });
+            daemon.create(Kind::Peer, body).map(drop)
+        }
+        Step::Create(Kind::Remote, n, x) => {
+            let address = format!("10.9.0.{}", 2 + n);
+            let body = json!({
+                "name": format!("r{n}"), "network": "far", "peer": format!("p{x}"), "address": address,
+            });
+            daemon.create(Kind::Remote, body).map(drop)
+        }
+        Step::Create(Kind::Service, n, x) => {
+            let body = json!({
+                "name": format!("s{n}"), "network": format!("n{x}"), "ports": [{ "target": 80 }],
+                "backends": [{ "endpoint": format!("e{n}") }],
+            });
+            daemon.create(Kind::Service, body).map(drop)
+        }
+        Step::Update(Kind::Service, n, x) => {
+            let patch = json!({ "network": format!("n{x}") });
+            daemon.update(Kind::Service, &format!("s{n}"), patch)
+        }
+        Step::Update(Kind::Peer, n, x) => {
+            let patch = json!({ "address": format!("192.0.2.{}", 12 + x) });
+            daemon.update(Kind::Peer, &format!("p{n}"), patch)
+        }
+        Step::Update(Kind::Remote, n, x) => {
+            daemon.update(Kind::Remote, &format!("r{n}"), json!({ "peer": format!("p{x}") }))
+        }
+        Step::Update(Kind::Network, n, x) => {
+            daemon.update(Kind::Network, &format!("n{n}"), json!({ "subnets": subnets(x) }))
+        }
+        Step::Update(Kind::Endpoint, n, x) => {
+            let patch = json!({ "network": format!("n{x}") });
+            daemon.update(Kind::Endpoint, &format!("e{n}"), patch)
+        }
+        Step::Remove(kind, n) => {
+            let letter = &kind.to_string()[..1];
+            daemon.remove(kind, &format!("{letter}{n}"))
+        }
+    };
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(12))]
+
+    #[test]
+    fn a_crash_at_any_moment_loses_nothing(steps in prop::collection::vec(step(), 1..17)) {
+        let mut world = TestDaemon::new(FAR);
+        for step in &steps {
+            take(&mut world.daemon, step);
+        }
+        let next = world.after_crash(FAR).unwrap();
+        prop_assert_eq!(next.objects(), world.objects());
+    }
+}

@@ -1,0 +1,138 @@
+//! The result of `heddle explain`: verdict, drop reasons and remedies, as JSON and as text.
+
+use std::collections::HashSet;
+
+use dataplane::drops::Reason;
+use dataplane::pipeline::Verdict;
+use pipelines::drops;
+use pipelines::drops::hints::remedy;
+use pipelines::observe::trace::TraceEvent;
+use pipelines::packet::icmp_error::IcmpCause;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::replay::engine::{FrameTrace, left_by};
+use crate::trace::{Names, TraceLine, explain};
+
+/// The result of simulating a packet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Explanation {
+    /// Whether the packet is delivered, to a port or to heddle itself.
+    pub passes: bool,
+    /// The egress ports of the packet or of a reply to it.
+    pub to: Vec<String>,
+    /// Why the packet or a copy of it is dropped or rejected.
+    pub drops: Vec<Dropped>,
+    /// A remark about the simulated packet, if any.
+    pub note: Option<String>,
+    /// The pipeline steps, in the format of `heddle trace --json`.
+    pub steps: Vec<Value>,
+    /// The steps of replies from heddle's host stack, in the same format.
+    pub answers: Vec<Value>,
+    /// The whole explanation as text.
+    pub text: String,
+}
+
+/// Why a packet is dropped.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Dropped {
+    /// The reason's stable name.
+    pub reason: String,
+    /// What the reason means.
+    pub sentence: String,
+    /// What must change for the packet to pass.
+    pub remedy: String,
+}
+
+impl Explanation {
+    pub(super) fn of(story: &FrameTrace, names: &Names, note: Option<String>) -> Self {
+        let FrameTrace { told, reason, answers } = story;
+        let lost = reason.map(Dropped::from);
+        let mut drops: Vec<Dropped> = told.iter().filter_map(ended).chain(lost).collect();
+        let mut seen = HashSet::new();
+        drops.retain(|drop| seen.insert(drop.reason.clone()));
+        let verdict = told.iter().rev().find_map(|told| match told {
+            TraceEvent::Decided(verdict) => Some(*verdict),
+            _ => None,
+        });
+        let to = left_by(told);
+        let passes = match verdict {
+            Some(Verdict::Forward(_) | Verdict::Flood(..)) => !to.is_empty(),
+            // What is refused is answered, too.
+            Some(_) => drops.is_empty(),
+            None => false,
+        };
+        let all = to.into_iter().chain(left_by(answers)).map(|port| names.port(port));
+        let steps = |told: &[TraceEvent]| {
+            told.iter().map(|told| TraceLine { told, names }.to_json()).collect()
+        };
+        let (to, steps, answered) = (all.collect(), steps(told), steps(answers));
+        let text = String::new();
+        let explained = Self { passes, to, drops, note, steps, answers: answered, text };
+        let lines = told.iter().chain(answers).map(|told| TraceLine { told, names }.timeless());
+        Self { text: explained.text(verdict, lines.collect()), ..explained }
+    }
+
+    fn text(&self, verdict: Option<Verdict>, walk: Vec<String>) -> String {
+        let to = self.to.join(", ");
+        let end = match verdict {
+            _ if !self.passes => "result: not delivered".to_owned(),
+            Some(Verdict::Reply(_)) => "result: answered by heddle".to_owned(),
+            Some(Verdict::Punt(_)) if to.is_empty() => {
+                "result: delivered to the host stack".to_owned()
+            }
+            Some(Verdict::Punt(_)) => format!("result: answered by the host stack via {to}"),
+            _ => format!("result: forwarded to {to}"),
+        };
+        let note = self.note.iter().map(|note| format!("note: {note}"));
+        let advice = self.drops.iter().flat_map(|Dropped { reason, sentence, remedy }| {
+            // Most walks have said it.
+            let is_said = walk.iter().any(|line| line.contains(sentence));
+            let why = (!is_said).then(|| format!("  {reason}: {sentence}"));
+            why.into_iter().chain([format!("  to pass: {remedy}")])
+        });
+        let advice: Vec<String> = advice.collect();
+        note.chain(walk).chain([end]).chain(advice).collect::<Vec<_>>().join("\n")
+    }
+}
+
+/// Why something goes no further, if this says so.
+fn ended(told: &TraceEvent) -> Option<Dropped> {
+    let refused = |symbol: &str, sentence: &str, remedy: &str| {
+        let [reason, sentence, remedy] = [symbol, sentence, remedy].map(str::to_owned);
+        Some(Dropped { reason, sentence, remedy })
+    };
+    match told {
+        TraceEvent::Decided(Verdict::Drop(reason))
+        | TraceEvent::Refused(_, Verdict::Drop(reason)) => Some((*reason).into()),
+        TraceEvent::TooBig { .. } | TraceEvent::Returned(IcmpCause::TooBig(_)) => {
+            let sentence = "The packet exceeds the path MTU; the sender gets an ICMP error.";
+            refused("too_big", sentence, remedy(drops::TOO_BIG))
+        }
+        TraceEvent::Returned(IcmpCause::NoRoute) => {
+            let sentence = "The gateway has no route to the destination and returns an ICMP error.";
+            refused("no_route", sentence, remedy(drops::NO_ROUTE))
+        }
+        TraceEvent::Returned(IcmpCause::NoHost) => {
+            let sentence = "No endpoint has the address; the gateway returns an ICMP error.";
+            refused("no_host", sentence, "Assign the address to an endpoint of the network.")
+        }
+        TraceEvent::Returned(IcmpCause::NoPort) | TraceEvent::Reset => {
+            let sentence = "No backend serves this port; the sender gets a reset or an ICMP error.";
+            refused("no_backend", sentence, remedy(drops::NO_BACKEND))
+        }
+        TraceEvent::Returned(IcmpCause::Expired) => {
+            let sentence = "The packet's TTL or hop limit has expired.";
+            refused("expired", sentence, "Send the packet with a higher TTL or hop limit.")
+        }
+        _ => None,
+    }
+}
+
+impl From<Reason> for Dropped {
+    fn from(reason: Reason) -> Self {
+        let (symbol, sentence) = explain(reason);
+        let remedy = remedy(reason).to_owned();
+        Self { reason: symbol.to_owned(), sentence: sentence.to_owned(), remedy }
+    }
+}

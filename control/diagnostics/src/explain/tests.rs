@@ -1,0 +1,208 @@
+//! Tests of `heddle explain` against configurations.
+
+use serde_json::json;
+
+use super::*;
+
+/// Three networks and another host.
+const FILE: &str = r#"
+[underlay]
+device = "eth9"
+address = "192.0.2.11"
+[[peer]]
+name = "host-b"
+address = "192.0.2.12"
+
+[[network]]
+name = "web"
+driver = "overlay"
+subnets = ["10.0.9.0/24", "fd00:9::/64"]
+[[port]]
+network = "web"
+name = "web-1"
+kind = "memory"
+address = ["10.0.9.65", "fd00:9::65"]
+[[port]]
+network = "web"
+name = "web-2"
+kind = "memory"
+address = ["10.0.9.66", "fd00:9::66"]
+[[remote]]
+network = "web"
+peer = "host-b"
+name = "web-3"
+address = "10.0.9.70"
+[[service]]
+name = "front"
+network = "web"
+vip = "10.0.9.2"
+ports = [{ target = 80, published = 8080 }]
+backends = [{ endpoint = "web-2" }]
+
+[[network]]
+name = "alone"
+driver = "bridge"
+subnets = ["10.0.8.0/24"]
+isolated = true
+internal = true
+[[port]]
+network = "alone"
+name = "alone-1"
+kind = "memory"
+[[port]]
+network = "alone"
+name = "alone-2"
+kind = "memory"
+
+[[network]]
+name = "lan"
+driver = "vlan"
+parent = "eth8"
+vlan = 10
+subnets = ["192.168.10.0/24"]
+[[port]]
+network = "lan"
+name = "lan-1"
+kind = "memory"
+address = "192.168.10.5"
+"#;
+
+fn scene(text: &str) -> Simulator {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("heddle.toml");
+    std::fs::write(&file, text).unwrap();
+    Simulator::planned(&file).unwrap()
+}
+
+/// `tcp web-1 web-2:80`, perhaps with `from PORT` behind it.
+fn question(words: &str) -> Question {
+    let words: Vec<&str> = words.split(' ').collect();
+    let protocol = serde_json::from_value(json!(words[0])).unwrap();
+    let [source, destination] = [words[1], words[2]].map(|end| end.parse().unwrap());
+    let flow = Flow { protocol, source, destination, payload: 0, vlan: None };
+    Question { from: words.get(4).map(|&port| port.to_owned()), packet: Packet::Flow(flow) }
+}
+
+fn ask(scene: &Simulator, words: &str) -> Explanation {
+    scene.explain(&question(words)).unwrap_or_else(|error| panic!("{words}: {error}"))
+}
+
+#[test]
+fn packets_are_followed_to_their_end() {
+    let scene = scene(FILE);
+    for (words, to, line) in [
+        ("tcp web-1 web-2:80", "web-2", "  locate   configured on web-2"),
+        ("udp 10.0.9.65:67 10.0.9.66:257", "web-2", "udp 67 > 257"),
+        ("icmp fd00:9::65 fd00:9::66", "web-2", "icmp6 type 128"),
+        ("tcp web-1 web-3:80", "host-b", "  encap    vxlan 4096"),
+        ("tcp web-3 web-1:80", "web-1", "  decap    vxlan 4096 from host-b: web"),
+        ("tcp web-1 front:80", "web-2", "  service  10.0.9.2:80 to backend 10.0.9.66:80"),
+        (
+            "tcp 198.51.100.7:4000 192.0.2.11:8080",
+            "web-2",
+            "  service  192.0.2.11:8080 to backend 10.0.9.66:80",
+        ),
+        ("icmp web-1 10.0.9.1", "web-1", "  answer   gateway replies (ip)"),
+        ("udp web-1 10.0.9.255:67", "web-2", "  verdict  flood web"),
+        ("tcp lan-1 192.168.10.9:22", "eth8", "lan-1 in lan"),
+        ("tcp 192.168.10.9 lan-1:22 from eth8", "lan-1", "  vlan     10: lan"),
+    ] {
+        let explained = ask(&scene, words);
+        assert!(explained.passes && explained.drops.is_empty(), "{words}: {}", explained.text);
+        assert!(explained.to.iter().any(|port| port == to), "{words}: {}", explained.text);
+        assert!(explained.text.contains(line), "{words}: {line} is not in\n{}", explained.text);
+    }
+}
+
+#[test]
+fn encrypted_networks_are_sealed_and_opened() {
+    let known = format!("\"192.0.2.12\"\nfingerprint = \"sha256:{}\"", "ab".repeat(32));
+    let file = FILE.replace("\"192.0.2.12\"", &known);
+    let scene = scene(&file.replace("\"overlay\"", "\"overlay\"\nencrypted = true"));
+    let out = ask(&scene, "tcp web-1 web-3:80");
+    assert!(
+        out.passes && out.text.contains("  encrypt  esp 0x00000100, sequence 1"),
+        "{}",
+        out.text
+    );
+    let back = ask(&scene, "tcp web-3 web-1:80");
+    assert_eq!((back.passes, &*back.to), (true, &["web-1".to_owned()][..]), "{}", back.text);
+}
+
+#[test]
+fn what_is_for_heddle_itself_is_answered_or_not() {
+    let scene = scene(FILE);
+    let end = |words| ask(&scene, words).text.lines().last().unwrap().to_owned();
+    assert_eq!(end("udp web-1 10.0.9.1:53"), "result: delivered to the host stack");
+    assert_eq!(end("tcp web-1 10.0.9.1:22"), "result: answered by the host stack via web-1");
+    assert_eq!(end("icmp web-1 10.0.9.1"), "result: answered by heddle");
+}
+
+#[test]
+fn what_does_not_pass_says_what_would_have_to_change() {
+    let scene = scene(FILE);
+    for (words, reason, remedy) in [
+        ("tcp alone-1 alone-2:80", "isolated", "Turn off `isolated`"),
+        ("tcp web-1 web-2:80 from web-2", "spoofed_ip", "`anti_spoof = false`"),
+        ("tcp alone-1 198.51.100.7:80", "no_route", "must not be `internal`"),
+        ("tcp web-3 web-3:80 from web-1", "spoofed_ip", "heddle show ports"),
+        ("tcp 198.51.100.7 192.0.2.11:22", "not_tunneled", "`published`"),
+        ("udp 10.0.9.71 web-1:67 from host-b", "spoofed_remote", "[[remote]]"),
+    ] {
+        let explained = ask(&scene, words);
+        assert!(!explained.passes, "{words}: {}", explained.text);
+        assert_eq!(explained.drops[0].reason, reason, "{words}: {}", explained.text);
+        assert!(explained.drops[0].remedy.contains(remedy), "{words}: {}", explained.text);
+        assert!(explained.text.contains(&format!("to pass: {}", explained.drops[0].remedy)));
+    }
+}
+
+#[test]
+fn whoever_is_not_known_is_asked_for_first() {
+    let scene = scene(FILE);
+    for (words, line) in [
+        ("tcp web-1 10.0.9.200:80", "arp 10.0.9.65 asks for 10.0.9.200"),
+        ("tcp web-1 [fd00:9::200]:80", "icmp6 type 135"),
+    ] {
+        let explained = ask(&scene, words);
+        assert!(
+            explained.note.as_deref().is_some_and(|note| note.contains("200")),
+            "{explained:?}"
+        );
+        assert!(explained.text.contains(line), "{}", explained.text);
+    }
+}
+
+#[test]
+fn questions_without_an_answer_say_what_is_missing() {
+    let scene = scene(FILE);
+    for (words, said) in [
+        ("tcp web-1 web-2", "`web-2` has no port"),
+        ("tcp web-9 web-2:80", "unknown source `web-9`"),
+        ("tcp web-1 web-2:80 from web-9", "there is no port `web-9`"),
+        ("tcp web-1 alone-1:80", "no endpoint or service `alone-1`"),
+        ("tcp 10.0.9.65 [fd00:9::66]:80", "different IP versions"),
+        ("tcp 203.0.113.9 10.0.9.65:80", "specify the ingress port with --from"),
+    ] {
+        let refused = scene.explain(&question(words)).unwrap_err().to_string();
+        assert!(refused.contains(said), "{words}: {refused}");
+    }
+}
+
+#[test]
+fn frames_of_captures_come_by_their_stations_port() {
+    let scene = scene(FILE);
+    let made = arrive(&scene.model, &question("tcp web-1 web-2:80"), true).unwrap();
+    let hex = |frame: &[u8]| frame.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let ask = |frame: String, from: Option<&str>| {
+        scene.explain(&Question { from: from.map(str::to_owned), packet: Packet::Frame(frame) })
+    };
+    assert_eq!(ask(hex(&made.frame), None).unwrap().to, ["web-2"]);
+    let moved = ask(hex(&made.frame), Some("web-2")).unwrap();
+    assert_eq!(moved.drops[0].reason, "spoofed_mac");
+    assert_eq!(ask(hex(&made.frame[..7]), Some("web-1")).unwrap().drops[0].reason, "runt");
+    for bad in ["0", "0g", "é"] {
+        assert!(matches!(ask(bad.to_owned(), None), Err(Error::Refused(RequestError::NotHex))));
+    }
+    assert!(matches!(ask(String::new(), None), Err(Error::Refused(RequestError::NoSender(_)))));
+}

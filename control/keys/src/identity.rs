@@ -1,0 +1,197 @@
+//! This host's identity: a self-signed certificate and its private key, created once in the state
+//! directory. Peers identify the host by the certificate's fingerprint.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use aws_lc_rs::digest::{SHA256, digest};
+use base::files::write_private;
+use config::Fingerprint;
+use rcgen::{CertificateParams, DnType, KeyPair};
+use rustls::crypto::aws_lc_rs::sign::any_supported_type;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
+pub use thiserror::Error;
+
+use zeroize::Zeroizing;
+
+/// In the state directory: the certificate and its private key, in PEM.
+pub const FILE_NAME: &str = "identity.pem";
+
+/// Why this host has no identity.
+#[derive(Debug, Error)]
+pub enum Error {
+    /// The file can't be read or written.
+    #[error("{}: {source}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// What the system says.
+        source: io::Error,
+    },
+    /// Others may have read the private key.
+    #[error(
+        "{}: other users can read the private key (mode {mode:o}); if it was not exposed, `chmod \
+         600` it, otherwise remove it and configure the new fingerprint on all peers",
+        path.display()
+    )]
+    Exposed {
+        /// The file.
+        path: PathBuf,
+        /// Its permissions.
+        mode: u32,
+    },
+    /// The file is not what heddle wrote.
+    #[error(
+        "{}: no valid certificate and key ({detail}); restore it from a backup, or remove it and \
+         configure the new fingerprint on all peers",
+        path.display()
+    )]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        detail: String,
+    },
+    /// No certificate could be made.
+    #[error("cannot create a certificate: {0}")]
+    Make(#[from] rcgen::Error),
+}
+
+/// This host's certificate and private key.
+#[derive(Clone)]
+pub struct Identity {
+    /// The certificate with its private key.
+    pub certified: Arc<CertifiedKey>,
+    pub(crate) fingerprint: Fingerprint,
+}
+
+impl Identity {
+    /// Reads the identity in the state directory, which is made if it is not there. One process
+    /// at a time does this: the one that has the directory's [store](model::store) open.
+    ///
+    /// # Errors
+    ///
+    /// [`enum@Error`]. A file that is damaged or that others may read is never replaced: peers know
+    /// this host by it.
+    pub fn open(directory: &Path) -> Result<Self, Error> {
+        let path = directory.join(FILE_NAME);
+        let failed = |source| Error::File { path: path.clone(), source };
+        match fs::metadata(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                write_private(directory, FILE_NAME, &make()?).map_err(failed)?;
+            }
+            found => {
+                let mode = found.map_err(failed)?.permissions().mode() & 0o777;
+                if mode & 0o077 != 0 {
+                    return Err(Error::Exposed { path, mode });
+                }
+            }
+        }
+        let text = Zeroizing::new(fs::read(&path).map_err(failed)?);
+        Self::parse(&text).map_err(|detail| Error::Damaged { path, detail })
+    }
+
+    /// What peers know this host by.
+    pub fn fingerprint(&self) -> Fingerprint {
+        self.fingerprint
+    }
+
+    fn parse(text: &[u8]) -> Result<Self, String> {
+        let certificate = CertificateDer::from_pem_slice(text).map_err(|e| e.to_string())?;
+        let key = PrivateKeyDer::from_pem_slice(text).map_err(|e| e.to_string())?;
+        let key = any_supported_type(&Zeroizing::new(key)).map_err(|e| e.to_string())?;
+        let fingerprint = fingerprint(&certificate);
+        let certified = CertifiedKey::new(vec![certificate], key);
+        certified.keys_match().map_err(|e| e.to_string())?;
+        Ok(Self { certified: Arc::new(certified), fingerprint })
+    }
+}
+
+impl std::fmt::Debug for Identity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Identity({})", self.fingerprint)
+    }
+}
+
+/// What a certificate in DER is known by.
+pub fn fingerprint(certificate: &[u8]) -> Fingerprint {
+    let mut octets = [0; 32];
+    octets.copy_from_slice(digest(&SHA256, certificate).as_ref());
+    Fingerprint(octets)
+}
+
+/// A new certificate and its key. What it says of its holder and its time is for people: peers look
+/// at its fingerprint alone.
+fn make() -> Result<Zeroizing<String>, rcgen::Error> {
+    let key = Zeroizing::new(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?);
+    let mut params = CertificateParams::default();
+    params.distinguished_name.push(DnType::CommonName, "heddle");
+    let certificate = params.self_signed(&*key)?.pem();
+    let key = Zeroizing::new(key.serialize_pem());
+    Ok(Zeroizing::new([certificate.as_str(), &key].concat()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_identity_is_made_once_and_only_root_reads_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let made = Identity::open(directory.path()).unwrap();
+        let again = Identity::open(directory.path()).unwrap();
+        assert_eq!(made.fingerprint(), again.fingerprint());
+        let path = directory.path().join(FILE_NAME);
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing else is left");
+        let other = tempfile::tempdir().unwrap();
+        assert_ne!(Identity::open(other.path()).unwrap().fingerprint(), made.fingerprint());
+    }
+
+    /// `openssl x509 -fingerprint -sha256` prints the same digits.
+    #[test]
+    fn the_fingerprint_is_that_of_the_certificate_in_der() {
+        let directory = tempfile::tempdir().unwrap();
+        let identity = Identity::open(directory.path()).unwrap();
+        let text = fs::read(directory.path().join(FILE_NAME)).unwrap();
+        let der = CertificateDer::from_pem_slice(&text).unwrap();
+        assert_eq!(identity.fingerprint(), fingerprint(&der));
+        let known = "sha256:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad";
+        assert_eq!(fingerprint(b"abc").to_string(), known);
+    }
+
+    #[test]
+    fn a_file_that_is_not_ours_alone_or_not_whole_is_refused_and_kept() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(FILE_NAME);
+        Identity::open(directory.path()).unwrap();
+        let text = fs::read_to_string(&path).unwrap();
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o640)).unwrap();
+        let refused = Identity::open(directory.path());
+        assert!(matches!(refused, Err(Error::Exposed { mode: 0o640, .. })), "{refused:?}");
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).unwrap();
+        let other = tempfile::tempdir().unwrap();
+        Identity::open(other.path()).unwrap();
+        let stranger = fs::read_to_string(other.path().join(FILE_NAME)).unwrap();
+        let key = text.find("-----BEGIN PRIVATE").unwrap();
+        let strange_key = &stranger[stranger.find("-----BEGIN PRIVATE").unwrap()..];
+        let mixed = [&text[..key], strange_key].concat();
+        for damaged in ["", &text[..key], &text[key..], &text[..text.len() - 60], &mixed] {
+            fs::write(&path, damaged).unwrap();
+            let refused = Identity::open(directory.path());
+            assert!(matches!(refused, Err(Error::Damaged { .. })), "{refused:?}");
+            assert_eq!(fs::read_to_string(&path).unwrap(), damaged);
+        }
+    }
+
+    #[test]
+    fn no_secret_is_shown() {
+        let directory = tempfile::tempdir().unwrap();
+        let identity = Identity::open(directory.path()).unwrap();
+        assert_eq!(format!("{identity:?}"), format!("Identity({})", identity.fingerprint()));
+    }
+}

@@ -1,0 +1,157 @@
+//! Key derivation: from a TLS connection's secret to the keys of SAs.
+//!
+//! The TLS exporter (RFC 8446, 7.5) gives both hosts the same 32 bytes. HKDF-Expand (RFC 5869, 2.3)
+//! derives a key and a salt for each SA, that is for each direction, worker and SPI. Only what the
+//! SAs need outlives the connection, and nothing is written to disk, so an epoch's keys never
+//! recur.
+
+use std::fmt;
+
+use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk};
+use dataplane::aead::Cipher;
+use dataplane::ids::{Spi, WorkerId};
+use zeroize::Zeroizing;
+
+/// The start of HKDF's `info` (RFC 5869, 3.2). The number is the version of this derivation.
+const HKDF_LABEL: &[u8] = b"heddle esp 1";
+/// In bytes (RFC 4106, 4; RFC 7634, 2).
+const SALT: usize = 4;
+
+/// What two hosts share after one TLS handshake. Wiped when it goes.
+pub(crate) struct Secret(pub(crate) Zeroizing<[u8; 32]>);
+
+/// Which end of a connection a host is, and by that which direction its SAs have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// The one that connects.
+    Initiator,
+    /// The one that is connected to.
+    Responder,
+}
+
+/// An SA's cipher key, and the salt that starts each nonce (RFC 4106, 4; RFC 7634, 2). It is
+/// zeroized on drop and never printed.
+#[derive(Clone)]
+pub struct KeyMaterial(Zeroizing<Vec<u8>>);
+
+impl Secret {
+    /// What `sender` seals with for this worker of its own and this SPI of the receiver's.
+    pub(crate) fn material(
+        &self,
+        sender: Role,
+        worker: WorkerId,
+        spi: Spi,
+        cipher: Cipher,
+    ) -> KeyMaterial {
+        let label = cipher.to_string();
+        let direction = [u8::from(sender == Role::Responder), worker.0];
+        let info = [HKDF_LABEL, &direction, &spi.to_u32().to_be_bytes(), label.as_bytes()];
+        let mut material = Zeroizing::new(vec![0; cipher.key_length() + SALT]);
+        let secret = Prk::new_less_safe(HKDF_SHA256, &*self.0);
+        let expanded = secret.expand(&info, Length(material.len()));
+        expanded
+            .and_then(|expanded| expanded.fill(&mut material))
+            .expect("HKDF gives up to 8,160 bytes, and as many as it is asked for");
+        KeyMaterial(material)
+    }
+}
+
+impl KeyMaterial {
+    /// Bytes of what is made for a cipher.
+    pub const fn length(cipher: Cipher) -> usize {
+        cipher.key_length() + SALT
+    }
+
+    /// What [`bytes`](Self::bytes) has answered; `None` if it can't be for this cipher.
+    pub fn of(cipher: Cipher, bytes: &[u8]) -> Option<Self> {
+        let fits = bytes.len() == Self::length(cipher);
+        fits.then(|| Self(Zeroizing::new(bytes.to_vec())))
+    }
+
+    /// The key, then the salt.
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// As many bytes as the cipher's key has.
+    pub fn key(&self) -> &[u8] {
+        &self.0[..self.0.len() - SALT]
+    }
+
+    /// The first four bytes of each nonce.
+    pub fn salt(&self) -> [u8; SALT] {
+        let mut salt = [0; SALT];
+        salt.copy_from_slice(&self.0[self.0.len() - SALT..]);
+        salt
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Secret(..)")
+    }
+}
+
+impl fmt::Debug for KeyMaterial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Material(..)")
+    }
+}
+
+/// As many bytes as a key and its salt have.
+struct Length(usize);
+
+impl KeyType for Length {
+    fn len(&self) -> usize {
+        self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    /// Whatever differs between two SAs, their keys have nothing in common.
+    #[test]
+    fn every_sa_has_a_key_of_its_own() {
+        let mut seen = HashSet::new();
+        for secret in [1, 2] {
+            let secret = Secret(Zeroizing::new([secret; 32]));
+            for sender in [Role::Initiator, Role::Responder] {
+                for worker in [WorkerId(0), WorkerId(67)] {
+                    for spi in [256, 257, 1 << 31].map(|n| Spi::new(n).unwrap()) {
+                        for cipher in Cipher::ALL {
+                            let material = secret.material(sender, worker, spi, cipher);
+                            assert_eq!(material.key().len(), cipher.key_length());
+                            assert!(seen.insert(material.key()[..16].to_vec()));
+                        }
+                    }
+                }
+            }
+        }
+        assert_eq!(seen.len(), 2 * 2 * 2 * 3 * 3);
+    }
+
+    /// HKDF-Expand by another implementation (Python's `hmac`): a change here, and hosts of two
+    /// versions don't understand each other.
+    #[test]
+    fn keys_stay_what_they_are() {
+        let secret = Secret(Zeroizing::new([7; 32]));
+        let spi = Spi::new(0x1234_5678).unwrap();
+        let material = secret.material(Role::Responder, WorkerId(3), spi, Cipher::Aes128Gcm);
+        let hex = |bytes: &[u8]| bytes.iter().map(|b| format!("{b:02x}")).collect::<String>();
+        assert_eq!((hex(material.key()).as_str(), hex(&material.salt()).as_str()), KNOWN);
+    }
+
+    const KNOWN: (&str, &str) = ("c4923cdc4cf0fcb8471fb19408979c87", "55d0d35c");
+
+    #[test]
+    fn no_secret_is_shown() {
+        let secret = Secret(Zeroizing::new([0xab; 32]));
+        let spi = Spi::new(256).unwrap();
+        let material = secret.material(Role::Initiator, WorkerId(0), spi, Cipher::Aes256Gcm);
+        assert_eq!(format!("{secret:?} {material:?}"), "Secret(..) Material(..)");
+    }
+}

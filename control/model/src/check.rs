@@ -1,0 +1,324 @@
+//! `heddle check`: validates a configuration file and prints a summary of what it would create.
+
+use std::collections::{BTreeSet, HashMap};
+use std::fmt;
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use config::service::{BackendTarget, Mode};
+use config::{
+    Config, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, Report, Rule, Sa, Transport,
+    Trunk, UnknownNeighbor, Workers,
+};
+use dataplane::ids::{Mtu, SegmentId};
+use ipnet::IpNet;
+use pipelines::tables::trunk::Tagging;
+
+use crate::{Desired, Endpoint, Inventory, Link, Model, Uplink};
+
+/// What a configuration comes to on a host that has nothing yet. Its `Display` is for people.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Summary {
+    /// The file's name as it was given.
+    pub file: String,
+    /// What was read, defaults included.
+    pub config: Config,
+    /// The networks and endpoints with the addresses that they would get.
+    pub model: Model,
+}
+
+/// Reads the configuration at `path` and plans it as if nothing existed yet, on an underlay that
+/// nobody has looked at: an Ethernet.
+///
+/// # Errors
+///
+/// Everything that is wrong with the file, or else everything that can't be had from it, such as
+/// more addresses than there are.
+pub fn check(path: &Path) -> Result<Summary, Report> {
+    let file = path.display().to_string();
+    let config = Config::load(path)?;
+    let (mut desired, mut skipped) = Desired::new(&config, &[]);
+    desired.lead_out(&config.outside, &mut skipped);
+    let plan = Inventory::default().plan_over(&desired, &unseen(), Duration::ZERO);
+    let plan = plan.map_err(|errors| {
+        let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        let expected =
+            "networks with enough addresses for their ports, and packets that fit the underlay";
+        let advice =
+            "give the network a larger subnet or ip_range, other addresses, or a smaller mtu";
+        Report::whole(&file, Kind::Conflict, lines.join("; "), expected, advice)
+    })?;
+    Ok(Summary { file, config, model: plan.next.model().clone() })
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { file, config, model } = self;
+        let (networks, ports) = (config.networks.len(), config.ports.len());
+        let (networks, ports) = (counted(networks, "network"), counted(ports, "port"));
+        writeln!(f, "{file} is valid: {networks}, {ports}")?;
+        show_host(f, &config.host)?;
+        model
+            .underlay
+            .iter()
+            .try_for_each(|underlay| show_underlay(f, underlay, model, &config.sas))?;
+        if model.endpoints.contains_key(OUTSIDE) {
+            show_egress(f, &config.outside)?;
+        }
+        let networks = model.networks.values().map(|network| (network.id, &*network.spec.name));
+        let networks = networks.collect();
+        model.uplinks.values().try_for_each(|uplink| show_parent(f, uplink, &networks))?;
+        let mut endpoints: HashMap<&str, Vec<&Endpoint>> = HashMap::new();
+        for endpoint in config.ports.iter().filter_map(|port| model.endpoints.get(&port.name)) {
+            endpoints.entry(&endpoint.spec.network).or_default().push(endpoint);
+        }
+        for network in config.networks.iter().filter_map(|n| model.networks.get(&n.name)) {
+            writeln!(f)?;
+            show_network(f, network)?;
+            let network = &network.spec;
+            let endpoints = endpoints.get(&*network.name).into_iter().flatten();
+            endpoints.into_iter().try_for_each(|endpoint| show_endpoint(f, endpoint))?;
+            let services = config.services.iter().filter(|service| service.network == network.name);
+            let mut services = services.filter_map(|service| model.services.get(&service.name));
+            services.try_for_each(|service| show_service(f, service))?;
+        }
+        unresolved_references(model).iter().try_for_each(|sentence| writeln!(f, "\n{sentence}"))
+    }
+}
+
+/// One warning for each name in an access rule or mirror that matches no object. The object may be
+/// created later, or the name may be misspelt.
+pub fn unresolved_references(model: &Model) -> Vec<String> {
+    let knows = |segment: SegmentId, name: &str| {
+        model.resident(segment, &BackendTarget::Endpoint(name.to_owned())).is_some()
+            || model.services.get(name).is_some_and(|service| service.segment == segment)
+            || model.networks.contains_key(name)
+    };
+    let mut sentences = Vec::new();
+    let networks = model.networks.values().map(|one| (one.id, &one.spec.name, &one.spec.acl));
+    let endpoints =
+        model.endpoints.values().map(|one| (one.segment, &one.spec.name, &one.spec.acl));
+    for (segment, whose, acl) in networks.chain(endpoints) {
+        let names: BTreeSet<&str> = acl.iter().flatten().flat_map(Rule::names).collect();
+        sentences.extend(names.into_iter().filter(|name| !knows(segment, name)).map(|name| {
+            format!(
+                "nothing is named `{name}`: access rules of {whose} that refer to it match nothing \
+                 yet"
+            )
+        }));
+    }
+    for endpoint in model.endpoints.values() {
+        let (name, Some(mirror)) = (&endpoint.spec.name, &endpoint.spec.mirror) else { continue };
+        let port = &mirror.port;
+        match model.endpoints.get(port) {
+            None => {
+                sentences.push(format!("no port is named `{port}`: {name} is not mirrored yet"));
+            }
+            Some(probe) if probe.spec.mirror.is_some() => {
+                sentences.push(format!(
+                    "`{port}` is itself mirrored, so it receives no mirrored packets of {name}"
+                ));
+            }
+            Some(_) => {}
+        }
+    }
+    sentences
+}
+
+fn counted(count: usize, what: &str) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    format!("{count} {what}{plural}")
+}
+
+fn show_host(f: &mut fmt::Formatter<'_>, host: &Host) -> fmt::Result {
+    let name = host.name.as_deref().unwrap_or("(the kernel's host name)");
+    let workers = match &host.workers {
+        Workers::Auto => "auto (chosen from the available cores)".to_owned(),
+        Workers::Cores(cores) => format!("on cores {}", joined(cores)),
+    };
+    writeln!(f, "host {name}")?;
+    writeln!(f, "  workers  {workers}")?;
+    writeln!(f, "  memory   {}", host.memory)?;
+    writeln!(f, "  state    {}", host.state.display())?;
+    writeln!(f, "  api      {}", host.api.display())?;
+    let metrics = host.metrics.map_or("off".to_owned(), |at| format!("http://{at}/metrics"));
+    writeln!(f, "  metrics  {metrics}")?;
+    for (key, socket) in [("docker", &host.docker), ("swarm", &host.swarm)] {
+        if let Some(socket) = socket {
+            writeln!(f, "  {key:<8} {}", socket.display())?;
+        }
+    }
+    Ok(())
+}
+
+/// A device whose addresses are not known yet.
+fn unseen() -> Link {
+    Link { mtu: Some(Mtu::ETHERNET), ..Link::unseen() }
+}
+
+/// Prints what egress NAT sets up on the host.
+fn show_egress(f: &mut fmt::Formatter<'_>, outside: &Outside) -> fmt::Result {
+    let Outside { device, subnets, .. } = outside;
+    writeln!(f, "\negress NAT through device {device} ({})", joined(subnets))?;
+    writeln!(f, "  masquerading with nftables table inet {device}; IP forwarding will be enabled")
+}
+
+/// What leads to other hosts, and what they have.
+fn show_underlay(
+    f: &mut fmt::Formatter<'_>,
+    underlay: &crate::Underlay,
+    model: &Model,
+    sas: &[Sa],
+) -> fmt::Result {
+    let spec = &underlay.spec;
+    write!(f, "\nunderlay {}, ", spec.device)?;
+    match underlay.address {
+        address if address.is_unspecified() => write!(f, "with the device's address, ")?,
+        address => write!(f, "address {address}, ")?,
+    }
+    match spec.mtu {
+        Some(mtu) => write!(f, "mtu {mtu}")?,
+        None => write!(f, "with the device's mtu ({} is assumed here)", underlay.mtu)?,
+    }
+    let checksum = match (underlay.udp_checksum, spec.io) {
+        // A kernel that cuts trains of datagrams writes them anyway.
+        (true, _) | (_, Transport::Udp) => "",
+        (false, Transport::AfXdp) => " without checksums",
+        (false, Transport::Auto) => ", without checksums when using af_xdp",
+    };
+    writeln!(f, ", io {}, VXLAN on port {}{checksum}", spec.io, spec.vxlan_port)?;
+    let mut remotes: HashMap<_, usize> = HashMap::new();
+    for remote in model.remotes.values() {
+        *remotes.entry(remote.peer).or_default() += 1;
+    }
+    for peer in model.peers.values() {
+        let count = remotes.get(&peer.id).copied().unwrap_or_default();
+        let (name, address): (_, IpAddr) = (&peer.spec.name, peer.spec.address);
+        writeln!(f, "  peer     {name} at {address}, {}", counted(count, "remote"))?;
+    }
+    for sa in sas {
+        let Sa { peer, direction, spi, cipher, key_file, .. } = sa;
+        let key = key_file.display();
+        writeln!(f, "  sa       {direction:<3} {peer}, {spi}, {cipher} with the key in {key}")?;
+    }
+    Ok(())
+}
+
+/// What is on the wire, and whose it is.
+fn show_parent(
+    f: &mut fmt::Formatter<'_>,
+    uplink: &Uplink,
+    networks: &HashMap<SegmentId, &str>,
+) -> fmt::Result {
+    writeln!(f, "\nparent {}, mtu {}, io {}", uplink.device, uplink.mtu, uplink.io)?;
+    let mut tagged = Vec::new();
+    for (segment, tagging) in uplink.trunk.segments() {
+        let name = networks.get(&segment).copied().unwrap_or("trunk only");
+        match tagging {
+            Tagging::Native(None) => writeln!(f, "  untagged {name}")?,
+            Tagging::Native(Some(vid)) => writeln!(f, "  untagged vlan {vid}, {name}")?,
+            Tagging::Tagged(vid) => tagged.push((vid, name)),
+        }
+    }
+    tagged.sort_unstable();
+    tagged.iter().try_for_each(|(vid, name)| writeln!(f, "  tagged   vlan {vid}, {name}"))
+}
+
+fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Result {
+    let vni = network.vni;
+    let network = &network.spec;
+    let mut traits = vec![format!("mtu {}", network.mtu)];
+    let flags = [
+        (network.internal, "internal: no external access"),
+        (network.isolated, "isolated: endpoints reach only the gateway"),
+        (!network.anti_spoof, "endpoints may send from any address"),
+    ];
+    traits.extend(flags.iter().filter(|(on, _)| *on).map(|(_, words)| (*words).to_owned()));
+    if let Some((overlay, vni)) = network.overlay.zip(vni) {
+        let allocated = if overlay.vni.is_none() { " (allocated)" } else { "" };
+        traits.insert(0, format!("vni {vni}{allocated}"));
+        traits.extend(overlay.encrypted.then(|| "encrypted between hosts".to_owned()));
+        let unknown = overlay.unknown_neighbor == UnknownNeighbor::Drop;
+        traits.extend(
+            unknown.then(|| "ARP/ND requests for unknown neighbours are dropped".to_owned()),
+        );
+    }
+    writeln!(f, "network {} ({}), {}", network.name, place(network), traits.join("; "))?;
+    if network.subnets.is_empty() {
+        writeln!(f, "  no subnets: a segment without addresses")?;
+    }
+    for subnet in &network.subnets {
+        let gateway = subnet.gateway.map_or("no gateway".to_owned(), |a| format!("gateway {a}"));
+        write!(f, "  subnet   {}, {gateway}", subnet.prefix)?;
+        if subnet.range != subnet.prefix {
+            write!(f, ", automatic addresses from {}", subnet.range)?;
+        }
+        writeln!(f)?;
+    }
+    for reserved in &network.reserved {
+        let routes = network.next_hops().any(|next_hop| next_hop == reserved.address);
+        let routes = if routes { " (default route)" } else { "" };
+        writeln!(f, "  reserved {} for {}{routes}", reserved.address, reserved.name)?;
+    }
+    let (ageing, limit) = (network.ageing, network.mac_limit);
+    writeln!(f, "  learns   up to {limit} MAC addresses per port, ageing time {ageing}")
+}
+
+/// What carries a network's frames, and how they look there.
+fn place(network: &Network) -> String {
+    let Some(Parent { device, io, lan }) = &network.parent else {
+        return network.driver.to_string();
+    };
+    let driven = if *io == Io::Auto { String::new() } else { format!(" using {io}") };
+    match lan {
+        Lan::Untagged => format!("{}, untagged on {device}{driven}", network.driver),
+        Lan::Vlan(vid) => format!("vlan {vid} of {device}{driven}"),
+        Lan::Trunk(Trunk { tagged, native }) => {
+            let native = native.map_or(String::new(), |vid| format!(", native {vid}"));
+            format!("trunk of {device}{driven}: vlans {}{native}", joined(tagged))
+        }
+    }
+}
+
+fn show_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result {
+    let spec = &endpoint.spec;
+    write!(f, "  port     {}, {}", spec.name, spec.device.kind())?;
+    spec.device.name().map_or(Ok(()), |name| write!(f, " {name}"))?;
+    spec.device.netns().map_or(Ok(()), |netns| write!(f, " in {netns}"))?;
+    let io = spec.device.io().filter(|io| *io != Io::Auto);
+    io.map_or(Ok(()), |io| write!(f, " using {io}"))?;
+    write!(f, ", mac {}", endpoint.mac)?;
+    for net in &endpoint.addresses {
+        let automatic = !spec.addresses.iter().any(|asked| asked.ip == IpNet::addr(net));
+        write!(f, ", {net}{}", if automatic { " (automatic)" } else { "" })?;
+    }
+    if !spec.aliases.is_empty() {
+        write!(f, ", aliases {}", joined(&spec.aliases))?;
+    }
+    if let Some(acl) = &spec.acl {
+        write!(f, ", {}", counted(acl.len(), "access rule"))?;
+    }
+    spec.mirror.as_ref().map_or(Ok(()), |mirror| write!(f, ", mirrored to {}", mirror.port))?;
+    spec.dscp.map_or(Ok(()), |dscp| write!(f, ", dscp {dscp}"))?;
+    writeln!(f, "{}", spec.limits)
+}
+
+fn show_service(f: &mut fmt::Formatter<'_>, service: &crate::Service) -> fmt::Result {
+    let spec = &service.spec;
+    let (ports, backends) = (joined(&spec.ports), counted(spec.backends.len(), "backend"));
+    let (vips, automatic) =
+        (joined(&service.vips), if spec.is_allocated() { " (automatic)" } else { "" });
+    let place = match spec.mode {
+        Mode::Vip => format!("at {vips}{automatic}"),
+        Mode::Dnsrr => "with DNS round robin".to_owned(),
+    };
+    writeln!(f, "  service  {} {place}, {ports}, {backends}", spec.name)
+}
+
+fn joined<T: fmt::Display>(items: &[T]) -> String {
+    items.iter().map(T::to_string).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests;

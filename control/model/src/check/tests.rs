@@ -1,0 +1,84 @@
+//! Tests of the output of `heddle check`.
+
+use super::*;
+
+/// A configuration with every key.
+const FULL: &str = include_str!("../../../config/src/tests/full.toml");
+
+#[test]
+fn check_explains_what_there_would_be() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("heddle.toml");
+    std::fs::write(&path, FULL).unwrap();
+    let words = check(&path).unwrap().to_string();
+    for line in [
+        "6 networks, 5 ports",
+        "underlay eth0, address 192.0.2.11, mtu 1400, io udp, VXLAN on port 8472",
+        "peer     host-b at 192.0.2.12, 2 remotes",
+        "network far (overlay), vni 5000; mtu 1350; ARP/ND requests for unknown neighbours are \
+         dropped",
+        "network web (bridge), mtu 9000; internal: no external access; isolated",
+        "subnet   10.0.9.0/24, gateway 10.0.9.254, automatic addresses from 10.0.9.64/26",
+        "reserved 10.0.9.9 for router",
+        "learns   up to 7 MAC addresses per port, ageing time 2m",
+        "port     web-1, tap net0 in web-1, mac 02:42:0a:00:09:41, 10.0.9.65/24, fd00:9::65/64",
+        "no subnets",
+    ] {
+        assert!(words.contains(line), "{line}\nis not in\n{words}");
+    }
+    for (io, checksums) in [
+        ("udp", "\n"),
+        ("af_xdp", " without checksums\n"),
+        ("auto", ", without checksums when using af_xdp\n"),
+    ] {
+        let text = FULL.replace("udp_checksum = true", "").replace("\"udp\"", &format!("\"{io}\""));
+        std::fs::write(&path, text).unwrap();
+        let (words, line) = (check(&path).unwrap().to_string(), format!("port 8472{checksums}"));
+        assert!(words.contains(&line), "{io}: {words}");
+    }
+    std::fs::write(&path, FULL.replace("10.0.9.64/26", "10.0.9.65/32")).unwrap();
+    assert!(check(&path).is_ok());
+    let automatic = FULL.replace("address = [\"10.0.9.65/24\", \"fd00:9::65\"]", "");
+    std::fs::write(&path, automatic.replace("\"10.0.9.64/26\"", "\"10.0.9.9/32\"")).unwrap();
+    let report = check(&path).unwrap_err().to_string();
+    assert!(report.contains("no address is left in 10.0.9.9/32"), "{report}");
+    assert_eq!(check(Path::new("/nonexistent")).unwrap_err().problems[0].kind, Kind::Unreadable);
+}
+
+#[test]
+fn check_says_how_frames_look_outside() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("heddle.toml");
+    std::fs::write(&path, FULL).unwrap();
+    let words = check(&path).unwrap().to_string();
+    for line in [
+        "parent eth1, mtu 1500, io af_packet\n  untagged vlan 1, trunk only\n  \
+         tagged   vlan 10, lan10\n  tagged   vlan 20, trunk only\n",
+        "parent eth2, mtu 1500, io auto\n  untagged house\n",
+        "network lan10 (vlan 10 of eth1 using af_packet), mtu 1500",
+        "subnet   192.168.10.0/24, no gateway",
+        "reserved 192.168.10.1 for router (default route)",
+        "network all (trunk of eth1: vlans 10, 20, native 1), mtu 1500",
+        "network house (bridge, untagged on eth2), mtu 1500",
+        "subnet   192.168.57.0/24, gateway 192.168.57.11, automatic addresses from 192.168.57.64/28",
+        "port     db, veth eth0 in db using af_xdp, mac 02:42:c0:a8:0a:02, 192.168.10.2/24 (automatic)",
+        "port     vm, device vm0, mac 06:",
+        "port     router, device wan in /run/netns/router using af_packet, mac 06:",
+    ] {
+        assert!(words.contains(line), "{line}\nis not in\n{words}");
+    }
+}
+
+#[test]
+fn a_check_says_what_is_done_on_the_host() {
+    let network = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("heddle.toml");
+    let said = |more: &str| {
+        std::fs::write(&file, format!("{network}{more}")).unwrap();
+        check(&file).unwrap().to_string()
+    };
+    assert!(said("").contains("nftables table inet heddle-out"));
+    assert!(!said("internal = true\n").contains("nftables"));
+    assert!(!said("[outside]\nmasquerade = false\n").contains("nftables"));
+}

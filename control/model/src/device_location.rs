@@ -1,0 +1,15 @@
+//! Where a device that heddle created is. The store records this, so that leftover devices can be
+//! removed after a crash.
+
+use std::path::PathBuf;
+
+/// The namespace, name and alias of a device that heddle created.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct DeviceLocation {
+    /// The name or path of its namespace.
+    pub netns: PathBuf,
+    /// Its name there.
+    pub name: String,
+    /// Its alias, which tells it from a stranger's of the same name.
+    pub alias: String,
+}

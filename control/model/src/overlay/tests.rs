@@ -1,0 +1,502 @@
+//! Tests of plans with an underlay, peers and remotes.
+
+use std::time::Duration;
+
+use config::Config;
+use proptest::prelude::*;
+
+use super::*;
+use crate::ipam::{Ipam, QUARANTINE};
+use crate::{Change, Inventory, Model, Plan, Stored};
+
+const BASE: &str = r#"
+[underlay]
+device = "eth0"
+
+[[peer]]
+name = "b"
+address = "192.0.2.12"
+
+[[peer]]
+name = "c"
+address = "192.0.2.13"
+
+[[network]]
+name = "web"
+driver = "overlay"
+subnets = ["10.0.9.0/28"]
+
+[[port]]
+network = "web"
+name = "p"
+kind = "memory"
+
+[[remote]]
+network = "web"
+peer = "b"
+address = "10.0.9.2"
+"#;
+
+fn desired(text: &str) -> Desired {
+    let (desired, skipped) = Desired::new(&Config::parse(text, "test").unwrap(), &[]);
+    assert_eq!(skipped, []);
+    desired
+}
+
+fn link() -> Link {
+    let addresses = ["2001:db8::11", "192.0.2.11", "192.0.2.99"];
+    let addresses = addresses.map(|address| address.parse().unwrap()).to_vec();
+    Link { mtu: Some(Mtu::ETHERNET), addresses, ..Link::default() }
+}
+
+fn try_plan(inventory: &Inventory, text: &str) -> Result<Plan, Vec<PlanError>> {
+    inventory.plan_over(&desired(text), &link(), Duration::ZERO)
+}
+
+fn plan(inventory: &Inventory, text: &str) -> Plan {
+    try_plan(inventory, text).unwrap()
+}
+
+fn first(text: &str) -> Inventory {
+    plan(&Inventory::default(), text).next
+}
+
+fn remote(model: &Model) -> Arc<Remote> {
+    let mut remotes = model.remotes.values();
+    let one = remotes.next().unwrap();
+    assert!(remotes.next().is_none());
+    Arc::clone(one)
+}
+
+#[test]
+fn what_is_planned_for_other_hosts() {
+    let Plan { next, changes, vnis, .. } = plan(&Inventory::default(), BASE);
+    let model = next.model();
+    let (underlay, web) = (model.underlay.as_ref().unwrap(), &model.networks["web"]);
+    assert_eq!((underlay.address, underlay.mtu), (link().addresses[1], Mtu::ETHERNET));
+    assert!(!underlay.udp_checksum);
+    assert_eq!((web.vni, web.spec.mtu.bytes()), (Vni::new(4096), 1450));
+    assert_eq!(vnis, [VniRecord { network: "web".to_owned(), vni: Vni::new(4096) }]);
+    let remote = remote(model);
+    assert_eq!((remote.segment, remote.peer), (web.id, model.peers["b"].id));
+    assert_eq!(remote.mac.to_string(), "02:42:0a:00:09:02");
+    assert_eq!(remote.addresses, ["10.0.9.2/28".parse().unwrap()]);
+    let segments = |peer: &str| model.peers[peer].segments.iter().copied().collect::<Vec<_>>();
+    assert_eq!((segments("b"), segments("c")), (vec![web.id], vec![]));
+    // The remote's address is not for the endpoint.
+    assert_eq!(model.endpoints["p"].addresses, ["10.0.9.3/28".parse().unwrap()]);
+    assert!(matches!(
+        &changes[..],
+        [
+            Change::UnderlayAdded(_),
+            Change::PeerAdded(_),
+            Change::PeerAdded(_),
+            Change::NetworkAdded(_),
+            Change::EndpointAdded(_),
+            Change::RemoteAdded(_)
+        ]
+    ));
+    let ports: BTreeSet<PortId> = model.ports().map(|(id, _)| id).chain([web.host]).collect();
+    assert_eq!(ports.len(), 5);
+    assert_eq!(model.port("b"), Some(model.peers["b"].id));
+    assert_eq!((model.port("eth0"), model.port("x")), (Some(underlay.id), None));
+    let again = plan(&next, BASE);
+    assert_eq!((again.changes, again.vnis, again.records), (vec![], vec![], vec![]));
+}
+
+#[test]
+fn a_move_is_one_change() {
+    let inventory = first(BASE);
+    let Plan { next, changes, retired, .. } =
+        plan(&inventory, &BASE.replace("peer = \"b\"", "peer = \"c\""));
+    let peers = &next.model().peers;
+    let (b, c) = (peers["b"].id, peers["c"].id);
+    assert!(matches!(
+        &changes[..],
+        [Change::PeerChanged { .. }, Change::PeerChanged { .. }, Change::RemoteChanged { old, new }]
+            if old.peer == b && new.peer == c
+    ));
+    assert!(peers["b"].segments.is_empty() && peers["c"].segments.len() == 1);
+    assert_eq!(retired, Default::default());
+}
+
+#[test]
+fn an_endpoint_that_comes_to_this_host_is_never_nowhere() {
+    let inventory = first(BASE);
+    let (without, _) = BASE.split_once("[[remote]]").unwrap();
+    let here = format!(
+        "{without}[[port]]\nnetwork = \"web\"\nname = \"q\"\nkind = \"memory\"\naddress = \"10.0.9.2\""
+    );
+    let Plan { next, changes, .. } = plan(&inventory, &here);
+    let [changed, added, gone] = &changes[..] else { panic!("{changes:?}") };
+    assert!(matches!(changed, Change::PeerChanged { .. }));
+    let Change::EndpointAdded(endpoint) = added else { panic!("{added:?}") };
+    let Change::RemoteRemoved(remote) = gone else { panic!("{gone:?}") };
+    assert_eq!((endpoint.segment, endpoint.mac), remote.station());
+    assert!(!changes.iter().any(Change::is_removal));
+
+    // And away again, although its address rests here.
+    let Plan { changes, .. } = plan(&next, BASE);
+    assert!(matches!(
+        &changes[..],
+        [Change::EndpointRemoved(_), Change::PeerChanged { .. }, Change::RemoteAdded(_)]
+    ));
+}
+
+#[test]
+fn a_peer_keeps_its_number_when_its_address_changes() {
+    let inventory = first(BASE);
+    let Plan { changes, retired, .. } = plan(&inventory, &BASE.replace(".0.2.12", ".0.2.14"));
+    let [Change::PeerChanged { old, new }] = &changes[..] else { panic!("{changes:?}") };
+    assert_eq!((old.id, old.generation), (new.id, new.generation));
+    assert_eq!(retired.ports, []);
+
+    let (rest, _) = BASE.split_once("[[remote]]").unwrap();
+    let without_b = rest.replace("[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n", "");
+    let Plan { mut next, changes, retired, .. } = plan(&inventory, &without_b);
+    let [Change::PeerRemoved(gone), Change::RemoteRemoved(remote)] = &changes[..] else {
+        panic!("{changes:?}")
+    };
+    assert_eq!((&retired.ports[..], remote.peer), (&[gone.id][..], gone.id));
+    // Its number waits until no worker knows it.
+    assert_ne!(plan(&next, BASE).next.model().peers["b"].id, gone.id);
+    next.release(&retired).unwrap();
+    let again = plan(&next, BASE).next;
+    let again = &again.model().peers["b"];
+    assert_eq!((again.id, again.generation), (gone.id, gone.generation.next()));
+}
+
+#[test]
+fn another_device_is_another_underlay() {
+    let inventory = first(BASE);
+    let port = BASE.replace("\"eth0\"", "\"eth0\"\nvxlan_port = 8472");
+    assert!(matches!(
+        &plan(&inventory, &port).changes[..],
+        [Change::UnderlayChanged { old, new }] if old.id == new.id
+    ));
+    let Plan { changes, retired, .. } = plan(&inventory, &BASE.replace("eth0", "eth1"));
+    let [Change::UnderlayRemoved(old), Change::UnderlayAdded(new)] = &changes[..] else {
+        panic!("{changes:?}")
+    };
+    assert_eq!(retired.ports, [old.id]);
+    assert_ne!(old.id, new.id);
+    let Plan { next, changes, retired, .. } = plan(&inventory, "");
+    assert_eq!(next.model(), &Model::default());
+    assert_eq!((changes.len(), retired.ports.len(), retired.segments.len()), (6, 5, 1));
+}
+
+#[test]
+fn the_mtu_follows_the_underlay() {
+    let inventory = first(BASE);
+    let jumbo = Link { mtu: Mtu::new(9000), ..link() };
+    let next = inventory.plan_over(&desired(BASE), &jumbo, Duration::ZERO).unwrap().next;
+    assert_eq!(next.model().networks["web"].spec.mtu.bytes(), 8950);
+    let pinned = BASE.replace("subnets", "mtu = 1451\nsubnets");
+    let errors = try_plan(&inventory, &pinned).unwrap_err();
+    let words = errors[0].to_string();
+    assert!(["1451", "1450", "1500"].iter().all(|figure| words.contains(figure)), "{words}");
+    assert!(inventory.plan_over(&desired(&pinned), &jumbo, Duration::ZERO).is_ok());
+    let v6 = BASE.replace("192.0.2.", "2001:db8::");
+    let next = first(&v6);
+    assert_eq!(next.model().networks["web"].spec.mtu.bytes(), 1430);
+    assert!(next.model().underlay.as_ref().unwrap().udp_checksum);
+    // IPv6 inside needs 1280.
+    let inside = BASE.replace("10.0.9.0/28\"", "10.0.9.0/28\", \"fd00:9::/64\"");
+    // Encryption takes more, also of a network that is there already.
+    let (alone, _) = BASE.split_once("[[remote]]").unwrap();
+    let clear = first(alone);
+    let secret = alone.replace("subnets", "encrypted = true\nsubnets");
+    let secret = try_plan(&clear, &secret).unwrap().next;
+    assert!(secret.model().networks["web"].spec.mtu < clear.model().networks["web"].spec.mtu);
+    let least = |mtu| {
+        let link = Link { mtu: Mtu::new(mtu), ..link() };
+        Inventory::default().plan_over(&desired(&inside), &link, Duration::ZERO)
+    };
+    assert!(least(1330).is_ok());
+    assert!(matches!(&least(1329).unwrap_err()[..], [PlanError::Mtu { most: 1279, .. }]));
+    assert!(matches!(&least(68).unwrap_err()[..], [PlanError::Mtu { most: 0, .. }]));
+}
+
+/// Whatever becomes of the device, endpoints keep what they have; they get more when there is more.
+#[test]
+fn networks_do_not_shrink_with_the_device() {
+    let web = |next: &Inventory| next.model().networks["web"].spec.mtu.bytes();
+    let underlay = |next: &Inventory| next.model().underlay.as_ref().unwrap().mtu.bytes();
+    let over = |inventory: &Inventory, text: &str, mtu: Option<u16>| {
+        let link = Link { mtu: mtu.and_then(Mtu::new), ..link() };
+        inventory.plan_over(&desired(text), &link, Duration::ZERO).map(|plan| plan.next)
+    };
+    let mut inventory = Inventory::default();
+    for (mtu, expected) in [
+        (None, (1500, 1450)),
+        (Some(1500), (1500, 1450)),
+        (Some(1400), (1400, 1450)),
+        (None, (1400, 1450)),
+        (Some(9000), (9000, 8950)),
+        (Some(1500), (1500, 8950)),
+    ] {
+        inventory = over(&inventory, BASE, mtu).unwrap();
+        assert_eq!((underlay(&inventory), web(&inventory)), expected, "{mtu:?}");
+    }
+    // One that asks for as much keeps it, too; and what people ask for, they get.
+    let pinned = BASE.replace("subnets", "mtu = 8000\nsubnets");
+    assert!(over(&Inventory::default(), &pinned, Some(1500)).is_err());
+    assert_eq!(web(&over(&Inventory::default(), &pinned, None).unwrap()), 8000, "not there yet");
+    let jumbo = over(&Inventory::default(), &pinned, Some(9000)).unwrap();
+    assert_eq!(web(&over(&jumbo, &pinned, Some(1500)).unwrap()), 8000);
+    let told = BASE.replace("device = \"eth0\"", "device = \"eth0\"\nmtu = 1400");
+    assert_ne!(told, BASE);
+    assert_eq!(web(&over(&inventory, &told, Some(1500)).unwrap()), 1350);
+}
+
+/// Otherwise a change that a refused plan has seen would be no news for the next one.
+#[test]
+fn what_a_device_is_like_counts_with_the_plan() {
+    let inventory = first(BASE);
+    assert_eq!(inventory.link(), &link());
+    let narrow = Link { mtu: Mtu::new(1400), ..link() };
+    let over = |text: &str| inventory.plan_over(&desired(text), &narrow, Duration::ZERO);
+    assert!(over(&BASE.replace("subnets", "mtu = 1451\nsubnets")).is_err());
+    assert_eq!(inventory.link(), &link());
+    assert_eq!(over(BASE).unwrap().next.link(), &narrow);
+}
+
+/// What comes later is waited for, and what goes is expected back.
+#[test]
+fn the_underlay_keeps_its_address_until_it_has_another() {
+    let ours = |inventory: &Inventory, addresses: &[&str]| {
+        let addresses = addresses.iter().map(|a| a.parse().unwrap()).collect();
+        let plan = inventory
+            .plan_over(&desired(BASE), &Link { addresses, ..link() }, Duration::ZERO)
+            .unwrap();
+        let address = plan.next.model().underlay.as_ref().unwrap().address.to_string();
+        (plan.next, address)
+    };
+    let (inventory, none) = ours(&Inventory::default(), &["0.0.0.0", "::"]);
+    assert_eq!(none, "0.0.0.0");
+    let (inventory, come) = ours(&inventory, &["192.0.2.11", "0.0.0.0", "::"]);
+    assert_eq!(come, "192.0.2.11");
+    let (inventory, gone) = ours(&inventory, &["2001:db8::11", "0.0.0.0", "::"]);
+    assert_eq!(gone, "192.0.2.11");
+    let (inventory, beside) = ours(&inventory, &["192.0.2.14", "192.0.2.11", "0.0.0.0", "::"]);
+    assert_eq!(beside, "192.0.2.11", "peers know it");
+    let (_, other) = ours(&inventory, &["192.0.2.14", "0.0.0.0", "::"]);
+    assert_eq!(other, "192.0.2.14");
+}
+
+#[test]
+fn the_underlay_has_an_address_that_no_peer_has() {
+    let none = Link::default();
+    let refused = Inventory::default().plan_over(&desired(BASE), &none, Duration::ZERO);
+    assert!(matches!(&refused.unwrap_err()[..], [PlanError::NoUnderlayAddress { .. }]));
+    let own = BASE.replace("192.0.2.12", "192.0.2.11");
+    let errors = try_plan(&Inventory::default(), &own).unwrap_err();
+    assert!(matches!(&errors[..], [PlanError::PeerIsSelf { peer, .. }] if peer == "b"));
+    let alone = |addresses: Vec<IpAddr>| {
+        let link = Link { addresses, ..Link::default() };
+        let desired = desired("[underlay]\ndevice = \"eth0\"");
+        let plan = Inventory::default().plan_over(&desired, &link, Duration::ZERO).unwrap();
+        plan.next.model().underlay.as_ref().unwrap().address
+    };
+    assert_eq!(alone(link().addresses), link().addresses[1]);
+    assert_eq!(alone(link().addresses[..1].to_vec()), link().addresses[0]);
+}
+
+/// Overlay networks by name, each with what it pins.
+fn overlays(networks: &[(&str, Option<u32>)]) -> String {
+    let pin = |vni: Option<u32>| vni.map_or(String::new(), |vni| format!("vni = {vni}\n"));
+    let network = |(name, vni): &(&str, _)| {
+        format!("[[network]]\nname = \"{name}\"\ndriver = \"overlay\"\n{}", pin(*vni))
+    };
+    let networks: String = networks.iter().map(network).collect();
+    format!("[underlay]\ndevice = \"eth0\"\n{networks}")
+}
+
+#[test]
+fn numbers_are_kept_for_as_long_as_the_network_lives() {
+    let vni = |inventory: &Inventory, network: &str| {
+        inventory.model().networks[network].vni.unwrap().to_u32()
+    };
+    let inventory = first(&overlays(&[("x", None), ("y", Some(4097)), ("z", None)]));
+    assert_eq!(["x", "y", "z"].map(|n| vni(&inventory, n)), [4096, 4097, 4098]);
+    // Across a restart too, although others come first now.
+    let vnis = inventory.vnis.clone();
+    let restored = Inventory::new(Ipam::new(QUARANTINE)).numbered(vnis);
+    let Plan { next, vnis, .. } =
+        plan(&restored, &overlays(&[("w", None), ("z", None), ("y", None)]));
+    assert_eq!(["w", "y", "z"].map(|n| vni(&next, n)), [4096, 4097, 4098]);
+    let record = |network: &str, vni: Option<u32>| VniRecord {
+        network: network.to_owned(),
+        vni: vni.and_then(Vni::new),
+    };
+    assert_eq!(vnis, [record("x", None), record("w", Some(4096))]);
+    // What is pinned for another gives way.
+    let Plan { next, changes, .. } =
+        plan(&next, &overlays(&[("w", None), ("z", None), ("v", Some(4098))]));
+    assert_eq!(["w", "z", "v"].map(|n| vni(&next, n)), [4096, 4097, 4098]);
+    assert!(matches!(
+        &changes[..],
+        [Change::NetworkRemoved(_), Change::NetworkAdded(_), Change::NetworkChanged { old, new }]
+            if old.id == new.id
+    ));
+}
+
+#[test]
+fn a_held_address_is_not_a_remotes() {
+    let (without, _) = BASE.split_once("[[remote]]").unwrap();
+    let inventory = first(without);
+    let errors = try_plan(&inventory, BASE).unwrap_err();
+    let [error] = &errors[..] else { panic!("{errors:?}") };
+    assert_eq!(
+        error.to_string(),
+        "remote 10.0.9.2 on `b`: 10.0.9.2 in the network `web` is already used by `p` on this host"
+    );
+}
+
+#[test]
+fn no_address_of_a_remote_is_given() {
+    let remote = |host| {
+        format!("[[remote]]\nnetwork = \"web\"\npeer = \"c\"\naddress = \"10.0.9.{host}\"\n")
+    };
+    let many =
+        |hosts: std::ops::Range<u8>| BASE.to_owned() + &hosts.map(remote).collect::<String>();
+    let next = first(&many(3..14));
+    assert_eq!(next.model().endpoints["p"].addresses, ["10.0.9.14/28".parse().unwrap()]);
+    let errors = try_plan(&Inventory::default(), &many(3..15)).unwrap_err();
+    assert!(errors[0].to_string().contains("no address is left"), "{errors:?}");
+    // Not even by default the MAC address of one.
+    let taken = BASE.to_owned()
+        + "[[remote]]\nnetwork = \"web\"\npeer = \"c\"\nmac = \"02:42:0a:00:09:03\"";
+    assert_eq!(first(&taken).model().endpoints["p"].mac.0[0], 0x06);
+}
+
+#[test]
+fn objects_made_at_run_time_are_overlays_too() {
+    let config = Config::parse(BASE, "test").unwrap();
+    let network = Stored::Network(serde_json::json!({
+        "name": "late", "driver": "overlay", "vni": 77, "subnets": ["10.0.30.0/24"],
+    }));
+    let (wish, skipped) = Desired::new(&config, std::slice::from_ref(&network));
+    assert_eq!(skipped, []);
+    let plan = Inventory::default().plan_over(&wish, &link(), Duration::ZERO).unwrap();
+    let late = &plan.next.model().networks["late"];
+    assert_eq!((late.vni, late.spec.mtu.bytes(), late.origin), (Vni::new(77), 1450, Origin::Api));
+    let (_, skipped) = Desired::new(&Config::default(), &[network]);
+    assert_eq!(skipped.len(), 1);
+    // Whoever knows of a remote: one way in.
+    let mut wish = desired(BASE);
+    let far = config::Remote {
+        network: "web".to_owned(),
+        peer: "c".to_owned(),
+        name: None,
+        aliases: Vec::new(),
+        addresses: vec!["10.0.9.7".parse().unwrap()],
+        mac: None,
+    };
+    wish.add_remote(Origin::Api, Arc::new(far.clone())).unwrap();
+    assert!(wish.add_remote(Origin::Api, Arc::new(far)).is_err());
+    let peer = config::Peer {
+        name: "d".to_owned(),
+        address: "192.0.2.13".parse().unwrap(),
+        other: None,
+        fingerprint: None,
+    };
+    assert!(wish.add_peer(Origin::Api, peer.clone()).is_err());
+    wish.add_peer(Origin::Api, config::Peer { address: "192.0.2.14".parse().unwrap(), ..peer })
+        .unwrap();
+    let plan = Inventory::default().plan_over(&wish, &link(), Duration::ZERO).unwrap();
+    assert_eq!((plan.next.model().remotes.len(), plan.next.model().peers.len()), (2, 3));
+}
+
+/// Where the address of each host from .2 on is: nowhere, on this host, or on one of two peers that
+/// may be there or not; and how many endpoints of this host have whatever is free.
+fn wish() -> impl Strategy<Value = String> {
+    let places = prop::collection::vec(0_u8..4, 1..12);
+    (places, 0_u8..4, any::<[bool; 2]>(), 0_u8..8).prop_map(|(places, automatic, peers, device)| {
+        let there = |peer: usize| peers[peer].then_some(["b", "c"][peer]);
+        let peer = |name| format!("[[peer]]\nname = \"{name}\"\naddress = \"192.0.2.1{name}\"\n");
+        let peers: String = (0..2).filter_map(there).map(peer).collect();
+        let peers = peers.replace("1b", "12").replace("1c", "13");
+        let at = |(host, place): (usize, &u8)| {
+            let address = format!("network = \"web\"\naddress = \"10.0.9.{}\"\n", host + 2);
+            match place {
+                0 => Some(String::new()),
+                1 => Some(format!("[[port]]\n{address}name = \"p{host}\"\nkind = \"memory\"\n")),
+                _ => {
+                    let peer = there(usize::from(place - 2))?;
+                    Some(format!("[[remote]]\n{address}peer = \"{peer}\"\n"))
+                }
+            }
+        };
+        let all: String = places.iter().enumerate().filter_map(at).collect();
+        let port = |n| format!("[[port]]\nnetwork = \"web\"\nname = \"a{n}\"\nkind = \"memory\"\n");
+        let automatic: String = (0..automatic).map(port).collect();
+        format!(
+            "[underlay]\ndevice = \"eth{}\"\n{peers}[[network]]\nname = \"web\"\ndriver = \"overlay\"\n\
+             subnets = [\"10.0.9.0/27\"]\nip_range = \"10.0.9.8/29\"\n{all}{automatic}",
+            device / 7
+        )
+    })
+}
+
+/// Does to one model what leads to another, as far as other hosts are concerned.
+fn follow(model: &mut Model, change: &Change) {
+    match change {
+        Change::UnderlayAdded(new) | Change::UnderlayChanged { new, .. } => {
+            model.underlay = Some(Arc::clone(new));
+        }
+        Change::UnderlayRemoved(_) => model.underlay = None,
+        Change::PeerAdded(new) | Change::PeerChanged { new, .. } => {
+            model.peers.insert(new.spec.name.clone(), Arc::clone(new));
+        }
+        Change::PeerRemoved(old) => _ = model.peers.remove(&old.spec.name),
+        Change::RemoteAdded(new) | Change::RemoteChanged { new, .. } => {
+            model.remotes.insert(new.station(), Arc::clone(new));
+        }
+        Change::RemoteRemoved(old) => _ = model.remotes.remove(&old.station()),
+        _ => {}
+    }
+}
+
+proptest! {
+    /// Whatever moves where: addresses have one owner, numbers too, and the changes lead from each
+    /// model to the next.
+    #[test]
+    fn everything_is_in_one_place(wishes in prop::collection::vec(wish(), 1..17)) {
+        let (mut inventory, mut followed) = (Inventory::default(), Model::default());
+        let mut stored = BTreeMap::new();
+        for (wish, now) in wishes.iter().zip(0..) {
+            let now = Duration::from_secs(now * 100);
+            // One with a remote where an endpoint has its automatic address is refused.
+            let Ok(plan) = inventory.plan_over(&desired(wish), &link(), now) else { continue };
+            let model = plan.next.model();
+            let local = model.endpoints.values().flat_map(|endpoint| &endpoint.addresses);
+            let remote = model.remotes.values().flat_map(|remote| &remote.addresses);
+            let addresses: Vec<&IpNet> = local.chain(remote).collect();
+            let unique: HashSet<&IpNet> = addresses.iter().copied().collect();
+            prop_assert_eq!(addresses.len(), unique.len());
+            for endpoint in model.endpoints.values() {
+                prop_assert!(!model.remotes.contains_key(&(endpoint.segment, endpoint.mac)));
+            }
+            for peer in model.peers.values() {
+                let on_it = model.remotes.values().filter(|remote| remote.peer == peer.id);
+                let segments: BTreeSet<SegmentId> = on_it.map(|remote| remote.segment).collect();
+                prop_assert_eq!(&peer.segments, &segments);
+            }
+            let ports: HashSet<PortId> = model.ports().map(|(id, _)| id).collect();
+            prop_assert_eq!(ports.len(), model.endpoints.len() + model.peers.len() + 1);
+            prop_assert!(plan.retired.ports.iter().all(|id| !ports.contains(id)));
+            plan.changes.iter().for_each(|change| follow(&mut followed, change));
+            prop_assert_eq!(&followed.peers, &model.peers);
+            prop_assert_eq!(&followed.remotes, &model.remotes);
+            prop_assert_eq!(&followed.underlay, &model.underlay);
+            for VniRecord { network, vni } in plan.vnis {
+                stored.insert(network, vni);
+            }
+            let vni = model.networks["web"].vni;
+            prop_assert_eq!(stored.get("web"), Some(&vni));
+            inventory = plan.next;
+            inventory.release(&plan.retired).unwrap();
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! A plugin that the engine itself runs, which swarm mode demands: this program, with what it needs of the host's files.
+//!
+//! It carries nothing: the host's heddle does, and goes on whatever becomes of the plugin. An engine of version 20.10 does not
+//! start where a plugin does not that one of its networks has: so nothing is mounted that may be missing.
+
+use std::env;
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf, absolute};
+
+use crate::Error;
+use serde_json::{Value, json};
+
+/// The file's name of the socket in the plugin, whose directory the engine shares with it.
+const SOCKET: &str = "heddle.sock";
+/// What this program is called there.
+const PROGRAM: &str = "heddle";
+/// Where the libraries are that it is linked to.
+const LIBRARIES: [&str; 3] = ["/usr", "/lib", "/lib64"];
+/// Where the plugin finds directories of the host.
+const API: &str = "/host/api";
+const STATE: &str = "/host/state";
+
+/// Makes a directory for `docker plugin create`. The plugin talks to the heddle whose API is at `api`, and keeps what it must
+/// in `state`, on the host.
+///
+/// # Errors
+///
+/// [`Error`] when something can't be written, or the directory is there already.
+pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
+    let failed = |path: &Path| {
+        let path = path.display().to_string();
+        move |error| Error::System(path, error)
+    };
+    let program = env::current_exe().map_err(failed(Path::new("this program")))?;
+    let api = absolute(api).map_err(failed(api))?;
+    let state = absolute(state).map_err(failed(state))?;
+    // Nobody else may change what the engine is to run.
+    DirBuilder::new().mode(0o700).create(directory).map_err(failed(directory))?;
+    let root = directory.join("rootfs");
+    fs::create_dir(&root).map_err(failed(&root))?;
+    fs::create_dir_all(&state).map_err(failed(&state))?;
+    fs::copy(&program, root.join(PROGRAM)).map_err(failed(&root))?;
+    let path = directory.join("config.json");
+    fs::write(&path, format!("{:#}\n", config(&api, &state))).map_err(failed(&path))
+}
+
+/// As moby's `types.PluginConfig` has it.
+fn config(api: &Path, state: &Path) -> Value {
+    let libraries = LIBRARIES.iter().map(Path::new).filter(|path| path.exists());
+    let libraries = libraries.map(|path| mount(path, path, "ro"));
+    let (apis, api) = lent(api);
+    let states = mount(state, Path::new(STATE), "rw");
+    json!({
+        "description": "heddle for swarm mode",
+        "entrypoint": [format!("/{PROGRAM}"), "--api", api, "docker-plugin", "--swarm", "--state", STATE],
+        "interface": { "types": ["docker.networkdriver/1.0"], "socket": SOCKET },
+        "network": { "type": "none" },
+        "linux": { "capabilities": [], "allowAllDevices": false, "devices": [] },
+        "mounts": libraries.chain([apis, states]).collect::<Vec<_>>(),
+    })
+}
+
+/// Has the plugin reach heddle's socket, which may come later, as its directory may. Answers where it is there.
+fn lent(socket: &Path) -> (Value, PathBuf) {
+    let top = socket.ancestors().take(3).last().unwrap_or(socket);
+    let own = Path::new(API).join(socket.strip_prefix(top).unwrap_or(socket));
+    (mount(top, Path::new(API), "ro"), own)
+}
+
+/// Without what is mounted below: a namespace of a container lives for as long as it is mounted anywhere.
+fn mount(source: &Path, destination: &Path, access: &str) -> Value {
+    json!({ "type": "bind", "source": source, "destination": destination, "options": ["bind", access] })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_comes_later_is_reached_too() {
+        let api = Path::new("/run/heddle/heddle.sock");
+        let config = config(api, Path::new("/var/lib/heddle/swarm"));
+        assert_eq!(config["entrypoint"][2], "/host/api/heddle/heddle.sock");
+        let mounts = config["mounts"].as_array().unwrap();
+        let sources: Vec<_> = mounts.iter().map(|mount| &mount["source"]).rev().take(2).collect();
+        assert_eq!(sources, ["/var/lib/heddle/swarm", "/run"]);
+    }
+}

@@ -1,0 +1,12 @@
+//! The front ends for container runtimes: Docker's network and IPAM drivers, swarm services, CNI and
+//! netavark. They are clients of heddle's API, and depend on neither the switch nor the cluster.
+#![forbid(unsafe_code)]
+
+pub mod cni;
+pub mod docker;
+mod error;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod fuzz;
+pub mod objects;
+
+pub use error::Error;

@@ -1,0 +1,229 @@
+//! DNS listeners at 127.0.0.11, one per container namespace that has a heddle port. The DNS thread
+//! opens and closes them as containers come and go.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use base::privileges::PrivilegedHelper;
+use dataplane::device::netns::{self, Identity, Netns, identity_of};
+use dataplane::ids::SegmentId;
+use mio::net::{TcpListener, UdpSocket};
+use model::{Change, Endpoint};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
+
+use super::zone::Zones;
+
+/// Where Docker's resolver is, too.
+const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
+/// How often namespaces are scanned.
+const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after a scan is at least this multiple of the scan's duration.
+const SCAN_IDLE_FACTOR: u32 = 100;
+/// Wait before retrying a namespace in which binding failed.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// Namespaces entered per scan, so that queries are not starved.
+const MAX_OPENS_PER_SCAN: usize = 32;
+
+/// Connections that may wait until they are taken.
+const BACKLOG: i32 = 1024;
+/// Bytes of questions that may wait in one container, as the kernel counts them.
+/// The kernel's default of 208 KiB loses part of a burst of 200 queries.
+const BUFFER: usize = 1 << 20;
+
+/// The namespaces that should have a DNS listener, and those that have one.
+#[derive(Default)]
+pub(super) struct NetnsListeners {
+    /// The endpoints in each namespace, by its name or path, with their networks.
+    wanted: BTreeMap<String, BTreeMap<String, SegmentId>>,
+    served: HashMap<Identity, usize>,
+    /// Where it did not go, and when.
+    refused: HashMap<Identity, Duration>,
+    due: Duration,
+}
+
+/// The DNS sockets in one container's namespace.
+pub(super) struct NetnsListener {
+    /// Takes and answers datagrams.
+    pub(super) datagrams: UdpSocket,
+    /// Takes connections.
+    pub(super) listener: TcpListener,
+    /// The networks whose names are known there.
+    pub(super) scope: Vec<SegmentId>,
+}
+
+impl NetnsListeners {
+    /// Takes up which endpoints there are.
+    pub(super) fn follow(&mut self, change: &Change) {
+        match change {
+            Change::EndpointAdded(endpoint) => self.add(endpoint),
+            Change::EndpointRemoved(endpoint) => self.remove(endpoint),
+            Change::EndpointChanged { old, new } => {
+                self.remove(old);
+                self.add(new);
+            }
+            Change::NetworkChanged { .. } => {}
+            _ => return,
+        }
+        self.due = Duration::ZERO;
+    }
+
+    /// When containers are to be looked for next; never without any.
+    pub(super) fn due(&self) -> Option<Duration> {
+        (!self.wanted.is_empty() || !self.served.is_empty()).then_some(self.due)
+    }
+
+    /// Serves containers that are there, and lets go of those that are gone: as long as it holds a socket inside,
+    /// a namespace lives on. `open` are the served ones, by numbers that `number` gives.
+    pub(super) fn look(
+        &mut self,
+        porter: &PrivilegedHelper,
+        zones: &Zones,
+        open: &mut HashMap<usize, NetnsListener>,
+        mut number: impl FnMut() -> usize,
+        now: Duration,
+    ) -> Vec<usize> {
+        let began = Instant::now();
+        let there = self.there(porter, zones);
+        let gone: HashSet<usize> = self
+            .served
+            .iter()
+            .filter(|(id, _)| !there.contains_key(id))
+            .map(|(_, home)| *home)
+            .collect();
+        self.served.retain(|_, home| !gone.contains(home));
+        open.retain(|home, _| !gone.contains(home));
+        self.refused
+            .retain(|id, since| there.contains_key(id) && now < *since + BIND_RETRY_INTERVAL);
+        let mut new = Vec::new();
+        for (id, (place, scope)) in there {
+            if let Some(home) = self.served.get(&id).and_then(|home| open.get_mut(home)) {
+                home.scope = scope;
+            } else if new.len() < MAX_OPENS_PER_SCAN && !self.refused.contains_key(&id) {
+                match NetnsListener::open(porter, &place, scope) {
+                    Ok(home) => {
+                        let number = number();
+                        self.served.insert(id, number);
+                        open.insert(number, home);
+                        new.push(number);
+                    }
+                    Err(error) => {
+                        tracing::debug!(
+                            netns = place,
+                            %error,
+                            "cannot listen for DNS queries at 127.0.0.11"
+                        );
+                        self.refused.insert(id, now);
+                    }
+                }
+            }
+        }
+        let wait = if new.len() == MAX_OPENS_PER_SCAN { Duration::ZERO } else { SCAN_INTERVAL };
+        self.due = now + wait.max(began.elapsed().saturating_mul(SCAN_IDLE_FACTOR));
+        new
+    }
+
+    /// The namespaces that exist, each with a name or path of it and the networks that are in it. heddle's own is
+    /// none of them, nor one with a network that wants no names there.
+    fn there(
+        &self,
+        porter: &PrivilegedHelper,
+        zones: &Zones,
+    ) -> HashMap<Identity, (String, Vec<SegmentId>)> {
+        let places: Vec<String> = self.wanted.keys().cloned().collect();
+        let identities = porter.ask(move || identities(&places)).unwrap_or_default();
+        let mut there: HashMap<Identity, (String, Vec<SegmentId>)> = HashMap::new();
+        let mut unwanted = HashSet::new();
+        for ((place, endpoints), id) in self.wanted.iter().zip(identities) {
+            let Some(id) = id else { continue };
+            let (_, scope) = there.entry(id).or_insert_with(|| (place.clone(), Vec::new()));
+            for segment in endpoints.values() {
+                let Some(network) = zones.network(*segment) else { continue };
+                if !network.spec.dns.loopback {
+                    unwanted.insert(id);
+                }
+                if !scope.contains(segment) {
+                    scope.push(*segment);
+                }
+            }
+        }
+        there.retain(|id, (_, scope)| !scope.is_empty() && !unwanted.contains(id));
+        let name = |segment: &SegmentId| zones.network(*segment).map(|network| &network.spec.name);
+        there.values_mut().for_each(|(_, scope)| scope.sort_by_key(name));
+        there
+    }
+
+    fn add(&mut self, endpoint: &Endpoint) {
+        // Engines answer there themselves.
+        let device = &endpoint.spec.device;
+        if let Some(netns) = device.netns().filter(|_| !device.is_an_engines()) {
+            let endpoints = self.wanted.entry(netns.to_string()).or_default();
+            endpoints.insert(endpoint.spec.name.clone(), endpoint.segment);
+        }
+    }
+
+    fn remove(&mut self, endpoint: &Endpoint) {
+        let netns = endpoint.spec.device.netns().map(ToString::to_string);
+        let Some((netns, endpoints)) =
+            netns.and_then(|n| Some((n.clone(), self.wanted.get_mut(&n)?)))
+        else {
+            return;
+        };
+        endpoints.remove(&endpoint.spec.name);
+        if endpoints.is_empty() {
+            self.wanted.remove(&netns);
+        }
+    }
+}
+
+impl NetnsListener {
+    /// Has sockets opened inside a namespace. They stay there.
+    fn open(
+        porter: &PrivilegedHelper,
+        place: &str,
+        scope: Vec<SegmentId>,
+    ) -> Result<Self, OpenError> {
+        let place = place.to_owned();
+        let bind = || -> io::Result<_> {
+            let (datagrams, listener) = (bound(SocketType::DGRAM)?, bound(SocketType::STREAM)?);
+            // The kernel's default holds fewer questions than a busy client sends at once.
+            let _ = sockopt::set_socket_recv_buffer_size_force(&datagrams, BUFFER);
+            net::listen(&listener, BACKLOG)?;
+            Ok((datagrams, listener))
+        };
+        let opened = porter.ask(move || Ok::<_, OpenError>(Netns::open(place)?.run(bind)??))?;
+        let (datagrams, listener) = opened?;
+        let (datagrams, listener) = (datagrams.into(), listener.into());
+        let datagrams = UdpSocket::from_std(datagrams);
+        Ok(Self { datagrams, listener: TcpListener::from_std(listener), scope })
+    }
+}
+
+/// Which namespaces these are; none is heddle's own, or one that is not there.
+fn identities(places: &[String]) -> Vec<Option<Identity>> {
+    let own = identity_of("/proc/self/ns/net").ok();
+    places.iter().map(|place| identity_of(place).ok().filter(|id| Some(*id) != own)).collect()
+}
+
+/// A socket where names are asked for. Another heddle can have one there as well, while it takes over from this one: both
+/// know the answers.
+fn bound(kind: SocketType) -> io::Result<OwnedFd> {
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    let socket = net::socket_with(AddressFamily::INET, kind, flags, None)?;
+    // Connections that have ended keep nobody from listening again.
+    sockopt::set_socket_reuseaddr(&socket, kind == SocketType::STREAM)?;
+    sockopt::set_socket_reuseport(&socket, true)?;
+    net::bind(&socket, &SocketAddr::from(ADDRESS))?;
+    Ok(socket)
+}
+
+/// Why there are no names in a container.
+#[derive(Debug, thiserror::Error)]
+enum OpenError {
+    #[error(transparent)]
+    Netns(#[from] netns::Error),
+    #[error("{0}")]
+    Bind(#[from] io::Error),
+}

@@ -1,0 +1,30 @@
+//! Buffered `getrandom` output, for DNS transaction ids and for shuffling records.
+
+use rustix::rand::{GetRandomFlags, getrandom};
+
+/// Random numbers, fetched from the kernel in batches.
+pub(super) struct RandomPool {
+    bytes: [u8; 512],
+    used: usize,
+}
+
+impl Default for RandomPool {
+    fn default() -> Self {
+        Self { bytes: [0; 512], used: 512 }
+    }
+}
+
+impl RandomPool {
+    /// The next one.
+    pub(super) fn next(&mut self) -> u16 {
+        if self.used + 2 > self.bytes.len() {
+            // It fails only before the kernel has gathered anything, long before heddle starts.
+            let filled = getrandom(&mut self.bytes[..], GetRandomFlags::empty());
+            debug_assert!(filled.is_ok(), "{filled:?}");
+            self.used = 0;
+        }
+        let number = u16::from_ne_bytes([self.bytes[self.used], self.bytes[self.used + 1]]);
+        self.used += 2;
+        number
+    }
+}

@@ -1,0 +1,107 @@
+//! The host stack's ingress filter: classifies a frame, and admits it only with complete headers
+//! and an on-link unicast source.
+
+use std::net::{IpAddr, SocketAddr};
+
+use ipnet::IpNet;
+use smoltcp::wire::{
+    ArpPacket, EthernetAddress, EthernetFrame, EthernetProtocol, IpProtocol, Ipv4Packet, Ipv6Packet,
+};
+
+use super::GatewayConfig;
+use super::network::NAMES;
+use super::quota::Class;
+
+/// A frame's sender, traffic class and destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct FrameInfo {
+    /// The sender's station.
+    pub(super) mac: EthernetAddress,
+    /// The sender's address; `None` in ARP, where the sender introduces itself.
+    pub(super) address: Option<IpAddr>,
+    /// What it asks for.
+    pub(super) class: Class,
+    /// The address and port that a datagram or a whole segment is for.
+    pub(super) at: Option<SocketAddr>,
+}
+
+/// Looks at a frame; `None` if the stack is not to see it.
+pub(super) fn inspect(site: &GatewayConfig, frame: &[u8]) -> Option<FrameInfo> {
+    let ethernet = EthernetFrame::new_checked(frame).ok()?;
+    let mac = ethernet.src_addr();
+    let (address, class, to) = match ethernet.ethertype() {
+        EthernetProtocol::Arp => {
+            ArpPacket::new_checked(ethernet.payload()).ok()?;
+            (None, Class::Neighbor, None)
+        }
+        EthernetProtocol::Ipv4 => inspect_ipv4(ethernet.payload())?,
+        EthernetProtocol::Ipv6 => inspect_ipv6(ethernet.payload())?,
+        EthernetProtocol::Unknown(_) => return None,
+    };
+    let answerable = address.is_none_or(|address| is_on_link(site, address));
+    let (class, at) = match to {
+        Some((to, payload)) => destination(class, to, payload),
+        None => (class, None),
+    };
+    (mac.is_unicast() && answerable).then_some(FrameInfo { mac, address, class, at })
+}
+
+/// What a packet is for, by the port behind the source's, and whether it asks for a name.
+fn destination(class: Class, to: IpAddr, payload: &[u8]) -> (Class, Option<SocketAddr>) {
+    let port = match (class, payload) {
+        (Class::Tcp | Class::Udp, [_, _, high, low, ..]) => u16::from_be_bytes([*high, *low]),
+        _ => return (class, None),
+    };
+    let class = if class == Class::Udp && port == NAMES { Class::Question } else { class };
+    (class, Some(SocketAddr::new(to, port)))
+}
+
+/// Source, class, and the destination with what it gets.
+type Inspected<'p> = (Option<IpAddr>, Class, Option<(IpAddr, &'p [u8])>);
+
+fn inspect_ipv4(packet: &[u8]) -> Option<Inspected<'_>> {
+    let ip = Ipv4Packet::new_checked(packet).ok()?;
+    let fragment = ip.more_frags() || ip.frag_offset() != 0;
+    // Its datagram would be longer than IPv4 has (RFC 791, 3.2): no sender makes such a fragment.
+    let end = usize::from(ip.frag_offset()) + ip.payload().len() + usize::from(ip.header_len());
+    if end > usize::from(u16::MAX) {
+        return None;
+    }
+    let class = match ip.next_header() {
+        _ if fragment => Class::Fragment,
+        IpProtocol::Icmp => Class::Icmp,
+        IpProtocol::Tcp => Class::Tcp,
+        IpProtocol::Udp => Class::Udp,
+        _ => Class::Other,
+    };
+    let payload = packet.get(ip.header_len().into()..ip.total_len().into())?;
+    Some((Some(ip.src_addr().into()), class, Some((ip.dst_addr().into(), payload))))
+}
+
+fn inspect_ipv6(packet: &[u8]) -> Option<Inspected<'_>> {
+    let ip = Ipv6Packet::new_checked(packet).ok()?;
+    let class = match ip.next_header() {
+        IpProtocol::Icmpv6 => match ip.payload().first() {
+            Some(133..=137) => Class::Neighbor,
+            _ => Class::Icmp,
+        },
+        IpProtocol::Tcp => Class::Tcp,
+        IpProtocol::Udp => Class::Udp,
+        IpProtocol::Ipv6Frag => Class::Fragment,
+        _ => Class::Other,
+    };
+    let payload = packet.get(ip.header_len()..ip.total_len())?;
+    Some((Some(ip.src_addr().into()), class, Some((ip.dst_addr().into(), payload))))
+}
+
+/// Whether an address is another host's on the network. In what follows, the stack relies on it.
+fn is_on_link(site: &GatewayConfig, address: IpAddr) -> bool {
+    let own = site.addresses.iter().any(|net| net.addr() == address);
+    let names_all = |net: &IpNet| {
+        let is_host_route = net.max_prefix_len() - net.prefix_len() < 2;
+        net.addr().is_ipv4() && !is_host_route && address == net.broadcast()
+    };
+    let mut nets = site.addresses.iter();
+    let in_subnet = nets.any(|net| net.contains(&address) && !names_all(net));
+    !own && !address.is_multicast() && !address.is_unspecified() && in_subnet
+}

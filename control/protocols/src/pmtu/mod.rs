@@ -1,0 +1,59 @@
+//! Path MTU discovery (PMTUD) to each peer, by ICMP echo probes.
+//!
+//! A [`Prober`] keeps a [`Search`] per peer and runs on the control thread. In steady state it
+//! sends each peer one probe of the path MTU every 1.5 seconds, and at most 1,000 per second in
+//! total: with 2,000 peers, each is probed every 2 seconds. A path whose MTU drops without an ICMP
+//! error (a black hole) is detected 3 times 250 ms later.
+
+mod in_flight;
+mod prober;
+mod scheduler;
+mod search;
+mod sizes;
+mod status;
+mod trial;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use dataplane::ids::PortId;
+
+pub use in_flight::Probe;
+pub use prober::Prober;
+pub use search::{Limits, QuotedPacket, Search, Timing};
+pub use status::{Counts, Ignored, State, Status};
+
+/// What probes are sent for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Options {
+    /// This host's address on the underlay.
+    pub address: IpAddr,
+    /// The UDP port of VXLAN: errors about other datagrams are not about ours.
+    pub port: u16,
+    /// The largest packet that the underlay takes, its IP header included.
+    pub mtu: u16,
+    /// How long things take.
+    pub timing: Timing,
+}
+
+/// A change in a path's MTU or discovery state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PathChange {
+    /// The peer, by its port.
+    pub peer: PortId,
+    /// The path MTU in bytes, IP header included.
+    pub mtu: u16,
+    /// What is known of it.
+    pub state: State,
+}
+
+impl Default for Timing {
+    fn default() -> Self {
+        Self {
+            confirm: Duration::from_millis(1500),
+            raise: Duration::from_secs(600),
+            least: Duration::from_millis(250),
+            most: Duration::from_secs(1),
+        }
+    }
+}

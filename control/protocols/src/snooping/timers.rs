@@ -1,0 +1,63 @@
+//! The snooper's timer queue: at most one deadline per network, port and group membership.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use dataplane::ids::{PortId, SegmentId};
+
+/// What something is due for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) enum Timer {
+    /// A network.
+    Network(SegmentId),
+    /// A port of one.
+    Port(SegmentId, PortId),
+    /// A group that listeners behind a port have.
+    Member(SegmentId, PortId, IpAddr),
+}
+
+impl Timer {
+    /// The network.
+    pub(super) fn segment(self) -> SegmentId {
+        let (Self::Network(segment) | Self::Port(segment, _) | Self::Member(segment, ..)) = self;
+        segment
+    }
+}
+
+/// Timers, ordered by deadline.
+#[derive(Debug, Default)]
+pub(super) struct TimerQueue {
+    by_time: BTreeSet<(Duration, Timer)>,
+    by_timer: HashMap<Timer, Duration>,
+}
+
+impl TimerQueue {
+    /// Notes when something is due, instead of what was noted; `None` is never.
+    pub(super) fn set(&mut self, timer: Timer, due: Option<Duration>) {
+        let before = match due {
+            Some(due) => self.by_timer.insert(timer, due),
+            None => self.by_timer.remove(&timer),
+        };
+        if let Some(before) = before {
+            self.by_time.remove(&(before, timer));
+        }
+        self.by_time.extend(due.map(|due| (due, timer)));
+    }
+
+    /// Takes out what was due first; `None` if nothing is now.
+    pub(super) fn next(&mut self, now: Duration) -> Option<Timer> {
+        let &(due, timer) = self.by_time.first()?;
+        (due <= now).then(|| {
+            self.set(timer, None);
+            timer
+        })
+    }
+
+    /// How many things there are.
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        assert_eq!(self.by_time.len(), self.by_timer.len());
+        self.by_time.len()
+    }
+}

@@ -1,0 +1,25 @@
+//! Standard output of commands.
+
+use plugins::cni::Reply;
+use serde_json::Value;
+
+use super::Failure;
+
+/// Writes to standard output. Whoever closes it early, such as `head`, ends the command with it.
+pub(crate) fn print(text: impl std::fmt::Display) -> Result<(), Failure> {
+    use std::io::Write;
+    let mut out = std::io::stdout().lock();
+    match writeln!(out, "{}", text.to_string().trim_end()).and_then(|()| out.flush()) {
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::enough()),
+        written => written.map_err(|error| Failure::failed(format!("standard output: {error}"))),
+    }
+}
+
+/// Prints what a CNI or netavark plug-in returns. Its caller reads errors from standard output too.
+pub(super) fn print_reply(reply: Reply) -> Result<(), Failure> {
+    match reply {
+        Ok(Value::Null) => Ok(()),
+        Ok(result) => print(result),
+        Err(error) => print(error).and(Err(Failure::shown())),
+    }
+}

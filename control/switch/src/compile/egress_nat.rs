@@ -1,0 +1,114 @@
+//! Compiles the two egress NAT paths: through the host's kernel, and directly through the underlay
+//! port.
+
+use std::sync::Arc;
+
+use config::OUTSIDE;
+use ipnet::IpNet;
+use model::Model;
+use pipelines::packet::address::Address;
+use pipelines::tables::Tables;
+use pipelines::tables::snat::{DirectEgress, KernelEgress};
+
+use crate::adjacency::PeerPaths;
+
+/// Has packets for hosts outside leave by the ports that lead there, if there are any.
+pub(super) fn put(tables: &mut Tables, model: &Model, ways: &PeerPaths) {
+    let exit = exit(model);
+    if tables.exit.as_deref() != exit.as_ref() {
+        tables.served += u64::from(tables.exit.is_some());
+        tables.exit = exit.map(Arc::new);
+    }
+    let direct = direct(tables, model, ways);
+    turn(tables, direct);
+}
+
+/// The tables with the current direct egress routes of the underlay port; `None` if they are
+/// unchanged.
+pub fn update_direct_egress(tables: &Tables, model: &Model, ways: &PeerPaths) -> Option<Tables> {
+    let direct = direct(tables, model, ways);
+    if tables.direct.as_deref() == direct.as_ref() {
+        return None;
+    }
+    let mut tables = tables.clone();
+    turn(&mut tables, direct);
+    Some(tables)
+}
+
+/// Connections end with the addresses by which they are known.
+fn turn(tables: &mut Tables, direct: Option<DirectEgress>) {
+    let own = |direct: &DirectEgress| direct.masquerades.then(|| direct.addresses.clone());
+    let before = tables.direct.as_deref().and_then(own);
+    tables.served += u64::from(before.is_some() && before != direct.as_ref().and_then(own));
+    tables.direct = direct.map(Arc::new);
+}
+
+fn direct(tables: &Tables, model: &Model, ways: &PeerPaths) -> Option<DirectEgress> {
+    let (underlay, hops) = model.underlay.as_ref().zip(ways.beyond())?;
+    Some(DirectEgress {
+        underlay: underlay.id,
+        station: underlay.mac,
+        addresses: underlay.addresses().map(Address::from).collect(),
+        hops: Arc::clone(hops),
+        masquerades: ways.masquerades && tables.exit.is_some(),
+        returns: underlay.spec.direct_return,
+    })
+}
+
+fn exit(model: &Model) -> Option<KernelEgress> {
+    let (network, port) = (model.networks.get(OUTSIDE)?, model.endpoints.get(OUTSIDE)?);
+    Some(KernelEgress {
+        segment: network.id,
+        port: port.id,
+        next_hop: port.mac,
+        station: network.gateway_mac,
+        addresses: network.spec.subnets.iter().filter_map(|subnet| subnet.gateway).collect(),
+        host: port.addresses.iter().map(IpNet::addr).collect(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use config::Config;
+    use model::ipam::Ipam;
+    use model::{Desired, Inventory};
+
+    use super::*;
+    use crate::adjacency::PeerPaths;
+    use crate::compile::compile_all;
+    use crate::compile::testing::SEED;
+    use crate::compile::tests::follow;
+
+    const WEB: &str =
+        "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+
+    #[test]
+    fn there_is_a_way_out_while_a_network_needs_one() {
+        let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
+        let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+        let internal = format!("{WEB}internal = true\n");
+        let off = format!("{WEB}[outside]\nmasquerade = false\n");
+        let steps = [(WEB, true), (&internal, false), (WEB, true), (&off, false), ("", false)];
+        for (step, (text, leads_out)) in (1..).zip(steps) {
+            let config = Config::parse(text, "test").unwrap();
+            let (mut desired, mut skipped) = Desired::new(&config, &[]);
+            desired.lead_out(&config.outside, &mut skipped);
+            assert!(skipped.is_empty(), "{skipped:?}");
+            let served = tables.served;
+            (inventory, tables) =
+                follow(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
+            let whole = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+            assert_eq!((&tables.exit, tables.exit.is_some()), (&whole.exit, leads_out), "{text}");
+            let routes = |tables: &Tables| -> Vec<_> {
+                tables.segments.iter().filter_map(|row| row.routes.clone()).collect()
+            };
+            assert_eq!(routes(&tables), routes(&whole));
+            assert!(
+                leads_out || step == 5 || tables.served > served,
+                "connections may have to end"
+            );
+        }
+    }
+}

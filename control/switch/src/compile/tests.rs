@@ -1,0 +1,289 @@
+//! Tests that incremental and full compilation agree, and of the rows they produce.
+
+#[cfg(test)]
+mod encrypted;
+#[cfg(test)]
+mod moves;
+#[cfg(test)]
+mod rerouted;
+#[cfg(test)]
+mod services;
+#[cfg(test)]
+mod steps;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use config::Config;
+use dataplane::time::Nanos;
+use model::ipam::Ipam;
+use model::{Desired, Inventory, Plan};
+use proptest::prelude::*;
+use proptest::test_runner::TestCaseError;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::compile::testing::{SEED, print_tables};
+
+/// What a network is plugged into.
+#[derive(Debug, Clone)]
+enum Plug {
+    Nothing,
+    Untagged(bool),
+    Vlan(bool, u16),
+    Trunk(bool, BTreeSet<u16>, Option<u16>),
+}
+
+/// Isolated, anti-spoofing, MTU, ageing.
+type Traits = (bool, bool, u16, u8);
+
+/// Five networks, nine endpoints with a network each, if any, and by how many places fixed MAC
+/// addresses are shifted among them, if there are any. What clashes with what came before it is
+/// left out.
+type Wish = ([Option<(Plug, Traits)>; 5], [Option<usize>; 9], Option<usize>);
+
+fn plug() -> impl Strategy<Value = Plug> {
+    let vid = 1u16..5;
+    let vids = prop::collection::btree_set(vid.clone(), 1..4);
+    prop_oneof![
+        Just(Plug::Nothing),
+        any::<bool>().prop_map(Plug::Untagged),
+        (any::<bool>(), vid.clone()).prop_map(|(parent, vid)| Plug::Vlan(parent, vid)),
+        (any::<bool>(), vids, prop::option::of(vid)).prop_map(|(parent, mut vids, native)| {
+            let native = native.filter(|native| vids.len() > 1 || !vids.contains(native));
+            vids.retain(|vid| Some(*vid) != native);
+            Plug::Trunk(parent, vids, native)
+        }),
+    ]
+}
+
+fn wish() -> impl Strategy<Value = Wish> {
+    let traits = (any::<bool>(), any::<bool>(), 1400u16..1403, 1u8..4);
+    let network = prop::option::weighted(0.8, (plug(), traits));
+    let endpoint = prop::option::weighted(0.7, 0usize..5);
+    let shift = prop::option::of(0usize..9);
+    (prop::array::uniform5(network), prop::array::uniform9(endpoint), shift)
+}
+
+fn network_body(number: usize, plug: &Plug, traits: Traits) -> Value {
+    let (isolated, anti_spoof, mtu, ageing) = traits;
+    let mut body = json!({
+        "name": format!("n{number}"), "driver": "vlan", "mtu": mtu,
+        "isolated": isolated, "ageing": format!("{ageing}00s"),
+    });
+    let parent = |other: bool| if other { "eth1" } else { "eth0" };
+    match plug {
+        Plug::Nothing => body["driver"] = "bridge".into(),
+        Plug::Untagged(other) => {
+            body["driver"] = "bridge".into();
+            body["parent"] = parent(*other).into();
+        }
+        Plug::Vlan(other, vid) => {
+            (body["parent"], body["vlan"]) = (parent(*other).into(), (*vid).into());
+        }
+        Plug::Trunk(other, vids, native) => {
+            body["parent"] = parent(*other).into();
+            body["trunk"] = vids.iter().copied().collect();
+            if let Some(native) = native {
+                body["native"] = (*native).into();
+            }
+            return body;
+        }
+    }
+    if isolated {
+        body["acl"] = json!([format!("deny any from p{number} to p3"), "allow any"]);
+    }
+    body["anti_spoof"] = anti_spoof.into();
+    body["subnets"] = format!("10.0.{number}.0/24").into();
+    // Without an address of its own it has no gateway there.
+    if ageing > 1 {
+        body["gateway"] = format!("10.0.{number}.1").into();
+    }
+    body
+}
+
+fn desired((networks, endpoints, shift): &Wish) -> Desired {
+    let mut desired = Desired::default();
+    for (number, network) in networks.iter().enumerate() {
+        let Some((plug, traits)) = network else { continue };
+        let network = config::Network::from_json(network_body(number, plug, *traits));
+        let _ = desired.add_network(network.unwrap());
+    }
+    for (number, network) in endpoints.iter().enumerate() {
+        let Some(network) = network else { continue };
+        let mut body = json!({
+            "name": format!("p{number}"), "network": format!("n{network}"),
+            "kind": "memory", "limits": { "storm": format!("{}pps", 100 + number) },
+        });
+        if number % 3 == 0 {
+            let (neighbour, other) = ((number + 1) % 9, (number + 2) % 5);
+            body["acl"] =
+                json!([format!("allow any to p{neighbour}"), format!("deny any from n{other}")]);
+        }
+        if let Some(shift) = shift {
+            body["mac"] = format!("02:00:00:00:00:0{}", (number + shift) % 9).into();
+        }
+        let _ = desired.add_port(config::Port::from_json(body).unwrap());
+    }
+    desired
+}
+
+proptest! {
+    /// In proportion to the change, in the switch's two steps, or from nothing: the rows are
+    /// the same.
+    #[test]
+    fn apply_agrees_with_compile_all(wishes in prop::collection::vec(wish(), 1..7)) {
+        let mut inventory = Inventory::new(Ipam::new(Duration::from_secs(60)));
+        let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+        for (second, wish) in (0u64..).zip(&wishes) {
+            let now = Duration::from_secs(second * 100);
+            (inventory, tables) = follow(&inventory, &tables, &desired(wish), now)?;
+        }
+    }
+}
+
+/// Changes what there is to what is desired as the switch does, and checks the rows.
+pub(super) fn follow(
+    inventory: &Inventory,
+    tables: &Tables,
+    desired: &Desired,
+    now: Duration,
+) -> Result<(Inventory, Tables), TestCaseError> {
+    follow_plan(inventory.plan(desired, now).unwrap(), tables)
+}
+
+/// Carries a plan out as the switch does, and checks the rows.
+pub(crate) fn follow_plan(
+    plan: Plan,
+    tables: &Tables,
+) -> Result<(Inventory, Tables), TestCaseError> {
+    let ways = PeerPaths::default();
+    let model = plan.next.model();
+    let (going, coming): (Vec<_>, Vec<_>) =
+        plan.changes.iter().cloned().partition(Change::is_removal);
+    let tables = apply(&apply(tables, &going, model, &ways), &coming, model, &ways);
+    prop_assert_eq!(print_tables(&tables), print_tables(&compile_all(model, &ways, SEED)));
+    check_members(&tables)?;
+    let mut next = plan.next;
+    next.release(&plan.retired).unwrap();
+    Ok((next, tables))
+}
+
+/// A flood reaches whom the segment carries, and nobody else.
+fn check_members(tables: &Tables) -> Result<(), TestCaseError> {
+    for (number, row) in (0u16..).zip(tables.segments.iter()) {
+        let ports = (0u16..).map(PortId).zip(tables.ports.iter());
+        let carrying = ports.filter(|(_, port)| {
+            port.role.carries(SegmentId(number)) && !matches!(port.role, Role::Host(_))
+        });
+        let carrying: Vec<PortId> = carrying.map(|(id, _)| id).collect();
+        prop_assert_eq!(&carrying, &*row.members, "segment {}", number);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_network_of_two_endpoints_in_rows() {
+    let text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
+                subnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]\n\
+                [[port]]\nnetwork = \"web\"\nname = \"a\"\nkind = \"memory\"\n\
+                [[port]]\nnetwork = \"web\"\nname = \"b\"\nkind = \"memory\"\n";
+    let wish = Desired::new(&Config::parse(text, "test").unwrap(), &[]).0;
+    let inventory = Inventory::new(Ipam::new(Duration::from_secs(60)));
+    let plan = inventory.plan(&wish, Duration::ZERO).unwrap();
+    assert_eq!(print_tables(&compile_all(plan.next.model(), &PeerPaths::default(), SEED)), GOLDEN);
+}
+
+#[test]
+fn a_parent_of_three_networks_in_rows() {
+    let text = "[[network]]\nname = \"lan\"\ndriver = \"bridge\"\nparent = \"eth1\"\n\
+                [[network]]\nname = \"lan10\"\ndriver = \"vlan\"\nparent = \"eth1\"\nvlan = 10\n\
+                subnets = [\"10.0.9.0/24\"]\nmtu = 9000\nageing = \"60s\"\n\
+                [[network]]\nname = \"all\"\ndriver = \"vlan\"\nparent = \"eth1\"\n\
+                trunk = [10, 20]\nnative = 1\nmac_limit = 7\n\
+                [[port]]\nnetwork = \"lan10\"\nname = \"a\"\nkind = \"memory\"\n\
+                [[port]]\nnetwork = \"all\"\nname = \"vm\"\nkind = \"memory\"\n";
+    let wish = Desired::new(&Config::parse(text, "test").unwrap(), &[]).0;
+    let plan = Inventory::default().plan(&wish, Duration::ZERO).unwrap();
+    assert_eq!(print_tables(&compile_all(plan.next.model(), &PeerPaths::default(), SEED)), PLUGGED);
+}
+
+/// Flooding costs a copy for every peer.
+#[test]
+fn endpoints_of_overlays_have_a_limit_of_what_they_flood() {
+    let text = "[underlay]\ndevice = \"eth0\"\naddress = \"192.0.2.11\"\n\
+                [[network]]\nname = \"far\"\ndriver = \"overlay\"\n\
+                [[network]]\nname = \"near\"\ndriver = \"bridge\"\n\
+                [[port]]\nnetwork = \"far\"\nname = \"a\"\nkind = \"memory\"\n\
+                [[port]]\nnetwork = \"far\"\nname = \"b\"\nkind = \"memory\"\n\
+                limits = { storm = \"670pps\" }\n\
+                [[port]]\nnetwork = \"near\"\nname = \"c\"\nkind = \"memory\"\n";
+    let wish = Desired::new(&Config::parse(text, "test").unwrap(), &[]).0;
+    let plan = Inventory::default().plan(&wish, Duration::ZERO).unwrap();
+    let model = plan.next.model();
+    let tables = compile_all(model, &PeerPaths::default(), SEED);
+    let at_once = |name: &str| {
+        let storm = tables.port(model.endpoints[name].id).storm.as_ref()?;
+        Some((0..10_000).filter(|_| storm.admits(Nanos::SECOND)).count())
+    };
+    assert_eq!(["a", "b", "c"].map(at_once), [Some(5_000), Some(67), None]);
+}
+
+/// A trunk of everything that the parent has looks like the parent.
+const PLUGGED: &str = "\
+segment 1: ageing 300, members [PortId(0), PortId(5)]
+  gateway None, host stack None
+segment 2: ageing 60, members [PortId(0), PortId(4), PortId(5)]
+  gateway None, host stack None
+segment 3: ageing 300, members [PortId(0), PortId(5)]
+  gateway None, host stack None
+port 0: Port { role: Trunk(Trunk { native: SegmentId(1), \
+        inwards: [(Vid(1), SegmentId(1)), (Vid(10), SegmentId(2)), (Vid(20), SegmentId(3))], \
+        outwards: [(SegmentId(1), Native(Some(Vid(1)))), (SegmentId(2), Tagged(Vid(10))), \
+        (SegmentId(3), Tagged(Vid(20)))] }), generation: PortGeneration(1), mtu: Mtu(9000), \
+        vlan: None, identity: None, learns: true, bars: Bars(0), mac_limit: 4294967295, \
+        storm: None, messages: None, policy: None }
+port 1: Port { role: Host(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), \
+        vlan: None, identity: None, learns: false, bars: Bars(0), mac_limit: 0, storm: None, messages: None, policy: None }
+port 2: Port { role: Host(SegmentId(2)), generation: PortGeneration(1), mtu: Mtu(9000), \
+        vlan: None, identity: None, learns: false, bars: Bars(0), mac_limit: 0, storm: None, messages: None, policy: None }
+port 4: Port { role: Endpoint(SegmentId(2)), generation: PortGeneration(1), mtu: Mtu(9000), \
+        vlan: Some(Vid(10)), identity: Some(Identity { mac: 02:42:0a:00:09:01, v4: [10.0.9.1], \
+        v6: [fe80::42:aff:fe00:901] }), learns: false, bars: Bars(0), mac_limit: 1024, \
+        storm: None, messages: None, policy: None }
+port 5: Port { role: Trunk(Trunk { native: SegmentId(1), \
+        inwards: [(Vid(1), SegmentId(1)), (Vid(10), SegmentId(2)), (Vid(20), SegmentId(3))], \
+        outwards: [(SegmentId(1), Native(Some(Vid(1)))), (SegmentId(2), Tagged(Vid(10))), \
+        (SegmentId(3), Tagged(Vid(20)))] }), generation: PortGeneration(1), mtu: Mtu(1500), \
+        vlan: None, identity: None, learns: true, bars: Bars(0), mac_limit: 7, storm: None, messages: None, policy: None }
+station 02:42:0a:00:09:01 in 2: PortId(4)
+neighbor 10.0.9.1 in 2: 02:42:0a:00:09:01
+neighbor fe80::42:aff:fe00:901 in 2: 02:42:0a:00:09:01
+";
+
+const GOLDEN: &str = "\
+segment 1: ageing 300, members [PortId(1), PortId(2)]
+  gateway Some(Identity { mac: 02:42:0a:00:09:01, v4: [10.0.9.1], \
+    v6: [fd00:9::1, fe80::42:aff:fe00:901] }), host stack Some(PortId(0))
+  Snooping { host: PortId(0), open: [PortId(1), PortId(2)] }
+port 0: Port { role: Host(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), \
+    vlan: None, identity: None, learns: false, bars: Bars(0), mac_limit: 0, storm: None, \
+    messages: None, policy: None }
+port 1: Port { role: Endpoint(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), \
+    vlan: None, identity: Some(Identity { mac: 02:42:0a:00:09:02, v4: [10.0.9.2], \
+    v6: [fd00:9::2, fe80::42:aff:fe00:902] }), learns: false, bars: Bars(0), \
+    mac_limit: 1024, storm: None, messages: Some(Storm { interval_ns: 2000000, \
+    tolerance_ns: 98000000, due_ns: 0 }), policy: None }
+port 2: Port { role: Endpoint(SegmentId(1)), generation: PortGeneration(1), mtu: Mtu(1500), \
+    vlan: None, identity: Some(Identity { mac: 02:42:0a:00:09:03, v4: [10.0.9.3], \
+    v6: [fd00:9::3, fe80::42:aff:fe00:903] }), learns: false, bars: Bars(0), \
+    mac_limit: 1024, storm: None, messages: Some(Storm { interval_ns: 2000000, \
+    tolerance_ns: 98000000, due_ns: 0 }), policy: None }
+station 02:42:0a:00:09:02 in 1: PortId(1)
+station 02:42:0a:00:09:03 in 1: PortId(2)
+neighbor 10.0.9.2 in 1: 02:42:0a:00:09:02
+neighbor 10.0.9.3 in 1: 02:42:0a:00:09:03
+neighbor fd00:9::2 in 1: 02:42:0a:00:09:02
+neighbor fd00:9::3 in 1: 02:42:0a:00:09:03
+neighbor fe80::42:aff:fe00:902 in 1: 02:42:0a:00:09:02
+neighbor fe80::42:aff:fe00:903 in 1: 02:42:0a:00:09:03
+";

@@ -1,0 +1,105 @@
+//! Tests of service tables as backends are added, moved and removed.
+
+use std::time::Duration;
+
+use config::Config;
+use model::ipam::Ipam;
+use model::{Desired, Inventory};
+
+use super::follow;
+use crate::compile::testing::SEED;
+use crate::compile::*;
+
+const WEB: &str = "\
+[underlay]
+device = \"eth0\"
+address = \"192.0.2.11\"
+[[peer]]
+name = \"b\"
+address = \"192.0.2.12\"
+[[network]]
+name = \"web\"
+driver = \"overlay\"
+subnets = [\"10.0.9.0/24\", \"fd00:9::/64\"]
+[[service]]
+name = \"frontend\"
+network = \"web\"
+vip = [\"10.0.9.200\", \"fd00:9::200\"]
+ports = [{ target = 80 }, { target = 53, protocol = \"udp\" }]
+backends = [{ endpoint = \"one\", weight = 2 }, { address = \"10.0.9.66:8000\" }, { endpoint = \"two\" }]
+";
+const ONE: &str = "[[port]]\nnetwork = \"web\"\nname = \"one\"\nkind = \"memory\"\n\
+                   address = [\"10.0.9.65\", \"fd00:9::65\"]\n";
+const THERE: &str =
+    "[[remote]]\nnetwork = \"web\"\npeer = \"b\"\nname = \"two\"\naddress = \"10.0.9.66\"\n";
+
+#[test]
+fn services_follow_their_backends() {
+    let moved = ONE.replace(".65\"", ".67\"");
+    let other = WEB.replace("weight = 2", "weight = 0");
+    let other_port = ONE.replace("one", "three").replace("65\"", "68\"");
+    let without = &WEB[..WEB.find("[[service]]").unwrap()];
+    // What there is, and how many backends the service has then: by TCP and UDP over IPv4, and over IPv6.
+    let states = [
+        (WEB.to_owned(), [0, 0]),
+        (format!("{WEB}{ONE}"), [1, 1]),
+        (format!("{WEB}{ONE}{THERE}"), [3, 1]),
+        (format!("{WEB}{ONE}{THERE}{other_port}"), [3, 1]),
+        (format!("{WEB}{moved}{THERE}"), [3, 1]),
+        (format!("{other}{moved}{THERE}"), [3, 1]),
+        (format!("{WEB}{THERE}"), [2, 0]),
+        (format!("{without}{THERE}"), [0, 0]),
+        (format!("{WEB}{ONE}{THERE}"), [3, 1]),
+    ];
+    let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
+    let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
+    for (step, (text, expected)) in (1..).zip(states) {
+        let desired = Desired::new(&Config::parse(&text, "test").unwrap(), &[]).0;
+        let before = (ring(&tables), tables.served);
+        (inventory, tables) =
+            follow(&inventory, &tables, &desired, Duration::from_secs(step)).unwrap();
+        let segment = inventory.model().networks["web"].id;
+        let services = tables.segment(segment).unwrap().services.clone().unwrap_or_default();
+        let found: Vec<_> = services.all().map(|(_, service)| service.backends().len()).collect();
+        let [v4, v6] = expected;
+        let all = if text.contains("[[service]]") { vec![v4, v6, v4, v6] } else { vec![] };
+        assert_eq!(found, all, "{text}");
+        match step {
+            4 => assert_eq!(before, (ring(&tables), tables.served), "nothing of it has changed"),
+            6 => {
+                assert_ne!(before.0, ring(&tables), "another weight");
+                assert!(before.1 < tables.served, "connections may have to end");
+            }
+            _ => {}
+        }
+    }
+}
+
+#[test]
+fn draining_backends_take_new_connections_only_if_nobody_else_does() {
+    let weights = |first: &str, second: &str| {
+        let text = WEB.replace("weight = 2", &format!("weight = 2, state = \"{first}\""));
+        let text = text.replace("8000\"", &format!("8000\", state = \"{second}\""));
+        let text = text.replace("{ endpoint = \"two\" }", "").replace("}, ]", "}]");
+        let config = Config::parse(&format!("{text}{ONE}{THERE}"), "test").unwrap();
+        let plan =
+            Inventory::default().plan(&Desired::new(&config, &[]).0, Duration::ZERO).unwrap();
+        let tables = compile_all(plan.next.model(), &PeerPaths::default(), SEED);
+        let services = tables.segments.iter().find_map(|row| row.services.clone()).unwrap();
+        let (_, service) = services.all().next().unwrap();
+        service.backends().iter().map(|backend| backend.weight).collect::<Vec<_>>()
+    };
+    assert_eq!(weights("active", "active"), [2, 1]);
+    assert_eq!(weights("draining", "active"), [0, 1]);
+    assert_eq!(weights("draining", "draining"), [2, 1]);
+    assert_eq!(weights("draining", "down"), [2]);
+    assert_eq!(weights("active", "down"), [2]);
+    assert!(weights("down", "down").is_empty());
+}
+
+/// Where the first service is in memory.
+fn ring(tables: &Tables) -> Option<usize> {
+    let services = tables.segments.iter().find_map(|row| row.services.as_ref())?;
+    let (_, service) = services.all().next()?;
+    Some(Arc::as_ptr(service).addr())
+}

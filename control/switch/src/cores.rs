@@ -1,0 +1,113 @@
+//! The number of workers, and the CPU that each is pinned to.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use config::{Config, Workers};
+use rustix::thread::{CpuSet, sched_getaffinity};
+
+/// With fewer CPUs, a pinned worker would compete with containers that the scheduler could avoid.
+const MIN_CPUS_TO_PIN: usize = 4;
+const MAX_AUTO_WORKERS: usize = 8;
+
+/// The CPU of each worker; `None` leaves the choice to the scheduler.
+pub(crate) fn choose(config: &Config) -> Vec<Option<usize>> {
+    if let Workers::Cores(cores) = &config.host.workers {
+        return cores.iter().copied().map(Some).collect();
+    }
+    // The affinity mask reflects the cpuset; this number a CPU quota as well.
+    let available = std::thread::available_parallelism().map_or(1, usize::from);
+    let allowed = sched_getaffinity(None)
+        .map_or(Vec::new(), |set| (0..CpuSet::MAX_CPU).filter(|&cpu| set.is_set(cpu)).collect());
+    let underlay = config.underlay.iter().map(|underlay| &*underlay.device);
+    let parents = config.networks.iter().filter_map(|network| network.parent.as_ref());
+    let mut devices = underlay.chain(parents.map(|parent| &*parent.device));
+    let sysfs = Path::new("/sys");
+    let node = devices.find_map(|device| numa_node(&sysfs.join("class/net").join(device)));
+    automatic(sysfs, available, &allowed, node)
+}
+
+/// One worker per two CPUs, since the containers' own work takes the larger part. Each gets a
+/// physical core of its own on `node`, if any `allowed` CPU is there; fewer cores mean fewer workers.
+/// The highest cores are taken, since the kernel's housekeeping prefers the lowest.
+fn automatic(
+    sysfs: &Path,
+    available: usize,
+    allowed: &[usize],
+    node: Option<u32>,
+) -> Vec<Option<usize>> {
+    let count = (available / 2).clamp(1, MAX_AUTO_WORKERS);
+    if available < MIN_CPUS_TO_PIN || allowed.is_empty() {
+        return vec![None; count];
+    }
+    let directory = |cpu| sysfs.join(format!("devices/system/cpu/cpu{cpu}"));
+    let is_local =
+        |&cpu: &usize| node.is_some_and(|n| directory(cpu).join(format!("node{n}")).exists());
+    let any_is_local = allowed.iter().any(is_local);
+    let mut cores = BTreeSet::new();
+    let is_first_of_core = |&cpu: &usize| {
+        let siblings = fs::read_to_string(directory(cpu).join("topology/thread_siblings_list"));
+        siblings.map_or(true, |siblings| cores.insert(siblings))
+    };
+    let candidates = allowed.iter().copied().filter(|cpu| !any_is_local || is_local(cpu));
+    let candidates: Vec<_> = candidates.filter(is_first_of_core).collect();
+    candidates[candidates.len().saturating_sub(count)..].iter().copied().map(Some).collect()
+}
+
+/// The NUMA node of a network device, by its directory in sysfs; of a bond, bridge or VLAN, that of
+/// its first lower device that has one.
+fn numa_node(device: &Path) -> Option<u32> {
+    // The file says -1 for none. A virtio device has its PCI device as its parent.
+    let read = |file: &str| fs::read_to_string(device.join(file)).ok()?.trim().parse().ok();
+    read("device/numa_node").or_else(|| read("device/../numa_node")).or_else(|| {
+        let entries = fs::read_dir(device).ok()?.flatten();
+        let is_lower =
+            |entry: &fs::DirEntry| entry.file_name().to_string_lossy().starts_with("lower_");
+        let lower: BTreeSet<_> = entries.filter(is_lower).map(|entry| entry.path()).collect();
+        lower.iter().find_map(|lower| numa_node(lower))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(path: &Path, text: &str) {
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, text).unwrap();
+    }
+
+    #[test]
+    fn workers_get_cores_of_their_own_on_the_node_of_the_card() {
+        // Two nodes of four cores; CPUs n and n + 8 are the threads of one core.
+        let sysfs = tempfile::tempdir().unwrap();
+        for cpu in 0..16 {
+            let (directory, core) =
+                (sysfs.path().join(format!("devices/system/cpu/cpu{cpu}")), cpu % 8);
+            write(
+                &directory.join("topology/thread_siblings_list"),
+                &format!("{core},{}", core + 8),
+            );
+            write(&directory.join(format!("node{}", core / 4)), "");
+        }
+        let all: Vec<_> = (0..16).collect();
+        let pinned = |available, allowed: &[usize], node| -> Option<Vec<usize>> {
+            automatic(sysfs.path(), available, allowed, node).into_iter().collect()
+        };
+        assert_eq!(pinned(16, &all, None), Some((0..8).collect()));
+        assert_eq!(pinned(16, &all, Some(0)), Some(vec![0, 1, 2, 3]));
+        assert_eq!(pinned(4, &all, Some(0)), Some(vec![2, 3]), "a quota of four CPUs");
+        assert_eq!(pinned(4, &[4, 5, 12, 13], Some(0)), Some(vec![4, 5]), "a remote cpuset");
+        assert_eq!(automatic(sysfs.path(), 3, &[0, 1, 2], Some(0)), [None]);
+    }
+
+    #[test]
+    fn the_node_of_a_bond_is_that_of_its_members() {
+        let bond = tempfile::tempdir().unwrap();
+        write(&bond.path().join("lower_eth0/device/numa_node"), "-1\n");
+        assert_eq!(numa_node(bond.path()), None);
+        write(&bond.path().join("lower_eth1/device/numa_node"), "1\n");
+        assert_eq!(numa_node(bond.path()), Some(1));
+    }
+}

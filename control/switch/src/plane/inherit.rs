@@ -1,0 +1,101 @@
+//! Hot restart: serves a port from the queues that the old process handed over.
+
+use std::os::fd::OwnedFd;
+
+use dataplane::device::netlink::Netlink;
+use dataplane::engine::Placement;
+use dataplane::port::tap::Tap;
+use dataplane::worker::WorkerError;
+
+use super::Plane;
+use super::device::DeviceError;
+use super::handoff::{Inherited, InheritedState, Queue};
+use super::io_backend::{self, IoBackendError};
+use super::port::{Device, Port, PortError};
+
+impl Port {
+    /// Goes on with queues that were left; what was not is served when the heddle before has ended. Nothing of a device
+    /// is changed until then.
+    pub(super) fn inherit(
+        &self,
+        plane: &Plane,
+        heritage: &InheritedState,
+    ) -> Result<Device, PortError> {
+        heritage.give(self.id(), &self.wish, |inherited| match inherited.link() {
+            None => self.inherit_tap(plane, inherited.queues),
+            Some(index) => self.inherit_sockets((plane, heritage), index, inherited),
+        })
+    }
+
+    fn inherit_tap(&self, plane: &Plane, queues: Vec<Queue<OwnedFd>>) -> Result<Device, PortError> {
+        let netns = self.wish.netns().ok_or(PortError::Held)?;
+        let queues: Vec<OwnedFd> = queues.into_iter().flat_map(|queue| queue.files).collect();
+        if queues.len() != plane.workers().len() {
+            return Err(PortError::Held);
+        }
+        let carrier = queues.first().ok_or(PortError::Held)?.try_clone()?;
+        let here = |queue| Placement::Here(Box::new(Tap::new(self.id(), queue)));
+        self.attach(plane, queues.into_iter().map(here).collect())?;
+        Ok(Device::Tap { netns, carrier, adopted: false })
+    }
+
+    fn inherit_sockets(
+        &self,
+        (plane, heritage): (&Plane, &InheritedState),
+        index: u32,
+        inherited: Inherited,
+    ) -> Result<Device, PortError> {
+        let claim = self.wish.claim().ok_or(PortError::Held)?;
+        let netns = self.wish.netns().ok_or(PortError::Held)?;
+        let home = self.home(plane).map_err(IoBackendError::from)?;
+        let link = home.run(|| Netlink::open()?.link_at(index)).map_err(DeviceError::from)??;
+        let link = link.ok_or(PortError::Held)?;
+        let task = self.task(plane, &home, &link, claim);
+        let opened = io_backend::take_over(&task, inherited)?.ok_or(PortError::Held)?;
+        self.attach(plane, opened.places)?;
+        heritage.has_taken(self.id());
+        Ok(Device::Driven { link, netns, drive: opened.drive, adopted: false })
+    }
+
+    /// The heddle before this one has ended: takes up what it had for itself, and has the device follow what is wished
+    /// of it by now.
+    pub(super) fn settle_in(
+        &mut self,
+        plane: &Plane,
+        heritage: &InheritedState,
+    ) -> Result<(), WorkerError> {
+        if matches!(self.device, Device::Waiting { .. }) {
+            return self.try_again(plane);
+        }
+        if let Err(error) = self.take_program(plane) {
+            tracing::warn!(
+                port = self.name(),
+                %error,
+                "cannot adopt the XDP program; reopening the port"
+            );
+            self.lose(plane, "its XDP program could not be adopted after the upgrade")?;
+            return self.try_again(plane);
+        }
+        if heritage.has_changed(self.id()) {
+            self.adapt(plane);
+            self.take_in_esp(plane)?;
+            self.measure();
+        }
+        Ok(())
+    }
+
+    /// Takes up the XDP program of its device, if it has one.
+    fn take_program(&mut self, plane: &Plane) -> Result<(), IoBackendError> {
+        let home = self.home(plane)?;
+        let Device::Driven { link, .. } = &self.device else { return Ok(()) };
+        let link = link.clone();
+        // The claim is a part of the wish, and the drive one of the device.
+        let wish = self.wish.clone();
+        let Some(claim) = wish.claim() else { return Ok(()) };
+        let task = self.task(plane, &home, &link, claim);
+        match &mut self.device {
+            Device::Driven { drive, .. } => drive.settle_in(&task),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,404 @@
+//! The control thread's handle on the data plane: packet memory, workers, published tables, and the
+//! devices of all ports.
+
+mod bindings;
+mod change;
+mod device;
+mod engine_device;
+mod esp;
+mod fill;
+mod frame_match;
+mod gateways;
+mod handoff;
+mod inherit;
+mod io_backend;
+mod limits;
+mod mirror;
+mod mtu_mismatch;
+mod offloads;
+mod packets;
+mod port;
+mod port_spec;
+mod ports;
+mod private_netns;
+mod proxy;
+mod published;
+mod reconcile;
+mod reserved;
+mod saved_counters;
+mod tap;
+mod tunnels;
+mod veth;
+mod xdp_stats;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use dataplane::counters::PortCounters;
+use dataplane::engine::{BATCH, RingSender, Rings, WorkerMessage};
+use dataplane::ids::{PortId, WorkerId};
+use dataplane::memory::{Arena, ArenaError, Geometry, Pool};
+use dataplane::publish::{Generation, Publication};
+use dataplane::shm::{SharedError, SharedLines};
+use dataplane::time::Nanos;
+use dataplane::worker::{Handle, Policy, WorkerError, WorkerSlot};
+use pipelines::context::state::{Balancing, Learning, WorkerState};
+use pipelines::switch::Switch;
+use pipelines::tables::duplicates::DuplicateLog;
+use pipelines::tables::fdb::{self, Sweeper};
+use pipelines::tables::{Tables, conntrack};
+use rtrb::{Producer, RingBuffer};
+use thiserror::Error;
+
+pub use device::DeviceError;
+pub use engine_device::remove_forgotten;
+pub use handoff::monotonic;
+
+pub use handoff::{PlaneHandoff, PlaneHandoffError};
+pub use io_backend::IoBackend;
+pub use private_netns::{PortResources, PortResourcesError};
+pub(crate) use saved_counters::SavedCounters;
+pub use xdp_stats::XskStats;
+
+pub use mtu_mismatch::MtuMismatch;
+pub use port::{Device, Owner, Port};
+pub use ports::{Ports, site, sum};
+pub use tap::remove_strays;
+
+use base::descriptors::FdList;
+use base::privileges::{SandboxProfile, confine};
+use protocols::dns::DnsServer;
+use protocols::host_stack::{Host, Wiring};
+
+use handoff::{InheritedState, Start};
+use packets::PacketMemory;
+
+/// How large the data plane is.
+#[derive(Debug, Clone)]
+pub struct Settings {
+    /// The core of each worker; `None` leaves the choice to the scheduler.
+    pub cores: Vec<Option<usize>>,
+    /// The budget for packets and learned addresses, in bytes.
+    pub memory: usize,
+    /// How long a worker polls before it sleeps.
+    pub linger: Duration,
+    /// The name of heddle's own namespace.
+    pub netns: String,
+}
+
+/// Why there is no data plane, or why it can't do what it is asked.
+#[derive(Debug, Error)]
+pub enum PlaneError {
+    /// No packet memory.
+    #[error(transparent)]
+    Arena(#[from] ArenaError),
+    /// No memory for learned addresses.
+    #[error("cannot allocate the MAC table: {0}")]
+    Fdb(#[from] SharedError),
+    /// A table of a size that can't be.
+    #[error(transparent)]
+    FdbSize(#[from] fdb::BadSize),
+    /// A worker failed.
+    #[error(transparent)]
+    Worker(#[from] WorkerError),
+    /// The tables have more subscribers than workers.
+    #[error(transparent)]
+    Subscribe(#[from] dataplane::publish::SubscribeError),
+    /// No thread or descriptor for the host stack.
+    #[error("the host stack can't start: {0}")]
+    Host(std::io::Error),
+    /// A worker has not taken up tables in time.
+    #[error("a worker did not switch to table generation {0} within {QUIESCE_TIMEOUT:?}")]
+    Stuck(Generation),
+}
+
+/// Packet memory, workers and tables.
+pub struct Plane {
+    workers: Vec<Handle<Switch>>,
+    host: Host,
+    names: DnsServer,
+    /// What the host stack's port in each network has counted, by worker.
+    gateways: BTreeMap<PortId, CountersByWorker>,
+    /// The same for the tunnel to each peer.
+    tunnels: BTreeMap<PortId, CountersByWorker>,
+    tables: Publication<Tables>,
+    fdb: Arc<fdb::Table>,
+    connections: Arc<conntrack::Table>,
+    /// What access rules have allowed.
+    flows: Arc<conntrack::Table>,
+    /// Which services the connections are of: see [`Tables::served`].
+    served: u64,
+    sweeper: Sweeper,
+    learning: Vec<Arc<Learning>>,
+    balancing: Vec<Arc<Balancing>>,
+    duplicates: Vec<Arc<DuplicateLog>>,
+    backstage: PortResources,
+    origin: Instant,
+    /// What the heddle before this one has left, until that has ended.
+    heritage: Option<InheritedState>,
+}
+
+/// The learned addresses' part of the memory: at 512 MiB, room for 400,000 addresses.
+const FDB_PART: usize = 32;
+/// Bytes of the memory for each connection that there can be, and for each flow that access rules have allowed. Their 81
+/// bytes come on top of it, as soon as a service is changed or all connections are shown.
+const CONNECTION_PART: usize = 1024;
+/// Port numbers that there can be.
+const PORTS: usize = 1 << 16;
+/// Messages that may be queued from one worker to another.
+const HANDOFF_RING_CAPACITY: usize = BATCH;
+/// A worker switches to new tables with its next batch; after this long it counts as stuck.
+const QUIESCE_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Plane {
+    /// Starts workers that decide by `tables`. Where another heddle leaves something to this one, they rest.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaneError`] when memory, threads or descriptors can't be had.
+    pub fn start(
+        settings: &Settings,
+        tables: Tables,
+        seed: [u64; 2],
+        mut legacy: Option<(PlaneHandoff, &mut FdList)>,
+    ) -> Result<Self, PlaneError> {
+        let count = settings.cores.len();
+        let owners = u16::try_from(count + 1).unwrap_or(u16::MAX);
+        let fdb = learned_table(settings.memory / FDB_PART, seed)?;
+        let geometry = geometry(settings.memory, owners);
+        let left = legacy.as_mut().and_then(|(legacy, files)| legacy.packets(files, geometry));
+        let PacketMemory { mut pools, ledger, umem } =
+            left.map_or_else(|| PacketMemory::create(geometry), Ok)?;
+        let backstage = PortResources::new(settings.netns.clone(), ledger, umem, count);
+        let host_pool = pools.pop().ok_or(ArenaError::Owners(owners))?;
+        let seats = pools.iter().map(|pool| WorkerSlot::new(pool.owner()));
+        let seats: Vec<WorkerSlot> = seats.collect::<Result<_, _>>()?;
+        let first = seats.first().map(|seat| Arc::clone(seat.bell()));
+        let first = first.ok_or(ArenaError::Owners(0))?;
+        let mut wiring = Wiring::new().map_err(PlaneError::Host)?;
+        let (neighbours, from_host) = neighbours(&seats, &mut wiring);
+        let table = |name| {
+            let lines = conntrack::lines_for(settings.memory / CONNECTION_PART);
+            let lines = SharedLines::create(name, conntrack::LAYOUT, lines)?;
+            Ok::<_, SharedError>(Arc::new(conntrack::Table::new(lines, seed[0])))
+        };
+        let (connections, flows) = (table("heddle-connections")?, table("heddle-flows")?);
+        let start = Start { fdb, connections, flows, origin: Instant::now(), heritage: None };
+        let Start { fdb, connections, flows, origin, heritage } = match legacy {
+            Some((legacy, files)) => start.take_over(legacy, files),
+            None => start,
+        };
+        let tables = Publication::new(Arc::new(tables), count);
+        let mut workers = Vec::new();
+        let (mut learning, mut balancing, mut duplicates) = (Vec::new(), Vec::new(), Vec::new());
+        for (((seat, pool), neighbours), &core) in
+            seats.into_iter().zip(pools).zip(neighbours).zip(&settings.cores)
+        {
+            let (connections, own) = (Arc::clone(&connections), Arc::clone(&flows));
+            let state =
+                WorkerState { connections, flows: own, ..WorkerState::new(Arc::clone(&fdb)) };
+            learning.push(Arc::clone(&state.learning));
+            balancing.push(Arc::clone(&state.balancing));
+            duplicates.push(Arc::clone(&state.duplicates));
+            let switch = Switch::new(state, tables.subscribe(pool.owner())?);
+            let policy = Policy { core, linger: settings.linger };
+            let worker = pipelines::worker::start(seat, switch, pool, neighbours, policy, origin)?;
+            worker.ask(|_| confine(SandboxProfile::Packets))?;
+            workers.push(worker);
+        }
+        let sweeper = Sweeper::new(Arc::clone(&fdb));
+        let (names, desk) = DnsServer::start(wiring.bell()).map_err(PlaneError::Host)?;
+        let host = Host::start(wiring, host_pool, from_host, first, Some(desk), origin);
+        let host = host.map_err(PlaneError::Host)?;
+        let (gateways, tunnels) = Default::default();
+        let plane = Self {
+            workers,
+            host,
+            names,
+            gateways,
+            tunnels,
+            tables,
+            fdb,
+            connections,
+            flows,
+            served: 0,
+            sweeper,
+            learning,
+            balancing,
+            duplicates,
+            backstage,
+            origin,
+            heritage,
+        };
+        if plane.heritage.is_some() {
+            plane.rest()?;
+        }
+        Ok(plane)
+    }
+
+    /// The workers, by number.
+    pub fn workers(&self) -> &[Handle<Switch>] {
+        &self.workers
+    }
+
+    /// Who answers questions for names.
+    pub fn names(&self) -> &DnsServer {
+        &self.names
+    }
+
+    /// What ports share that are driven by sockets.
+    pub fn backstage(&self) -> &PortResources {
+        &self.backstage
+    }
+
+    /// The same, to end it.
+    pub fn backstage_mut(&mut self) -> &mut PortResources {
+        &mut self.backstage
+    }
+
+    /// The learned addresses.
+    pub fn fdb(&self) -> &Arc<fdb::Table> {
+        &self.fdb
+    }
+
+    /// The connections to services.
+    pub fn connections(&self) -> &Arc<conntrack::Table> {
+        &self.connections
+    }
+
+    /// The flows that access rules have allowed.
+    pub fn flows(&self) -> &Arc<conntrack::Table> {
+        &self.flows
+    }
+
+    /// What learning came to, by worker.
+    pub fn learning(&self) -> &[Arc<Learning>] {
+        &self.learning
+    }
+
+    /// What balancing came to, by worker.
+    pub fn balancing(&self) -> &[Arc<Balancing>] {
+        &self.balancing
+    }
+
+    /// The addresses that were seen in two places, by worker.
+    pub fn duplicates(&self) -> impl Iterator<Item = &DuplicateLog> {
+        self.duplicates.iter().map(|notes| &**notes)
+    }
+
+    /// The tables in force.
+    pub fn tables(&self) -> Arc<Tables> {
+        self.tables.current()
+    }
+
+    /// The workers' time.
+    pub fn now(&self) -> Nanos {
+        Nanos::from(self.origin.elapsed())
+    }
+
+    /// Puts tables in force, and waits until every worker has taken them up: from then on nothing
+    /// refers to what they no longer contain, connections to backends that are gone included.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaneError::Stuck`] when a worker does not come round.
+    pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
+        let generation = self.tables.publish(Arc::new(tables));
+        self.settle(generation)?;
+        let tables = self.tables.current();
+        // Another heddle may serve them so far.
+        if tables.served != self.served && self.heritage.is_none() {
+            self.connections.retain(self.now().tick(), |connection| tables.serves(connection));
+            self.served = tables.served;
+        }
+        Ok(())
+    }
+
+    /// Removes learned addresses that are old, or whose port has another owner, and gives their
+    /// slots back. To be called every second or so.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaneError::Stuck`] when a worker does not come round.
+    pub fn sweep(&mut self) -> Result<(), PlaneError> {
+        self.tables.collect();
+        // The workers of another heddle would not be waited for.
+        if self.fdb.is_empty() || self.heritage.is_some() {
+            return Ok(());
+        }
+        let (tables, now) = (self.tables.current(), self.now().tick());
+        let keep = |row: &fdb::Row| tables.remembers(row, now);
+        let retired = self.sweeper.sweep(self.sweeper.buckets(), keep);
+        if !retired.is_empty() {
+            let generation = self.tables.advance();
+            self.settle(generation)?;
+            self.sweeper.recycle(retired);
+        }
+        Ok(())
+    }
+
+    /// Waits until every worker has reported `generation` or is offline.
+    fn settle(&self, generation: Generation) -> Result<(), PlaneError> {
+        let deadline = Instant::now() + QUIESCE_TIMEOUT;
+        while !self.tables.quiesced(generation) {
+            if Instant::now() > deadline {
+                return Err(PlaneError::Stuck(generation));
+            }
+            std::thread::sleep(Duration::from_micros(50));
+        }
+        Ok(())
+    }
+}
+
+/// What a port has counted so far, by worker.
+pub type CountersByWorker = Vec<Arc<PortCounters>>;
+
+/// Divides the budget: a part for learned addresses, the rest for the packets of `owners`.
+pub fn memory(
+    bytes: usize,
+    owners: u16,
+    seed: [u64; 2],
+) -> Result<(Arc<fdb::Table>, Vec<Pool>), PlaneError> {
+    Ok((learned_table(bytes / FDB_PART, seed)?, Arena::create(geometry(bytes, owners))?))
+}
+
+fn geometry(bytes: usize, owners: u16) -> Geometry {
+    Geometry::within(bytes / FDB_PART * (FDB_PART - 1), owners)
+}
+
+fn learned_table(bytes: usize, seed: [u64; 2]) -> Result<Arc<fdb::Table>, PlaneError> {
+    let lines = (bytes / 64).max(64);
+    let lines = SharedLines::create("heddle-fdb", fdb::LAYOUT, lines)?;
+    let counts = fdb::count_lines_for(PORTS);
+    let counts = SharedLines::create("heddle-fdb-counts", fdb::COUNTS, counts)?;
+    Ok(Arc::new(fdb::Table::with_counts(lines, counts, seed)?))
+}
+
+/// Hand-off rings from every worker to every other and to the host stack, and from that to the
+/// first worker.
+fn neighbours(seats: &[WorkerSlot], host: &mut Wiring) -> (Vec<Rings>, Producer<WorkerMessage>) {
+    let mut all: Vec<Rings> =
+        seats.iter().map(|_| Rings { host: Some(host.way()), ..Rings::default() }).collect();
+    for from in 0..seats.len() {
+        for (to, seat) in seats.iter().enumerate() {
+            let (producer, consumer) = RingBuffer::<WorkerMessage>::new(HANDOFF_RING_CAPACITY);
+            let way = RingSender::new(producer, Some(Arc::clone(seat.bell())));
+            all[from].to.push((to != from).then_some(way));
+            if to != from {
+                all[to].from.push(consumer);
+            }
+        }
+    }
+    // No deeper than a worker empties at once: see its `detach`.
+    let (from_host, consumer) = RingBuffer::new(BATCH);
+    if let Some(first) = all.first_mut() {
+        first.from.push(consumer);
+    }
+    (all, from_host)
+}
+
+/// The worker that serves a port whose device has only one queue.
+pub(crate) fn only_owner(port: PortId, workers: usize) -> WorkerId {
+    WorkerId(u8::try_from(port.index() % workers.max(1)).unwrap_or(0))
+}

@@ -1,0 +1,279 @@
+//! Userland TCP and UDP proxy for local processes that connect to a published port. It relays
+//! through the egress device, from where workers deliver to a backend. It has its own thread;
+//! workers do none of the relaying.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+use std::sync::{Arc, mpsc as blocking};
+use std::time::Duration;
+
+use base::privileges::{SandboxProfile, confine};
+use dataplane::device::xdp::Transport;
+use rustix::net::sockopt::{set_socket_keepalive, set_socket_linger, set_tcp_keepidle};
+use tokio::io::copy_bidirectional_with_sizes;
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+/// Concurrent clients per socket. Further connections wait; further datagrams are dropped.
+const MAX_CLIENTS: usize = 1024;
+/// Timeout for connecting to a backend.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// From one question whether the other end is still there to the next, so that the connection stays known.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+/// Idle timeout of a UDP client (RFC 4787, 4.3).
+const UDP_IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+/// Bytes that are on their way in each direction of a connection.
+const BUFFER: usize = 16 << 10;
+/// Datagrams queued per client.
+const CLIENT_QUEUE_LEN: usize = 16;
+/// Wait after an error that is likely to recur, such as too many open files.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The thread that does it, as long as there is anything to do.
+#[derive(Debug)]
+pub(super) struct Proxy {
+    runtime: Handle,
+    /// Closing it ends the thread.
+    _end: oneshot::Sender<()>,
+}
+
+/// A socket that is served. Dropping it closes the socket and ends what it had passed on.
+#[derive(Debug)]
+pub(super) struct Served {
+    task: AbortHandle,
+    /// Is closed after the socket.
+    closed: blocking::Receiver<()>,
+}
+
+impl Proxy {
+    /// Starts the thread.
+    ///
+    /// # Errors
+    ///
+    /// Those of the system.
+    pub(super) fn start() -> io::Result<Self> {
+        let (end, ended) = oneshot::channel::<()>();
+        let (said, heard) = blocking::channel();
+        let work = move || match Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                confine(SandboxProfile::Talk);
+                let _ = said.send(Ok(runtime.handle().clone()));
+                let _ = runtime.block_on(ended);
+            }
+            Err(error) => _ = said.send(Err(error)),
+        };
+        std::thread::Builder::new().name("proxy".to_owned()).spawn(work)?;
+        let runtime = heard.recv().map_err(io::Error::other)??;
+        Ok(Self { runtime, _end: end })
+    }
+
+    /// Passes on what comes to a bound socket, which listens if it is one of TCP: to the first place of `to`, or if that
+    /// takes no connections, to another one.
+    pub(super) fn serve(
+        &self,
+        transport: Transport,
+        socket: OwnedFd,
+        to: Vec<SocketAddr>,
+    ) -> Served {
+        let (open, closed) = blocking::channel();
+        let task = self.runtime.spawn(async move {
+            // It goes last.
+            let _open = open;
+            let served = match transport {
+                Transport::Tcp => pass_streams(socket, &to).await,
+                Transport::Udp => pass_datagrams(socket, to[0]).await,
+            };
+            if let Err(error) = served {
+                tracing::error!(%error, ?to, "local processes cannot reach a published port");
+            }
+        });
+        Served { task: task.abort_handle(), closed }
+    }
+}
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        self.task.abort();
+        // Whoever wants the port next finds it free.
+        let _ = self.closed.recv_timeout(Duration::from_secs(1));
+    }
+}
+
+async fn pass_streams(socket: OwnedFd, to: &[SocketAddr]) -> io::Result<()> {
+    let listener = TcpListener::from_std(socket.into())?;
+    let mut open = JoinSet::new();
+    loop {
+        tokio::select! {
+            Some(_) = open.join_next() => {}
+            accepted = listener.accept(), if open.len() < MAX_CLIENTS => match accepted {
+                Ok((client, _)) => _ = open.spawn(pass_stream(client, to.to_vec())),
+                Err(_) => sleep(ACCEPT_RETRY_INTERVAL).await,
+            },
+        }
+    }
+}
+
+/// Passes on both directions of a connection until both have ended, each by itself. The one end is told what becomes of
+/// the other: where that fails, the client's is reset.
+async fn pass_stream(mut client: TcpStream, to: Vec<SocketAddr>) {
+    let passed = async {
+        let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*to)).await??;
+        for stream in [&client, &server] {
+            stream.set_nodelay(true)?;
+            set_socket_keepalive(stream, true)?;
+            set_tcp_keepidle(stream, KEEPALIVE)?;
+        }
+        copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER, BUFFER).await
+    };
+    if passed.await.is_err() {
+        let _ = set_socket_linger(&client, Some(Duration::ZERO));
+    }
+}
+
+async fn pass_datagrams(socket: OwnedFd, to: SocketAddr) -> io::Result<()> {
+    let socket = Arc::new(UdpSocket::from_std(socket.into())?);
+    let (mut clients, mut open) = (HashMap::<SocketAddr, mpsc::Sender<_>>::new(), JoinSet::new());
+    loop {
+        tokio::select! {
+            Some(_) = open.join_next() => clients.retain(|_, client| !client.is_closed()),
+            ready = socket.readable() => {
+                ready?;
+                let Ok((datagram, client)) = read(|bytes| socket.try_recv_from(bytes)) else {
+                    continue;
+                };
+                let known = clients.get(&client).filter(|client| !client.is_closed()).cloned();
+                let Some(way) = known.or_else(|| {
+                    let (way, asked) = mpsc::channel(CLIENT_QUEUE_LEN);
+                    (open.len() < MAX_CLIENTS).then(|| {
+                        open.spawn(relay_udp_client(Arc::clone(&socket), client, to, asked));
+                        way
+                    })
+                }) else {
+                    continue;
+                };
+                let _ = way.try_send(datagram);
+                clients.insert(client, way);
+            }
+        }
+    }
+}
+
+/// Relays a client's datagrams and the replies, until the idle timeout or a socket error.
+async fn relay_udp_client(
+    socket: Arc<UdpSocket>,
+    client: SocketAddr,
+    to: SocketAddr,
+    mut asked: mpsc::Receiver<Vec<u8>>,
+) -> io::Result<()> {
+    let any =
+        if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let way = UdpSocket::bind(SocketAddr::new(any, 0)).await?;
+    way.connect(to).await?;
+    loop {
+        tokio::select! {
+            Some(datagram) = asked.recv() => {
+                way.send(&datagram).await?;
+            }
+            ready = way.readable() => {
+                ready?;
+                match read(|bytes| Ok((way.try_recv(bytes)?, ()))) {
+                    Ok((datagram, ())) => _ = socket.send_to(&datagram, client).await?,
+                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            () = sleep(UDP_IDLE_TIMEOUT) => return Ok(()),
+        }
+    }
+}
+
+/// A datagram, and what else is known of it.
+fn read<T>(receive: impl FnOnce(&mut [u8]) -> io::Result<(usize, T)>) -> io::Result<(Vec<u8>, T)> {
+    let mut bytes = vec![0; usize::from(u16::MAX)];
+    let (length, more) = receive(&mut bytes)?;
+    bytes.truncate(length);
+    bytes.shrink_to_fit();
+    Ok((bytes, more))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+    use std::net::{self, Shutdown};
+    use std::thread;
+
+    use super::*;
+
+    fn served<S: Into<OwnedFd>>(
+        transport: Transport,
+        socket: S,
+        to: SocketAddr,
+    ) -> (Proxy, Served) {
+        let proxy = Proxy::start().unwrap();
+        let served = proxy.serve(transport, socket.into(), vec![to]);
+        (proxy, served)
+    }
+
+    #[test]
+    fn each_direction_of_a_connection_ends_by_itself() {
+        let backend = net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let (to, at) = (backend.local_addr().unwrap(), listener.local_addr().unwrap());
+        let served = served(Transport::Tcp, listener, to);
+        let sent: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
+        let expected = sent.clone();
+        // It answers only when it has heard the end.
+        let answering = thread::spawn(move || {
+            let (mut client, _) = backend.accept().unwrap();
+            let mut heard = Vec::new();
+            client.read_to_end(&mut heard).unwrap();
+            client.write_all(&heard).unwrap();
+        });
+        let mut client = net::TcpStream::connect(at).unwrap();
+        client.write_all(&sent).unwrap();
+        client.shutdown(Shutdown::Write).unwrap();
+        let mut got = Vec::new();
+        client.read_to_end(&mut got).unwrap();
+        answering.join().unwrap();
+        assert!(got == expected, "{} bytes", got.len());
+        // Nobody is there any more.
+        let mut refused = net::TcpStream::connect(at).unwrap();
+        assert!(refused.read(&mut [0]).is_err(), "reset");
+        drop(served);
+        assert!(net::TcpStream::connect(at).is_err(), "closed");
+    }
+
+    #[test]
+    fn each_client_gets_its_own_answers() {
+        let backend = net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let socket = net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let (to, at) = (backend.local_addr().unwrap(), socket.local_addr().unwrap());
+        let _served = served(Transport::Udp, socket, to);
+        thread::spawn(move || {
+            let mut bytes = [0; 100];
+            while let Ok((length, client)) = backend.recv_from(&mut bytes) {
+                backend.send_to(&bytes[..length], client).unwrap();
+            }
+        });
+        let clients: Vec<_> =
+            (0..67).map(|_| net::UdpSocket::bind("127.0.0.1:0").unwrap()).collect();
+        for round in 0..2_u8 {
+            for (own, client) in (0_u8..).zip(&clients) {
+                client.send_to(&[round, own], at).unwrap();
+            }
+            for (own, client) in (0_u8..).zip(&clients) {
+                client.set_read_timeout(Some(CONNECT_TIMEOUT)).unwrap();
+                let mut answer = [0; 67];
+                let (length, from) = client.recv_from(&mut answer).unwrap();
+                assert_eq!((&answer[..length], from), (&[round, own][..], at));
+            }
+        }
+    }
+}

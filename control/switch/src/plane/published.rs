@@ -1,0 +1,159 @@
+//! Switches the underlay between UDP sockets and AF_XDP. Published ports require AF_XDP, so it
+//! replaces UDP sockets from the first published port until the last is removed. Unless AF_XDP was
+//! configured explicitly, the underlay also falls back to UDP sockets while the route to a peer
+//! uses another device.
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use dataplane::worker::WorkerError;
+
+use super::Plane;
+use super::frame_match::FrameMatch;
+use super::io_backend::{self, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened};
+use super::port::{Device, Port};
+use super::reconcile::RETRY_INTERVAL;
+
+/// Longest backoff before AF_XDP is tried again: on some hardware each attempt resets the link.
+const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Why AF_XDP, and with it published ports, is unavailable.
+#[derive(Debug)]
+pub struct XdpUnavailable {
+    reason: String,
+    tried: Instant,
+    /// Until it is tried again: twice as long each time.
+    pause: Duration,
+}
+
+/// What `show ports` says of it behind how the device is driven.
+impl fmt::Display for XdpUnavailable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, ", published ports unavailable: {}", self.reason)
+    }
+}
+
+impl Port {
+    /// Whether an underlay is still driven as it was before ports were published, or were no more. What could not be had is
+    /// not counted.
+    pub fn is_behind(&self) -> bool {
+        let publishes = self.wish.claim().is_some_and(|claim| claim.publishes());
+        match &self.device {
+            Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
+                publishes && refused.is_none()
+            }
+            // While the link is down, as it is after attaching, any route may lead elsewhere.
+            Device::Driven { link, .. } if self.detour.is_some() => link.running,
+            Device::Driven { drive, .. } => *drive.why() == BackendReason::Published && !publishes,
+            _ => false,
+        }
+    }
+
+    /// Whether the route to a peer keeps an underlay from using AF_XDP.
+    pub fn has_detour(&self) -> bool {
+        self.detour.is_some()
+    }
+
+    /// Records a peer whose route AF_XDP cannot follow, with the reason, or that there is none.
+    pub(super) fn set_detour(&mut self, detour: Option<String>) {
+        if self.detour != detour
+            && let Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } = &mut self.device
+        {
+            *refused = None;
+        }
+        self.detour = detour;
+    }
+
+    /// Has an underlay be driven as published ports need it. If that can't be had, networks go on by UDP sockets, and it is tried
+    /// again.
+    pub(super) fn take_in_published(&mut self, plane: &Plane) -> Result<(), WorkerError> {
+        let Some(claim @ FrameMatch::Tunnels(..)) = self.wish.claim() else { return Ok(()) };
+        // The heddle before this one still has its queues.
+        if plane.is_heir() {
+            return Ok(());
+        }
+        let (publishes, detour) =
+            (claim.publishes(), self.detour.clone().map(IoBackendError::Detour));
+        if self.is_raw() && self.is_behind() {
+            self.exchange(plane, |task| io_backend::reopen_sockets(task, detour.as_ref()))?;
+        }
+        let Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } = &mut self.device else {
+            return Ok(());
+        };
+        match (&*refused, detour) {
+            _ if !publishes => *refused = None,
+            (Some(XdpUnavailable { tried, pause, .. }), _) if tried.elapsed() < *pause => {}
+            (_, Some(detour)) => self.refuse(&detour),
+            (_, None) => {
+                self.exchange(plane, |task| io_backend::open_xdp(task, BackendReason::Published))?
+            }
+        }
+        Ok(())
+    }
+
+    /// Lets published ports wait at once on a device that rules AF_XDP out. Otherwise the tables would
+    /// switch to next hops first, which such a device may not have, and the overlay would lose packets.
+    pub(super) fn check_published(&mut self, plane: &Plane) {
+        let Device::Driven { link, drive: IoBackend::Udp { refused: None, .. }, .. } = &self.device
+        else {
+            return;
+        };
+        let Some(claim) = self.wish.claim().filter(FrameMatch::publishes) else { return };
+        let Ok(home) = self.home(plane) else { return };
+        if let Err(error) = io_backend::check_xdp(&self.task(plane, &home, link, claim)) {
+            self.refuse(&error);
+        }
+    }
+
+    /// Has the device be driven in another way. What comes meanwhile waits in the new queues, and the old ones are emptied
+    /// before they are closed.
+    fn exchange(
+        &mut self,
+        plane: &Plane,
+        open: impl FnOnce(&OpenRequest<'_>) -> Result<Opened, IoBackendError>,
+    ) -> Result<(), WorkerError> {
+        let Device::Driven { link, .. } = &self.device else { return Ok(()) };
+        let Some(claim) = self.wish.claim() else { return Ok(()) };
+        let opened = self.home(plane).map_err(IoBackendError::from);
+        let opened = opened.and_then(|home| open(&self.task(plane, &home, link, claim)));
+        let Opened { places, drive } = match opened {
+            Ok(opened) => opened,
+            Err(error) => {
+                self.refuse(&error);
+                return Ok(());
+            }
+        };
+        let Device::Driven { drive: current, .. } = &mut self.device else { return Ok(()) };
+        let before = std::mem::replace(current, drive);
+        // From here on, nothing comes to the old queues.
+        self.stop(plane, before);
+        match self.attach(plane, places) {
+            Err(error) if !matches!(error, WorkerError::Ended(_)) => {
+                // Opened anew as soon as it can be.
+                self.lose(plane, &error.to_string())
+            }
+            attached => attached,
+        }
+    }
+
+    /// Whether published ports wait for that.
+    pub(super) fn waits_for_xdp(&self) -> bool {
+        matches!(self.driven(), Some(IoBackend::Udp { refused: Some(_), .. }))
+    }
+
+    /// Notes that it goes on by UDP sockets.
+    fn refuse(&mut self, error: &IoBackendError) {
+        let Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } = &mut self.device else {
+            return;
+        };
+        let (reason, tried) = (error.to_string(), Instant::now());
+        // The same again is no news.
+        if refused.as_ref().is_none_or(|before| before.reason != reason) {
+            tracing::warn!(%error, "published ports are unavailable until AF_XDP can be used");
+        }
+        let pause = refused
+            .as_ref()
+            .map_or(RETRY_INTERVAL, |before| MAX_RETRY_INTERVAL.min(before.pause * 2));
+        *refused = Some(XdpUnavailable { reason, tried, pause });
+    }
+}

@@ -1,0 +1,267 @@
+//! Veth pairs: the far end is named and addressed in the container, and the near end is served by
+//! sockets in heddle's private namespace.
+
+use base::hash::fnv1a;
+use dataplane::device::ethtool;
+use dataplane::device::netlink::{Link, Netlink};
+use dataplane::device::netns::Netns;
+use dataplane::ids::Mtu;
+use dataplane::port::uso;
+
+use super::device::{self, DeviceError, Wanted, configure, earlier, link, prepare};
+
+/// heddle's end of a veth.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Opened {
+    /// It, in heddle's own namespace.
+    pub(super) near: Link,
+    /// Whether an earlier heddle has served it.
+    pub(super) adopted: bool,
+}
+
+/// What it is, in the kernel's words.
+const KIND: &str = "veth";
+
+/// Bytes of a VLAN tag (IEEE 802.1Q-2018, 9.3).
+const TAG: u16 = 4;
+
+/// The veth between `netns` and `backstage`, heddle's own namespace: the one that is there from an
+/// earlier run, or a new one with as many queues as there are workers.
+///
+/// The near end is up, since before Linux 6.13 the sockets of a device that is down can't share its
+/// frames. The far end has its addresses, and stays down if it is new: nothing of the container's
+/// comes before somebody takes it. [`set_up`] is to follow, when the sockets are open.
+///
+/// # Errors
+///
+/// [`DeviceError`] says what the kernel refused; a new device is gone again then.
+pub(super) fn open(
+    netns: &Netns,
+    backstage: &Netns,
+    wanted: &Wanted,
+    queues: u32,
+) -> Result<Opened, DeviceError> {
+    backstage.run(|| remove_unfinished(wanted))??;
+    let far = netns.run(|| earlier(&mut Netlink::open()?, netns, wanted, KIND))??;
+    let near = backstage.run(|| near(far.is_some(), wanted, queues))??;
+    let adopted = near.is_some();
+    let near = match near {
+        Some(near) => near,
+        None => backstage.run(|| create(netns, wanted, queues))??,
+    };
+    let finished = finish(netns, backstage, wanted, &near, prepare)
+        .and_then(|()| backstage.run(|| start(&near, wanted))?);
+    finished.inspect_err(|_| {
+        if !adopted {
+            // The first error is what matters.
+            let _ = backstage.run(|| Netlink::open()?.delete(near.index));
+        }
+    })?;
+    Ok(Opened { near, adopted })
+}
+
+/// The same for a veth whose far end a container engine takes out of `here`, and names, addresses and sets up: the one that
+/// is there from an earlier run, wherever its far end is, or a new one.
+///
+/// # Errors
+///
+/// [`DeviceError`] says what the kernel refused; a new device is gone again then.
+pub(super) fn open_handed(
+    here: &Netns,
+    backstage: &Netns,
+    wanted: &Wanted,
+    queues: u32,
+) -> Result<Opened, DeviceError> {
+    let near = backstage.run(|| Netlink::open()?.link(&near_name(wanted)))??;
+    match near.filter(|near| near.alias.as_ref() == Some(&wanted.alias)) {
+        Some(near) => Ok(Opened { near, adopted: true }),
+        None => open(here, backstage, wanted, queues),
+    }
+}
+
+/// Gives the near end the MTU that is wanted now.
+///
+/// # Errors
+///
+/// [`DeviceError`] when it is gone, or the kernel refuses.
+pub(super) fn resize_near(backstage: &Netns, wanted: &Wanted) -> Result<(), DeviceError> {
+    backstage.run(|| {
+        let mut netlink = Netlink::open()?;
+        let near = link(&mut netlink, &near_name(wanted))?;
+        Ok(netlink.set_mtu(near.index, near_mtu(wanted.mtu))?)
+    })?
+}
+
+/// Sets the far end up, and gives it its routes. It has carrier once the near end is up, which is down
+/// again when a new far end comes up: of two ends, the one that comes up last lets packets through at
+/// once, and the other when the kernel gets round to it. The container is to wait for its own end,
+/// which it can see, and not for answers.
+///
+/// # Errors
+///
+/// [`DeviceError`] when it is gone, or the kernel refuses.
+pub(super) fn set_up(
+    netns: &Netns,
+    backstage: &Netns,
+    wanted: &Wanted,
+    near: &Link,
+) -> Result<(), DeviceError> {
+    let far = netns.run(|| link(&mut Netlink::open()?, &wanted.name))??;
+    if !far.up {
+        backstage.run(|| Netlink::open()?.set_down(near.index))??;
+    }
+    netns.run(|| device::set_up(&mut Netlink::open()?, &far, wanted))?
+}
+
+/// Has the container's kernel put VLAN tags into the frames that it sends: an XDP program at the
+/// near end sees nothing beside them, and a frame without its tag is in another VLAN.
+///
+/// # Errors
+///
+/// [`DeviceError`] when the device is gone, or the kernel refuses.
+pub(super) fn keep_tags(netns: &Netns, wanted: &Wanted) -> Result<(), DeviceError> {
+    Ok(netns.run(|| ethtool::switch(&wanted.name, &ethtool::TAG_INSERTION, false))??)
+}
+
+/// Changes a veth that is in use to what it is to be now.
+///
+/// # Errors
+///
+/// [`DeviceError`] when it is gone, or the kernel refuses.
+pub(super) fn change(netns: &Netns, backstage: &Netns, wanted: &Wanted) -> Result<(), DeviceError> {
+    let near = backstage.run(|| link(&mut Netlink::open()?, &near_name(wanted)))??;
+    finish(netns, backstage, wanted, &near, configure)
+}
+
+/// Removes both ends of a veth that an earlier heddle was making when it died.
+fn remove_unfinished(wanted: &Wanted) -> Result<(), DeviceError> {
+    let mut netlink = Netlink::open()?;
+    match netlink.link(&near_name(wanted))? {
+        Some(near) if near.alias.is_none() => Ok(netlink.delete(near.index)?),
+        _ => Ok(()),
+    }
+}
+
+/// The near end from an earlier run, if its far end is there as well.
+fn near(far: bool, wanted: &Wanted, queues: u32) -> Result<Option<Link>, DeviceError> {
+    let mut netlink = Netlink::open()?;
+    let found = netlink.link(&near_name(wanted))?;
+    let Some(near) = found.filter(|near| near.alias.as_ref() == Some(&wanted.alias)) else {
+        return Ok(None);
+    };
+    if far && near.rx_queues == queues {
+        return Ok(Some(near));
+    }
+    // Both ends go.
+    netlink.delete(near.index)?;
+    Ok(None)
+}
+
+/// Makes a veth in this namespace, and answers its near end.
+fn create(netns: &Netns, wanted: &Wanted, queues: u32) -> Result<Link, DeviceError> {
+    let name = near_name(wanted);
+    let mut netlink = Netlink::open()?;
+    netlink.add_veth(&name, &wanted.name, queues, Some(netns))?;
+    if !uso::is_supported() {
+        // Packet sockets would lose the container's UDP super-packets.
+        netns.run(|| ethtool::switch(&wanted.name, &["tx-udp-segmentation"], false))??;
+    }
+    link(&mut netlink, &name)
+}
+
+/// Sets a near end up and gives it its alias, last of all: one without was not finished.
+fn start(near: &Link, wanted: &Wanted) -> Result<(), DeviceError> {
+    let mut netlink = Netlink::open()?;
+    netlink.set_up(near.index)?;
+    Ok(netlink.set_alias(near.index, &wanted.alias)?)
+}
+
+/// Gives both ends what they are to have, the far one by `settle`.
+fn finish(
+    netns: &Netns,
+    backstage: &Netns,
+    wanted: &Wanted,
+    near: &Link,
+    settle: fn(&mut Netlink, &Link, &Wanted) -> Result<(), DeviceError>,
+) -> Result<(), DeviceError> {
+    let mtu = near_mtu(wanted.mtu);
+    if near.mtu != mtu {
+        backstage.run(|| Netlink::open()?.set_mtu(near.index, mtu))??;
+    }
+    netns.run(|| {
+        let mut netlink = Netlink::open()?;
+        let far = link(&mut netlink, &wanted.name)?;
+        netlink.set_alias(far.index, &wanted.alias)?;
+        settle(&mut netlink, &far, wanted)
+    })?
+}
+
+/// A tag more than the far end's: beyond a device's MTU packet sockets send customer tags, but no
+/// service tags (`packet_extra_vlan_len_allowed` in the kernel's `net/packet/af_packet.c`).
+fn near_mtu(mtu: Mtu) -> u32 {
+    u32::from(mtu.bytes().saturating_add(TAG))
+}
+
+/// The near end's name: it follows from the alias, which is too long for a name.
+fn near_name(wanted: &Wanted) -> String {
+    format!("hdl{:012x}", fnv1a(wanted.alias.bytes()) >> 16)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::UdpSocket;
+
+    use perf::lab::Cancel;
+    use perf::lab::host::{Container, Lab};
+
+    use super::*;
+
+    fn wanted(lab: &Lab) -> Wanted {
+        let addresses = ["10.0.9.67/24", "fd00:9::67/64"].map(|net| net.parse().unwrap()).into();
+        let gateways = ["10.0.9.1", "fd00:9::1"].map(|gateway| gateway.parse().unwrap()).into();
+        Wanted {
+            name: "eth0".to_owned(),
+            alias: format!("{}:a", lab.directory().display()),
+            instance: lab.directory().display().to_string(),
+            mac: "02:00:00:00:00:67".parse().unwrap(),
+            mtu: Mtu::ETHERNET,
+            addresses,
+            gateways,
+            answering: Vec::new(),
+        }
+    }
+
+    fn end(container: &Container, name: &str) -> Link {
+        container.netlink(|netlink| netlink.link(name)).unwrap().expect("an end")
+    }
+
+    /// What opens sockets on the near end finds it up, and nothing comes before they are open.
+    #[test]
+    fn a_new_one_waits_with_its_near_end_up() {
+        let lab = Lab::new(Cancel::new()).unwrap();
+        let [inside, own] = ["inside", "own"].map(|name| lab.container(name).unwrap());
+        let (netns, wanted) = (inside.netns(), wanted(&lab));
+        let open = || open(netns, own.netns(), &wanted, 3).unwrap();
+        let Opened { near, adopted } = open();
+        let ends = || (end(&own, &near.name), end(&inside, "eth0"));
+        let (now, far) = ends();
+        assert!(!adopted && now.up && !now.carrier && !far.up);
+        assert_eq!((now.mtu, far.mtu, far.mac), (1504, 1500, wanted.mac));
+
+        let set_up = || set_up(netns, own.netns(), &wanted, &near).unwrap();
+        set_up();
+        let (now, far) = ends();
+        assert!(!now.up && far.up && !far.carrier);
+        own.netlink(|netlink| netlink.set_up(near.index)).unwrap();
+        assert!(end(&inside, "eth0").carrier);
+        for (own, stranger) in [("10.0.9.67", "192.0.2.1"), ("fd00:9::67", "2001:db8::1")] {
+            let routed = || UdpSocket::bind((own, 0)).unwrap().connect((stranger, 9)).is_ok();
+            assert!(netns.run(routed).unwrap());
+        }
+
+        let again = open();
+        set_up();
+        assert!(again.adopted && again.near.index == near.index);
+        assert!(end(&inside, "eth0").carrier, "packets get through all the time");
+    }
+}

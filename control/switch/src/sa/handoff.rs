@@ -1,0 +1,46 @@
+//! A negotiated security association as it is passed to the new process at a hot restart.
+
+use dataplane::aead::Cipher;
+use dataplane::ids::{PortId, Spi, WorkerId};
+use keys::{Direction, KeyMaterial, Sa};
+use serde::{Deserialize, Serialize};
+
+/// A security association in the handoff state. Its key material is not serialized.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct HandoffSa {
+    /// The peer's port.
+    pub peer: u16,
+    /// Whether the configuration names its key.
+    pub is_given: bool,
+    /// The initialisation vector of its first packet, if it is one to send by.
+    pub(crate) first_iv: u64,
+    direction: Direction,
+    worker: u8,
+    spi: Spi,
+    /// The AEAD algorithm.
+    pub cipher: Cipher,
+    in_udp: bool,
+    /// The key and salt, which are sent apart from the serialized state.
+    #[serde(skip)]
+    pub material: Option<KeyMaterial>,
+}
+
+impl HandoffSa {
+    /// How another process knows it.
+    pub fn of(peer: PortId, is_given: bool, first_iv: u64, direction: Direction, sa: Sa) -> Self {
+        let Sa { worker, spi, cipher, material, in_udp } = sa;
+        let (peer, worker, material) = (peer.0, worker.0, Some(material));
+        Self { peer, is_given, first_iv, direction, worker, spi, cipher, in_udp, material }
+    }
+
+    /// Whose packets it is for.
+    pub fn direction(&self) -> Direction {
+        self.direction
+    }
+
+    /// What it is made of; `None` if its secret did not come.
+    pub fn sa(&self) -> Option<Sa> {
+        let Self { worker, spi, cipher, in_udp, .. } = *self;
+        Some(Sa { worker: WorkerId(worker), spi, cipher, material: self.material.clone()?, in_udp })
+    }
+}

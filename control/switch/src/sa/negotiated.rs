@@ -1,0 +1,108 @@
+//! A peer's negotiated ESP security associations (SAs): executes the install and remove commands of
+//! key exchange and SA rekeying.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use dataplane::aead::Key;
+use dataplane::ids::WorkerId;
+use keys::{Command, Direction, PeerId, Sa, Usage};
+use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
+
+use crate::sa::end::{SaEnd, Secret};
+use crate::sa::installed::wrap;
+
+/// The negotiated SAs with one peer, each with its parameters.
+#[derive(Debug, Clone)]
+pub struct NegotiatedSas {
+    peer: PeerId,
+    /// Those by which packets come.
+    inbound: Vec<(Sa, Arc<Inbound>)>,
+    /// Those by which packets leave, by this host's workers.
+    outbound: BTreeMap<WorkerId, (Sa, Arc<Outbound>)>,
+    /// The latter, as the data plane has them.
+    pub sealing: Option<Arc<OutboundSet>>,
+}
+
+impl NegotiatedSas {
+    /// None yet.
+    pub fn new(peer: PeerId) -> Self {
+        let (inbound, outbound, sealing) = Default::default();
+        Self { peer, inbound, outbound, sealing }
+    }
+
+    /// One by which a peer is sent packets that are only tried out.
+    pub fn rehearsed(peer: PeerId, end: Outbound) -> Self {
+        Self { sealing: Some(Arc::new(OutboundSet::new([end]))), ..Self::new(peer) }
+    }
+
+    /// Whether none is left.
+    pub fn is_empty(&self) -> bool {
+        self.inbound.is_empty() && self.outbound.is_empty()
+    }
+
+    /// Does what the hosts have agreed on, in order.
+    pub fn obey(&mut self, commands: &[Command]) {
+        for command in commands {
+            match command {
+                Command::InstallInbound(sa) => {
+                    let end = key(sa).map(|key| Inbound::new(sa.spi, key, self.peer.port));
+                    self.inbound.extend(end.map(|end| (sa.clone(), Arc::new(end))));
+                }
+                Command::InstallOutbound(sa) => {
+                    // No other epoch has this key, so vectors begin anew.
+                    let end = key(sa).map(|key| wrap(Outbound::new(sa.spi, key, 0), sa.in_udp));
+                    let end = end.map(|end| (sa.worker, (sa.clone(), Arc::new(end))));
+                    self.outbound.extend(end);
+                }
+                Command::Remove { direction: Direction::Inbound, spi, .. } => {
+                    self.inbound.retain(|(sa, _)| sa.spi != *spi);
+                }
+                Command::Remove { direction: Direction::Outbound, spi, .. } => {
+                    self.outbound.retain(|_, (sa, _)| sa.spi != *spi);
+                }
+            }
+        }
+        let outbound = self.outbound.values().map(|(_, end)| Arc::clone(end));
+        self.sealing = (!self.outbound.is_empty()).then(|| Arc::new(OutboundSet::new(outbound)));
+    }
+
+    /// Those by which packets come.
+    pub fn inbound(&self) -> impl Iterator<Item = &Arc<Inbound>> {
+        self.inbound.iter().map(|(_, end)| end)
+    }
+
+    /// What those by which packets leave have carried.
+    pub fn usage(&self) -> impl Iterator<Item = Usage> {
+        let peer = self.peer;
+        let received = self.inbound.iter().map(|(_, end)| end.packets()).sum();
+        self.outbound.values().map(move |(sa, end)| {
+            let (packets, bytes) = (end.packets(), end.bytes());
+            Usage { peer, spi: sa.spi, packets, bytes, received }
+        })
+    }
+
+    /// Each of them, as another process goes on with it.
+    pub fn ends(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
+        let inbound = self.inbound.iter();
+        let inbound = inbound.map(|(sa, end)| (sa.clone(), SaEnd::Inbound(Arc::clone(end))));
+        let outbound = self.outbound.values();
+        inbound.chain(outbound.map(|(sa, end)| (sa.clone(), SaEnd::Outbound(Arc::clone(end)))))
+    }
+
+    /// The keys that they are made of.
+    pub fn secrets(&self) -> impl Iterator<Item = Secret<'_>> {
+        let inbound = self.inbound.iter().map(|(sa, end)| secret(sa, end.top()));
+        inbound.chain(self.outbound.values().map(|(sa, end)| secret(sa, end.packets())))
+    }
+}
+
+fn secret(sa: &Sa, last: u64) -> Secret<'_> {
+    let Sa { spi, cipher, material, .. } = sa;
+    Secret { spi: *spi, cipher: *cipher, bytes: material.bytes(), extended: true, last }
+}
+
+/// `None` can't be: material is made for its cipher.
+fn key(sa: &Sa) -> Option<Key> {
+    Key::new(sa.cipher, sa.material.key(), sa.material.salt()).ok()
+}

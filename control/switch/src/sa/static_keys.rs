@@ -1,0 +1,223 @@
+//! Loads and validates the key files of static security associations (`[[sa]]`), for peers without
+//! key exchange.
+
+use std::fmt;
+use std::io::{self, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use config::{Config, Direction, Sa};
+use dataplane::aead::{Cipher, Key};
+pub use thiserror::Error;
+
+use zeroize::Zeroizing;
+
+/// Length of a salt in bytes (RFC 4106, 4; RFC 7634, 2).
+const SALT: usize = 4;
+
+/// A `[[sa]]` table with its key.
+#[derive(Clone, PartialEq, Eq)]
+pub struct StaticSa {
+    /// What the file says.
+    pub spec: Sa,
+    /// Whether its packets are in UDP.
+    pub in_udp: bool,
+    /// The key, then the salt.
+    secret: Zeroizing<Vec<u8>>,
+}
+
+/// Why keys can't be used.
+#[derive(Debug, Error)]
+pub enum Error {
+    /// There is no such file, or it can't be read.
+    #[error("cannot read the key file {}: {source}", path.display())]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// Why not.
+        source: io::Error,
+    },
+    /// Others than its owner may read or change it.
+    #[error("the key file {} is accessible to other users (mode {mode:03o}): `chmod 600` it, \
+             and use another key if this one may have been read", path.display())]
+    Exposed {
+        /// The file.
+        path: PathBuf,
+        /// Its permissions.
+        mode: u32,
+    },
+    /// It has something else.
+    #[error("the key file {} has no valid {cipher} key: expected {digits} hex digits \
+             (key, then salt)",
+            path.display())]
+    Malformed {
+        /// The file.
+        path: PathBuf,
+        /// Whose key was expected.
+        cipher: Cipher,
+        /// How many digits that has.
+        digits: usize,
+    },
+    /// Two associations have one key, which would let nonces repeat.
+    #[error("the key files {} and {} have the same key: each association needs its own",
+            paths[0].display(), paths[1].display())]
+    Shared {
+        /// The files.
+        paths: [PathBuf; 2],
+    },
+    /// Each worker seals with an association of its own.
+    #[error(
+        "peer `{peer}` has {found} outgoing `[[sa]]`, and {workers} workers need one each: \
+             add more, or set host.workers"
+    )]
+    TooFew {
+        /// Whose packets these are.
+        peer: String,
+        /// How many there are.
+        found: usize,
+        /// How many are needed.
+        workers: usize,
+    },
+}
+
+impl StaticSa {
+    /// Reads the keys of all `[[sa]]` tables, for so many workers.
+    ///
+    /// # Errors
+    ///
+    /// The first thing that is wrong with them.
+    pub fn load(config: &Config, workers: usize) -> Result<Vec<Self>, Error> {
+        let Some(underlay) = &config.underlay else { return Ok(Vec::new()) };
+        let mut all: Vec<Self> = Vec::with_capacity(config.sas.len());
+        for spec in &config.sas {
+            let secret = read(&spec.key_file, spec.cipher)?;
+            if let Some(other) = all.iter().find(|other| other.secret == secret) {
+                let paths = [other.spec.key_file.clone(), spec.key_file.clone()];
+                return Err(Error::Shared { paths });
+            }
+            all.push(Self { spec: spec.clone(), in_udp: spec.is_in_udp(underlay), secret });
+        }
+        for peer in &config.peers {
+            let out = |sa: &&Sa| sa.direction == Direction::Out && sa.peer == peer.name;
+            let found = config.sas.iter().filter(out).count();
+            if found > 0 && found < workers {
+                return Err(Error::TooFew { peer: peer.name.clone(), found, workers });
+            }
+        }
+        if !all.is_empty() {
+            tracing::warn!(
+                count = all.len(),
+                "static [[sa]] keys are never rotated: use them for testing only"
+            );
+        }
+        Ok(all)
+    }
+
+    /// The key, then the salt.
+    pub fn secret(&self) -> &[u8] {
+        &self.secret
+    }
+
+    /// The key, expanded; `None` can't be after [`load`](Self::load).
+    pub fn key(&self) -> Option<Key> {
+        let (key, salt) = self.secret.split_last_chunk::<SALT>()?;
+        Key::new(self.spec.cipher, key, *salt).ok()
+    }
+}
+
+impl fmt::Debug for StaticSa {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Manual").field("spec", &self.spec).finish_non_exhaustive()
+    }
+}
+
+fn read(path: &Path, cipher: Cipher) -> Result<Zeroizing<Vec<u8>>, Error> {
+    let unreadable = |source| Error::Unreadable { path: path.to_owned(), source };
+    let file = std::fs::File::open(path).map_err(unreadable)?;
+    let mode = file.metadata().map_err(unreadable)?.mode() & 0o777;
+    if mode & 0o077 != 0 {
+        return Err(Error::Exposed { path: path.to_owned(), mode });
+    }
+    let length = cipher.key_length() + SALT;
+    // All that a key can be, so that the text is never moved to a larger place.
+    let mut text = Zeroizing::new(Vec::with_capacity(256));
+    file.take(255).read_to_end(&mut text).map_err(unreadable)?;
+    let malformed = || Error::Malformed { path: path.to_owned(), cipher, digits: 2 * length };
+    let digits = text.trim_ascii();
+    if digits.len() != 2 * length {
+        return Err(malformed());
+    }
+    let digit = |byte: u8| char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok());
+    let octet = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(pair[1])?);
+    let mut secret = Zeroizing::new(vec![0; length]);
+    for (place, pair) in secret.iter_mut().zip(digits.chunks_exact(2)) {
+        *place = octet(pair).ok_or_else(malformed)?;
+    }
+    Ok(secret)
+}
+
+#[cfg(test)]
+impl StaticSa {
+    /// One whose key is made of its index.
+    pub(crate) fn for_test(direction: Direction, spi: u32) -> Self {
+        let spec = Sa {
+            peer: "b".to_owned(),
+            direction,
+            spi: dataplane::ids::Spi::new(spi).unwrap(),
+            cipher: Cipher::Aes128Gcm,
+            key_file: PathBuf::new(),
+            tunnel: false,
+            esn: true,
+            window: 1024,
+            udp_encap: None,
+        };
+        Self { spec, in_udp: true, secret: Zeroizing::new(spi.to_be_bytes().repeat(5)) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use super::*;
+
+    const UNDERLAY: &str = "[underlay]\ndevice = \"eth0\"\n\
+                            [[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n";
+
+    fn sa(direction: &str, spi: u32, file: &Path) -> String {
+        format!(
+            "[[sa]]\npeer = \"b\"\ndirection = \"{direction}\"\nspi = {spi}\nkey_file = \"{}\"\n",
+            file.display()
+        )
+    }
+
+    fn write(path: &Path, text: &str, mode: u32) {
+        std::fs::write(path, text).unwrap();
+        std::fs::set_permissions(path, PermissionsExt::from_mode(mode)).unwrap();
+    }
+
+    #[test]
+    fn keys_are_read_or_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let [first, second] = ["first", "second"].map(|name| directory.path().join(name));
+        let text = format!("{UNDERLAY}{}{}", sa("out", 257, &first), sa("in", 258, &second));
+        let config = Config::parse(&text, "test").unwrap();
+        let load = |workers| StaticSa::load(&config, workers);
+
+        assert!(matches!(load(1), Err(Error::Unreadable { .. })));
+        write(&first, &format!("{}\n", "0f".repeat(20)), 0o640);
+        assert!(matches!(load(1), Err(Error::Exposed { mode: 0o640, .. })));
+        write(&first, &format!("{}\n", "0f".repeat(20)), 0o600);
+        for bad in ["", "0f", &"0g".repeat(20), &"0f".repeat(21), &"0f".repeat(200)] {
+            write(&second, bad, 0o600);
+            assert!(matches!(load(1), Err(Error::Malformed { digits: 40, .. })), "{bad}");
+        }
+        write(&second, &"0F".repeat(20), 0o600);
+        assert!(matches!(load(1), Err(Error::Shared { .. })));
+        write(&second, &"f0".repeat(20), 0o400);
+        assert!(matches!(load(2), Err(Error::TooFew { found: 1, workers: 2, .. })));
+        let all = load(1).unwrap();
+        assert!(all.iter().all(|sa| sa.in_udp && sa.key().is_some()));
+        assert!(!format!("{all:?}").contains("15"), "secrets are not shown");
+    }
+}

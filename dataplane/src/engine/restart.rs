@@ -1,0 +1,82 @@
+//! The engine's part of a hot restart: prepares its queues and frames for the new process.
+
+use std::io;
+use std::os::fd::OwnedFd;
+
+use super::queue::{Sender, Slot};
+use super::{BATCH, Engine};
+use crate::ids::PortId;
+use crate::memory::{Ledger, Lent, Packet, Reclaim};
+use crate::pipeline::Pipeline;
+use crate::time::Nanos;
+
+/// The state of a queue that the new process takes over in a hot restart.
+#[derive(Debug)]
+pub struct QueueHandoff {
+    /// Of which port it is.
+    pub port: PortId,
+    /// Copies of its [descriptors](crate::port::Port::descriptors).
+    pub files: Vec<OwnedFd>,
+    /// Its [parameters](crate::port::Port::parameters).
+    pub parameters: Vec<u64>,
+}
+
+impl<P: Pipeline> Engine<P> {
+    /// Finishes what has been taken from devices and what others have asked for, and takes nothing more.
+    /// Answers whether there was anything: others may have been given something by it.
+    pub fn finish(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
+        let mut busy = false;
+        for port in (0..=u16::MAX).map(PortId).take(self.slots.len()) {
+            while self.take_leftover(port, batch) {
+                self.process(port, batch, now);
+                self.flush();
+                busy = true;
+            }
+        }
+        busy |= self.run_errands(batch, now);
+        self.flush();
+        busy
+    }
+
+    /// What another process needs to go on with our queues; a queue with which nobody can is left out.
+    ///
+    /// # Errors
+    ///
+    /// The system's, when it has no descriptor left.
+    pub fn bequests(&self) -> io::Result<Vec<QueueHandoff>> {
+        let ports = (0..=u16::MAX).map(PortId);
+        let queues =
+            ports.zip(&self.slots).filter_map(|(port, slot)| match &slot.as_ref()?.place {
+                Sender::Queue(queue) => Some((port, &queue.port)),
+                _ => None,
+            });
+        let bequests = queues.map(|(port, queue)| {
+            let copies = queue.descriptors().into_iter().map(|one| one.try_clone_to_owned());
+            let (files, parameters) = (copies.collect::<io::Result<_>>()?, queue.parameters());
+            Ok(QueueHandoff { port, files, parameters })
+        });
+        let can_be_had = |bequest: &io::Result<QueueHandoff>| {
+            bequest.as_ref().map_or(true, |bequest| !bequest.files.is_empty())
+        };
+        bequests.filter(can_be_had).collect()
+    }
+
+    /// Goes on with our queues, and with packet memory, after another process has had them.
+    pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, left: Reclaim) {
+        self.pool.take_over(ledger, left);
+        for slot in self.slots.iter_mut().flatten() {
+            if let Sender::Queue(queue) = &mut slot.place {
+                queue.port.resume(&mut self.pool, lent);
+            }
+        }
+    }
+
+    fn take_leftover(&mut self, port: PortId, batch: &mut Vec<Packet>) -> bool {
+        if let Some(Some(Slot { counters, place: Sender::Queue(queue) })) =
+            self.slots.get_mut(port.index())
+        {
+            queue.port.leftover(&mut self.pool, batch, BATCH, counters);
+        }
+        !batch.is_empty()
+    }
+}

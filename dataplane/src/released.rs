@@ -1,0 +1,120 @@
+//! Aliases that keep the Rust paths of the first release working. Each names the item's current path,
+//! which new code should use. `tests/released/rust-paths.txt` lists what has to stay.
+#![allow(missing_docs)]
+
+pub mod activated {
+    pub use crate::socket_activation::listener;
+}
+
+pub(crate) mod aead {
+    pub use crate::aead::AuthError as Damaged;
+}
+
+pub(crate) mod device {
+    pub(crate) mod icmp {
+        pub use crate::device::icmp::{MAX_PACKET_LEN as LONGEST, MIN_SIZE as LEAST_SIZE};
+    }
+
+    pub(crate) mod netlink {
+        pub use crate::device::netlink::LinkEvents as News;
+
+        pub(crate) mod monitor {
+            pub use crate::device::netlink::LinkEvents as News;
+        }
+
+        pub(crate) mod neighbor {
+            pub use crate::device::netlink::neighbor::{
+                Maintainer as Keeper, Resolution as Answer,
+            };
+        }
+
+        pub(crate) mod paths {
+            pub use crate::device::netlink::paths::RouteEvents as News;
+        }
+
+        pub(crate) mod route {
+            pub use crate::device::netlink::route::{NextHopState as Standing, NoRoute as Nowhere};
+        }
+
+        pub(crate) mod xdp {
+            #[deprecated]
+            pub type Occupant = crate::device::netlink::xdp::AttachedProgram;
+        }
+    }
+
+    pub(crate) mod xdp {
+        pub use crate::device::xdp::{
+            InheritedPins as Left, MAX_ADDRESSES as MOST_ADDRESSES, MAX_BLOCKS as MOST_BLOCKS,
+            MAX_MACS as MOST_STATIONS, MAX_TUNNELS as MOST_TUNNELS,
+        };
+    }
+}
+
+pub(crate) mod engine {
+    pub use crate::engine::{
+        MirrorFilter as Pick, Placement as Place, RingSender as Way, WorkerMessage as Errand,
+    };
+
+    #[deprecated]
+    pub type Bequest = crate::engine::QueueHandoff;
+    #[deprecated]
+    pub type Neighbours = crate::engine::Rings;
+}
+
+pub(crate) mod memory {
+    pub use crate::memory::Reclaim as Left;
+}
+
+pub(crate) mod port {
+    pub use crate::port::ReceiveStatus as Intake;
+
+    pub(crate) mod pcap {
+        #[deprecated]
+        pub type Tape = crate::port::pcap::ReplayClock;
+    }
+
+    pub mod sockopt {
+        pub use crate::sockopt::{deafen, hear};
+    }
+}
+
+pub mod shared {
+    pub use crate::shm::{Layout, Line, SharedError, SharedLines};
+}
+
+pub mod trapped {
+    pub use crate::sigsys::install_handler as end_the_process;
+}
+
+pub(crate) mod wire {
+    pub(crate) mod gso {
+        pub use crate::wire::gso::SegmentationError as CutError;
+
+        #[deprecated]
+        pub type Cut = crate::wire::gso::Segmentation;
+    }
+
+    pub(crate) mod igmp {
+        pub use crate::wire::igmp::MAX_RECORDS as MOST_RECORDS;
+    }
+
+    pub(crate) mod membership {
+        pub use crate::wire::membership::Interest as Wish;
+
+        #[deprecated]
+        pub type Heard = crate::wire::membership::ReceivedMessage;
+    }
+
+    pub(crate) mod mld {
+        pub use crate::wire::mld::MAX_RECORDS as MOST_RECORDS;
+    }
+
+    pub(crate) mod vlan {
+        pub use crate::memory::vlan::{pull, push};
+    }
+}
+
+pub(crate) mod worker {
+    #[deprecated]
+    pub type Seat = crate::worker::WorkerSlot;
+}

@@ -1,0 +1,64 @@
+//! The SIGSYS handler: when the seccomp(2) filter traps a system call, it prints the thread and the
+//! call and exits, since the kernel would kill the process without a message.
+#![allow(unsafe_code)]
+
+use std::io::{self, Write};
+use std::sync::Once;
+use std::{mem, ptr};
+
+use libc::{c_int, c_uint, c_void, siginfo_t};
+
+/// What the kernel says with SIGSYS: the part of `siginfo_t` that is for it (`asm-generic/siginfo.h`, `_sigsys`).
+#[repr(C)]
+struct SigsysInfo {
+    signal: c_int,
+    errno: c_int,
+    code: c_int,
+    address: *mut c_void,
+    call: c_int,
+    machine: c_uint,
+}
+
+/// Has such a call end the process, with a line on standard error and the exit code 1.
+///
+/// # Errors
+///
+/// Those of sigaction(2).
+pub fn install_handler() -> io::Result<()> {
+    static ONCE: Once = Once::new();
+    let mut outcome = Ok(());
+    ONCE.call_once(|| {
+        // SAFETY: all zeroes are an action without flags and mask.
+        let mut action: libc::sigaction = unsafe { mem::zeroed() };
+        action.sa_sigaction = end as extern "C" fn(_, _, _) as usize;
+        action.sa_flags = libc::SA_SIGINFO;
+        // SAFETY: the action outlives the call, and its function does only what a signal's may.
+        if unsafe { libc::sigaction(libc::SIGSYS, &action, ptr::null_mut()) } != 0 {
+            outcome = Err(io::Error::last_os_error());
+        }
+    });
+    outcome
+}
+
+/// Neither allocates nor locks, since the thread may have been doing that.
+extern "C" fn end(_signal: c_int, about: *const siginfo_t, _context: *const c_void) {
+    // SAFETY: with SA_SIGINFO it points to what the kernel has written, which is larger than the part that is read.
+    let call = unsafe { (*about.cast::<SigsysInfo>()).call };
+    let mut name = [0_u8; 16];
+    // SAFETY: the kernel writes 16 bytes at most.
+    unsafe { libc::prctl(libc::PR_GET_NAME, name.as_mut_ptr()) };
+    let end = name.iter().position(|&byte| byte == 0).unwrap_or(name.len());
+    let name = str::from_utf8(&name[..end]).unwrap_or("?");
+    let mut line = [0_u8; 160];
+    let mut rest = &mut line[..];
+    let _ = writeln!(
+        rest,
+        "heddle is exiting: thread `{name}` made system call {call}, which its seccomp filter forbids. Please report this."
+    );
+    let length = 160 - rest.len();
+    // SAFETY: the line outlives the calls.
+    unsafe {
+        libc::write(libc::STDERR_FILENO, line.as_ptr().cast(), length);
+        libc::_exit(1)
+    }
+}

@@ -1,0 +1,178 @@
+//! The bridge stage: MAC learning, FDB lookup, flooding and port isolation, and in submodules the
+//! other layer 2 steps.
+
+pub mod anti_spoof;
+pub mod mss;
+pub mod multicast;
+pub mod neighbor;
+pub mod vlan;
+
+use std::ops::ControlFlow::{Break, Continue};
+
+use dataplane::ids::PortId;
+use dataplane::memory::Packet;
+use dataplane::pipeline::{Egress, List, Step, Trace, Verdict};
+
+use crate::context::origin::Origin;
+use crate::context::state::{Learning, WorkerState};
+use crate::drops;
+use crate::observe::trace::TraceEvent;
+use crate::packet::parse::MacAddresses;
+use crate::tables::duplicates::{DuplicateEvent, Outcome};
+use crate::tables::fdb::{Entry, Key, Learned};
+use crate::tables::{Port, Role, Tables};
+
+/// Notes behind which port the source is (IEEE 802.1Q-2018, 8.7), where that is not configured. Ends the
+/// walk of a frame whose source is elsewhere.
+#[inline(always)]
+pub fn learn<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+) -> Step {
+    if !from.port.learns {
+        return Continue(());
+    }
+    let Some(key) = Key::of_word(from.segment, addresses.source) else { return Continue(()) };
+    let at = Entry { port: from.id, generation: from.port.generation };
+    if !state.fdb.knows(key, at, state.tick) {
+        return hear::<T>(state, tables, from, (key, at));
+    }
+    state.tell::<T>(|| TraceEvent::Learned(Learned::Known));
+    Continue(())
+}
+
+/// Hears a source that was not heard there in this second.
+#[cold]
+#[inline(never)]
+fn hear<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    (key, at): (Key, Entry),
+) -> Step {
+    if let Some((_, owner)) = owner(tables, from, key.mac().to_u64()) {
+        state.note(misplaced(key, from, Some(owner)));
+        return Break(Verdict::Drop(drops::MISPLACED));
+    }
+    let learned = state.fdb.learn(key, at, state.tick, from.port.mac_limit);
+    count(&state.learning, learned);
+    state.tell::<T>(|| TraceEvent::Learned(learned));
+    let sighting = |belongs, outcome| DuplicateEvent { key, seen_at: from.id, belongs, outcome };
+    match learned {
+        Learned::Moved { from } => state.note(sighting(Some(from), Outcome::Moved)),
+        Learned::Damped { at, until } => {
+            state.note(sighting(Some(at), Outcome::Damped(until)));
+            return Break(Verdict::Drop(drops::DAMPED));
+        }
+        _ => {}
+    }
+    Continue(())
+}
+
+/// The port to which an address belongs that is not this one's: a configured station's, or the
+/// gateway's. Behind a trunk there may be another host's gateway of the same address.
+#[cold]
+pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, PortId)> {
+    let key = Key::of_word(from.segment, source)?;
+    let gateway = || match (&from.port.role, from.host) {
+        (Role::Endpoint(_), Some(host)) if source == from.gateway_mac => Some(host.port),
+        _ => None,
+    };
+    let owner = tables.stations.find(key).or_else(gateway)?;
+    (owner != from.id).then_some((key, owner))
+}
+
+/// That an address was seen which belongs elsewhere, or nowhere.
+pub fn misplaced(key: Key, from: &Origin<'_>, belongs: Option<PortId>) -> DuplicateEvent {
+    DuplicateEvent { key, seen_at: from.id, belongs, outcome: Outcome::Misplaced }
+}
+
+/// Finds the way out inside the segment: one port, with its row, or all for groups and unknown stations. Never
+/// back out of the port that the frame came in by.
+#[inline(always)]
+pub fn forward<'t, T: Trace>(
+    state: &mut WorkerState,
+    tables: &'t Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step<(Egress, &'t Port)> {
+    let all = Break(Verdict::Flood(from.segment, List::ALL));
+    if addresses.is_to_group() {
+        return multicast::forward::<_, T>(state, tables, from, addresses, packet);
+    }
+    let Some(key) = Key::of_word(from.segment, addresses.destination) else { return all };
+    match locate::<T>(state, tables, from, key) {
+        Some((port, _)) if port == from.id => Break(Verdict::Drop(drops::HAIRPIN)),
+        Some((port, to)) => {
+            if from.port.bars.any(to.bars) {
+                pass::<T>(state, from.port, to, packet)?;
+            }
+            Continue((Egress { port, segment: from.segment }, to))
+        }
+        None => {
+            state.tell::<T>(|| TraceEvent::Unknown(key.mac()));
+            anti_spoof::storm_control(state, from.port)?;
+            all
+        }
+    }
+}
+
+/// Ends the walk of a frame between ports that have a bar in common. All tunnels have one, so what
+/// else is done there is done here.
+#[inline(never)]
+pub fn pass<T: Trace>(
+    state: &mut WorkerState,
+    from: &Port,
+    to: &Port,
+    packet: &mut Packet,
+) -> Step {
+    if let Some(reason) = from.bars.between(to.bars) {
+        return Break(Verdict::Drop(reason));
+    }
+    mss::clamp::<T>(state, from, to, packet);
+    Continue(())
+}
+
+/// Whether a flooded packet leaves by `port` as well.
+#[inline]
+pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
+    let bar = tables.port(port).bars.between(tables.port(packet.in_port).bars);
+    port != packet.in_port && bar.is_none()
+}
+
+/// The port of a station, and its row: a configured endpoint's, else where it was heard.
+#[inline(always)]
+fn locate<'t, T: Trace>(
+    state: &mut WorkerState,
+    tables: &'t Tables,
+    from: &Origin<'_>,
+    station: Key,
+) -> Option<(PortId, &'t Port)> {
+    if let Some(port) = tables.stations.find(station) {
+        state.tell::<T>(|| TraceEvent::Station(port));
+        return Some((port, tables.port(port)));
+    }
+    let entry = state.fdb.lookup(station, state.tick, from.ageing)?;
+    let port = tables.port(entry.port);
+    // The number may have another owner since: what was heard of the old one is outdated.
+    if port.generation != entry.generation || !port.role.carries(from.segment) {
+        return None;
+    }
+    state.tell::<T>(|| TraceEvent::Heard(entry.port));
+    Some((entry.port, port))
+}
+
+fn count(learning: &Learning, learned: Learned) {
+    match learned {
+        Learned::New => learning.learned.add(1),
+        Learned::Moved { .. } => learning.moved.add(1),
+        Learned::Evicted { .. } => learning.evicted.add(1),
+        Learned::Refused => learning.refused.add(1),
+        Learned::Full => learning.full.add(1),
+        // What is damped is counted as a drop.
+        Learned::Known | Learned::Refreshed | Learned::Busy | Learned::Damped { .. } => {}
+    }
+}

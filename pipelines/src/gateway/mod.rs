@@ -1,0 +1,179 @@
+//! A network's gateway address: answers ARP, neighbour discovery and echo in place by rewriting the
+//! request, punts other local traffic to the host stack, and passes the rest to routing.
+
+pub mod route;
+
+use std::net::IpAddr;
+use std::ops::ControlFlow::{Break, Continue};
+
+use dataplane::drops::NO_HOST_STACK;
+use dataplane::memory::{Kind, Packet};
+use dataplane::offload::Checksum;
+use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::wire::checksum::{self, Sum};
+use dataplane::wire::{arp, icmp, icmpv6, ipv4, ipv6, protocol, udp};
+use zerocopy::FromBytes;
+use zerocopy::network_endian::U16;
+
+use crate::bridge::neighbor;
+use crate::context::origin::Origin;
+use crate::context::state::WorkerState;
+use crate::drops;
+use crate::nat::{local_clients, snat};
+use crate::observe::trace::TraceEvent;
+use crate::packet::headers::{HOP_LIMIT, at, layer3, layer4, turn_around};
+use crate::packet::parse::MacAddresses;
+use crate::tables::conntrack::snat::SnatAddress;
+use crate::tables::{Identity, Limits, Tables};
+
+/// Ends the walk of what is for the gateway's station: with a reply, a punt to the host stack, or on its way to
+/// where it is routed. Everything else goes on.
+#[inline(always)]
+pub fn answer<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step {
+    let mine = addresses.destination == from.gateway_mac;
+    if !mine && !addresses.is_to_group() {
+        return Continue(());
+    }
+    let Some(gateway) = from.gateway else { return Continue(()) };
+    if reply(gateway, packet).is_some() {
+        let kind = packet.layers.kind;
+        state.tell::<T>(|| TraceEvent::Answered(kind));
+        return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
+    }
+    if mine { receive::<T>(state, tables, from, gateway, packet) } else { Continue(()) }
+}
+
+/// What becomes of a packet for the gateway's station that has no answer in place.
+#[inline(never)]
+fn receive<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    gateway: &Identity,
+    packet: &mut Packet,
+) -> Step {
+    let destination = match packet.layers.kind {
+        Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| IpAddr::V4(ip.destination())),
+        Kind::Ipv6 => layer3::<ipv6::Header>(packet).map(|(ip, _)| IpAddr::V6(ip.destination())),
+        Kind::Arp => layer3::<arp::Packet>(packet).map(|(arp, _)| IpAddr::V4(arp.target())),
+        Kind::Other | Kind::Malformed => None,
+    };
+    match destination {
+        Some(address) if gateway.owns(address) => {
+            if tables.exit.as_ref().is_some_and(|exit| exit.segment == from.segment) {
+                local_clients::enter::<T>(state, tables, from, packet)?;
+                snat::arrive::<T>(state, tables, (from, SnatAddress::Own), packet)?;
+            }
+            Break(punt(state, from, packet))
+        }
+        Some(address) if packet.layers.kind != Kind::Arp => {
+            route::pass::<T>(state, tables, from, address, packet)
+        }
+        _ => Break(Verdict::Drop(drops::NO_ROUTE)),
+    }
+}
+
+/// Gives the packet to the host stack, within the network's limit.
+fn punt(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> Verdict {
+    let Some(host) = from.host else { return Verdict::Drop(NO_HOST_STACK) };
+    let Limits { questions, rest, .. } = &*host.limits;
+    let limit = if asks_for_name(packet) { questions } else { rest };
+    if limit.admits(state.now) {
+        Verdict::Punt(host.port)
+    } else {
+        Verdict::Drop(drops::PUNT_LIMIT)
+    }
+}
+
+/// Whether it is a datagram for the port of DNS (RFC 1035, 4.2.1).
+fn asks_for_name(packet: &Packet) -> bool {
+    packet.layers.protocol == protocol::UDP
+        && layer4::<udp::Header>(packet).is_some_and(|(udp, _)| udp.destination_port == 53)
+}
+
+/// Rewrites a request to the gateway into its answer; `None`, and nothing changed, if it is not
+/// one that can be answered so.
+fn reply(gateway: &Identity, packet: &mut Packet) -> Option<()> {
+    match packet.layers.kind {
+        Kind::Arp => reply_arp(gateway, packet),
+        Kind::Ipv4 => reply_echo(gateway, packet),
+        Kind::Ipv6 if packet.layers.protocol == protocol::ICMPV6 => {
+            match layer4::<icmpv6::Header>(packet)?.0.kind {
+                icmpv6::NEIGHBOR_SOLICITATION => reply_solicitation(gateway, packet),
+                icmpv6::ECHO_REQUEST => reply_echo_v6(gateway, packet),
+                _ => None,
+            }
+        }
+        Kind::Ipv6 | Kind::Other | Kind::Malformed => None,
+    }
+}
+
+/// Whether the request asks for one of the gateway's addresses, and then its answer.
+fn reply_arp(gateway: &Identity, packet: &mut Packet) -> Option<()> {
+    let (request, _) = layer3::<arp::Packet>(packet)?;
+    let asked = request.operation == arp::REQUEST && gateway.v4.contains(&request.target());
+    if asked { neighbor::reply_arp(gateway.mac, packet) } else { None }
+}
+
+/// RFC 792: an echo reply is the echo with the addresses swapped and another type.
+fn reply_echo(gateway: &Identity, packet: &mut Packet) -> Option<()> {
+    let (ip, _) = layer3::<ipv4::Header>(packet)?;
+    let asked = packet.layers.protocol == protocol::ICMP
+        && gateway.v4.contains(&ip.destination())
+        && !ip.is_fragment();
+    let (echo, _) = layer4::<icmp::Header>(packet)?;
+    if !asked || echo.kind != icmp::ECHO || echo.code != 0 {
+        return None;
+    }
+    let (l3, l4) = (packet.layers.l3, packet.layers.l4);
+    let header: &mut ipv4::Header = at(packet, l3)?;
+    (header.source_address, header.destination_address) =
+        (header.destination_address, header.source_address);
+    header.time_to_live = HOP_LIMIT;
+    let bytes = packet.data_mut().get_mut(usize::from(l3)..usize::from(l4))?;
+    ipv4::fill_checksum(bytes);
+    let partial = packet.offload.checksum == Checksum::Partial;
+    let echo: &mut icmp::Header = at(packet, l4)?;
+    retype(&mut echo.kind, icmp::ECHO_REPLY, &mut echo.checksum, partial);
+    turn_around(gateway.mac, packet)
+}
+
+/// RFC 4443, 4.2: as for IPv4. Swapped addresses leave the pseudo-header's sum as it is.
+fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
+    let (l3, l4) = (packet.layers.l3, packet.layers.l4);
+    let partial = packet.offload.checksum == Checksum::Partial;
+    let header: &mut ipv6::Header = at(packet, l3)?;
+    if !gateway.v6.contains(&header.destination()) {
+        return None;
+    }
+    (header.source_address, header.destination_address) =
+        (header.destination_address, header.source_address);
+    header.hop_limit = HOP_LIMIT;
+    let echo: &mut icmpv6::Header = at(packet, l4)?;
+    retype(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, partial);
+    turn_around(gateway.mac, packet)
+}
+
+/// As for ARP.
+fn reply_solicitation(gateway: &Identity, packet: &mut Packet) -> Option<()> {
+    let (_, body) = layer4::<icmpv6::Header>(packet)?;
+    let (solicitation, _) = icmpv6::Neighbor::ref_from_prefix(body).ok()?;
+    let asked = gateway.v6.contains(&solicitation.target());
+    if asked { neighbor::reply_solicitation(gateway.mac, icmpv6::ROUTER, packet) } else { None }
+}
+
+/// Changes an ICMP type and takes that into the checksum, unless that is still to be computed.
+#[inline(always)]
+fn retype(kind: &mut u8, to: u8, sum: &mut U16, partial: bool) {
+    let (old, new) = (Sum::word(u16::from(*kind) << 8), Sum::word(u16::from(to) << 8));
+    *kind = to;
+    if !partial {
+        *sum = checksum::update(*sum, old, new);
+    }
+}

@@ -1,0 +1,121 @@
+//! IP routing by the gateway (RFC 1812, 5.2; RFC 8200, 3): to another subnet of the same network,
+//! or to an external host by [SNAT](snat).
+
+use std::net::IpAddr;
+use std::ops::ControlFlow::Break;
+
+use dataplane::ids::{MacAddr, PortId};
+use dataplane::memory::{Kind, Packet};
+use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::wire::{ethernet, ipv4, ipv6};
+
+use crate::context::origin::Origin;
+use crate::context::state::WorkerState;
+use crate::icmp::{error, too_big};
+use crate::nat::published::locate;
+use crate::nat::snat;
+use crate::observe::trace::TraceEvent;
+use crate::packet::address::is_routed;
+use crate::packet::headers::{at, count_hop, layer3};
+use crate::packet::icmp_error::IcmpCause;
+use crate::tables::maps::Neighbor;
+use crate::tables::{Role, Tables};
+use crate::{bridge, drops};
+
+/// Passes on what the gateway was given for somebody else, or says why not.
+#[inline(never)]
+pub fn pass<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    destination: IpAddr,
+    packet: &mut Packet,
+) -> Step {
+    let routes = tables.segment(from.segment).and_then(|row| row.routes.as_deref());
+    let Some((routes, sender)) = routes.zip(sender(from, packet)) else {
+        return Break(Verdict::Drop(drops::NO_ROUTE));
+    };
+    if !(is_routed(sender) && is_routed(destination)) {
+        return Break(Verdict::Drop(drops::NO_ROUTE));
+    }
+    let refuse = |state: &mut WorkerState, offence, packet: &mut Packet| {
+        let source = routes.subnet(sender).and_then(|subnet| subnet.gateway);
+        refuse::<T>(state, from, (source, offence), packet)
+    };
+    if hops(packet) <= 1 {
+        return refuse(state, IcmpCause::Expired, packet);
+    }
+    let neighbor = Neighbor { segment: from.segment, address: destination.into() };
+    match locate(tables, neighbor) {
+        Some(next) => hand_over::<T>(state, tables, from, next, packet),
+        None if routes.subnet(destination).is_some() => refuse(state, IcmpCause::NoHost, packet),
+        None => match tables.exit.as_deref().filter(|_| routes.lead_out) {
+            Some(exit) => snat::leave::<T>(state, tables, from, exit, packet),
+            None => refuse(state, IcmpCause::NoRoute, packet),
+        },
+    }
+}
+
+/// Who sends the packet, if it may be routed: a peer's are routed by that, and what has tags is of another link.
+fn sender(from: &Origin<'_>, packet: &Packet) -> Option<IpAddr> {
+    if matches!(from.port.role, Role::Tunnel(_)) || !packet.layers.are_plain() {
+        return None;
+    }
+    match packet.layers.kind {
+        Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| ip.source().into()),
+        Kind::Ipv6 => layer3::<ipv6::Header>(packet).map(|(ip, _)| ip.source().into()),
+        Kind::Arp | Kind::Other | Kind::Malformed => None,
+    }
+}
+
+/// Gives a packet to the station that it is for.
+fn hand_over<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    (station, port): (MacAddr, PortId),
+    packet: &mut Packet,
+) -> Step {
+    if port == from.id {
+        return Break(Verdict::Drop(drops::HAIRPIN));
+    }
+    let (to, way) = (tables.port(port), Egress { port, segment: from.segment });
+    if from.port.bars.any(to.bars) {
+        bridge::pass::<T>(state, from.port, to, packet)?;
+    }
+    too_big::answer::<T>(state, from, (way, to), packet)?;
+    state.tell::<T>(|| TraceEvent::Routed(station));
+    count_hop(packet);
+    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+        l2.destination = station;
+        // Peers take packets from their senders' stations only.
+        if !matches!(to.role, Role::Tunnel(_)) {
+            l2.source = MacAddr::from_u64(from.gateway_mac);
+        }
+    }
+    Break(Verdict::Forward(way))
+}
+
+/// Returns a packet to its sender with the reason, or drops it where it gets no answer.
+#[cold]
+fn refuse<T: Trace>(
+    state: &mut WorkerState,
+    from: &Origin<'_>,
+    (source, offence): (Option<IpAddr>, IcmpCause),
+    packet: &mut Packet,
+) -> Step {
+    if error::answer(from, source, offence, packet).is_none() {
+        return Break(Verdict::Drop(drops::NO_ROUTE));
+    }
+    state.tell::<T>(|| TraceEvent::Returned(offence));
+    Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
+}
+
+/// How many routers the packet may still pass, this one included.
+fn hops(packet: &Packet) -> u8 {
+    let left = match packet.layers.kind {
+        Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| ip.time_to_live),
+        _ => layer3::<ipv6::Header>(packet).map(|(ip, _)| ip.hop_limit),
+    };
+    left.unwrap_or_default()
+}

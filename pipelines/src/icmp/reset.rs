@@ -1,0 +1,114 @@
+//! Generates a TCP reset by rewriting a segment that has no connection (RFC 9293, 3.10.7.1).
+
+use dataplane::memory::{Kind, Packet};
+use dataplane::wire::checksum::{self, Sum};
+use dataplane::wire::{ipv4, ipv6, protocol, tcp};
+use zerocopy::FromBytes;
+
+use crate::icmp::error::finish;
+use crate::packet::headers::{HOP_LIMIT, at};
+use crate::packet::rewrite::Headers;
+
+/// Makes a segment the reset for its sender. `None`, and nothing changed, if it is a reset itself, or damaged.
+pub fn answer(packet: &mut Packet, headers: &Headers) -> Option<()> {
+    let reset = reset(packet.data(), headers)?;
+    let l3 = packet.layers.l3;
+    // The headers that were there are no shorter.
+    let (length, pseudo) = match headers.kind {
+        Kind::Ipv4 => turn_v4(at(packet, l3)?),
+        _ => turn_v6(at(packet, l3)?),
+    };
+    let (ip, segment) = (usize::from(l3), usize::from(l3) + length);
+    packet.set_len(segment + tcp::HEADER_LEN).then_some(())?;
+    if headers.kind == Kind::Ipv4 {
+        ipv4::fill_checksum(packet.data_mut().get_mut(ip..segment)?);
+    }
+    let header: &mut tcp::Header = at(packet, u8::try_from(segment).ok()?)?;
+    *header = reset;
+    let sum = pseudo.combine(Sum::of(packet.data().get(segment..)?)).checksum();
+    at::<tcp::Header>(packet, u8::try_from(segment).ok()?)?.checksum = sum;
+    finish(packet, length, protocol::TCP)
+}
+
+/// The reset, without its checksum. It has the number that its receiver expects; without one, it acknowledges all of
+/// the segment.
+fn reset(frame: &[u8], headers: &Headers) -> Option<tcp::Header> {
+    let l4 = headers.l4?;
+    let (segment, _) = tcp::Header::ref_from_prefix(frame.get(l4..)?).ok()?;
+    if segment.has(tcp::RST) {
+        return None;
+    }
+    let data = end(frame, headers)?.checked_sub(l4 + segment.length()?)?;
+    let flags = [tcp::SYN, tcp::FIN].map(|flag| u32::from(segment.has(flag)));
+    let length = u32::try_from(data).ok()? + flags.iter().sum::<u32>();
+    let (sequence_number, acknowledgment_number, flags) = if segment.has(tcp::ACK) {
+        (segment.acknowledgment_number, 0.into(), tcp::RST)
+    } else {
+        let next = segment.sequence_number.get().wrapping_add(length);
+        (0.into(), next.into(), tcp::RST | tcp::ACK)
+    };
+    Some(tcp::Header {
+        source_port: segment.destination_port,
+        destination_port: segment.source_port,
+        sequence_number,
+        acknowledgment_number,
+        data_offset: 5 << 4,
+        flags,
+        window: 0.into(),
+        checksum: 0.into(),
+        urgent_pointer: 0.into(),
+    })
+}
+
+/// Where the IP packet ends: behind it a short frame is filled up.
+fn end(frame: &[u8], headers: &Headers) -> Option<usize> {
+    let packet = frame.get(headers.l3..)?;
+    let length = match headers.kind {
+        Kind::Ipv4 => ipv4::Header::ref_from_prefix(packet).ok()?.0.total_length.get().into(),
+        _ => {
+            let (ip, _) = ipv6::Header::ref_from_prefix(packet).ok()?;
+            ipv6::HEADER_LEN + usize::from(ip.payload_length.get())
+        }
+    };
+    Some(headers.l3 + length)
+}
+
+/// Makes the IP header that of a reset for the sender, without its checksum. Answers its length, and the sum of the
+/// pseudo-header.
+fn turn_v4(ip: &mut ipv4::Header) -> (usize, Sum) {
+    let (source, destination) = (ip.destination_address, ip.source_address);
+    *ip = ipv4::Header {
+        version_ihl: 0x45,
+        type_of_service: 0,
+        total_length: (IPV4_HEADER + LENGTH).into(),
+        identification: 0.into(),
+        flags_fragment_offset: ipv4::DONT_FRAGMENT.into(),
+        time_to_live: HOP_LIMIT,
+        protocol: protocol::TCP,
+        header_checksum: 0.into(),
+        source_address: source,
+        destination_address: destination,
+    };
+    (ipv4::HEADER_LEN, checksum::pseudo_v4(source, destination, protocol::TCP, LENGTH))
+}
+
+/// The same over IPv6.
+fn turn_v6(ip: &mut ipv6::Header) -> (usize, Sum) {
+    let (source, destination) = (ip.destination_address, ip.source_address);
+    *ip = ipv6::Header {
+        version_class_flow: (6 << 28).into(),
+        payload_length: LENGTH.into(),
+        next_header: protocol::TCP,
+        hop_limit: HOP_LIMIT,
+        source_address: source,
+        destination_address: destination,
+    };
+    let pseudo = checksum::pseudo_v6(&source, &destination, protocol::TCP, LENGTH.into());
+    (ipv6::HEADER_LEN, pseudo)
+}
+
+const IPV4_HEADER: u16 = 20;
+/// Bytes of a segment without options and data.
+const LENGTH: u16 = 20;
+const _: () =
+    assert!(tcp::HEADER_LEN == LENGTH as usize && ipv4::HEADER_LEN == IPV4_HEADER as usize);

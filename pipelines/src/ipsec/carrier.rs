@@ -1,0 +1,128 @@
+//! The headers in front of ESP: Ethernet, and IP without options or extension headers.
+
+use std::ops::Range;
+
+use dataplane::wire::checksum::{self, Sum};
+use dataplane::wire::{ethernet, ipv4, ipv6, protocol};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+/// Ethernet and IP headers, which give the length and protocol of the payload.
+pub(crate) trait OuterHeaders:
+    Copy + FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned
+{
+    /// An address of the IP version.
+    type Address: PartialEq;
+
+    /// Bytes of the headers.
+    const LEN: u16;
+
+    /// What the IP header is to a trailer in front of it.
+    const IP: u8;
+
+    /// The protocol and the length in bytes of what is behind; `None` if the packet is not for
+    /// `address`, or is a piece of one.
+    fn carried(&self, address: &Self::Address) -> Option<(u8, usize)>;
+
+    /// Says that so many bytes of `protocol` are behind, in which a checksum remains right. `None` if
+    /// that is more than an IP packet holds.
+    fn carry(&mut self, protocol: u8, bytes: usize) -> Option<()>;
+
+    /// The sum of the pseudo-header for a UDP datagram of this length.
+    fn pseudo(&self, datagram: u16) -> Sum;
+}
+
+/// Over IPv4: 34 bytes.
+#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+pub(crate) struct V4 {
+    ethernet: ethernet::Header,
+    ip: ipv4::Header,
+}
+
+/// Over IPv6: 54 bytes.
+#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+pub(crate) struct V6 {
+    ethernet: ethernet::Header,
+    ip: ipv6::Header,
+}
+
+const _: () = assert!(size_of::<V4>() == V4::LEN as usize && size_of::<V6>() == V6::LEN as usize);
+
+impl OuterHeaders for V4 {
+    type Address = [u8; 4];
+
+    const LEN: u16 = 34;
+    const IP: u8 = protocol::IPV4;
+
+    #[inline(always)]
+    fn carried(&self, address: &Self::Address) -> Option<(u8, usize)> {
+        let ours = self.ethernet.ethertype == ethernet::IPV4
+            && self.ip.version_ihl == 0x45
+            && !self.ip.is_fragment()
+            && self.ip.destination_address == *address;
+        let bytes = usize::from(self.ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
+        ours.then_some((self.ip.protocol, bytes))
+    }
+
+    #[inline(always)]
+    fn carry(&mut self, protocol: u8, bytes: usize) -> Option<()> {
+        let ip = &mut self.ip;
+        let total = u16::try_from(ipv4::HEADER_LEN + bytes).ok()?;
+        let words =
+            |length: u16, protocol: u8| Sum::word(length).combine(Sum::word(protocol.into()));
+        let (old, new) = (words(ip.total_length.get(), ip.protocol), words(total, protocol));
+        ip.header_checksum = checksum::update(ip.header_checksum, old, new);
+        ip.total_length = total.into();
+        ip.protocol = protocol;
+        Some(())
+    }
+
+    fn pseudo(&self, datagram: u16) -> Sum {
+        let (source, destination) = (self.ip.source_address, self.ip.destination_address);
+        checksum::pseudo_v4(source, destination, protocol::UDP, datagram)
+    }
+}
+
+impl OuterHeaders for V6 {
+    type Address = [u8; 16];
+
+    const LEN: u16 = 54;
+    const IP: u8 = protocol::IPV6;
+
+    #[inline(always)]
+    fn carried(&self, address: &Self::Address) -> Option<(u8, usize)> {
+        let ours = self.ethernet.ethertype == ethernet::IPV6
+            && self.ip.is_version_6()
+            && self.ip.destination_address == *address;
+        ours.then_some((self.ip.next_header, self.ip.payload_length.get().into()))
+    }
+
+    #[inline(always)]
+    fn carry(&mut self, protocol: u8, bytes: usize) -> Option<()> {
+        self.ip.payload_length = u16::try_from(bytes).ok()?.into();
+        self.ip.next_header = protocol;
+        Some(())
+    }
+
+    fn pseudo(&self, datagram: u16) -> Sum {
+        let (source, destination) = (&self.ip.source_address, &self.ip.destination_address);
+        checksum::pseudo_v6(source, destination, protocol::UDP, datagram.into())
+    }
+}
+
+/// Where the UDP datagram lies in an IPv4 packet; `None` if it has options, or no whole one.
+pub(crate) fn datagram_v4(packet: &[u8]) -> Option<Range<usize>> {
+    let (ip, rest) = ipv4::Header::ref_from_prefix(packet).ok()?;
+    let bytes = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
+    let has_one = ip.version_ihl == 0x45 && !ip.is_fragment() && ip.protocol == protocol::UDP;
+    (has_one && bytes <= rest.len()).then_some(ipv4::HEADER_LEN..ipv4::HEADER_LEN + bytes)
+}
+
+/// The same in an IPv6 packet; `None` if it has extension headers.
+pub(crate) fn datagram_v6(packet: &[u8]) -> Option<Range<usize>> {
+    let (ip, rest) = ipv6::Header::ref_from_prefix(packet).ok()?;
+    let bytes = usize::from(ip.payload_length.get());
+    let has_one = ip.is_version_6() && ip.next_header == protocol::UDP;
+    (has_one && bytes <= rest.len()).then_some(ipv6::HEADER_LEN..ipv6::HEADER_LEN + bytes)
+}

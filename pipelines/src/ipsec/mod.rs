@@ -1,0 +1,20 @@
+//! The ESP stage: IPsec ESP (RFC 4303) around VXLAN's UDP datagram, in transport mode, with or
+//! without UDP encapsulation (RFC 3948).
+//!
+//! On transmit, [`overlay`](crate::overlay) writes the outer headers with a gap, [`wrap`] puts the
+//! ESP header there, and [`encrypt`] runs later for the whole batch. On receive, [`open`] decrypts
+//! before the packet is parsed. The walk therefore sees one packet format. A decrypted packet is
+//! recognised by its ingress port: the peer's, which a cleartext packet gets only after
+//! decapsulation.
+//!
+//! Deviation: padding bytes are not inspected, since the ICV covers them (RFC 4303, 2.4 asks for it
+//! where nothing else detects cut-and-paste attacks).
+
+mod carrier;
+mod open;
+mod seal;
+#[cfg(all(test, not(loom)))]
+mod tests;
+
+pub use open::open;
+pub use seal::{encrypt, wrap};

@@ -1,0 +1,19 @@
+//! The NAT and load-balancing stage: services at virtual IP addresses (VIPs), [`published`] ports,
+//! and egress NAT ([`snat`]).
+//!
+//! For a VIP the client's own host translates, so that backends see the client's address. Frames
+//! for a VIP are sent to the gateway's MAC address, and the gateway answers ARP for it. Packets for
+//! a port without a service or without a backend go on to the gateway, which rejects them.
+
+mod client_snat;
+mod connect;
+mod errors;
+pub mod local_clients;
+mod prefetch;
+pub mod published;
+mod reject;
+pub mod snat;
+mod translate;
+
+pub use prefetch::prefetch;
+pub use translate::translate;

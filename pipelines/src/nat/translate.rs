@@ -1,0 +1,399 @@
+//! The NAT step of the walk: translates packets to a service's VIP, and its backends' replies.
+
+use std::ops::ControlFlow::{Break, Continue};
+
+use dataplane::ids::{MacAddr, SegmentId};
+use dataplane::memory::Packet;
+use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::wire::{ethernet, protocol, tcp};
+use zerocopy::FromBytes;
+
+use super::connect::{Request, connect};
+use super::{client_snat, errors, published};
+use crate::context::origin::Origin;
+use crate::context::state::WorkerState;
+use crate::context::undo::Translated;
+use crate::drops;
+use crate::observe::trace::TraceEvent;
+use crate::packet::address::Socket;
+use crate::packet::fragment::Fragment;
+use crate::packet::headers::at;
+use crate::packet::parse::MacAddresses;
+use crate::packet::rewrite::{Ends, Headers, rewrite};
+use crate::tables::conntrack::{Connection, Event, Found, IdleTimeout, Inserted, Lookup, Target};
+use crate::tables::fdb::Key;
+use crate::tables::fragments::{self, FragmentState};
+use crate::tables::maps::Neighbor;
+use crate::tables::services::{Listener, Services};
+use crate::tables::{Role, Tables};
+
+/// Translates what is for a service, and what comes back from its backends. Answers where the packet goes now.
+#[inline(always)]
+pub fn translate<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step<MacAddresses> {
+    match from.services {
+        Some(services) => in_network::<T>(state, (tables, services), from, addresses, packet),
+        None => Continue(addresses),
+    }
+}
+
+#[inline(never)]
+fn in_network<T: Trace>(
+    state: &mut WorkerState,
+    (tables, services): (&Tables, &Services),
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step<MacAddresses> {
+    state.translated = None;
+    if addresses.is_to_group() {
+        return Continue(addresses);
+    }
+    match Flow::of(packet) {
+        Some(flow) => whole::<T>(state, (tables, services), from, (addresses, flow), packet),
+        None => other::<T>(state, (tables, services), from, addresses, packet),
+    }
+}
+
+#[inline(always)]
+fn whole<T: Trace>(
+    state: &mut WorkerState,
+    (tables, services): (&Tables, &Services),
+    from: &Origin<'_>,
+    (addresses, flow): (MacAddresses, Flow),
+    packet: &mut Packet,
+) -> Step<MacAddresses> {
+    if published::is_from_host(from, addresses) {
+        published::arrive::<T>(state, (tables, services), from, (addresses, flow), packet)
+    } else if addresses.destination == from.gateway_mac {
+        to_service::<T>(state, (tables, services), from, (addresses, flow), packet)
+    } else {
+        between::<T>(state, (tables, services), from, (addresses, flow), packet);
+        Continue(addresses)
+    }
+}
+
+/// What has no ports, or not all of them: an error, or a fragment.
+#[cold]
+#[inline(never)]
+fn other<T: Trace>(
+    state: &mut WorkerState,
+    (tables, services): (&Tables, &Services),
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step<MacAddresses> {
+    let Some(piece) = Fragment::of(packet) else {
+        return errors::translate::<T>(state, tables, from, addresses, packet);
+    };
+    let for_gateway = addresses.destination == from.gateway_mac;
+    if piece.headers.l4.is_none() {
+        let waits = for_gateway && services.listens_at(piece.ends.destination.address)
+            || published::is_from_host(from, addresses);
+        return follow(state, from, (addresses, piece), waits, packet);
+    }
+    let Some(flow) = Flow::read(packet, piece.headers) else { return Continue(addresses) };
+    let step = whole::<T>(state, (tables, services), from, (addresses, flow), packet);
+    let leaves = match step {
+        Break(verdict @ Verdict::Forward(_)) => Some(verdict),
+        _ => None,
+    };
+    if (for_gateway || leaves.is_some() || state.translated.is_some())
+        && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
+    {
+        let ends = Ends::read(packet.data(), &piece.headers).unwrap_or(flow.ends);
+        let returned = matches!(step, Break(Verdict::Reply(_)));
+        let way =
+            fragments::Translation { ends: ends.without_ports(), l2, returned, reached: 0, leaves };
+        state.fragments.lead(from.segment, &piece, way, state.now);
+    }
+    step
+}
+
+/// Has a later fragment go the way of the first. One that comes early may have to wait for it, which it does by
+/// coming in again.
+fn follow(
+    state: &mut WorkerState,
+    from: &Origin<'_>,
+    (addresses, piece): (MacAddresses, Fragment),
+    waits: bool,
+    packet: &mut Packet,
+) -> Step<MacAddresses> {
+    let way = match state.fragments.follow(from.segment, &piece, waits, state.now) {
+        None => return Continue(addresses),
+        Some(FragmentState::Way(way)) if way.overlaps(&piece) => {
+            return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
+        }
+        Some(FragmentState::Way(way)) => way,
+        Some(FragmentState::Waits) if matches!(from.port.role, Role::Endpoint(_)) => {
+            return Break(Verdict::Handoff(state.worker));
+        }
+        Some(FragmentState::Waits | FragmentState::Lost) => {
+            return Break(Verdict::Drop(drops::EARLY_FRAGMENT));
+        }
+    };
+    rewrite(packet, &piece.headers, &piece.ends, &way.ends);
+    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+        *l2 = way.l2;
+    }
+    if let Some(verdict) = way.leaves {
+        return Break(verdict);
+    }
+    if way.returned {
+        return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
+    }
+    Continue(MacAddresses { destination: way.l2.destination.to_u64(), ..addresses })
+}
+
+/// Leads a client's packet to its backend.
+#[inline(always)]
+fn to_service<T: Trace>(
+    state: &mut WorkerState,
+    (tables, services): (&Tables, &Services),
+    from: &Origin<'_>,
+    (addresses, flow): (MacAddresses, Flow),
+    packet: &mut Packet,
+) -> Step<MacAddresses> {
+    let Ends { source: client, destination } = flow.ends;
+    let question = flow.question(from.segment, client, Target::ToService(destination));
+    let listener = Listener { protocol: flow.protocol(), socket: destination };
+    let service = || services.find(listener);
+    let is_own = |station: MacAddr| station.to_u64() == addresses.source;
+    let turn = Event::of(flow.flags, true);
+    let request = Request { tables, question: &question, turn, chosen: None, next_hop: None };
+    let connection = connect(state, service, request, |backend| {
+        // Of several addresses at one station only one can lead to itself.
+        let other = is_own(backend.station) && backend.socket.address != client.address;
+        (!other).then_some(backend.station)
+    })?;
+    let Some(connection) = connection else {
+        return back::<T>(state, tables, from, (addresses, flow), packet);
+    };
+    let Connection { source, service, backend, station, .. } = connection;
+    // Nobody takes a packet that seems to come from himself.
+    let address = if is_own(station) { service.address } else { client.address };
+    let ends = Ends { source: Socket { address, port: source }, destination: backend };
+    exchange::<T>(state, &connection, (flow, ends), packet);
+    if is_own(station) {
+        return turn_around(from, packet);
+    }
+    if let Some(l2) = at::<ethernet::Header>(packet, 0) {
+        l2.destination = station;
+    }
+    Continue(MacAddresses { destination: station.to_u64(), ..addresses })
+}
+
+/// The answer of a backend that sends it to the gateway: its client came from outside, is in another subnet, or is
+/// itself. Whatever else is for the gateway goes on.
+#[inline(never)]
+fn back<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    (addresses, flow): (MacAddresses, Flow),
+    packet: &mut Packet,
+) -> Step<MacAddresses> {
+    let Ends { source: backend, destination } = flow.ends;
+    let find = |client| {
+        let question = flow.question(from.segment, client, Target::FromBackend(backend));
+        state.find(&question)
+    };
+    let itself = Socket { port: destination.port, ..backend };
+    let turn = Event::of(flow.flags, false);
+    let way = (from.segment, flow.protocol());
+    let client =
+        client_snat::original_client(state, tables, way, [backend, destination], Some(turn));
+    if let Some(found) = find(client.unwrap_or(destination)) {
+        let connection = found.connection;
+        let neighbor = Neighbor { segment: from.segment, address: connection.client.address };
+        // Who has that address here is somebody else.
+        let station = tables.neighbors.find(neighbor).filter(|_| client.is_none());
+        // As in `between`.
+        if station.is_some_and(|station| is_elsewhere(tables, from, station.to_u64())) {
+            return Continue(addresses);
+        }
+        found.note(turn, state.tick);
+        let Some(station) = station else {
+            return published::leave::<T>(state, tables, from, (&connection, flow), packet);
+        };
+        let ends = Ends { source: connection.service, destination: connection.client };
+        exchange::<T>(state, &connection, (flow, ends), packet);
+        published::address(packet, [MacAddr::from_u64(from.gateway_mac), station]);
+        return Continue(MacAddresses { destination: station.to_u64(), ..addresses });
+    }
+    let is_it = |found: &Found<'_>| found.connection.service.address == destination.address;
+    let Some(found) = find(itself).filter(is_it) else { return Continue(addresses) };
+    found.note(turn, state.tick);
+    let connection = found.connection;
+    let ends = Ends { source: connection.service, destination: connection.client };
+    exchange::<T>(state, &connection, (flow, ends), packet);
+    turn_around(from, packet)
+}
+
+/// Sends a packet back by the port that it came in by, from the gateway's station.
+fn turn_around(from: &Origin<'_>, packet: &mut Packet) -> Step<MacAddresses> {
+    let gateway = MacAddr::from_u64(from.gateway_mac);
+    // It has an Ethernet header: its ends were read behind that.
+    let _ = crate::packet::headers::turn_around(gateway, packet);
+    Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
+}
+
+/// What passes between stations: answers of backends, and connections that lead to backends' own addresses, which
+/// must not look like those to services.
+#[inline(always)]
+fn between<T: Trace>(
+    state: &mut WorkerState,
+    (tables, services): (&Tables, &Services),
+    from: &Origin<'_>,
+    (addresses, flow): (MacAddresses, Flow),
+    packet: &mut Packet,
+) {
+    let Ends { source, destination } = flow.ends;
+    let question = flow.question(from.segment, destination, Target::FromBackend(source));
+    if let Some(found) = state.find(&question) {
+        // A client that has moved to another host is served by that one.
+        if !tables.peers.is_empty() && is_elsewhere(tables, from, addresses.destination) {
+            return;
+        }
+        found.note(Event::of(flow.flags, false), state.tick);
+        let connection = found.connection;
+        let ends = Ends { source: connection.service, destination: connection.client };
+        if ends != flow.ends {
+            exchange::<T>(state, &connection, (flow, ends), packet);
+        }
+        if !connection.is_direct()
+            && let Some(l2) = at::<ethernet::Header>(packet, 0)
+        {
+            l2.source = MacAddr::from_u64(from.gateway_mac);
+        }
+        return;
+    }
+    let listener = Listener { protocol: flow.protocol(), socket: destination };
+    // A peer has done so already, and no service's client has the gateway's address.
+    let is_client = !matches!(from.port.role, Role::Tunnel(_) | Role::Host(_));
+    if is_client && services.has_backend(listener) {
+        directly::<T>(state, tables, from, (addresses, flow), packet);
+    }
+}
+
+/// Whether a station is on another host.
+#[inline(always)]
+pub(crate) fn is_elsewhere(tables: &Tables, from: &Origin<'_>, station: u64) -> bool {
+    let station = Key::of_word(from.segment, station);
+    let port = station.and_then(|station| tables.stations.find(station));
+    port.is_some_and(|port| matches!(tables.port(port).role, Role::Tunnel(_)))
+}
+
+/// A client's packet for a backend's own address. What can't be remembered goes as it is.
+#[inline(never)]
+fn directly<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    (addresses, flow): (MacAddresses, Flow),
+    packet: &mut Packet,
+) {
+    let Ends { source: client, destination: backend } = flow.ends;
+    let question = flow.question(from.segment, client, Target::ToService(backend));
+    let connection = match state.find(&question) {
+        Some(found) => {
+            found.note(Event::of(flow.flags, true), state.tick);
+            found.connection
+        }
+        None if !tables.admits(Neighbor { segment: from.segment, address: client.address }) => {
+            return;
+        }
+        None => {
+            let connection = Connection {
+                segment: from.segment,
+                protocol: flow.protocol(),
+                client,
+                source: client.port,
+                service: backend,
+                backend,
+                station: MacAddr::from_u64(addresses.destination),
+                idle: IdleTimeout::of(flow.protocol()),
+            };
+            match state.count(state.connections.insert(&connection, state.tick)) {
+                Inserted::New(connection) | Inserted::Known(connection) => connection,
+                Inserted::Clash | Inserted::Full | Inserted::Busy => return,
+            }
+        }
+    };
+    if connection.source != client.port {
+        let source = Socket { port: connection.source, ..client };
+        let ends = Ends { source, destination: backend };
+        exchange::<T>(state, &connection, (flow, ends), packet);
+    }
+}
+
+/// Gives a packet its new ends, and notes how to undo it.
+#[inline(always)]
+pub(crate) fn exchange<T: Trace>(
+    state: &mut WorkerState,
+    connection: &Connection,
+    (flow, ends): (Flow, Ends),
+    packet: &mut Packet,
+) {
+    let Connection { service, backend, .. } = *connection;
+    state.tell::<T>(|| TraceEvent::Balanced { service, backend });
+    change(state, &flow.headers, (flow.ends, ends), packet);
+}
+
+/// The same, whatever it is for.
+#[inline(always)]
+pub(crate) fn change(
+    state: &mut WorkerState,
+    headers: &Headers,
+    (old, ends): (Ends, Ends),
+    packet: &mut Packet,
+) {
+    let l2 = at::<ethernet::Header>(packet, 0).map(|l2| *l2);
+    rewrite(packet, headers, &old, &ends);
+    state.translated = l2.map(|l2| Translated { headers: *headers, l2, old });
+}
+
+/// What a packet says of the connection that it belongs to.
+#[derive(Clone, Copy)]
+pub(crate) struct Flow {
+    pub(crate) headers: Headers,
+    pub(crate) ends: Ends,
+    /// TCP's.
+    pub(crate) flags: u8,
+}
+
+impl Flow {
+    /// That of a whole packet with ports.
+    #[inline(always)]
+    pub(crate) fn of(packet: &Packet) -> Option<Self> {
+        Self::read(packet, Headers::of(packet)?)
+    }
+
+    #[inline(always)]
+    pub(crate) fn read(packet: &Packet, headers: Headers) -> Option<Self> {
+        let ends = Ends::read(packet.data(), &headers)?;
+        let flags = match headers.protocol {
+            protocol::TCP => {
+                let segment = packet.data().get(headers.l4?..)?;
+                tcp::Header::ref_from_prefix(segment).ok()?.0.flags
+            }
+            _ => 0,
+        };
+        Some(Self { headers, ends, flags })
+    }
+
+    #[inline(always)]
+    pub(crate) fn protocol(&self) -> u8 {
+        self.headers.protocol
+    }
+
+    #[inline(always)]
+    pub(crate) fn question(&self, segment: SegmentId, client: Socket, way: Target) -> Lookup {
+        Lookup { segment, protocol: self.protocol(), client, way }
+    }
+}

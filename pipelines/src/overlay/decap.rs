@@ -1,0 +1,227 @@
+//! VXLAN decapsulation: checks and strips the outer headers, propagates ECN, and verifies that the
+//! source belongs to the peer.
+
+use std::ops::ControlFlow::{Break, Continue};
+
+use dataplane::drops::NO_HOST_STACK;
+use dataplane::ids::{MacAddr, SegmentId};
+use dataplane::memory::{Kind, Packet};
+use dataplane::offload::{Checksum, Offload};
+use dataplane::pipeline::{Step, Trace};
+use dataplane::wire::greeting::Greeting;
+use dataplane::wire::{arp, ipv4, ipv6, partial};
+
+use crate::bridge::multicast;
+use crate::context::origin::Origin;
+use crate::context::state::WorkerState;
+use crate::nat::published;
+use crate::observe::trace::TraceEvent;
+use crate::overlay::drop;
+use crate::packet::address::{Address, is_unspecified};
+use crate::packet::class::{self, ECN};
+use crate::packet::headers::layer3;
+use crate::packet::outer::Decap;
+use crate::packet::parse::{self, MacAddresses};
+use crate::tables::fdb::Key;
+use crate::tables::maps::Neighbor;
+use crate::tables::{Role, Tables};
+use crate::{bridge, drops};
+
+/// Frames of a peer: they lose their outer headers, and must be from one of its stations. The walk of
+/// what is no peer's ends.
+#[inline(never)]
+pub fn enter<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step {
+    decap::<T>(state, tables, from, packet)?;
+    vouch(state, tables, from, addresses, packet)
+}
+
+#[inline(always)]
+fn decap<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    packet: &mut Packet,
+) -> Step {
+    let (underlay, sealed) = match &tables.port(packet.in_port).role {
+        Role::Underlay(underlay) => (underlay, false),
+        // It has been opened: see `ipsec`.
+        Role::Tunnel(tunnel) => (&tunnel.underlay, true),
+        _ => return drop(drops::NOT_TUNNELED),
+    };
+    let (address, port) = (underlay.address, underlay.port);
+    let arrival = match Decap::of(packet.data(), packet.offload, address, port) {
+        Ok(arrival) => arrival,
+        Err(reason) => return drop(reason),
+    };
+    if !matches!(from.port.role, Role::Tunnel(_)) || from.segment == SegmentId::NONE {
+        let known = sealed || tables.peers.find(arrival.source).is_some();
+        return drop(if known { drops::UNKNOWN_VNI } else { drops::UNKNOWN_PEER });
+    }
+    if from.sealed && !sealed {
+        return drop(drops::CLEARTEXT);
+    }
+    packet.in_port = from.id;
+    packet.offload = match packet.offload.checksum {
+        Checksum::Partial => inner_offload(packet, arrival.len),
+        _ => Offload::PLAIN,
+    };
+    if unwrap(packet, arrival).is_none() {
+        return drop(drops::MALFORMED);
+    }
+    state.watched::<T>(|watch, now| watch.unwrapped(packet, now));
+    parse::complete(packet)?;
+    if carry_congestion(arrival.class, packet).is_none() {
+        return drop(drops::CONGESTED);
+    }
+    let (vni, segment) = (arrival.vni, from.segment);
+    let tunnel = from.id;
+    state.tell::<T>(|| TraceEvent::Decapsulated { tunnel, vni, segment });
+    Continue(())
+}
+
+/// The state of the inner frame of a packet with a partial checksum, behind `outer` bytes of
+/// headers. A kernel peer on the same hypervisor leaves the inner checksum partial.
+#[cold]
+#[inline(never)]
+fn inner_offload(packet: &Packet, outer: u8) -> Offload {
+    let Offload { checksum, csum_start, csum_offset, .. } = packet.offload;
+    let inner = packet.data().get(outer.into()..).unwrap_or_default();
+    let offload = csum_start.checked_sub(outer.into());
+    let offload =
+        offload.map(|csum_start| Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN });
+    offload.filter(|&offload| partial::is_in_place(inner, offload)).unwrap_or(Offload::PLAIN)
+}
+
+/// Leaves the inner frame, without what may lie behind the datagram. `None` if there is less, which
+/// [`Decap::of`] has excluded.
+#[inline(always)]
+fn unwrap(packet: &mut Packet, arrival: Decap) -> Option<()> {
+    packet.pull_front(arrival.len.into())?;
+    packet.layers.outer = 0;
+    let inner = usize::from(arrival.inner);
+    if packet.len() != inner {
+        packet.set_len(packet.len().min(inner)).then_some(())?;
+        packet.layers = parse::parse(packet.data());
+    }
+    Some(())
+}
+
+/// Ends the walk of a frame that its peer may not send.
+#[inline(always)]
+fn vouch(
+    state: &WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &Packet,
+) -> Step {
+    if is_of_peer(tables, from, addresses, packet) {
+        return Continue(());
+    }
+    excuse(state, tables, from, addresses, packet)
+}
+
+/// Whether the source is one of the peer's stations in the segment and, where addresses are guarded, every
+/// address that the frame claims is that station's.
+#[inline(always)]
+fn is_of_peer(
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &Packet,
+) -> bool {
+    let station = Key::of_word(from.segment, addresses.source);
+    if station.and_then(|station| tables.stations.find(station)) != Some(from.id) {
+        return false;
+    }
+    if !from.guarded {
+        return true;
+    }
+    let claimed = match packet.layers.kind {
+        Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| Address::v4(ip.source_address)),
+        Kind::Ipv6 => layer3::<ipv6::Header>(packet).map(|(ip, _)| Address::v6(ip.source_address)),
+        Kind::Arp => layer3::<arp::Packet>(packet)
+            .filter(|(arp, _)| arp.sender_hardware_address.to_u64() == addresses.source)
+            .map(|(arp, _)| Address::v4(arp.sender_protocol_address)),
+        Kind::Other | Kind::Malformed => return true,
+    };
+    claimed.is_some_and(|address| owns(tables, from.segment, address, addresses.source))
+}
+
+/// What is not of the peer's stations may be of another heddle or a bridge, or say something of listeners.
+/// That goes no further than to heddle, and neither do greetings.
+#[cold]
+#[inline(never)]
+fn excuse(
+    state: &WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &Packet,
+) -> Step {
+    let Some(station) = Key::of_word(from.segment, addresses.source) else {
+        return drop(drops::GROUP_SOURCE);
+    };
+    if addresses.source == multicast::SNOOPING_MAC.to_u64() && Greeting::of(packet.data()).is_some()
+    {
+        let Some(host) = from.host else { return drop(NO_HOST_STACK) };
+        return Break(multicast::punt(state, from, host.port));
+    }
+    let owner = tables.stations.find(station);
+    let is_station = owner == Some(from.id);
+    let excused = if is_station { multicast::is_heard } else { multicast::is_of_switch };
+    let from_outside = addresses.source == published::RELAY_MAC.to_u64() && from.services.is_some();
+    if from_outside || excused(tables, from.segment, addresses, packet) {
+        return Continue(());
+    }
+    if !is_station {
+        state.note(bridge::misplaced(station, from, owner));
+    }
+    drop(drops::SPOOFED_REMOTE)
+}
+
+/// Whether the station has the address, or none yet.
+#[inline(always)]
+fn owns(tables: &Tables, segment: SegmentId, address: Address, mac: u64) -> bool {
+    let owner = tables.neighbors.find(Neighbor { segment, address });
+    owner == Some(MacAddr::from_u64(mac)) || is_unspecified(address)
+}
+
+/// Explicit congestion notification (RFC 3168, 5).
+const NOT_ECT: u8 = 0b00;
+
+const ECT_1: u8 = 0b01;
+
+const ECT_0: u8 = 0b10;
+
+const CE: u8 = 0b11;
+
+/// Carries what the outer header says of congestion into the inner one (RFC 6040, 4.2); `None`
+/// where the packet has to be dropped for it.
+#[inline(always)]
+fn carry_congestion(outer: u8, packet: &mut Packet) -> Option<()> {
+    if outer & ECN == NOT_ECT || outer & ECN == ECT_0 {
+        return Some(());
+    }
+    mark(outer, packet)
+}
+
+#[cold]
+fn mark(outer: u8, packet: &mut Packet) -> Option<()> {
+    let inner = class::of(packet);
+    let marked = match (outer & ECN, inner & ECN) {
+        (CE, NOT_ECT) if matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6) => return None,
+        (CE, _) => inner | CE,
+        (ECT_1, ECT_0) => inner & !ECN | ECT_1,
+        _ => inner,
+    };
+    // What is not IP has no place for it.
+    let _ = class::set(packet, marked);
+    Some(())
+}

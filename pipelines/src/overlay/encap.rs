@@ -1,0 +1,134 @@
+//! VXLAN encapsulation: picks the next hop, writes the outer headers, and has packets of encrypted
+//! networks sealed.
+
+use std::ops::ControlFlow::Continue;
+
+use dataplane::drops::BAD_OFFLOAD;
+use dataplane::ids::{PortId, SegmentId};
+use dataplane::memory::Packet;
+use dataplane::pipeline::{Egress, Step, Trace};
+
+use crate::context::state::WorkerState;
+use crate::observe::trace::TraceEvent;
+use crate::overlay::drop;
+use crate::packet::outer::{PerPacket, Template};
+use crate::packet::{class, flow};
+use crate::tables::tunnels::{Network, Tunnel};
+use crate::tables::{Role, Tables};
+use crate::{drops, ipsec};
+
+/// Writes the outer headers in front of a copy or a segment that leaves for a peer; the way of what
+/// leaves by a port that is no peer's, nor anybody else's, ends.
+#[inline(never)]
+pub fn leave<T: Trace>(
+    state: &mut WorkerState,
+    role: &Role,
+    way: Egress,
+    packet: &mut Packet,
+) -> Step {
+    match role {
+        Role::Tunnel(tunnel) => encap::<T>(state, tunnel, way, packet),
+        // What goes outside is in no network.
+        Role::Underlay(_) if way.segment == SegmentId::NONE => Continue(()),
+        _ => drop(drops::STALE_EGRESS),
+    }
+}
+
+#[inline(always)]
+fn encap<T: Trace>(
+    state: &mut WorkerState,
+    tunnel: &Tunnel,
+    way: Egress,
+    packet: &mut Packet,
+) -> Step {
+    let Some(Network { vni, sealed, .. }) = tunnel.network(way.segment) else {
+        return drop(drops::STALE_EGRESS);
+    };
+    let flow = flow::hash(packet);
+    let Some(hop) = tunnel.hop(flow) else { return drop(drops::NO_NEXT_HOP) };
+    let fill = PerPacket {
+        vni,
+        class: class::of(packet),
+        source_port: source_port(flow),
+        checksum: tunnel.underlay.checksum,
+    };
+    state.watched::<T>(|watch, now| watch.sent(way.port, packet, now));
+    if sealed {
+        seal::<T>(state, (way.port, tunnel), (hop, fill), packet)?;
+    } else {
+        write::<T>(state, hop, (fill, 0), packet)?;
+    }
+    packet.layers.outer = hop.overhead();
+    state.watched::<T>(|watch, now| watch.sent(tunnel.underlay.id, packet, now));
+    Continue(())
+}
+
+/// Writes the outer headers, with a gap behind the IP header.
+#[inline(always)]
+fn write<T: Trace>(
+    state: &mut WorkerState,
+    hop: &Template,
+    (fill, gap): (PerPacket, u16),
+    packet: &mut Packet,
+) -> Step {
+    // Headroom there is: what can be wrong is the length.
+    if hop.write(packet, fill, gap).is_none() {
+        return drop(BAD_OFFLOAD);
+    }
+    state.tell::<T>(|| TraceEvent::Encapsulated { vni: fill.vni, source_port: fill.source_port });
+    Continue(())
+}
+
+/// Makes an ESP packet of one that leaves for a peer, or ends its way: in clear it does not go. It is
+/// encrypted with others of its batch by [`complete`], but at once if somebody watches.
+#[inline(never)]
+fn seal<T: Trace>(
+    state: &mut WorkerState,
+    (peer, tunnel): (PortId, &Tunnel),
+    (hop, fill): (&Template, PerPacket),
+    packet: &mut Packet,
+) -> Step {
+    let Some(association) = tunnel.association(state.worker) else { return drop(drops::NO_SA) };
+    let underlay = &*tunnel.underlay;
+    write::<T>(state, hop, (fill, association.gap(underlay)), packet)?;
+    if let Err(reason) = ipsec::wrap(association, underlay, packet) {
+        return drop(reason);
+    }
+    if T::ON {
+        ipsec::encrypt(association, underlay, packet);
+    } else {
+        packet.layers.unsealed = true;
+        state.unsealed.push(peer);
+    }
+    state.tell::<T>(|| TraceEvent::Sealed { spi: association.spi, number: association.packets() });
+    Continue(())
+}
+
+/// Encrypts those of `packets` that are not yet, for the peers in [`WorkerState::unsealed`].
+#[inline(never)]
+pub fn complete(state: &mut WorkerState, tables: &Tables, packets: &mut [Packet]) {
+    let worker = state.worker;
+    let mut peers = state.unsealed.drain(..);
+    for packet in packets.iter_mut().filter(|packet| packet.layers.unsealed) {
+        packet.layers.unsealed = false;
+        let role = peers.next().map(|peer| &tables.port(peer).role);
+        let tunnel = role.and_then(|role| match role {
+            Role::Tunnel(tunnel) => Some(tunnel),
+            _ => None,
+        });
+        match tunnel.and_then(|tunnel| Some((tunnel.association(worker)?, &tunnel.underlay))) {
+            Some((association, underlay)) => ipsec::encrypt(association, underlay, packet),
+            None => {
+                debug_assert!(false, "the tables are those by which it was wrapped");
+                // Rather nothing than in clear.
+                packet.data_mut().fill(0);
+            }
+        }
+    }
+}
+
+/// A flow's port in the dynamic range, 49,152 to 65,535 (RFC 7348, 5; RFC 6335, 6).
+#[inline(always)]
+const fn source_port(flow: u32) -> u16 {
+    0xc000 | (flow >> 18) as u16
+}

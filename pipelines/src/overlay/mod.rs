@@ -1,0 +1,21 @@
+//! The overlay stage: VXLAN tunnels to other hosts (RFC 7348). Each peer is a port, whose frames
+//! enter and leave by the underlay's port.
+//!
+//! Tunnels do not learn: the MAC addresses behind each peer are configured, and frames from any
+//! other source are dropped.
+
+mod decap;
+pub mod encap;
+
+use std::ops::ControlFlow::Break;
+
+use dataplane::drops::Reason;
+use dataplane::pipeline::{Step, Verdict};
+
+pub use decap::enter;
+pub use encap::{complete, leave};
+
+#[inline(always)]
+fn drop(reason: Reason) -> Step {
+    Break(Verdict::Drop(reason))
+}

@@ -1,0 +1,76 @@
+//! The flow hash, which selects the VXLAN source port and the ECMP next hop.
+
+use dataplane::memory::{Kind, Packet};
+use dataplane::wire::{ipv4, ipv6, protocol};
+
+use crate::packet::headers::layer3;
+
+/// A hash of a packet's flow: of addresses, and of ports where the packet is no fragment, so that
+/// all pieces of a packet have that of their addresses only. Of what is not IP, that of the stations.
+#[inline(always)]
+pub fn hash(packet: &Packet) -> u32 {
+    let hash = match packet.layers.kind {
+        Kind::Ipv4 => of_v4(packet),
+        Kind::Ipv6 => of_v6(packet),
+        Kind::Other | Kind::Arp | Kind::Malformed => of_stations(packet),
+    };
+    hash.unwrap_or_default()
+}
+
+#[inline(always)]
+fn of_v4(packet: &Packet) -> Option<u32> {
+    let (ip, _) = layer3::<ipv4::Header>(packet)?;
+    let (source, destination) = (u32::from(ip.source()), u32::from(ip.destination()));
+    let ports = if ip.is_fragment() { 0 } else { ports(packet) };
+    Some(fold(u64::from(source) << 32 | u64::from(destination), ports))
+}
+
+#[inline(always)]
+fn of_v6(packet: &Packet) -> Option<u32> {
+    let (ip, _) = layer3::<ipv6::Header>(packet)?;
+    let [a, b] = halves(ip.source_address);
+    let [c, d] = halves(ip.destination_address);
+    // A fragment has no transport header here, the first one neither.
+    let addresses = a.wrapping_mul(ODD) ^ b.rotate_left(13) ^ c.rotate_left(31) ^ d.rotate_left(47);
+    Some(fold(addresses, ports(packet)))
+}
+
+#[inline(always)]
+fn halves(octets: [u8; 16]) -> [u64; 2] {
+    let bits = u128::from_be_bytes(octets);
+    #[expect(clippy::cast_possible_truncation, reason = "one half, then the other")]
+    let halves = [(bits >> 64) as u64, bits as u64];
+    halves
+}
+
+/// Both ports, as one word; zero for protocols without.
+#[inline(always)]
+fn ports(packet: &Packet) -> u32 {
+    let l4 = usize::from(packet.layers.l4);
+    match packet.layers.protocol {
+        protocol::TCP | protocol::UDP | protocol::SCTP => {
+            let ports = packet.data().get(l4..).and_then(<[u8]>::first_chunk);
+            ports.map_or(0, |ports| u32::from_be_bytes(*ports))
+        }
+        _ => 0,
+    }
+}
+
+fn of_stations(packet: &Packet) -> Option<u32> {
+    let stations: &[u8; 12] = packet.data().first_chunk()?;
+    let [a, b, c, d, e, f, rest @ ..] = *stations;
+    let [g, h, i, j, k, l] = rest;
+    let source = u64::from_be_bytes([0, 0, g, h, i, j, k, l]);
+    Some(fold(u64::from_be_bytes([a, b, c, d, e, f, 0, 0]) ^ source, 0))
+}
+
+/// Mixed so that all bits depend on all.
+#[inline(always)]
+fn fold(addresses: u64, ports: u32) -> u32 {
+    let mixed = (addresses ^ u64::from(ports).wrapping_mul(ODD)).wrapping_mul(ODD);
+    let mixed = (mixed ^ mixed >> 32).wrapping_mul(ODD);
+    (mixed >> 32) as u32
+}
+
+/// The golden ratio's fraction in 64 bits, odd.
+const ODD: u64 = 0x9e37_79b9_7f4a_7c15;

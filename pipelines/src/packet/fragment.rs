@@ -1,0 +1,57 @@
+//! IPv4 and IPv6 fragments, as NAT and ACLs see them.
+
+use dataplane::memory::{Kind, Packet};
+use dataplane::wire::{ipv4, ipv6};
+use zerocopy::FromBytes;
+
+use crate::packet::headers::layer3;
+use crate::packet::rewrite::{Ends, Headers, has_ports};
+
+/// A fragment of a packet with ports.
+#[derive(Clone, Copy)]
+pub(crate) struct Fragment {
+    /// Layer 4 is there in the first one.
+    pub(crate) headers: Headers,
+    /// Without ports.
+    pub(crate) ends: Ends,
+    pub(crate) identification: u32,
+    /// Where its data belong, in bytes.
+    pub(crate) offset: u16,
+    /// Bytes of its data.
+    pub(crate) length: u16,
+}
+
+impl Fragment {
+    /// What the packet says of itself, if it is a piece of one with ports.
+    pub(crate) fn of(packet: &Packet) -> Option<Self> {
+        Self::any(packet).filter(|piece| has_ports(piece.headers.protocol))
+    }
+
+    /// The same of any packet's piece.
+    pub(crate) fn any(packet: &Packet) -> Option<Self> {
+        let (kind, l3) = (packet.layers.kind, usize::from(packet.layers.l3));
+        let (offset, identification, protocol, l4, end) = match kind {
+            Kind::Ipv4 => {
+                let (ip, _) = layer3::<ipv4::Header>(packet).filter(|(ip, _)| ip.is_fragment())?;
+                let (identification, l4) = (ip.identification.get().into(), l3 + ip.length()?);
+                let end = l3 + usize::from(ip.total_length.get());
+                (ip.fragment_offset_bytes(), identification, ip.protocol, l4, end)
+            }
+            Kind::Ipv6 => {
+                let bytes = packet.data().get(l3..)?;
+                let (ip, _) = ipv6::Header::ref_from_prefix(bytes).ok()?;
+                let (piece, header) = ipv6::fragment(bytes)?;
+                let l4 = l3 + header + size_of::<ipv6::Fragment>();
+                let end = l3 + ipv6::HEADER_LEN + usize::from(ip.payload_length.get());
+                let identification = piece.identification.get();
+                // Of a first one with further extension headers, layer 4 is the next of those.
+                (piece.offset_bytes(), identification, piece.next_header, l4, end)
+            }
+            Kind::Arp | Kind::Other | Kind::Malformed => return None,
+        };
+        let headers = Headers { kind, l3, l4: (offset == 0).then_some(l4), protocol };
+        let ends = Ends::read(packet.data(), &Headers { l4: None, ..headers })?;
+        let length = u16::try_from(end.checked_sub(l4)?).ok()?;
+        packet.layers.are_plain().then_some(Self { headers, ends, identification, offset, length })
+    }
+}

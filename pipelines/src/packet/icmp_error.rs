@@ -1,0 +1,150 @@
+//! ICMP errors: their causes, and parsing and rewriting the packet that one quotes.
+
+use dataplane::ids::Mtu;
+use dataplane::memory::{Kind, Packet};
+use dataplane::offload::Checksum;
+use dataplane::wire::checksum::Sum;
+use dataplane::wire::{checksum, icmp, icmpv6, ipv4, ipv6, protocol, tcp};
+use zerocopy::FromBytes;
+use zerocopy::network_endian::U16;
+
+use crate::packet::address::Socket;
+use crate::packet::rewrite::{Ends, Headers, has_ports, replace};
+
+/// The cause of an ICMP error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IcmpCause {
+    /// It exceeds the MTU of the next hop (RFC 1191, 4; RFC 4443, 3.2).
+    TooBig(Mtu),
+    /// It has passed as many routers as it may (RFC 792; RFC 4443, 3.3).
+    Expired,
+    /// There is no way to the network that it is for.
+    NoRoute,
+    /// Nobody has the address that it is for.
+    NoHost,
+    /// Nobody listens to the port that it is for.
+    NoPort,
+}
+
+impl IcmpCause {
+    /// Type and code of the message over IPv4.
+    pub(crate) const fn v4(self) -> (u8, u8) {
+        match self {
+            Self::TooBig(_) => (icmp::DESTINATION_UNREACHABLE, icmp::FRAGMENTATION_NEEDED),
+            Self::Expired => (icmp::TIME_EXCEEDED, 0),
+            Self::NoRoute => (icmp::DESTINATION_UNREACHABLE, icmp::NET_UNREACHABLE),
+            Self::NoHost => (icmp::DESTINATION_UNREACHABLE, icmp::HOST_UNREACHABLE),
+            Self::NoPort => (icmp::DESTINATION_UNREACHABLE, icmp::PORT_UNREACHABLE),
+        }
+    }
+
+    /// The same over IPv6.
+    pub(crate) const fn v6(self) -> (u8, u8) {
+        match self {
+            Self::TooBig(_) => (icmpv6::PACKET_TOO_BIG, 0),
+            Self::Expired => (icmpv6::TIME_EXCEEDED, 0),
+            Self::NoRoute => (icmpv6::DESTINATION_UNREACHABLE, icmpv6::NO_ROUTE),
+            Self::NoHost => (icmpv6::DESTINATION_UNREACHABLE, icmpv6::ADDRESS_UNREACHABLE),
+            Self::NoPort => (icmpv6::DESTINATION_UNREACHABLE, icmpv6::PORT_UNREACHABLE),
+        }
+    }
+
+    pub(crate) const fn mtu(self) -> u16 {
+        match self {
+            Self::TooBig(mtu) => mtu.bytes(),
+            Self::Expired | Self::NoRoute | Self::NoHost | Self::NoPort => 0,
+        }
+    }
+}
+
+/// Bytes in front of what an error quotes: the header, and what depends on its type.
+const QUOTED: usize = 8;
+
+/// An ICMP error about a packet with ports, or about an echo.
+pub(crate) struct IcmpError {
+    outer: Headers,
+    /// Where the message begins.
+    message: usize,
+    /// Without ports.
+    pub(crate) ends: Ends,
+    /// Of what it quotes, of which there may be little.
+    pub(crate) inner: Headers,
+    pub(crate) quoted: Ends,
+}
+
+impl IcmpError {
+    pub(crate) fn of(packet: &Packet) -> Option<Self> {
+        let layers = &packet.layers;
+        let (l3, message) = (usize::from(layers.l3), usize::from(layers.l4));
+        let frame = packet.data();
+        let kind = *frame.get(message)?;
+        let is_error = match layers.protocol {
+            protocol::ICMP => matches!(
+                kind,
+                icmp::DESTINATION_UNREACHABLE | icmp::TIME_EXCEEDED | icmp::PARAMETER_PROBLEM
+            ),
+            // The lower half (RFC 4443, 2.1).
+            protocol::ICMPV6 => kind < 128,
+            _ => false,
+        };
+        // No stack leaves the checksum of a message to a device.
+        if !is_error || !layers.are_plain() || packet.offload.checksum == Checksum::Partial {
+            return None;
+        }
+        let outer = Headers { kind: layers.kind, l3, l4: None, protocol: layers.protocol };
+        let inner = quoted(frame, layers.kind, message + QUOTED)?;
+        let ends = Ends::read(frame, &outer)?;
+        let quoted = match inner.protocol {
+            protocol::ICMP | protocol::ICMPV6 => Ends::of_echo(frame, &inner)?,
+            _ => Ends::read(frame, &inner)?,
+        };
+        // What is not about its receiver's packet is none of anybody's business.
+        let about = quoted.source.address == ends.destination.address;
+        about.then_some(Self { outer, message, ends, inner, quoted })
+    }
+
+    /// Puts other ends around the message, and into what it quotes.
+    pub(crate) fn rewrite(&self, packet: &mut Packet, ends: &Ends, quoted: &Ends) {
+        let frame = packet.data_mut();
+        // All that can change: headers, with a checksum that is not always there.
+        let end = self.inner.l4.unwrap_or(self.inner.l3) + tcp::HEADER_LEN;
+        let changed = self.inner.l3..end.min(frame.len());
+        let sum = |frame: &[u8]| Sum::of(frame.get(changed.clone()).unwrap_or_default());
+        let before = sum(frame);
+        replace(frame, &self.inner, (&self.quoted, quoted), false);
+        let after = sum(frame);
+        replace(frame, &self.outer, (&self.ends, ends), false);
+        let (old, new) = match self.outer.kind {
+            Kind::Ipv4 => (before, after),
+            // With a pseudo-header (RFC 4443, 2.3).
+            _ => (before.combine(addresses(&self.ends)), after.combine(addresses(ends))),
+        };
+        if let Some(field) = frame.get_mut(self.message + 2..)
+            && let Ok((field, _)) = U16::mut_from_prefix(field)
+        {
+            *field = checksum::update(*field, old, new);
+        }
+    }
+}
+
+fn addresses(ends: &Ends) -> Sum {
+    let sum = |end: Socket| Sum::of(&end.address.to_v6());
+    sum(ends.source).combine(sum(ends.destination))
+}
+
+/// The headers of a packet that is quoted there, with those of layer 4 if it may have ports or an identifier.
+fn quoted(frame: &[u8], kind: Kind, l3: usize) -> Option<Headers> {
+    let packet = frame.get(l3..)?;
+    let (protocol, l4) = match kind {
+        Kind::Ipv4 => {
+            let (ip, _) = ipv4::Header::ref_from_prefix(packet).ok()?;
+            (ip.protocol, l3 + ip.length().filter(|_| ip.fragment_offset_bytes() == 0)?)
+        }
+        _ => {
+            let upper = ipv6::upper_layer(packet).filter(|upper| !upper.fragment)?;
+            (upper.protocol, l3 + upper.offset)
+        }
+    };
+    let found = has_ports(protocol) || matches!(protocol, protocol::ICMP | protocol::ICMPV6);
+    Some(Headers { kind, l3, l4: found.then_some(l4), protocol })
+}

@@ -1,0 +1,11 @@
+//! Views of a packet: parsing, header access and rewriting. Nothing here reads a table.
+
+pub mod address;
+pub mod class;
+pub mod flow;
+pub mod fragment;
+pub mod headers;
+pub mod icmp_error;
+pub mod outer;
+pub mod parse;
+pub mod rewrite;

@@ -1,0 +1,232 @@
+//! NAT rewrite: replaces the addresses and ports of an IP packet and updates its checksums.
+
+use dataplane::memory::{Kind, Packet};
+use dataplane::offload::Checksum;
+use dataplane::wire::checksum::{self, Sum};
+use dataplane::wire::{icmp, icmpv6, ipv4, ipv6, protocol, tcp, udp};
+use zerocopy::network_endian::U16;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
+
+use crate::packet::address::{Address, Socket};
+
+/// Both ends of a packet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Ends {
+    /// Who sends it.
+    pub source: Socket,
+    /// Whom it is for.
+    pub destination: Socket,
+}
+
+/// Where the headers of an IP packet are in a frame, which has those of layer 3.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Headers {
+    /// [`Kind::Ipv4`] or [`Kind::Ipv6`].
+    pub kind: Kind,
+    /// Where layer 3 is.
+    pub l3: usize,
+    /// Where layer 4 is; `None` in later fragments.
+    pub l4: Option<usize>,
+    /// The transport protocol.
+    pub protocol: u8,
+}
+
+/// The first bytes of TCP, UDP and SCTP.
+#[derive(Clone, Copy, FromBytes, IntoBytes, KnownLayout, Immutable, Unaligned)]
+#[repr(C)]
+struct Ports {
+    source: U16,
+    destination: U16,
+}
+
+impl Headers {
+    /// Those of a whole packet with ports behind an untagged Ethernet header, if it is one.
+    #[inline(always)]
+    pub fn of(packet: &Packet) -> Option<Self> {
+        let layers = &packet.layers;
+        let whole = match layers.kind {
+            Kind::Ipv4 => !view::<ipv4::Header>(packet.data(), layers.l3.into())?.is_fragment(),
+            Kind::Ipv6 => true,
+            Kind::Arp | Kind::Other | Kind::Malformed => false,
+        };
+        // No fragment of IPv6 has a transport header here.
+        let found = whole && layers.are_plain() && layers.l4 != 0 && has_ports(layers.protocol);
+        found.then(|| Self {
+            kind: layers.kind,
+            l3: layers.l3.into(),
+            l4: Some(layers.l4.into()),
+            protocol: layers.protocol,
+        })
+    }
+}
+
+/// Whether a transport protocol has ports, at the same place as the others.
+#[inline(always)]
+pub const fn has_ports(protocol: u8) -> bool {
+    matches!(protocol, protocol::TCP | protocol::UDP | protocol::SCTP)
+}
+
+impl Ends {
+    /// Those of a packet; ports are zero where it has none.
+    #[inline(always)]
+    pub fn read(frame: &[u8], headers: &Headers) -> Option<Self> {
+        let (source, destination) = match headers.kind {
+            Kind::Ipv4 => {
+                let ip: &ipv4::Header = view(frame, headers.l3)?;
+                (Address::v4(ip.source_address), Address::v4(ip.destination_address))
+            }
+            _ => {
+                let ip: &ipv6::Header = view(frame, headers.l3)?;
+                (Address::v6(ip.source_address), Address::v6(ip.destination_address))
+            }
+        };
+        let ports = match headers.l4 {
+            Some(l4) => *view::<Ports>(frame, l4)?,
+            None => Ports { source: 0.into(), destination: 0.into() },
+        };
+        Some(Self {
+            source: Socket { address: source, port: ports.source.get() },
+            destination: Socket { address: destination, port: ports.destination.get() },
+        })
+    }
+
+    /// Those of an echo or its reply, whose identifier stands for the port of who has asked.
+    pub fn of_echo(frame: &[u8], headers: &Headers) -> Option<Self> {
+        let l4 = headers.l4?;
+        let ends = Self::read(frame, &Headers { l4: None, ..*headers })?;
+        let port = view::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN)?.identifier.get();
+        match (headers.protocol, view::<icmp::Header>(frame, l4)?.kind) {
+            (protocol::ICMP, icmp::ECHO) | (protocol::ICMPV6, icmpv6::ECHO_REQUEST) => {
+                Some(Self { source: Socket { port, ..ends.source }, ..ends })
+            }
+            (protocol::ICMP, icmp::ECHO_REPLY) | (protocol::ICMPV6, icmpv6::ECHO_REPLY) => {
+                Some(Self { destination: Socket { port, ..ends.destination }, ..ends })
+            }
+            _ => None,
+        }
+    }
+
+    /// The sum of its addresses.
+    #[inline(always)]
+    const fn addresses(&self) -> Sum {
+        self.source.address.sum().combine(self.destination.address.sum())
+    }
+
+    /// The sum of its ports.
+    #[inline(always)]
+    const fn ports(&self) -> Sum {
+        Sum::word(self.source.port).combine(Sum::word(self.destination.port))
+    }
+
+    /// Those of an answer.
+    #[must_use]
+    pub const fn reversed(self) -> Self {
+        Self { source: self.destination, destination: self.source }
+    }
+
+    /// Its addresses alone.
+    #[must_use]
+    pub const fn without_ports(self) -> Self {
+        let Self { source, destination } = self;
+        Self {
+            source: Socket { port: 0, ..source },
+            destination: Socket { port: 0, ..destination },
+        }
+    }
+}
+
+/// Puts other ends in the place of those that a packet has.
+#[inline(always)]
+pub fn rewrite(packet: &mut Packet, headers: &Headers, old: &Ends, new: &Ends) {
+    let start = headers.l4.and_then(|l4| u16::try_from(l4).ok());
+    // What is still to be summed up may be of a packet inside this one.
+    let partial =
+        packet.offload.checksum == Checksum::Partial && start == Some(packet.offload.csum_start);
+    replace(packet.data_mut(), headers, (old, new), partial);
+}
+
+/// The same in bytes, of which some of layer 4 may be missing. A `partial` checksum has the pseudo-header in it and
+/// nothing else.
+#[inline(always)]
+pub fn replace(frame: &mut [u8], headers: &Headers, (old, new): (&Ends, &Ends), partial: bool) {
+    let addresses = [old.addresses(), new.addresses()];
+    if headers.kind == Kind::Ipv4 {
+        let Some(ip) = at::<ipv4::Header>(frame, headers.l3) else { return };
+        ip.source_address = new.source.address.to_v4();
+        ip.destination_address = new.destination.address.to_v4();
+        ip.header_checksum = checksum::update(ip.header_checksum, addresses[0], addresses[1]);
+    } else {
+        let Some(ip) = at::<ipv6::Header>(frame, headers.l3) else { return };
+        ip.source_address = new.source.address.to_v6();
+        ip.destination_address = new.destination.address.to_v6();
+    }
+    let Some(l4) = headers.l4 else { return };
+    let Some(ports) = at::<Ports>(frame, l4) else { return };
+    // SCTP's checksum covers its ports, which stay therefore, and no addresses (RFC 9260, 6.8).
+    let field = match headers.protocol {
+        protocol::TCP => l4 + usize::from(tcp::CHECKSUM_OFFSET),
+        protocol::UDP => l4 + usize::from(udp::CHECKSUM_OFFSET),
+        _ => return identify(frame, headers, addresses, (old, new), partial),
+    };
+    (ports.source, ports.destination) = (new.source.port.into(), new.destination.port.into());
+    let Some(sum) = at::<U16>(frame, field) else { return };
+    if partial {
+        *sum = checksum::update_partial(*sum, addresses[0], addresses[1]);
+        return;
+    }
+    let (old, new) = (addresses[0].combine(old.ports()), addresses[1].combine(new.ports()));
+    // Zero says that UDP has none (RFC 768), and where there is one it is sent as all ones.
+    if headers.protocol == protocol::TCP {
+        *sum = checksum::update(*sum, old, new);
+    } else if *sum != 0 {
+        *sum = checksum::update(*sum, old, new);
+        if *sum == 0 {
+            *sum = u16::MAX.into();
+        }
+    }
+}
+
+/// Gives an echo another identifier. Over IPv6 the checksum covers addresses as well (RFC 4443, 2.3).
+#[inline(never)]
+fn identify(
+    frame: &mut [u8],
+    headers: &Headers,
+    [before, after]: [Sum; 2],
+    (old, new): (&Ends, &Ends),
+    partial: bool,
+) {
+    let (Some(l4), protocol::ICMP | protocol::ICMPV6) = (headers.l4, headers.protocol) else {
+        return;
+    };
+    let Some(echo) = at::<icmp::Echo>(frame, l4 + icmp::HEADER_LEN) else { return };
+    // The other end has none.
+    let identifiers = [old, new].map(|ends| ends.source.port | ends.destination.port);
+    echo.identifier = identifiers[1].into();
+    let Some(header) = at::<icmp::Header>(frame, l4) else { return };
+    let is_v6 = headers.protocol == protocol::ICMPV6;
+    if partial {
+        if is_v6 {
+            header.checksum = checksum::update_partial(header.checksum, before, after);
+        }
+        return;
+    }
+    let [old, new] = identifiers.map(Sum::word);
+    let (old, new) = if is_v6 { (old.combine(before), new.combine(after)) } else { (old, new) };
+    header.checksum = checksum::update(header.checksum, old, new);
+}
+
+#[inline(always)]
+fn view<T>(bytes: &[u8], offset: usize) -> Option<&T>
+where
+    T: FromBytes + KnownLayout + Immutable + Unaligned,
+{
+    T::ref_from_prefix(bytes.get(offset..)?).ok().map(|(header, _)| header)
+}
+
+#[inline(always)]
+fn at<T>(bytes: &mut [u8], offset: usize) -> Option<&mut T>
+where
+    T: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned,
+{
+    T::mut_from_prefix(bytes.get_mut(offset..)?).ok().map(|(header, _)| header)
+}

@@ -1,0 +1,101 @@
+//! Loom tests of two workers on a bucket of two slots. A worker is preempted at most twice, since a
+//! connection has eight words.
+
+use dataplane::sync::Arc;
+use loom::thread;
+
+use super::snat::SnatAddress;
+use super::*;
+
+fn table() -> Arc<Table> {
+    Arc::new(Table::new(SharedLines::heap(LINES), 67))
+}
+
+fn connection(client: u16, backend: u16) -> Connection {
+    let socket = |port| Socket { address: Address::v4([10, 0, 9, 9]), port };
+    Connection {
+        segment: SegmentId(1),
+        protocol: 17,
+        client: socket(client),
+        source: client,
+        service: socket(80),
+        backend: socket(backend),
+        station: MacAddr([2, 0, 0, 0, 0, 1]),
+        idle: IdleTimeout::UDP,
+    }
+}
+
+fn question(connection: &Connection) -> Lookup {
+    let Connection { segment, protocol, client, service, .. } = *connection;
+    Lookup { segment, protocol, client, way: Target::ToService(service) }
+}
+
+fn check(model: impl Fn() + Sync + Send + 'static) {
+    let mut builder = loom::model::Builder::new();
+    builder.preemption_bound = Some(2);
+    builder.check(model);
+}
+
+#[test]
+fn loom_one_of_two_decides() {
+    check(|| {
+        let table = table();
+        let theirs = table.clone();
+        let other = thread::spawn(move || theirs.insert(&connection(1, 2), Tick(9)));
+        let ours = table.insert(&connection(1, 3), Tick(9));
+        let theirs = other.join().unwrap();
+        let found = table.find(&question(&connection(1, 2)), Tick(9)).unwrap().connection;
+        for (inserted, own) in [(ours, connection(1, 3)), (theirs, connection(1, 2))] {
+            match inserted {
+                Inserted::New(new) => assert_eq!((found, new), (own, own)),
+                Inserted::Known(known) => assert_eq!(found, known),
+                other => assert_eq!(other, Inserted::Busy),
+            }
+        }
+    });
+}
+
+/// Whoever reads a place while it is filled anew finds the one, the other, or nothing.
+#[test]
+fn loom_no_connection_is_made_of_two() {
+    check(|| {
+        let table = table();
+        for client in [1, 2] {
+            let new = connection(client, 2);
+            assert_eq!(table.insert(&new, Tick(0)), Inserted::New(new));
+        }
+        let theirs = table.clone();
+        // Both are over by then.
+        let other = thread::spawn(move || theirs.insert(&connection(1, 3), Tick(100)));
+        let found = table.find(&question(&connection(1, 2)), Tick(0)).map(|found| found.connection);
+        let possible = [connection(1, 2), connection(1, 3)];
+        assert!(found.is_none_or(|found| possible.contains(&found)), "{found:?}");
+        assert_eq!(other.join().unwrap(), Inserted::New(connection(1, 3)));
+    });
+}
+
+/// Two endpoints that reach the same host outside at the same moment are told apart there.
+#[test]
+fn loom_no_two_have_the_same_port_outside() {
+    check(|| {
+        let table = table();
+        let theirs = table.clone();
+        let outward = |own| Connection {
+            service: Socket { port: 0, ..connection(1, 2).service },
+            ..connection(443, own)
+        };
+        let outside = SnatAddress::Own;
+        let other = thread::spawn(move || theirs.insert_outward(&outward(1), outside, Tick(9)));
+        let ours = table.insert_outward(&outward(2), outside, Tick(9));
+        let theirs = other.join().unwrap();
+        let (Inserted::New(ours), Inserted::New(theirs)) = (ours, theirs) else {
+            assert!([ours, theirs].contains(&Inserted::Busy), "{ours:?} {theirs:?}");
+            return;
+        };
+        assert_ne!(ours.service, theirs.service);
+        for one in [ours, theirs] {
+            let found = table.inward(one.protocol, one.client, (one.service, outside), Tick(9));
+            assert_eq!(found.map(|found| found.connection), Some(one));
+        }
+    });
+}

@@ -1,0 +1,138 @@
+//! The peer, neighbour and VNI maps of the table snapshot.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use dataplane::ids::{MacAddr, PortId, SegmentId, Vni};
+
+use crate::packet::address::Address;
+use crate::tables::exact;
+
+impl From<Address> for IpAddr {
+    fn from(Address { high, low }: Address) -> Self {
+        let address = Ipv6Addr::from_bits(u128::from(high) << 64 | u128::from(low));
+        address.to_ipv4_mapped().map_or(Self::V6(address), Self::V4)
+    }
+}
+
+/// The tunnel port of each peer, by the address that its packets come from.
+pub type Peers = exact::Map<Address, PortId, 7>;
+
+const _: () = assert!(Peers::BUCKET == 128);
+
+impl exact::Key for Address {
+    const VACANT: Self = Self::UNSPECIFIED;
+
+    #[inline(always)]
+    fn mix(self, seed: u64) -> u64 {
+        Self::mix(self, seed)
+    }
+}
+
+/// The MAC address of each configured IP address.
+pub type Neighbors = exact::Map<Neighbor, MacAddr, 4>;
+
+const _: () = assert!(Neighbors::BUCKET == 128);
+
+/// An IP address in a segment.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct Neighbor {
+    /// The segment.
+    pub segment: SegmentId,
+    /// The address in it.
+    pub address: Address,
+}
+
+impl exact::Key for Neighbor {
+    const VACANT: Self = Self { segment: SegmentId::NONE, address: Address::UNSPECIFIED };
+
+    #[inline(always)]
+    fn mix(self, seed: u64) -> u64 {
+        let segment = u64::from(self.segment.0) << 32;
+        let [high, low] = self.address.to_words();
+        Address::from_words([high ^ segment, low]).mix(seed)
+    }
+}
+
+impl exact::Value for MacAddr {
+    const VACANT: Self = Self([0; 6]);
+}
+
+/// The segment of each VXLAN network; `None` is nobody's.
+pub type Vnis = exact::Map<Option<Vni>, SegmentId, 6>;
+
+const _: () = assert!(Vnis::BUCKET == 64);
+
+impl exact::Key for Option<Vni> {
+    const VACANT: Self = None;
+
+    #[inline(always)]
+    fn mix(self, seed: u64) -> u64 {
+        self.map_or(0, |vni| u64::from(vni.to_u32()) + 1).wrapping_mul(seed)
+    }
+}
+
+impl exact::Value for SegmentId {
+    const VACANT: Self = Self::NONE;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashMap;
+    use std::net::Ipv4Addr;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn neighbor(segment: u16, host: u32, v6: bool) -> Neighbor {
+        let v4 = Ipv4Addr::from(0x0a00_0000 + host);
+        let v6_address = Ipv6Addr::from(0xfd00_0009_u128 << 96 | u128::from(host) << 64 | 1);
+        let address = if v6 { v6_address.into() } else { IpAddr::V4(v4) };
+        Neighbor { segment: SegmentId(segment), address: address.into() }
+    }
+
+    proptest! {
+        #[test]
+        fn neighbors_agree_with_a_map(
+            steps in prop::collection::vec(
+                (1u16..4, 0u32..257, any::<bool>(), any::<bool>(), 0u64..9), 0..1000)
+        ) {
+            let mut neighbors = Neighbors::new(0x1234_5678_9abc_def1);
+            let mut model = HashMap::new();
+            for (segment, host, v6, insert, mac) in steps {
+                let (key, mac) = (neighbor(segment, host, v6), MacAddr::from_u64(mac));
+                if insert {
+                    neighbors.insert(key, mac);
+                    model.insert(key, mac);
+                } else {
+                    prop_assert_eq!(neighbors.remove(key), model.remove(&key));
+                }
+            }
+            prop_assert_eq!(neighbors.len(), model.len());
+            let all: HashMap<_, _> = neighbors.iter().collect();
+            prop_assert_eq!(all, model);
+        }
+    }
+
+    #[test]
+    fn a_hundred_thousand_neighbors_of_both_families_stay_compact() {
+        let mut neighbors = Neighbors::new(0x9e37_79b9_7f4a_7c15);
+        for host in 0..100_000 {
+            neighbors.insert(neighbor(7, host, false), MacAddr::from_u64(host.into()));
+            neighbors.insert(neighbor(7, host, true), MacAddr::from_u64(host.into()));
+        }
+        assert_eq!(neighbors.len(), 200_000);
+        assert_eq!(neighbors.bits(), 17, "84 bytes each");
+        assert_eq!(neighbors.find(neighbor(8, 1, true)), None);
+    }
+
+    #[test]
+    fn networks_are_found_by_their_identifier() {
+        let mut vnis = Vnis::new(0x9e37_79b9_7f4a_7c15);
+        for number in 0..2000u16 {
+            vnis.insert(Vni::new(4096 + u32::from(number)), SegmentId(number + 1));
+        }
+        assert_eq!(vnis.find(Vni::new(4096 + 67)), Some(SegmentId(68)));
+        assert_eq!(vnis.find(Vni::new(67)), None);
+    }
+}

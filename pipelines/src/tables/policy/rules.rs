@@ -1,0 +1,454 @@
+//! A compiled ACL: finds the first rule that matches a flow without scanning the list.
+//!
+//! Each of four dimensions (direction and protocol, source, destination, port) has a table of the
+//! ranges between rule boundaries. Each range has a bit for each rule that matches in it. The first
+//! bit set in all four ranges of a flow is its rule (Lakshman and Stiliadis, *High-speed
+//! policy-based packet forwarding using efficient multi-dimensional range matching*, 1998).
+//! Adjacent ranges differ in few bits, so bits are stored in chunks that ranges share; a chunk is
+//! skipped if it is empty in any dimension.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use dataplane::wire::protocol;
+
+use crate::packet::address::{Address, Socket, bits, prefix};
+use crate::packet::rewrite::Ends;
+
+/// Which way a flow's first packet goes, as seen from the endpoint whose rules are asked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Direction {
+    /// The endpoint begins it.
+    Sent,
+    /// Somebody else does.
+    Received,
+}
+
+impl Direction {
+    /// The other one.
+    #[must_use]
+    pub const fn opposite(self) -> Self {
+        match self {
+            Self::Sent => Self::Received,
+            Self::Received => Self::Sent,
+        }
+    }
+}
+
+/// One rule: what is `None` may be anything.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct Rule {
+    /// Whether flows that meet it are allowed.
+    pub allows: bool,
+    /// Who begins them.
+    pub direction: Option<Direction>,
+    /// Their transport protocol; ICMP is also that of IPv6.
+    pub protocol: Option<u8>,
+    /// From where they come.
+    pub from: Option<Ranges>,
+    /// Where they go.
+    pub to: Option<Ranges>,
+    /// The port that they are for.
+    pub ports: Option<RangeInclusive<u16>>,
+}
+
+/// Addresses, as ranges of numbers that neither meet nor overlap, in order. IPv4 addresses are mapped (RFC 4291, 2.5.5.2).
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+pub struct Ranges(Vec<(u128, u128)>);
+
+/// The mapped ones.
+const MAPPED: (u128, u128) = (0xffff_0000_0000, 0xffff_ffff_ffff);
+
+impl Ranges {
+    /// Those of prefixes, each with its length.
+    pub fn new(prefixes: impl IntoIterator<Item = (IpAddr, u8)>) -> Self {
+        let mut all: Vec<(u128, u128)> = Vec::new();
+        for one in prefixes {
+            let (first, mask) = prefix(one);
+            let last = first | !mask;
+            if one.0.is_ipv6() && first < MAPPED.0 && last > MAPPED.1 {
+                // No IPv4 address is meant by a short prefix of IPv6.
+                all.extend([(first, MAPPED.0 - 1), (MAPPED.1 + 1, last)]);
+            } else {
+                all.push((first, last));
+            }
+        }
+        all.sort_unstable();
+        let mut merged: Vec<(u128, u128)> = Vec::new();
+        for (first, last) in all {
+            match merged.last_mut() {
+                Some(before) if first <= before.1.saturating_add(1) => {
+                    before.1 = before.1.max(last)
+                }
+                _ => merged.push((first, last)),
+            }
+        }
+        Self(merged)
+    }
+
+    /// Whether an address is among them.
+    pub fn contains(&self, address: Address) -> bool {
+        let bits = bits(address);
+        self.0.iter().any(|(first, last)| (*first..=*last).contains(&bits))
+    }
+}
+
+/// What rules are asked about.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Flow {
+    /// Who begins it.
+    pub direction: Direction,
+    /// Its transport protocol; `None` of what is not IP.
+    pub protocol: Option<u8>,
+    /// Who begins it.
+    pub source: Address,
+    /// With whom, at which port; zero without ports.
+    pub destination: Socket,
+}
+
+impl Flow {
+    /// The flow whose first packet has these ends.
+    pub fn new(direction: Direction, protocol: u8, ends: &Ends) -> Self {
+        let protocol = Some(if protocol == protocol::ICMPV6 { protocol::ICMP } else { protocol });
+        Self { direction, protocol, source: ends.source.address, destination: ends.destination }
+    }
+
+    /// What is not IP: only rules that ask for nothing are met by it.
+    pub fn foreign(direction: Direction) -> Self {
+        let nobody = Socket { address: Address::UNSPECIFIED, port: 0 };
+        Self { direction, protocol: None, source: nobody.address, destination: nobody }
+    }
+}
+
+/// A list of rules. Who has the same rules has the same edition.
+pub struct Rules {
+    rules: Vec<Rule>,
+    edition: u64,
+    /// How often each was the one.
+    met: Box<[AtomicU64]>,
+    /// Bits of [`CHUNK`] rules each. The first has none.
+    chunks: Vec<Chunk>,
+    kinds: Table,
+    sources: Table,
+    destinations: Table,
+    ports: Table,
+}
+
+/// Bits of a chunk: a cache line.
+const CHUNK: usize = 512;
+type Chunk = [u64; CHUNK / 64];
+
+/// Ranges by where they begin, and the chunks of each.
+#[derive(Debug, Default)]
+struct Table {
+    starts: Vec<u128>,
+    chunks: Vec<u32>,
+}
+
+/// The number of what has no transport protocol, behind all that have.
+const FOREIGN: u128 = 256;
+/// Added to the number of a protocol if the endpoint does not begin the flow.
+const RECEIVED: u128 = 512;
+
+impl Rules {
+    /// These, in their order.
+    pub fn new(rules: Vec<Rule>) -> Self {
+        let mut hasher = DefaultHasher::new();
+        rules.hash(&mut hasher);
+        let mut builder = Builder::new(rules.len());
+        let all = || vec![(0, u128::MAX)];
+        let addresses =
+            |ranges: &Option<Ranges>| ranges.as_ref().map_or_else(all, |own| own.0.clone());
+        let ports =
+            |ports: &RangeInclusive<u16>| vec![((*ports.start()).into(), (*ports.end()).into())];
+        Self {
+            kinds: builder.table(rules.iter().map(kinds)),
+            sources: builder.table(rules.iter().map(|rule| addresses(&rule.from))),
+            destinations: builder.table(rules.iter().map(|rule| addresses(&rule.to))),
+            ports: builder
+                .table(rules.iter().map(|rule| rule.ports.as_ref().map_or_else(all, ports))),
+            chunks: builder.chunks,
+            edition: hasher.finish() >> 16,
+            met: rules.iter().map(|_| AtomicU64::new(0)).collect(),
+            rules,
+        }
+    }
+
+    /// A number of 48 bits that others have only if they are the same.
+    #[inline(always)]
+    pub fn edition(&self) -> u64 {
+        self.edition
+    }
+
+    /// Each rule, with how often it was the first that something met.
+    pub fn iter(&self) -> impl Iterator<Item = (&Rule, u64)> {
+        self.rules.iter().zip(self.met.iter().map(|met| met.load(Ordering::Relaxed)))
+    }
+
+    /// Counts on where others have come to, if these are the same but for whose addresses they name.
+    pub fn count_on(&self, before: &Self) {
+        let kind = |rule: &Rule| {
+            let names = [&rule.from, &rule.to].map(Option::is_some);
+            (rule.allows, rule.direction, rule.protocol, rule.ports.clone(), names)
+        };
+        if self.rules.iter().map(kind).eq(before.rules.iter().map(kind)) {
+            for (own, before) in self.met.iter().zip(&before.met) {
+                own.store(before.load(Ordering::Relaxed), Ordering::Relaxed);
+            }
+        }
+    }
+
+    /// The number of the first rule that a flow meets, and whether it allows it. That is counted.
+    pub fn judge(&self, flow: &Flow) -> Option<(u32, bool)> {
+        let number = self.first(flow)?;
+        self.met[number].fetch_add(1, Ordering::Relaxed);
+        Some((u32::try_from(number).ok()?, self.rules[number].allows))
+    }
+
+    fn first(&self, flow: &Flow) -> Option<usize> {
+        let received = if flow.direction == Direction::Received { RECEIVED } else { 0 };
+        let rows = [
+            self.kinds.row(flow.protocol.map_or(FOREIGN, u128::from) + received)?,
+            self.sources.row(bits(flow.source))?,
+            self.destinations.row(bits(flow.destination.address))?,
+            self.ports.row(flow.destination.port.into())?,
+        ];
+        (0..rows[0].len()).find_map(|place| {
+            let [a, b, c, d] = rows.map(|row| row[place]);
+            if a == 0 || b == 0 || c == 0 || d == 0 {
+                return None;
+            }
+            let [a, b, c, d] = [a, b, c, d].map(|chunk| &self.chunks[chunk as usize]);
+            let words = (0..a.len()).map(|word| a[word] & b[word] & c[word] & d[word]);
+            let (word, bits) = words.enumerate().find(|(_, bits)| *bits != 0)?;
+            Some(place * CHUNK + word * 64 + bits.trailing_zeros() as usize)
+        })
+    }
+}
+
+impl Table {
+    /// The chunks of the range that a value is in.
+    fn row(&self, value: u128) -> Option<&[u32]> {
+        let range = self.starts.partition_point(|start| *start <= value).checked_sub(1)?;
+        let width = self.chunks.len() / self.starts.len();
+        self.chunks.get(range * width..(range + 1) * width)
+    }
+}
+
+/// The directions and protocols that a rule is for. What asks for addresses or ports is for IP only.
+fn kinds(rule: &Rule) -> Vec<(u128, u128)> {
+    let asks = rule.from.is_some() || rule.to.is_some() || rule.ports.is_some();
+    let (first, last) = match rule.protocol {
+        Some(protocol) => (protocol.into(), protocol.into()),
+        None if asks => (0, FOREIGN - 1),
+        None => (0, FOREIGN),
+    };
+    let (sent, received) = ((first, last), (first + RECEIVED, last + RECEIVED));
+    match rule.direction {
+        None => vec![sent, received],
+        Some(Direction::Sent) => vec![sent],
+        Some(Direction::Received) => vec![received],
+    }
+}
+
+/// Makes tables that share their chunks.
+struct Builder {
+    chunks: Vec<Chunk>,
+    /// Where those are.
+    places: HashMap<Chunk, u32>,
+    /// Chunks of each range.
+    width: usize,
+}
+
+impl Builder {
+    fn new(rules: usize) -> Self {
+        let none = Chunk::default();
+        Self { chunks: vec![none], places: [(none, 0)].into(), width: rules.div_ceil(CHUNK) }
+    }
+
+    /// The table of values at which each rule is met: for each its ranges, which neither meet nor overlap.
+    fn table(&mut self, rules: impl Iterator<Item = Vec<(u128, u128)>>) -> Table {
+        let edges = rules.enumerate().flat_map(|(rule, ranges)| {
+            let edges = ranges
+                .into_iter()
+                .flat_map(|(first, last)| [Some(first), last.checked_add(1)].into_iter().flatten());
+            edges.map(move |edge| (edge, rule)).collect::<Vec<_>>()
+        });
+        let mut edges: Vec<(u128, usize)> = edges.collect();
+        edges.sort_unstable();
+        let (mut bits, mut row) = (vec![Chunk::default(); self.width], vec![0; self.width]);
+        let mut table = Table { starts: vec![0], chunks: Vec::new() };
+        for edges in edges.chunk_by(|one, next| one.0 == next.0) {
+            let start = edges[0].0;
+            if start > 0 {
+                table.chunks.extend_from_slice(&row);
+                table.starts.push(start);
+            }
+            // A rule that was not met is met from here on, and the other way round.
+            for (_, rule) in edges {
+                bits[rule / CHUNK][rule % CHUNK / 64] ^= 1 << (rule % 64);
+            }
+            let mut touched: Vec<_> = edges.iter().map(|(_, rule)| rule / CHUNK).collect();
+            touched.dedup();
+            touched.into_iter().for_each(|place| row[place] = self.place(bits[place]));
+        }
+        table.chunks.extend_from_slice(&row);
+        table
+    }
+
+    fn place(&mut self, chunk: Chunk) -> u32 {
+        *self.places.entry(chunk).or_insert_with(|| {
+            self.chunks.push(chunk);
+            // Each comes from an edge, of which there are no more than four for a rule's ranges.
+            u32::try_from(self.chunks.len() - 1).unwrap_or(0)
+        })
+    }
+}
+
+/// What they were made of is all that counts.
+impl PartialEq for Rules {
+    fn eq(&self, other: &Self) -> bool {
+        self.rules == other.rules
+    }
+}
+
+impl Eq for Rules {}
+
+impl fmt::Debug for Rules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Rules").field(&self.rules).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Few values, so that rules overlap; and some rules beyond a chunk.
+    fn address() -> impl Strategy<Value = IpAddr> {
+        prop_oneof![
+            (0u8..4, 0u8..4).prop_map(|(a, b)| Ipv4Addr::new(10, 0, a, b).into()),
+            (0u16..4, 0u16..4).prop_map(|(a, b)| Ipv6Addr::new(0xfd00, a, 0, 0, 0, 0, 0, b).into()),
+        ]
+    }
+
+    fn ranges() -> impl Strategy<Value = Option<Vec<(IpAddr, u8)>>> {
+        let length = prop_oneof![Just(0u8), Just(22), Just(24), Just(31), Just(32)];
+        let one = (address(), length).prop_map(|(address, length)| {
+            (address, if address.is_ipv4() { length } else { length * 4 })
+        });
+        prop::option::of(prop::collection::vec(one, 0..3))
+    }
+
+    type Wish = (Rule, [Option<Vec<(IpAddr, u8)>>; 2]);
+
+    fn rule() -> impl Strategy<Value = Wish> {
+        let direction = prop::option::of(direction());
+        let ports = prop::option::of((0u16..6, 0u16..6).prop_map(|(a, b)| a.min(b)..=a.max(b)));
+        (any::<bool>(), direction, prop::option::of(0u8..3), ports, [ranges(), ranges()]).prop_map(
+            |(allows, direction, protocol, ports, [from, to])| {
+                let [own_from, own_to] =
+                    [&from, &to].map(|prefixes| prefixes.clone().map(Ranges::new));
+                let rule = Rule { allows, direction, protocol, from: own_from, to: own_to, ports };
+                (rule, [from, to])
+            },
+        )
+    }
+
+    fn direction() -> impl Strategy<Value = Direction> {
+        prop_oneof![Just(Direction::Sent), Just(Direction::Received)]
+    }
+
+    fn flow() -> impl Strategy<Value = Flow> {
+        let ip = (direction(), 0u8..3, address(), address(), 0u16..6);
+        let ip = ip.prop_map(|(direction, protocol, source, destination, port)| Flow {
+            direction,
+            protocol: Some(protocol),
+            source: source.into(),
+            destination: Socket { address: destination.into(), port },
+        });
+        prop_oneof![9 => ip, 1 => direction().prop_map(Flow::foreign)]
+    }
+
+    /// What the words of a rule say, one after the other.
+    fn meets((rule, [from, to]): &Wish, flow: &Flow) -> bool {
+        let within = |prefixes: &Option<Vec<(IpAddr, u8)>>, address: Address| {
+            let address = IpAddr::from(address);
+            prefixes.as_ref().is_none_or(|prefixes| {
+                prefixes.iter().any(|(network, length)| match (network, address) {
+                    (IpAddr::V4(network), IpAddr::V4(address)) => {
+                        let rest = 32 - u32::from(*length);
+                        (u64::from(network.to_bits()) >> rest)
+                            == (u64::from(address.to_bits()) >> rest)
+                    }
+                    (IpAddr::V6(network), IpAddr::V6(address)) => {
+                        let shift =
+                            |bits: u128| bits.checked_shr(128 - u32::from(*length)).unwrap_or(0);
+                        shift(network.to_bits()) == shift(address.to_bits())
+                    }
+                    _ => false,
+                })
+            })
+        };
+        let asks = rule.from.is_some() || rule.to.is_some() || rule.ports.is_some();
+        rule.direction.is_none_or(|direction| direction == flow.direction)
+            && rule.protocol.is_none_or(|protocol| Some(protocol) == flow.protocol)
+            && (flow.protocol.is_some() || !asks)
+            && within(from, flow.source)
+            && within(to, flow.destination.address)
+            && rule.ports.as_ref().is_none_or(|ports| ports.contains(&flow.destination.port))
+    }
+
+    proptest! {
+        /// The first one that is met, as if all were asked in turn.
+        #[test]
+        fn rules_agree_with_a_walk_through_all_of_them(
+            wishes in prop::collection::vec(rule(), 0..67),
+            flows in prop::collection::vec(flow(), 67),
+            before in prop_oneof![Just(0usize), Just(509), Just(1_030)],
+        ) {
+            // Rules that nothing meets put the others into further chunks.
+            let nobody = Rule {
+                allows: false, direction: None, protocol: Some(67), from: None, to: None, ports: None,
+            };
+            let rules = (0..before).map(|_| nobody.clone());
+            let rules = Rules::new(rules.chain(wishes.iter().map(|(rule, _)| rule.clone())).collect());
+            for flow in flows {
+                let first = wishes.iter().position(|wish| meets(wish, &flow));
+                let first = first.map(|first| first + before);
+                prop_assert_eq!(rules.first(&flow), first, "{:?}", flow);
+            }
+        }
+    }
+
+    #[test]
+    fn ten_thousand_rules_take_little_memory() {
+        let rules = (0..10_000u32).map(|number| Rule {
+            allows: number % 2 == 0,
+            direction: None,
+            protocol: Some(protocol::TCP),
+            from: None,
+            to: Some(Ranges::new([(Ipv4Addr::from_bits(0x0a00_0000 + 2 * number).into(), 32)])),
+            ports: Some(80..=443),
+        });
+        let rules = Rules::new(rules.collect());
+        let destination = Socket { address: Address::v4([10, 0, 19, 136]), port: 80 };
+        let ends = Ends { source: destination, destination };
+        let flow = Flow::new(Direction::Sent, protocol::TCP, &ends);
+        assert_eq!(rules.judge(&flow), Some((2_500, true)));
+        assert_eq!(rules.iter().nth(2_500).unwrap().1, 1);
+        let tables = [&rules.kinds, &rules.sources, &rules.destinations, &rules.ports];
+        let rows: usize =
+            tables.iter().map(|table| 16 * table.starts.len() + 4 * table.chunks.len()).sum();
+        let bytes = rows + rules.chunks.len() * size_of::<Chunk>();
+        assert!(bytes < 4 << 20, "{bytes} bytes");
+    }
+}

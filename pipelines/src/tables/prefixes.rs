@@ -1,0 +1,105 @@
+//! Longest-prefix match (RFC 1812, 5.2.4.3), mainly for the next hops of external destinations.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use dataplane::ids::MacAddr;
+
+use crate::packet::address::{self, Address};
+
+/// The next hop's MAC address for external destinations; `None` where the host's kernel routes.
+pub type NextHops = Prefixes<Option<MacAddr>>;
+
+/// Values by prefix, of IPv6 and of IPv4.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Prefixes<T>([Vec<Length<T>>; 2]);
+
+/// The prefixes of one length, in order. Longer ones come first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Length<T> {
+    mask: u128,
+    values: Vec<(u128, T)>,
+}
+
+impl<T: Copy> Prefixes<T> {
+    /// Those of prefixes, each with an address of it and its length in bits. Of two for one prefix the later one counts.
+    pub fn new(values: impl IntoIterator<Item = ((IpAddr, u8), T)>) -> Self {
+        let key = |prefix: (IpAddr, u8)| {
+            let (network, mask) = address::prefix(prefix);
+            (prefix.0.is_ipv4(), Reverse(mask), network)
+        };
+        let sorted: BTreeMap<_, _> =
+            values.into_iter().map(|(prefix, value)| (key(prefix), value)).collect();
+        let mut both = [Vec::<Length<T>>::new(), Vec::new()];
+        for ((is_v4, Reverse(mask), network), value) in sorted {
+            let lengths = &mut both[usize::from(is_v4)];
+            match lengths.last_mut().filter(|length| length.mask == mask) {
+                Some(length) => length.values.push((network, value)),
+                None => lengths.push(Length { mask, values: vec![(network, value)] }),
+            }
+        }
+        Self(both)
+    }
+
+    /// What the longest prefix has that an address is of.
+    #[inline]
+    pub fn find(&self, address: Address) -> Option<T> {
+        let bits = address::bits(address);
+        let value = |Length { mask, values }: &Length<T>| {
+            let place = values.binary_search_by_key(&(bits & mask), |(network, _)| *network);
+            place.ok().map(|place| values[place].1)
+        };
+        self.0[usize::from(address.is_v4())].iter().find_map(value)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Few bits that differ, so that prefixes have each other.
+    fn address() -> impl Strategy<Value = IpAddr> {
+        (any::<bool>(), 0_u8..8, 0_u8..8).prop_map(|(is_v4, first, last)| match is_v4 {
+            true => Ipv4Addr::new(first << 5, 0, 0, last).into(),
+            false => Ipv6Addr::from_bits(u128::from(first) << 125 | u128::from(last)).into(),
+        })
+    }
+
+    fn prefix() -> impl Strategy<Value = (IpAddr, u8)> {
+        (address(), 0_usize..6).prop_map(|(address, length)| {
+            let longest = if address.is_ipv4() { 32 } else { 128 };
+            (address, [0, 1, 2, 3, longest - 1, longest][length])
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn the_longest_prefix_counts(
+            prefixes in prop::collection::vec(prefix(), 0..20), address in address()
+        ) {
+            let has = |(_, (network, length)): &(usize, &(IpAddr, u8))| {
+                let is_same = |a: u128, b: u128, bits: u32| {
+                    a.checked_shr(bits - u32::from(*length)) == b.checked_shr(bits - u32::from(*length))
+                };
+                match (network, address) {
+                    (IpAddr::V4(network), IpAddr::V4(address)) => {
+                        is_same(network.to_bits().into(), address.to_bits().into(), 32)
+                    }
+                    (IpAddr::V6(network), IpAddr::V6(address)) => {
+                        is_same(network.to_bits(), address.to_bits(), 128)
+                    }
+                    _ => false,
+                }
+            };
+            let with = prefixes.iter().enumerate().filter(has);
+            let longest = with.max_by_key(|(_, (_, length))| *length).map(|(number, _)| number);
+            let numbered = (0..).zip(&prefixes).map(|(number, prefix)| (*prefix, number));
+            prop_assert_eq!(Prefixes::new(numbered).find(address.into()), longest);
+        }
+    }
+}

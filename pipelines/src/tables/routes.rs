@@ -1,0 +1,40 @@
+//! The subnets that a network's gateway routes between.
+
+use std::net::IpAddr;
+
+use crate::packet::address::{bits, prefix};
+
+/// What the gateway of a network passes on.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Routes {
+    /// The network's subnets.
+    pub subnets: Vec<Subnet>,
+    /// Whether endpoints reach what is outside of them.
+    pub lead_out: bool,
+}
+
+impl Routes {
+    pub(crate) fn subnet(&self, address: IpAddr) -> Option<&Subnet> {
+        self.subnets.iter().find(|subnet| subnet.contains(address))
+    }
+}
+
+/// A subnet, and who heddle is there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Subnet {
+    network: u128,
+    mask: u128,
+    pub(crate) gateway: Option<IpAddr>,
+}
+
+impl Subnet {
+    /// That of an address and the length of its prefix.
+    pub fn new(subnet: (IpAddr, u8), gateway: Option<IpAddr>) -> Self {
+        let (network, mask) = prefix(subnet);
+        Self { network, mask, gateway }
+    }
+
+    fn contains(&self, address: IpAddr) -> bool {
+        bits(address.into()) & self.mask == self.network
+    }
+}

@@ -1,0 +1,41 @@
+//! ESP security associations (SAs): keys, sequence numbers and anti-replay windows.
+//!
+//! | shared state | writer | reader | freed |
+//! |---|---|---|---|
+//! | [`Outbound`]: sequence number, bytes | the one worker whose it is in its [`OutboundSet`] | control | with the last tables that have it |
+//! | [`Inbound`]: window, counters | its owner | control | likewise |
+//! | [`Inbound`]: the owner | workers, by compare-and-swap | workers | likewise |
+//!
+//! Sequence numbers are stored with the key and not in the worker's state: the counter lives as
+//! long as the key, so no order of table updates can repeat a nonce.
+
+mod inbound;
+mod outbound;
+mod window;
+
+pub use inbound::{Inbound, Table};
+pub use outbound::{Outbound, OutboundSet, UdpEncap};
+pub use window::{DEFAULT_SIZE, SIZES, Window};
+
+use dataplane::ids::Spi;
+
+/// What the ICV covers without being encrypted: SPI and sequence number, of an extended one all 64
+/// bits (RFC 4106, 5).
+pub(crate) struct Aad {
+    bytes: [u8; 16],
+    len: usize,
+}
+
+impl Aad {
+    #[inline(always)]
+    pub(crate) fn new(spi: Spi, number: u64, extended: bool) -> Self {
+        let number = if extended { number } else { number << 32 };
+        let bytes = u128::from(spi.to_u32()) << 96 | u128::from(number) << 32;
+        Self { bytes: bytes.to_be_bytes(), len: if extended { 12 } else { 8 } }
+    }
+
+    #[inline(always)]
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes[..self.len]
+    }
+}

@@ -1,0 +1,265 @@
+//! The services of a network: their VIPs, backends and load-balancing method.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use dataplane::ids::MacAddr;
+
+use crate::packet::address::{Address, Socket};
+use crate::tables::conntrack::{Connection, IdleTimeout};
+use crate::tables::maglev::{Candidate, Ring, mix};
+use crate::tables::published::Frontend;
+
+/// What listens in one network, in order.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Services {
+    listeners: Vec<(Listener, Arc<Service>)>,
+    /// What those of them that are published lead to from outside, in order.
+    published: Vec<(Frontend, Arc<Service>)>,
+    /// Where backends are, in order.
+    backends: Vec<Listener>,
+    /// Their ports, of which there are few: most packets are for others.
+    ports: Vec<u16>,
+    /// Whether backends of any see the gateway in place of clients from outside.
+    pub(crate) masquerade: bool,
+}
+
+/// Where a service is reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Listener {
+    /// TCP, UDP or SCTP.
+    pub protocol: u8,
+    /// Its virtual IP address, and its port.
+    pub socket: Socket,
+}
+
+/// Who answers, and how flows are shared out among them.
+pub struct Service {
+    backends: Vec<Backend>,
+    settings: Settings,
+    /// `None` if none of them takes new connections.
+    ring: Option<Ring>,
+    /// How many connections each has: what control has counted, and those that have begun since.
+    loads: Box<[AtomicU32]>,
+}
+
+/// One that answers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Backend {
+    /// Its own address and port, of the service's IP version.
+    pub socket: Socket,
+    /// Its station.
+    pub station: MacAddr,
+    /// Its share beside others'; zero for no new connections.
+    pub weight: u16,
+}
+
+/// How a service treats connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Settings {
+    /// Which backend a new one goes to.
+    pub balance: Balance,
+    /// How long a client's next one goes where its last one went; `None` if that does not count.
+    pub affinity: Option<IdleTimeout>,
+    /// How long one lives without a packet.
+    pub idle: IdleTimeout,
+    /// Whether backends see the gateway in place of clients from outside.
+    pub masquerade: bool,
+}
+
+impl Settings {
+    /// Those of a protocol where nothing else is said.
+    pub const fn of(protocol: u8) -> Self {
+        let (balance, idle) = (Balance::Maglev, IdleTimeout::of(protocol));
+        Self { balance, affinity: None, idle, masquerade: false }
+    }
+}
+
+/// Which backend a new connection goes to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Balance {
+    /// The one that follows from the client's address and port, and from those that he asks.
+    #[default]
+    Maglev,
+    /// The one with the fewest connections from this host, beside its weight.
+    LeastConnections,
+}
+
+impl Services {
+    /// These, of which no two listen at the same place, and what is published of them.
+    pub fn new(
+        services: impl IntoIterator<Item = (Listener, Arc<Service>)>,
+        published: impl IntoIterator<Item = (Frontend, Arc<Service>)>,
+    ) -> Self {
+        let mut published: Vec<_> = published.into_iter().collect();
+        published.sort_by_key(|(entrance, _)| *entrance);
+        let mut listeners: Vec<_> = services.into_iter().collect();
+        listeners.sort_by_key(|(listener, _)| *listener);
+        let backends = listeners.iter().flat_map(|(Listener { protocol, .. }, service)| {
+            let socket =
+                |backend: &Backend| Listener { protocol: *protocol, socket: backend.socket };
+            service.backends.iter().map(socket)
+        });
+        let mut backends: Vec<_> = backends.collect();
+        backends.sort();
+        backends.dedup();
+        let mut ports: Vec<_> = backends.iter().map(|backend| backend.socket.port).collect();
+        ports.sort_unstable();
+        ports.dedup();
+        let masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
+        Self { listeners, published, backends, ports, masquerade }
+    }
+
+    /// What listens there.
+    pub fn find(&self, listener: Listener) -> Option<&Arc<Service>> {
+        let place =
+            self.listeners.binary_search_by_key(&listener, |(listener, _)| *listener).ok()?;
+        Some(&self.listeners[place].1)
+    }
+
+    /// What a published port leads to.
+    pub fn published(&self, entrance: Frontend) -> Option<&Arc<Service>> {
+        let place = self.published.binary_search_by_key(&entrance, |(own, _)| *own).ok()?;
+        Some(&self.published[place].1)
+    }
+
+    /// Whether one of the backends is there.
+    #[inline(always)]
+    pub(crate) fn has_backend(&self, at: Listener) -> bool {
+        self.ports.binary_search(&at.socket.port).is_ok()
+            && self.backends.binary_search(&at).is_ok()
+    }
+
+    /// Whether these are the same objects at the same places.
+    pub fn is_same(&self, other: &Self) -> bool {
+        let listener =
+            |(listener, service): &(Listener, Arc<Service>)| (*listener, Arc::as_ptr(service));
+        let entrance =
+            |(entrance, service): &(Frontend, Arc<Service>)| (*entrance, Arc::as_ptr(service));
+        self.listeners.iter().map(listener).eq(other.listeners.iter().map(listener))
+            && self.published.iter().map(entrance).eq(other.published.iter().map(entrance))
+    }
+
+    /// Whether anything listens at an address.
+    pub(crate) fn listens_at(&self, address: Address) -> bool {
+        self.listeners.iter().any(|(listener, _)| listener.socket.address == address)
+    }
+
+    /// All of them, with their protocols: those at virtual addresses, and those that are published.
+    pub fn all(&self) -> impl Iterator<Item = (u8, &Arc<Service>)> {
+        let listeners =
+            self.listeners.iter().map(|(listener, service)| (listener.protocol, service));
+        let published = self.published.iter();
+        listeners.chain(published.map(|(entrance, service)| (entrance.protocol, service)))
+    }
+}
+
+impl Service {
+    /// A service with these backends.
+    pub fn new(backends: Vec<Backend>, settings: Settings) -> Self {
+        let candidate = |backend: &Backend| Candidate {
+            identity: backend.socket.identity(),
+            weight: backend.weight,
+        };
+        let ring = Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>());
+        let loads = backends.iter().map(|_| AtomicU32::new(0)).collect();
+        Self { backends, settings, ring, loads }
+    }
+
+    /// Who answers.
+    pub fn backends(&self) -> &[Backend] {
+        &self.backends
+    }
+
+    /// How it treats connections.
+    pub fn settings(&self) -> Settings {
+        self.settings
+    }
+
+    /// Takes up how many connections each backend has, in their order.
+    pub fn load(&self, counts: impl IntoIterator<Item = u32>) {
+        let pairs = self.loads.iter().zip(counts);
+        pairs.for_each(|(load, count)| load.store(count, Ordering::Relaxed));
+    }
+
+    /// Takes up what each backend has by another copy of the same service.
+    pub fn load_like(&self, other: &Self) {
+        self.load(other.loads.iter().map(|load| load.load(Ordering::Relaxed)));
+    }
+
+    /// Whether a new connection may go where this one went.
+    pub(crate) fn takes(&self, connection: &Connection) -> bool {
+        self.number(connection.backend).is_some_and(|number| self.backends[number].weight > 0)
+    }
+
+    fn number(&self, backend: Socket) -> Option<usize> {
+        self.backends.iter().position(|own| own.socket == backend)
+    }
+
+    /// The backends for a client's new connection to `own`, the one that it should have first. One that takes no new
+    /// ones is among them if it is at the station that another host has `chosen`, which may know of that later.
+    pub(crate) fn choices(
+        &self,
+        [client, own]: [Socket; 2],
+        last: Option<Socket>,
+        chosen: Option<MacAddr>,
+    ) -> impl Iterator<Item = &Backend> {
+        // Who asks several hosts from the same port should not look the same to one backend.
+        let flow = client.identity() ^ own.identity();
+        let follows = || self.ring.as_ref().map_or(0, |ring| ring.pick(flow));
+        let first = last.and_then(|last| self.number(last)).unwrap_or_else(|| {
+            match self.settings.balance {
+                Balance::Maglev => follows(),
+                Balance::LeastConnections => self.idlest().unwrap_or_else(follows),
+            }
+        });
+        let (before, rest) =
+            self.backends.split_at(first.checked_rem(self.backends.len()).unwrap_or(0));
+        let rotated = rest.iter().chain(before);
+        rotated.filter(move |backend| backend.weight > 0 || Some(backend.station) == chosen)
+    }
+
+    /// The one with the fewest connections for its weight.
+    fn idlest(&self) -> Option<usize> {
+        let loads = self.loads.iter().map(|load| u64::from(load.load(Ordering::Relaxed)));
+        let all = (0..).zip(self.backends.iter().zip(loads));
+        let taking = all.filter(|(_, (backend, _))| backend.weight > 0);
+        // In 2^16ths, so that weights count from the first connection on.
+        let share = |load: u64, weight: u16| ((load + 1) << 16) / u64::from(weight);
+        taking.min_by_key(|(_, (backend, load))| share(*load, backend.weight)).map(|(n, _)| n)
+    }
+
+    /// Notes that a new connection has gone there.
+    pub(crate) fn note(&self, backend: Socket) {
+        if self.settings.balance == Balance::LeastConnections
+            && let Some(number) = self.number(backend)
+        {
+            self.loads[number].fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// What it was made of is all that counts.
+impl PartialEq for Service {
+    fn eq(&self, other: &Self) -> bool {
+        (&self.backends, self.settings) == (&other.backends, other.settings)
+    }
+}
+
+impl Eq for Service {}
+
+impl fmt::Debug for Service {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Service").field(&self.backends).field(&self.settings).finish()
+    }
+}
+
+impl Socket {
+    /// A hash that all hosts agree on.
+    #[inline(always)]
+    fn identity(self) -> u64 {
+        let [high, low] = self.address.to_words();
+        mix(mix(high) ^ low.wrapping_add(u64::from(self.port) << 48))
+    }
+}
