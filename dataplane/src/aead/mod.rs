@@ -7,6 +7,10 @@
 //! The control plane creates keys, and workers share them as `Arc<Key>`. Sealing and opening do not
 //! change a key, allocate, lock or make a system call, except that AWS-LC allocates a thread's
 //! error queue at the first packet that fails authentication there.
+//!
+//! The back ends are AWS-LC, heddle's own AES-GCM for processors with VAES, and Intel's library with the
+//! feature `ipsec-mb`. When the first key is created, each runs known-answer tests, and the fastest
+//! correct one is used for all keys. A packet that fails authentication is wiped.
 
 use std::fmt;
 use std::str::FromStr;

@@ -3,6 +3,10 @@
 //! `Engine::dispatch` is the only place where a frame changes owner. It passes packets to transmit
 //! arrays, other workers, the host stack and back to the pool; it replicates floods and segments
 //! GSO packets. The worker loop around it does the waiting.
+//!
+//! Frames are conserved: received + copies + segments = transmitted + punted + dropped, where what the
+//! host stack sends counts as received. A drop is counted at the ingress port. Drops by a port itself
+//! (`port_full`, `oversized`) are counted, but not traced or captured.
 
 mod mirror;
 mod queue;

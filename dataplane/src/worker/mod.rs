@@ -4,6 +4,9 @@
 //! Ports that had frames are on the hot list and are polled again; the rest is watched by
 //! edge-triggered readiness, so a thousand idle ports cost nothing. When nothing is hot the worker
 //! polls briefly, then marks itself offline, so that no grace period waits for it, and sleeps.
+//!
+//! The receive queues of a card that one worker serves are bundled into one. A removed port is closed
+//! by the control thread, because the kernel waits 7 to 19 ms per queue for a grace period of its own.
 
 mod handle;
 

@@ -9,6 +9,11 @@
 //!
 //! Deviation: padding bytes are not inspected, since the ICV covers them (RFC 4303, 2.4 asks for it
 //! where nothing else detects cut-and-paste attacks).
+//!
+//! Encrypting after the batch's headers are written avoids store-forwarding stalls. An encrypted
+//! network's packets are never sent or accepted in clear, whichever keys exist. Each worker sends on
+//! its own SA; an inbound SA belongs to the worker that decrypts its first packet, and other workers
+//! hand its packets over. A sequence number is stored with its key, never in a table that is rebuilt.
 
 mod carrier;
 mod open;

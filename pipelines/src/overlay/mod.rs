@@ -3,6 +3,10 @@
 //!
 //! Tunnels do not learn: the MAC addresses behind each peer are configured, and frames from any
 //! other source are dropped.
+//!
+//! Because a peer is a port, forwarding, split horizon, counters, trace and capture need no special
+//! case for it. It has no queue: its frames are put into the transmit array of the underlay's port.
+//! Inner checksums are completed and GSO packets segmented before the outer headers are written.
 
 mod decap;
 pub mod encap;

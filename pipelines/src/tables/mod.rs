@@ -1,5 +1,9 @@
 //! The tables that the stages read. [`Tables`] is the immutable snapshot that the control plane
 //! publishes; workers themselves write [`fdb`], [`conntrack`], [`fragments`] and [`duplicates`].
+//!
+//! The snapshot's rows are in pages of 64 behind `Arc`s, so a change copies only the pages that it
+//! touches. Configured MAC addresses are part of the snapshot, apart from the learned ones: frames can
+//! neither evict nor move them, and they appear and disappear together with their ports.
 
 pub mod conntrack;
 pub mod duplicates;

@@ -5,6 +5,10 @@
 //! which are derived from the initiator. In the table the external host is the client, whose
 //! address and port are hashed, the endpoint is the backend, and the service is the SNAT address
 //! and port.
+//!
+//! The port is claimed under the locks of the two buckets that hold all competing connections. An
+//! endpoint keeps its own source port if that is free: a server in TIME-WAIT accepts a new connection
+//! from the same port only if sequence numbers and timestamps continue, which another endpoint's don't.
 
 use dataplane::ids::SegmentId;
 use dataplane::sync::Ordering;
