@@ -85,7 +85,7 @@ pub mod cluster {
     }
 
     pub mod machine {
-        pub use cluster::raft::state_machine::{Revision, Update, View};
+        pub use cluster::raft::view::{Revision, Update, View};
 
         #[deprecated]
         pub type Machine = cluster::raft::state_machine::StateMachine;

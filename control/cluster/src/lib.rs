@@ -2,15 +2,72 @@
 //! services. Managers agree on members and allocations with Raft, hosts sync signed records with
 //! each other, and SWIM gossip detects failed hosts.
 //!
-//! The daemon uses all of it through the handle of the cluster thread.
+//! Everything runs on the cluster thread, which the daemon uses through [`Thread`]. Gossip alone has
+//! a second thread, so that a host that waits for its disk is not declared dead.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `node` | the cluster thread and its tasks: joining, RPC handlers, manager sessions, record sync |
+//! | [`raft`] | log store, state machine, Raft snapshots and transport, with `openraft` |
+//! | [`state`] | the replicated state: members, network membership, gossip keys; no I/O, no clock |
+//! | [`ipam`] | the managers' allocator, part of that state |
+//! | [`ipam_client`] | a host's requests to the allocator, and its stored grants |
+//! | [`records`] | each host's signed records, and their anti-entropy sync |
+//! | `gossip` | the failure detector |
+//! | `rpc` | HTTP and JSON over mutual TLS; a host without a cluster certificate may only ask to join |
+//! | [`pki`] | the cluster's CA, host certificates and join tokens |
+//! | `simulation`, `sync_simulation` | tests: seeded simulations of Raft and IPAM, and of record sync |
+//!
+//! Hosts of two versions interoperate during an upgrade; see [`state::version`].
 #![forbid(unsafe_code)]
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod gossip;
+pub mod ipam;
+pub mod ipam_client;
+mod node;
+pub mod pki;
+pub mod raft;
 pub mod records;
+mod rpc;
+#[cfg(test)]
+mod simulation;
+pub mod state;
 #[cfg(test)]
 mod sync_simulation;
+
+use std::fmt;
+
+use serde::{Deserialize, Serialize};
+
+pub use gossip::Liveness;
+pub use ipam_client::client::GrantError;
+pub use ipam_client::grants::{AddressBlock, HeldGrants, PortGrant};
+pub use node::thread::{AdminCommand, AdminReply, ClusterEvent, Error, NodeInfo, Thread};
+
+/// The number of a cluster host. It is never reused for another host.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Default,
+    Serialize,
+    Deserialize,
+    schemars::JsonSchema,
+)]
+pub struct HostId(pub u64);
+
+impl fmt::Display for HostId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
 
 /// The role of a host in the cluster.
 #[derive(
@@ -41,46 +98,6 @@ impl Role {
             Self::Worker => "worker",
             Self::Manager => "manager",
         }
-    }
-}
-
-pub mod ipam;
-pub mod ipam_client;
-pub mod node;
-pub mod pki;
-pub mod raft;
-pub mod rpc;
-#[cfg(test)]
-mod simulation;
-pub mod state;
-
-use std::fmt;
-
-pub use gossip::Liveness;
-pub use ipam_client::client::{AddressBlock, GrantError, HeldGrants, PortGrant};
-pub use node::thread::{AdminCommand, AdminReply, ClusterEvent, Error, NodeInfo, Thread};
-use serde::{Deserialize, Serialize};
-
-/// The number of a cluster host. It is never reused for another host.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    schemars::JsonSchema,
-)]
-pub struct HostId(pub u64);
-
-impl fmt::Display for HostId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

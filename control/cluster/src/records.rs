@@ -1,8 +1,20 @@
 //! The records that each host publishes to the hosts that share a network with it: its endpoints,
 //! its services, and the backends that fail its health checks. The daemon produces and consumes
 //! them; the cluster thread replicates them.
+//!
+//! A host signs one record set per network, so others can relay it but not modify it. A sync response
+//! covers the replica up to a version, and the next one starts there. After an interruption or a quiet
+//! period, two hosts compare the versions of their sets. In a network of up to 200 other hosts, a host
+//! asks each for its own set; in a larger one it asks a few relays for all sets. The managers assign
+//! membership epochs, so a relay cannot bring back what a host had before it left a network.
+//!
+//! Each stage from one host's model to another's tables holds the full state, not a queue of events
+//! that could lose one. The state is in copy-on-write maps, whose comparison visits only what differs,
+//! and a change rehashes one leaf of the signed set. The cost of a change is therefore independent of
+//! the number of records, with three exceptions: a change of networks or members, a change of a service
+//! while others are inactive, and a network's sorted service rows, which are copied whole.
 
-pub mod relays;
+pub(crate) mod relays;
 pub(crate) mod replica;
 pub(crate) mod signed_set;
 use std::collections::BTreeSet;
@@ -114,7 +126,7 @@ impl Item {
     }
 
     /// Its network's number on the wire.
-    pub fn vni(&self) -> u32 {
+    pub(crate) fn vni(&self) -> u32 {
         match self {
             Self::Endpoint(EndpointRecord { vni, .. })
             | Self::Service(Service { vni, .. })

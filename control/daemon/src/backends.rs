@@ -3,6 +3,8 @@
 use config::service::BackendTarget;
 use serde_json::{Map, Value, json};
 
+use crate::merge_patch::merge;
+
 /// Carries out what a patch says of single backends. Its `backends` are a table then, by endpoint or address: of
 /// keys that change, or null for one that goes. One that isn't there comes, unless all that is said of it is its
 /// `state`. A list is left for the patch to put in the place of all.
@@ -22,13 +24,13 @@ pub(crate) fn patch(body: &mut Value, patch: &mut Value) -> Result<(), String> {
             (Some(index), Value::Null) => _ = backends.remove(index),
             (None, Value::Null) => return Err(name),
             (None, change) if is_state(&change) => return Err(name),
-            (Some(index), change) => super::change::merge(&mut backends[index], change),
+            (Some(index), change) => merge(&mut backends[index], change),
             (None, change) => {
                 let mut backend = match &wanted {
                     BackendTarget::Endpoint(name) => json!({ "endpoint": name }),
                     BackendTarget::Address(..) => json!({ "address": name }),
                 };
-                super::change::merge(&mut backend, change);
+                merge(&mut backend, change);
                 backends.push(backend);
             }
         }

@@ -17,6 +17,7 @@ use switch::plane::Port;
 use super::cluster::is_of_cluster;
 use super::cluster::networks::body;
 use super::{Daemon, Error, Kind, backends, kind};
+use crate::merge_patch::merge;
 
 /// Maximum number of dependent objects listed in an "in use" error.
 const MAX_LISTED_USERS: usize = 5;
@@ -172,7 +173,12 @@ impl Daemon {
 
     /// Goes on with an object in the place of the one of the same name, if there is one, or without
     /// it.
-    pub fn go_on(&mut self, kind: Kind, name: &str, new: Option<Stored>) -> Result<(), Error> {
+    pub(crate) fn go_on(
+        &mut self,
+        kind: Kind,
+        name: &str,
+        new: Option<Stored>,
+    ) -> Result<(), Error> {
         let old = self.stored.get(&(kind, name.to_owned()));
         if let Some(step) = kind.step(old, new.as_ref())
             && self.skipped.iter().all(Skipped::is_for_good)
@@ -334,51 +340,17 @@ fn is_planned(plan: &Plan, kind: Kind, object: &Stored) -> bool {
     }
 }
 
-/// RFC 7396, 2: what `patch` names is replaced, or removed where it is null.
-pub(crate) fn merge(target: &mut Value, patch: Value) {
-    let Value::Object(patch) = patch else {
-        *target = patch;
-        return;
-    };
-    if !target.is_object() {
-        *target = Value::Object(serde_json::Map::new());
-    }
-    let Value::Object(target) = target else { return };
-    for (key, value) in patch {
-        if value.is_null() {
-            target.remove(&key);
-        } else {
-            merge(target.entry(key).or_insert(Value::Null), value);
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    /// Cases of RFC 7396, appendix A.
-    #[test]
-    fn patches_are_merged() {
-        let cases = [
-            (json!({"a": "b"}), json!({"a": "c"}), json!({"a": "c"})),
-            (json!({"a": "b"}), json!({"b": "c"}), json!({"a": "b", "b": "c"})),
-            (json!({"a": "b", "b": "c"}), json!({"a": null}), json!({"b": "c"})),
-            (json!({"a": ["b"]}), json!({"a": "c"}), json!({"a": "c"})),
-            (
-                json!({"a": {"b": "c"}}),
-                json!({"a": {"b": "d", "c": null}}),
-                json!({"a": {"b": "d"}}),
-            ),
-            (json!(["a", "b"]), json!(["c", "d"]), json!(["c", "d"])),
-            (json!({"a": "b"}), json!(["c"]), json!(["c"])),
-            (json!({}), json!({"a": {"bb": {"ccc": null}}}), json!({"a": {"bb": {}}})),
-        ];
-        for (mut target, patch, expected) in cases {
-            merge(&mut target, patch);
-            assert_eq!(target, expected);
-        }
+impl Kind {
+    /// Reads the body for itself, to say everything that is wrong with it.
+    pub(crate) fn check(self, body: &Value) -> Result<(), Error> {
+        let body = body.clone();
+        let read: Result<(), Vec<Problem>> = match self {
+            Self::Peer => config::Peer::from_json(body).map(drop),
+            Self::Network => config::Network::from_json(body).map(drop),
+            Self::Endpoint => config::Port::from_json(body).map(drop),
+            Self::Remote => config::Remote::from_json(body).map(drop),
+            Self::Service => config::Service::from_json(body).map(drop),
+        };
+        read.map_err(|problems| Error::Invalid { kind: self, problems })
     }
 }

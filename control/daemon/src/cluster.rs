@@ -6,41 +6,44 @@
 //!
 //! Only changed records are processed. All records of a host are reprocessed when it dies or
 //! returns, and all records when this host's networks change.
+//!
+//! Events that arrive together make one table update, which recompiles only the services whose backends
+//! they affect. A dead host's records are kept, and take effect again when it returns.
 
 pub(crate) mod allocations;
 mod convergence;
 mod endpoints;
+mod handoff;
 mod local_records;
+mod members;
 pub(crate) mod networks;
+mod objects;
 mod services;
 
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use base::cow_map::Map;
-use cluster::raft::state_machine::View;
+use cluster::raft::view::View;
 use cluster::records::{self, Item, Records};
-use cluster::state::members::Member;
 use cluster::{ClusterEvent, HostId, Liveness, NodeInfo, Thread};
+use config::Fingerprint;
 use config::cluster::PORT;
 use config::seed::Seed;
-use config::{Config, Fingerprint};
 use dataplane::ids::Vni;
-use model::{Change, Model, Network, Origin, Stored};
+use model::{Change, Network, Stored};
 use serde_json::Value;
 use tokio::sync::mpsc::UnboundedReceiver;
 
-use super::{Daemon, Error, Kind, kind};
-use crate::hot_restart::HandoffRecords;
-
-pub(crate) use services::is_of_others;
-
+use super::{Daemon, Error, Kind};
 use allocations::AllocationState;
 use convergence::ConvergenceProbes;
 use endpoints::EndpointKey;
 use local_records::PublishedRecords;
+use members::peers;
 use services::Services;
+
+pub(crate) use services::is_of_others;
 
 /// Separates the host number from the endpoint name in the key of a cluster remote. It is not valid
 /// in user-given names.
@@ -155,32 +158,6 @@ impl Cluster {
 }
 
 impl Daemon {
-    /// What other hosts have said, for another process.
-    pub(crate) fn heard(&self) -> Vec<HandoffRecords> {
-        let said = |(&host, records)| {
-            let mut said = HandoffRecords::new(host, records);
-            (said.remotes, said.is_dead) = (self.remotes_of(host), self.is_dead(host));
-            said
-        };
-        self.cluster.said.iter().map(said).collect()
-    }
-
-    /// Notes what other hosts have said to the heddle before, and what it has made of that, to be planned with all else.
-    pub(crate) fn hear_again(&mut self, said: Vec<HandoffRecords>, services: Vec<Value>) {
-        for said in said {
-            self.hear(said.host, said.records(), &BTreeSet::new());
-            if said.is_dead {
-                self.cluster.liveness.insert(said.host, (Liveness::Dead, Instant::now()));
-            }
-            for (key, body) in said.remotes {
-                self.stored.insert((Kind::Remote, key), Stored::Remote(body));
-            }
-        }
-        // None of them is new.
-        self.cluster.greetings = ConvergenceProbes::default();
-        self.have_services(services);
-    }
-
     /// Where this host does its part in a cluster.
     pub fn cluster(&self) -> &Thread {
         &self.cluster.thread
@@ -355,212 +332,11 @@ impl Daemon {
         let mut networks = self.switch.inventory.model().networks.values();
         networks.find(|network| network.vni == Some(vni)).map(|network| &**network)
     }
-
-    /// Has the hosts of the cluster for peers. What was there by the same name, and not by the configuration file,
-    /// becomes what the cluster says.
-    fn follow_members(&mut self, view: View) {
-        let wanted = peers(&view, self.fingerprint());
-        let is_near = |host: &HostId| view.members.contains_key(host) && view.is_near(*host);
-        let far: Vec<_> = self.cluster.said.extract_if(.., |host, _| !is_near(host)).collect();
-        self.cluster.services.retain(is_near);
-        self.cluster.liveness.retain(|host, _| view.members.contains_key(host));
-        // What is on a peer that is called otherwise now goes with it, and comes again.
-        let known = std::mem::replace(&mut self.cluster.known, view);
-        self.forget_networks(&known);
-        self.cluster.are_own_others = true;
-        let is_renamed = |(host, before): &(&HostId, &Member)| {
-            self.cluster.known.members.get(host).is_some_and(|now| now.name != before.name)
-        };
-        let renamed: Vec<_> = known.members.iter().filter(is_renamed).map(|(h, _)| *h).collect();
-        let moved: Vec<_> =
-            renamed.iter().filter_map(|host| self.cluster.said.remove_entry(host)).collect();
-        // What is on a peer goes before it.
-        let gone = far.iter().chain(&moved).flat_map(|(host, _)| self.endpoints_of(*host));
-        self.follow_endpoints(gone.collect());
-        self.lose_peers(&wanted);
-        self.cluster.said.extend(moved);
-        self.heed_anew(renamed);
-        self.gain_peers(wanted);
-        self.tell_cluster();
-    }
-
-    /// Does without peers that are not wanted any more.
-    fn lose_peers(&mut self, wanted: &BTreeMap<String, Value>) {
-        let gone = self.cluster.peers.keys().filter(|&name| !wanted.contains_key(name));
-        for name in gone.cloned().collect::<Vec<String>>() {
-            match self.go_on(Kind::Peer, &name, None) {
-                Ok(()) => {
-                    tracing::info!(
-                        name,
-                        "peer removed: the host left the cluster or shares no network with this one"
-                    );
-                    self.cluster.peers.remove(&name);
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot remove the peer of a former cluster host")
-                }
-            }
-        }
-    }
-
-    /// Has hosts for peers, but for those that the configuration file names.
-    fn gain_peers(&mut self, wanted: BTreeMap<String, Value>) {
-        let missing = std::mem::take(&mut self.cluster.missing);
-        let mut gained: BTreeSet<_> = missing.keys().cloned().collect();
-        for (name, body) in wanted {
-            let there = self.stored.get(&(Kind::Peer, name.clone())).map(Stored::body);
-            if there == Some(&body) && self.cluster.peers.get(&name) == Some(&body) {
-                continue;
-            }
-            let model = self.switch.inventory.model();
-            if Kind::Peer.origin(model, &name) == Some(Origin::File) {
-                continue;
-            }
-            match self.go_on(Kind::Peer, &name, Some(Stored::Peer(body.clone()))) {
-                Ok(()) => {
-                    tracing::info!(name, "cluster host added as a peer");
-                    gained.insert(name.clone());
-                    self.cluster.peers.insert(name, body);
-                }
-                Err(error) => {
-                    if missing.get(&name) != Some(&body) {
-                        tracing::error!(name, %error, "cannot add a cluster host as a peer yet");
-                    }
-                    gained.remove(&name);
-                    self.cluster.missing.insert(name.clone(), body);
-                    if matches!(error, Error::Clash { .. }) {
-                        self.lose_former(&name);
-                    }
-                }
-            }
-        }
-        let members = self.cluster.known.members.iter();
-        let gained = members.filter(|(_, member)| gained.contains(&member.name));
-        self.heed_anew(gained.map(|(host, _)| *host).collect());
-    }
-
-    /// Does without what a host was before it moved: another one may be there by now.
-    fn lose_former(&mut self, name: &str) {
-        if self.cluster.peers.contains_key(name) {
-            let hosts = self.cluster.known.members.iter().filter(|(_, member)| member.name == name);
-            self.follow_endpoints(hosts.flat_map(|(host, _)| self.endpoints_of(*host)).collect());
-            if self.go_on(Kind::Peer, name, None).is_ok() {
-                self.cluster.peers.remove(name);
-            }
-        }
-    }
-
-    /// Takes up whether a host answers. What a dead one has said is kept until it is back, and nothing is sent to it.
-    fn follow_liveness(&mut self, host: HostId, liveness: Liveness) {
-        let Some(Member { name, address, .. }) = self.cluster.known.members.get(&host) else {
-            return;
-        };
-        let was_dead = self.is_dead(host);
-        // That is what everybody is to a detector that has just begun.
-        if was_dead && liveness == Liveness::Suspect {
-            return;
-        }
-        self.cluster.liveness.insert(host, (liveness, Instant::now()));
-        match liveness {
-            Liveness::Dead => {
-                tracing::warn!(name, %address, "cluster host is dead: no response to UDP probes");
-            }
-            _ if was_dead => tracing::info!(name, "cluster host is alive again"),
-            _ => return,
-        }
-        self.heed_anew(vec![host]);
-        // Which backends it does not reach counts no more, or again.
-        self.cluster.services.do_others_fail = true;
-    }
-
-    /// Whether another host is dead, as far as this one knows.
-    fn is_dead(&self, host: HostId) -> bool {
-        matches!(self.liveness(host), Some((Liveness::Dead, _)))
-    }
-
-    /// Goes on with these objects made at run time instead of those that there are, unless they can't be had.
-    pub(crate) fn go_on_with(&mut self, stored: &Map<(Kind, String), Stored>) -> Result<(), Error> {
-        let before = std::mem::replace(&mut self.stored, stored.clone());
-        self.plan_again().inspect_err(|_| self.stored = before)
-    }
-
-    /// Whether a peer is there because the cluster says so.
-    pub(crate) fn is_of_cluster(&self, kind: Kind, name: &str) -> bool {
-        let mut members = self.cluster.known.members.values();
-        kind == Kind::Peer
-            && self.cluster.peers.contains_key(name)
-            && members.any(|member| member.name == name)
-    }
-
-    /// The endpoints and services of other hosts that the cluster says there are, as they are shown.
-    pub(crate) fn said(&self) -> HashSet<String> {
-        let all = self.remotes().map(|(_, body)| body);
-        let shown = |body: &Value| {
-            Some(format!("`{}` on `{}`", body["name"].as_str()?, body["peer"].as_str()?))
-        };
-        all.filter_map(shown).chain(self.cluster.services.shown()).collect()
-    }
-
-    /// The objects made at run time, but for the cluster's remotes in networks that there won't be, and its services
-    /// that won't fit.
-    pub(crate) fn stored_beside(&self, config: &Config) -> Map<(Kind, String), Stored> {
-        let is_there = |network: &str| {
-            let key = (Kind::Network, network.to_owned());
-            config.networks.iter().any(|other| other.name == network)
-                || self.stored.contains_key(&key)
-        };
-        let fits = |((_, key), object): &(&(Kind, String), &Stored)| {
-            !is_of_cluster(key) || object.body()["network"].as_str().is_some_and(is_there)
-        };
-        let fitting = self
-            .stored
-            .iter()
-            .filter(fits)
-            .filter(|((kind, key), _)| *kind != Kind::Service || !is_of_cluster(key));
-        let fitting = fitting.map(|(key, object)| (key.clone(), object.clone())).collect();
-        self.with_services(config, fitting)
-    }
-
-    /// Forgets what the cluster has and a plan has no room for: it is tried again. Answers whether there was any.
-    pub(crate) fn leave_out_of_cluster(&mut self, model: &Model) -> bool {
-        let is_there = |object: &Stored| match object {
-            Stored::Service(_) => {
-                let service = model.services.get(object.name());
-                service.is_some_and(|service| service.origin == Origin::Cluster)
-            }
-            Stored::Remote(body) => {
-                kind::remote(model, body).is_some_and(|remote| remote.origin != Origin::File)
-            }
-            _ => true,
-        };
-        let fitting =
-            self.stored.iter().filter(|((_, key), object)| !is_of_cluster(key) || is_there(object));
-        let fitting: Map<_, _> =
-            fitting.map(|(key, object)| (key.clone(), object.clone())).collect();
-        let is_less = fitting.len() < self.stored.len();
-        if is_less {
-            self.keep_stored(fitting);
-        }
-        is_less
-    }
-
-    /// Takes up that only these objects are left.
-    pub(crate) fn keep_stored(&mut self, stored: Map<(Kind, String), Stored>) {
-        self.cluster.services.keep(&stored);
-        self.stored = stored;
-    }
 }
 
 /// Whether something is stored here that the cluster says, which is not written to the disk.
 pub(crate) fn is_of_cluster(key: &str) -> bool {
     key.contains(CLUSTER_KEY_SEPARATOR)
-}
-
-/// Those who share a network with this host, as the API takes peers.
-fn peers(view: &View, own: Fingerprint) -> BTreeMap<String, Value> {
-    let others = view.members.iter().filter(|(host, _)| view.is_near(**host));
-    let others = others.map(|(_, member)| member).filter(|member| member.fingerprint != own);
-    others.map(|member| (member.name.clone(), member.as_peer())).collect()
 }
 
 #[cfg(test)]

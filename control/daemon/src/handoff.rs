@@ -1,12 +1,16 @@
 //! The state that the old process passes to the new one in a hot restart, as JSON. File descriptors
 //! and key material are sent separately.
+//!
+//! A field missing from [`HandoffState`] itself takes its value as at a normal start. A new field in a
+//! nested type needs `#[serde(default)]`, or the new version refuses the state of older ones. To change
+//! the meaning of a field, rename it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use base::descriptors::FdIndex;
 use cluster::HostId;
-use cluster::raft::state_machine::View;
+use cluster::raft::view::View;
 use cluster::records::{EndpointRecord, FailingBackend, Item, Records, Service};
 use config::Host;
 use config::units::Size;
@@ -121,7 +125,7 @@ impl FixedSettings {
 
 impl HandoffState {
     /// The secrets, one after the other.
-    pub fn secrets(&self) -> Zeroizing<Vec<u8>> {
+    pub(crate) fn secrets(&self) -> Zeroizing<Vec<u8>> {
         let all = || self.associations.iter().filter_map(|one| one.material.as_ref());
         // Room for all at once, so that none is left behind in a smaller place.
         let mut bytes = Vec::with_capacity(all().map(|material| material.bytes().len()).sum());

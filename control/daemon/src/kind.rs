@@ -1,5 +1,4 @@
-//! The kinds of objects that can be created at run time, with the lookup, validation and JSON form
-//! of each.
+//! The kinds of objects that can be created at run time, with the lookup and JSON form of each.
 
 use std::fmt;
 use std::sync::Arc;
@@ -10,8 +9,6 @@ use dataplane::ids::{MacAddr, PortId};
 use model::store::Edit;
 use model::{Model, Network, Origin, PlanError, Remote, Stored, ipam};
 use serde_json::{Value, json};
-
-use super::Error;
 
 /// The kinds of objects that can be made at run time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +27,7 @@ pub enum Kind {
 
 impl Kind {
     /// An object as it is in force, but for remotes, which are not known by their names alone.
-    pub fn inspect(self, model: &Model, name: &str) -> Option<Value> {
+    pub(crate) fn inspect(self, model: &Model, name: &str) -> Option<Value> {
         match self {
             Self::Network => model.networks.get(name).map(|network| network_json(model, network)),
             Self::Endpoint => model.endpoints.get(name).map(|endpoint| {
@@ -60,7 +57,7 @@ impl Kind {
     }
 
     /// Whom an object in force belongs to, but for remotes.
-    pub fn origin(self, model: &Model, name: &str) -> Option<Origin> {
+    pub(crate) fn origin(self, model: &Model, name: &str) -> Option<Origin> {
         match self {
             Self::Peer => model.peers.get(name).map(|peer| peer.origin),
             Self::Network => model.networks.get(name).map(|network| network.origin),
@@ -124,19 +121,6 @@ impl Kind {
             Self::Remote => Edit::RemoveRemote(name),
             Self::Service => Edit::RemoveService(name),
         }
-    }
-
-    /// Reads the body for itself, to say everything that is wrong with it.
-    pub fn check(self, body: &Value) -> Result<(), Error> {
-        let body = body.clone();
-        let read: Result<(), Vec<Problem>> = match self {
-            Self::Peer => config::Peer::from_json(body).map(drop),
-            Self::Network => config::Network::from_json(body).map(drop),
-            Self::Endpoint => config::Port::from_json(body).map(drop),
-            Self::Remote => config::Remote::from_json(body).map(drop),
-            Self::Service => config::Service::from_json(body).map(drop),
-        };
-        read.map_err(|problems| Error::Invalid { kind: self, problems })
     }
 
     /// The step from one body to another; `None` for a network, on which others depend, and for what

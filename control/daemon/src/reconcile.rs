@@ -1,4 +1,6 @@
 //! Reconciles the switch with device changes on the host, including the underlay's address and MTU.
+//!
+//! An underlay address that disappears is kept until there is another, and no network's MTU shrinks.
 
 use switch::SwitchError;
 

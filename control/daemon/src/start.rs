@@ -2,19 +2,96 @@
 //! configuration file, and removes stale devices.
 
 use std::collections::HashSet;
+use std::path::Path;
+use std::rc::Rc;
 
+use ::keys::Identity;
 use base::clock::since_epoch;
-use config::OUTSIDE;
+use base::descriptors::FdList;
+use config::{Config, OUTSIDE, ObjectValidator};
 use model::device_location::DeviceLocation;
 use model::ipam::{self, Ipam};
-use model::store::State;
+use model::store::{State, Store};
 use model::{IdTable, Inventory, ListenerKey, Model, PlanError};
-use switch::egress_nat;
-use switch::plane::site;
+use switch::plane::{remove_strays, site};
+use switch::sa::handoff::HandoffSa;
+use switch::sa::static_keys::StaticSa;
+use switch::{Switch, egress_nat};
 
-use super::{Daemon, Error, list};
+use crate::error::list;
+use crate::{Daemon, Error, by_name};
+
+use crate::cluster::Cluster;
+use crate::hot_restart::HandoffState;
+use crate::keys::KeyExchange;
 
 impl Daemon {
+    /// Starts the switch with what the file at `path` and the stored state say.
+    ///
+    /// # Errors
+    ///
+    /// [`enum@Error`] when the file is wrong, its objects can't be had, the state can't be read, or
+    /// the data plane can't be started.
+    pub fn start(path: &Path) -> Result<Self, Error> {
+        let mut daemon = Self::begin(path, HandoffState::default(), &[], &mut FdList::default())?;
+        daemon.follow_again();
+        daemon.sweep();
+        Ok(daemon)
+    }
+
+    /// Begins with what a heddle before has left, if there is any. What the cluster says by now is not followed yet.
+    pub(crate) fn begin(
+        path: &Path,
+        estate: HandoffState,
+        associations: &[HandoffSa],
+        files: &mut FdList,
+    ) -> Result<Self, Error> {
+        let mut config = Config::load(path)?;
+        estate.settings.into_iter().for_each(|settings| settings.keep(&mut config.host));
+        let mut store = Store::open(&config.host.state)?;
+        let mut kept = store.load()?;
+        let legacy = estate.plane.map(|plane| (plane, files));
+        if legacy.is_some() {
+            store.hold();
+        }
+        let mut switch = Switch::start(&config, legacy).map_err(Error::Switch)?;
+        let workers = switch.cores().len();
+        switch.manual = StaticSa::load(&config, workers)?;
+        switch.remember(associations, &estate.mtus);
+        let identity = Identity::open(&config.host.state)?;
+        let keys = KeyExchange::start(&identity, workers, estate.keys)?;
+        let own = identity.fingerprint();
+        let (thread, news, known) = ::cluster::Thread::start(identity, config.host.state.clone())?;
+        let known = known.map(|known| estate.known.unwrap_or(known)).unwrap_or_default();
+        let cluster = (thread, news, known);
+        // They have our state directory's mark, and the open store says that it is ours alone.
+        if !switch.plane.is_heir()
+            && let Err(error) = remove_strays(switch.instance())
+        {
+            tracing::warn!(%error, "cannot remove stale devices of an earlier run");
+        }
+        let mut daemon = Self {
+            path: path.to_owned(),
+            host: config.host.clone(),
+            config,
+            store,
+            stored: std::mem::take(&mut kept.objects).into_iter().map(by_name).collect(),
+            census: ObjectValidator::default(),
+            skipped: Vec::new(),
+            switch,
+            sites: std::mem::take(&mut kept.sites).into_iter().collect(),
+            leaving: Vec::new(),
+            keys,
+            cluster: Cluster::new(cluster, own),
+            ending: Rc::default(),
+        };
+        daemon.hear_again(estate.said, estate.services);
+        daemon.take_up(kept, estate.register)?;
+        daemon.switch.forget_vectors();
+        daemon.switch.keep_out(&estate.failing).map_err(Error::Switch)?;
+        Ok(daemon)
+    }
+
     /// The first plan. What was made at run time, and addresses that others had, never keep the
     /// file's objects from what they name.
     pub(crate) fn take_up(&mut self, kept: State, register: Option<IdTable>) -> Result<(), Error> {

@@ -3,13 +3,16 @@
 
 use std::fs;
 
+use base::descriptors::FdList;
 use config::service::BackendTarget;
 use dataplane::ids::SegmentId;
+use model::{Origin, store};
 use proptest::prelude::*;
 use protocols::health::{CheckFailure, CheckResult};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::hot_restart::HandoffState;
 use super::*;
 use crate::testing::{TestDaemon, configure};
 

@@ -14,7 +14,7 @@ use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-pub use thiserror::Error;
+use thiserror::Error;
 
 use zeroize::Zeroizing;
 

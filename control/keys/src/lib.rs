@@ -32,6 +32,17 @@
 //!
 //! A failed exchange is retried with backoff, and existing SAs stay in use up to their limits.
 //! [`Thread`] does the I/O: one TCP port, with connections bounded in number, time and memory.
+//!
+//! It runs on a thread of its own. The daemon gives it the peers, installs the negotiated SAs, and
+//! reports when all workers have them.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`identity`] | the host's self-signed certificate and its fingerprint |
+//! | `tls`, `message` | the handshake, and the messages above |
+//! | `secret` | HKDF over the TLS exporter |
+//! | `keyring` | the state machine; a property test runs two over a lossy network, with restarts |
+//! | `thread` | sockets and timers |
 #![forbid(unsafe_code)]
 
 #[cfg(any(test, feature = "fuzzing"))]

@@ -121,7 +121,7 @@ impl Default for Ids {
 
 impl Ids {
     /// The same numbers for the same owners as in another process.
-    pub fn kept(register: IdTable) -> Self {
+    pub(crate) fn kept(register: IdTable) -> Self {
         let IdTable { segments, ports, generations } = register;
         let mut ids = Self::default();
         for (numbers, kept) in [(&mut ids.segments, segments), (&mut ids.ports, ports)] {
@@ -133,7 +133,7 @@ impl Ids {
     }
 
     /// What another process needs for that, with the owners of segments and ports.
-    pub fn register(&self, segments: Owners, ports: Owners) -> IdTable {
+    pub(crate) fn register(&self, segments: Owners, ports: Owners) -> IdTable {
         let kept = |numbers: &IdPool, owners| {
             let (fresh, free) = (numbers.fresh, numbers.free.clone());
             IdPoolState { fresh, free, owners }
@@ -148,7 +148,7 @@ impl Ids {
 
     /// Forgets which owners had which numbers. What nobody has asked for is not given again: tables in shared
     /// memory may know it.
-    pub fn forget_owners(&mut self) {
+    pub(crate) fn forget_owners(&mut self) {
         (self.segments.kept, self.ports.kept) = Default::default();
     }
 

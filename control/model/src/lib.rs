@@ -4,6 +4,21 @@
 //! [`Desired`] is what the configuration file and the API request. An [`Inventory`] holds the
 //! result. It plans the next inventory without modifying itself, so nothing takes effect until the
 //! plan is stored and published.
+//!
+//! The crate has no thread of its own; the daemon calls it on the control thread. The maps of a
+//! [`Model`] are copy-on-write: a copy is cheap, and a comparison skips what two copies share.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `network`, `endpoint`, `overlay`, `service`, `uplink`, `origin` | the objects of a [`Model`] |
+//! | `address_index`, `service_index` | lookups between services and their backends |
+//! | `diff` | the [`Change`]s between two models |
+//! | `desired` | the file's objects merged with those created at run time |
+//! | `ids`, `id_table` | allocation of port and segment IDs, and their form in a hot restart |
+//! | [`ipam`] | address pools and leases; takes the time as an argument |
+//! | `plan` | the full and the incremental planner |
+//! | [`store`], [`device_location`] | persistent state in redb, written before a change is acknowledged |
+//! | [`check`] | `heddle check` |
 #![forbid(unsafe_code)]
 
 mod address_index;
@@ -11,15 +26,16 @@ pub mod check;
 mod desired;
 pub mod device_location;
 mod diff;
-mod error;
+mod endpoint;
 mod id_table;
 mod ids;
-mod inventory;
 pub mod ipam;
+mod network;
+mod origin;
 mod overlay;
-mod published;
-pub(crate) mod service;
-pub mod step;
+mod plan;
+mod service;
+mod service_index;
 pub mod store;
 #[cfg(test)]
 mod tests;
@@ -28,85 +44,25 @@ mod uplink;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-pub use address_index::{AddressIndex, EndpointRef};
-use dataplane::ids::{MacAddr, PortId, SegmentId, Vni};
-use dataplane::wire::vlan::Vid;
-pub use desired::{Desired, Skipped, Stored};
-pub use diff::Change;
-pub use error::PlanError;
-pub use id_table::IdTable;
-pub use ids::{Error as IdError, Ids};
-pub use inventory::{Inventory, Plan, Retired};
-use ipnet::IpNet;
-pub use overlay::{Link, MacKey, Peer, Remote, Underlay, VniRecord};
-use pipelines::tables::fdb::PortGeneration;
-use pipelines::tables::trunk::Trunk;
-pub use published::{ListenerKey, PublishedRecord};
-use serde::Serialize;
-pub use service::{BackendEligibility, BackendStatus, DrainRecord, Service};
-pub use uplink::Uplink;
-
 use base::cow_map::Map;
 use config::service::BackendTarget;
 use config::{OUTSIDE, Outside};
+use dataplane::ids::{PortId, SegmentId};
 
-/// Whom an object belongs to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Origin {
-    /// The configuration file names it: it comes and goes with the file.
-    File,
-    /// It was made at run time and persists until it is removed.
-    Api,
-    /// Another host of the cluster has it.
-    Cluster,
-}
-
-/// A network with its number.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Network {
-    /// Its segment, kept as long as the network exists and is the same VLAN of the same parent.
-    /// [`SegmentId::NONE`] for a trunk network, which has those of `trunk`.
-    pub id: SegmentId,
-    /// Its number as a VLAN of its parent, if it is one. Its endpoints don't tag it.
-    pub vlan: Option<Vid>,
-    /// The number that its packets carry between hosts, if it is an overlay.
-    pub vni: Option<Vni>,
-    /// The segments of a trunk network, as its endpoints get them.
-    pub trunk: Option<Arc<Trunk>>,
-    /// Whom it belongs to.
-    pub origin: Origin,
-    /// What was asked for, with the MTU that it came to.
-    pub spec: config::Network,
-    /// The port of heddle's own host stack, kept as long as the segment; of no use without a
-    /// gateway.
-    pub host: PortId,
-    /// How often that port's number has been given.
-    pub host_generation: PortGeneration,
-    /// heddle's own address on the segment.
-    pub gateway_mac: MacAddr,
-    /// Whether one of its services is published: its endpoints have answers for clients outside.
-    pub publishes: bool,
-}
-
-/// A port with its number and addresses.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Endpoint {
-    /// Its row among the ports, kept as long as its device is the same.
-    pub id: PortId,
-    /// How often that row has been given.
-    pub generation: PortGeneration,
-    /// Its network's segment, [`SegmentId::NONE`] in a trunk network.
-    pub segment: SegmentId,
-    /// Whom it belongs to.
-    pub origin: Origin,
-    /// What was asked for.
-    pub spec: config::Port,
-    /// What it has: each address with its subnet's prefix length.
-    pub addresses: Vec<IpNet>,
-    /// Its station's address.
-    pub mac: MacAddr,
-}
+pub use address_index::{AddressIndex, EndpointRef};
+pub use desired::{Desired, Skipped, Stored};
+pub use diff::Change;
+pub use endpoint::Endpoint;
+pub use id_table::IdTable;
+pub use ids::{Error as IdError, Ids};
+pub use network::Network;
+pub use origin::Origin;
+pub use overlay::{Link, MacKey, Peer, Remote, Underlay, VniRecord};
+pub use plan::error::PlanError;
+pub use plan::inventory::{Inventory, Plan, Retired};
+pub use plan::published::{ListenerKey, PublishedRecord};
+pub use service::{BackendEligibility, BackendStatus, DrainRecord, Service};
+pub use uplink::Uplink;
 
 /// All networks, endpoints, services and uplinks of this host, and what it knows of others. A copy is cheap: it shares them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -135,13 +91,6 @@ pub struct Model {
     namings: Map<(String, String), ()>,
     /// Places in segments, without ports, each with a service that has a backend there.
     backings: Map<(SegmentId, BackendTarget, String), ()>,
-}
-
-impl Endpoint {
-    /// What it is known by in its segment; an endpoint of a trunk network is in several.
-    pub fn station(&self) -> Option<MacKey> {
-        (self.segment != SegmentId::NONE).then_some((self.segment, self.mac))
-    }
 }
 
 impl Model {

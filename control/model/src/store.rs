@@ -16,7 +16,7 @@ use redb::{
     Database, DatabaseError, ReadTransaction, ReadableDatabase, ReadableTable, StorageError,
     TableDefinition, TableError, WriteTransaction,
 };
-pub use thiserror::Error;
+use thiserror::Error;
 
 use crate::device_location::DeviceLocation;
 use crate::ipam::{Lease, Record};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use config::Config;
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::wire::vlan::Vid;
+use ipnet::IpNet;
 use proptest::prelude::*;
 
 use super::*;

@@ -38,7 +38,7 @@ pub struct Uplink {
 impl Uplink {
     /// The segment of what the parent's network takes from it; [`SegmentId::NONE`] for a trunk,
     /// which has several.
-    pub fn segment(&self, lan: &Lan) -> SegmentId {
+    pub(crate) fn segment(&self, lan: &Lan) -> SegmentId {
         match lan {
             Lan::Untagged => self.trunk.segment(0),
             Lan::Vlan(vid) => self.trunk.segment(vid.number()),

@@ -1,5 +1,16 @@
 //! Network protocols that the control plane runs for the switch: DNS, the IP stack at each gateway,
 //! health checks, IGMP and MLD snooping, path MTU discovery and next-hop resolution.
+//!
+//! | module | protocol | thread |
+//! |---|---|---|
+//! | [`dns`] | DNS server, forwarder and cache | DNS (`names`) |
+//! | [`host_stack`] | TCP/IP at each gateway, for packets that workers punt | host (`host`) |
+//! | [`health`] | health checks of service backends | probes on host, results on control |
+//! | [`snooping`] | IGMP and MLD snooping and querier | control |
+//! | [`pmtu`] | path MTU discovery to peers | control |
+//! | [`nexthop`] | next hops of peers and external hosts, from netlink | control |
+//!
+//! The `switch` crate starts them and compiles their results into the forwarding tables.
 #![forbid(unsafe_code)]
 
 pub mod dns;

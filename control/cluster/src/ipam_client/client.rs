@@ -8,20 +8,19 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::files::{Directory, write_private};
 use rand::RngCore;
 use rustls::client::ClientConfig;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::grants::{FILE_NAME, GrantStore};
 use super::sequencer::RequestSequencer;
 use crate::HostId;
 use crate::ipam::allocator::{AllocError, AllocRequest, Grant};
@@ -32,91 +31,11 @@ use crate::rpc::paths::ALLOCATE_PATH;
 use crate::rpc::transport::RpcError;
 use crate::state::{Reply, Request};
 
-/// Its name in the state directory.
-const FILE_NAME: &str = "granted.json";
-
 /// Delay before retrying after a failed write to disk.
 const STORE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The error text for when the managers do not respond.
 const NO_QUORUM: &str = "the cluster has no quorum: too few of its managers are reachable";
-
-/// A contiguous, inclusive range of a network's addresses that this host may assign.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct AddressBlock {
-    /// The network's name.
-    pub network: String,
-    /// The first address.
-    pub first: IpAddr,
-    /// The last one: the same if it is one alone.
-    pub last: IpAddr,
-}
-
-impl AddressBlock {
-    /// Whether an address of its network is one of them.
-    pub fn contains(&self, address: IpAddr) -> bool {
-        (self.first..=self.last).contains(&address)
-    }
-}
-
-/// A port that is published on all hosts for a service of this host.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct PortGrant {
-    /// The transport protocol's number.
-    pub protocol: u8,
-    /// The port.
-    pub port: u16,
-    /// The service's name.
-    pub service: String,
-    /// Its network's name.
-    pub network: String,
-}
-
-/// The address blocks and ports that the managers have granted to this host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct HeldGrants {
-    /// Addresses.
-    pub slices: Vec<AddressBlock>,
-    /// Published ports.
-    pub ports: Vec<PortGrant>,
-}
-
-impl HeldGrants {
-    pub(crate) fn put(&mut self, grant: &Grant) {
-        match grant.clone() {
-            Grant::Addresses { network, first, last } => {
-                let new = AddressBlock { network, first, last };
-                self.slices.retain(|slice| *slice != new);
-                self.slices.push(new);
-            }
-            Grant::Port { protocol, port, service, network } => {
-                let new = PortGrant { protocol, port, service, network };
-                self.ports.retain(|old| (old.protocol, old.port) != (protocol, port));
-                self.ports.push(new);
-            }
-            Grant::All(all) => {
-                *self = Self::default();
-                all.iter().for_each(|grant| self.put(grant));
-            }
-            Grant::Network(_) | Grant::Done => {}
-        }
-    }
-
-    /// Forgets what is to be given back.
-    fn forget(&mut self, ask: &AllocRequest) {
-        match ask {
-            AllocRequest::Return { network, first } => {
-                self.slices.retain(|slice| slice.network != *network || slice.first != *first);
-            }
-            AllocRequest::Unpublish { protocol, port, service } => {
-                let gone = (*protocol, *port, service);
-                self.ports.retain(|one| (one.protocol, one.port, &one.service) != gone);
-            }
-            _ => {}
-        }
-    }
-}
 
 /// Why an allocation request did not result in a grant.
 #[derive(Debug, Error)]
@@ -131,40 +50,6 @@ pub enum GrantError {
 
 /// The channel for the result of an allocation request.
 pub(crate) type GrantSender = oneshot::Sender<Result<Grant, GrantError>>;
-
-/// This host's grants, stored on disk and shared with the control thread.
-pub(crate) struct GrantStore {
-    directory: Box<dyn Directory + Send>,
-    held: watch::Sender<HeldGrants>,
-}
-
-impl GrantStore {
-    /// With what was written last.
-    pub(crate) fn open(directory: impl Directory + Send + 'static) -> io::Result<Self> {
-        let held = match directory.read(FILE_NAME) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => HeldGrants::default(),
-            text => serde_json::from_slice(&text?)
-                .map_err(|error| io::Error::other(format!("{FILE_NAME}: {error}")))?,
-        };
-        Ok(Self { directory: Box::new(directory), held: watch::Sender::new(held) })
-    }
-
-    /// The same for control.
-    pub(crate) fn watch(&self) -> watch::Receiver<HeldGrants> {
-        self.held.subscribe()
-    }
-
-    /// Changes what there is, unless the disk does not take it.
-    pub(crate) fn change(&self, change: impl FnOnce(&mut HeldGrants)) -> io::Result<()> {
-        let mut held = self.held.borrow().clone();
-        change(&mut held);
-        if held != *self.held.borrow() {
-            write_private(&*self.directory, FILE_NAME, &serde_json::to_string(&held)?)?;
-            self.held.send_replace(held);
-        }
-        Ok(())
-    }
-}
 
 /// Carries allocation requests to the managers.
 pub(crate) trait AllocTransport {
@@ -276,7 +161,7 @@ impl<W: AllocTransport> AllocClient<W> {
         }
     }
 
-    fn put(
+    pub(super) fn put(
         &self,
         asker: &mut RequestSequencer<GrantSender>,
         (ask, answered): (AllocRequest, GrantSender),
@@ -371,6 +256,7 @@ mod tests {
 
     use tokio::sync::mpsc::unbounded_channel;
 
+    use super::super::grants::{AddressBlock, HeldGrants};
     use super::*;
     use crate::rpc::failover::try_each;
     use crate::state::{Command, RaftOperation, State};

@@ -12,7 +12,7 @@ use config::seed::Seed;
 use serde::{Deserialize, Serialize};
 
 use super::rpc_handler::Admission;
-use crate::raft::state_machine::View;
+use crate::raft::view::View;
 use crate::state::members::Member;
 use crate::{HostId, Role};
 

@@ -16,13 +16,15 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use crate::pki::certificate::{HostClaims, der, issued};
-use crate::raft::manager::{HostAddresses, Manager};
+use crate::raft::manager::Manager;
+use crate::raft::transport::HostAddresses;
 use crate::records::replica::ReplicaStore;
 use crate::rpc::paths::{
     ALLOCATE_PATH, CHANGE_PATH, JOIN_PATH, NODE_INFO_PATH, RECORDS_PATH, RENEW_PATH,
     ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH, VIEW_PATH,
 };
-use crate::rpc::transport::{Caller, RpcError, RpcHandler};
+use crate::rpc::server::{Caller, RpcHandler};
+use crate::rpc::transport::RpcError;
 use crate::state::members::{Change, Member, default_version};
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
@@ -324,7 +326,9 @@ mod tests {
     use crate::records::relays::{RELAY_THRESHOLD, RecordScope, Subscriptions};
     use crate::records::replica::sync_from;
     use crate::records::{EndpointRecord, LocalRecords};
-    use crate::rpc::transport::{PROTOCOL, RpcClient, serve};
+    use crate::rpc::client::RpcClient;
+    use crate::rpc::server::serve;
+    use crate::rpc::transport::PROTOCOL;
 
     const HOSTS: usize = RELAY_THRESHOLD;
     const IDLE: Duration = Duration::from_secs(60);

@@ -19,10 +19,11 @@ use super::lifecycle::NodeEvent;
 use super::rpc_handler::VIEW_POLL_TIMEOUT;
 use super::thread::NodeInfo;
 use crate::HostId;
-use crate::raft::state_machine::{Update, View};
+use crate::raft::view::{Update, View};
+use crate::rpc::client::RpcClient;
 use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT};
 use crate::rpc::paths::{NODE_INFO_PATH, VIEW_PATH};
-use crate::rpc::transport::{RpcClient, RpcError};
+use crate::rpc::transport::RpcError;
 use crate::state::members::Member;
 use crate::state::version::VERSION;
 

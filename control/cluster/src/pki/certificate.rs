@@ -11,7 +11,7 @@ use rcgen::{
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
 use serde::{Deserialize, Serialize};
-pub use thiserror::Error;
+use thiserror::Error;
 
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 

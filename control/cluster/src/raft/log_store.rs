@@ -22,7 +22,7 @@ use redb::{
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-pub use thiserror::Error;
+use thiserror::Error;
 
 use tokio::sync::watch;
 use tokio::time::timeout;

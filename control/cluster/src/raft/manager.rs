@@ -1,41 +1,27 @@
 //! The manager role: runs Raft on the cluster thread and carries its RPCs. On the leader, it also
 //! keeps voters and learners in step with member roles and rotates the gossip keys.
 
-use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::clock::since_epoch;
 use base::secret_string::SecretString;
-use openraft::error::{
-    CheckIsLeaderError, ClientWriteError, Fatal, ForwardToLeader, RPCError, RaftError,
-    ReplicationClosed, StreamingError, Unreachable,
-};
-use openraft::network::RPCOption;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
-use openraft::{
-    BasicNode, ChangeMembers, Raft, RaftMetrics, RaftNetwork, RaftNetworkFactory, Snapshot,
-    SnapshotMeta,
-};
-use rustls::client::ClientConfig;
+use openraft::error::{CheckIsLeaderError, ClientWriteError, Fatal, ForwardToLeader, RaftError};
+use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics, RaftNetworkFactory, Snapshot};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
-use serde_json::value::RawValue;
-pub use thiserror::Error;
-
+use thiserror::Error;
 use tokio::time::{sleep, timeout};
 
 use super::log_store::{self, LogStore};
 use super::state_machine::StateMachine;
-use super::types::{RaftTypes, Vote, config};
-use crate::rpc::transport::{RpcClient, RpcError};
+use super::transport::{APPEND, RaftTransport, SNAPSHOT, SnapshotMessage, VOTE};
+use super::types::{RaftTypes, config};
+use crate::rpc::transport::RpcError;
 use crate::state::members::Change;
 use crate::state::version::since;
 use crate::state::{Command, RaftOperation, Reply};
@@ -52,11 +38,6 @@ const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_LEARNER_LAG: u64 = 64;
 /// How often it is looked after who decides.
 const TICK: Duration = Duration::from_secs(1);
-
-/// Paths of what managers tell each other.
-const APPEND: &str = "/v1/managers/append";
-const VOTE: &str = "/v1/managers/vote";
-const SNAPSHOT: &str = "/v1/managers/snapshot";
 
 /// Why a host can't be a manager.
 #[derive(Debug, Error)]
@@ -85,14 +66,6 @@ pub(crate) struct Manager {
     own: HostId,
     pub(crate) raft: Raft<RaftTypes>,
     machine: StateMachine,
-}
-
-/// A Raft snapshot as it is sent to another manager.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct SnapshotMessage {
-    vote: Vote,
-    meta: SnapshotMeta<HostId, BasicNode>,
-    state: Box<RawValue>,
 }
 
 impl Manager {
@@ -321,83 +294,4 @@ impl Manager {
 /// Where somebody is who leads.
 fn address(to: ForwardToLeader<HostId, BasicNode>) -> Option<SocketAddr> {
     to.leader_node.and_then(|node| node.addr.parse().ok())
-}
-
-/// Builds a TLS configuration that accepts only the given host.
-pub(crate) type TlsClientFactory = Rc<dyn Fn(HostId) -> Option<Arc<ClientConfig>>>;
-
-/// The address of each host. One that a host reported itself applies until the managers commit a
-/// new one.
-pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
-
-/// Creates Raft connections to other managers.
-pub(crate) struct RaftTransport {
-    pub(crate) client: TlsClientFactory,
-    pub(crate) places: HostAddresses,
-}
-
-/// The Raft connection to one manager.
-pub(crate) struct RaftConnection {
-    to: HostId,
-    places: HostAddresses,
-    /// There is none if its address makes no sense.
-    line: Option<RpcClient>,
-}
-
-impl RaftNetworkFactory<RaftTypes> for RaftTransport {
-    type Network = RaftConnection;
-
-    async fn new_client(&mut self, to: HostId, node: &BasicNode) -> RaftConnection {
-        let way = node.addr.parse().ok().zip((self.client)(to));
-        let line = way.map(|(address, client)| RpcClient::new(address, client));
-        RaftConnection { to, places: Rc::clone(&self.places), line }
-    }
-}
-
-impl RaftConnection {
-    /// After a failure, whatever it is, the other manager is left alone for a moment.
-    async fn ask<T: DeserializeOwned>(
-        &mut self,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<T, Unreachable> {
-        let nowhere = || RpcError::Elsewhere(None);
-        let line = self.line.as_mut().ok_or_else(|| Unreachable::new(&nowhere()))?;
-        let place = self.places.borrow().get(&self.to).copied();
-        place.into_iter().for_each(|place| line.turn(place));
-        line.ask(path, body).await.map_err(|failure| Unreachable::new(&failure))
-    }
-}
-
-type Failed = RPCError<HostId, BasicNode, RaftError<HostId>>;
-
-impl RaftNetwork<RaftTypes> for RaftConnection {
-    async fn append_entries(
-        &mut self,
-        entries: AppendEntriesRequest<RaftTypes>,
-        _: RPCOption,
-    ) -> Result<AppendEntriesResponse<HostId>, Failed> {
-        Ok(self.ask(APPEND, &entries).await?)
-    }
-
-    async fn vote(
-        &mut self,
-        wish: VoteRequest<HostId>,
-        _: RPCOption,
-    ) -> Result<VoteResponse<HostId>, Failed> {
-        Ok(self.ask(VOTE, &wish).await?)
-    }
-
-    async fn full_snapshot(
-        &mut self,
-        vote: Vote,
-        Snapshot { meta, snapshot }: Snapshot<RaftTypes>,
-        _: impl Future<Output = ReplicationClosed> + 'static,
-        option: RPCOption,
-    ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
-        let state = serde_json::from_slice(&snapshot).map_err(|error| Unreachable::new(&error))?;
-        let sent = SnapshotMessage { vote, meta, state };
-        let installed = timeout(option.hard_ttl(), self.ask(SNAPSHOT, &sent)).await;
-        Ok(installed.map_err(|late| Unreachable::new(&late))??)
-    }
 }

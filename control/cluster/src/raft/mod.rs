@@ -1,6 +1,10 @@
 //! Raft among the managers: log store, state machine, snapshots and transport.
+//!
+//! A manager writes log entries to `managers.redb` before it acknowledges them.
 
 pub mod log_store;
 pub mod manager;
 pub mod state_machine;
+pub(crate) mod transport;
 pub mod types;
+pub mod view;

@@ -11,7 +11,8 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::rpc::transport::{RpcClient, RpcError};
+use crate::rpc::client::RpcClient;
+use crate::rpc::transport::RpcError;
 
 /// How long a request to the managers may take, including retries.
 pub(crate) const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);

@@ -1,7 +1,9 @@
 //! RPC between cluster hosts: HTTP and JSON over mutual TLS.
 
-pub mod failover;
-pub mod limits;
-pub mod paths;
+pub(crate) mod client;
+pub(crate) mod failover;
+pub(crate) mod limits;
+pub(crate) mod paths;
 pub(crate) mod rate_limit;
+pub(crate) mod server;
 pub(crate) mod transport;

@@ -24,13 +24,12 @@ use super::world::World;
 use super::{FAULT_PERIOD, MANAGERS, NETWORKS, REPLY_TIMEOUT, member};
 use crate::HostId;
 use crate::ipam::allocator::{AllocRequest, Grant, NetworkDefinition, SubnetRequest};
-use crate::ipam_client::client::{
-    AddressBlock, AllocClient, AllocTransport, GrantError, GrantSender, GrantStore, HeldGrants,
-};
+use crate::ipam_client::client::{AllocClient, AllocTransport, GrantError, GrantSender};
+use crate::ipam_client::grants::{AddressBlock, GrantStore, HeldGrants};
 use crate::ipam_client::local_pool::{self, PendingGrant, PendingReleases};
 use crate::raft::manager::Manager;
-use crate::raft::state_machine::View;
 use crate::raft::types::Random;
+use crate::raft::view::View;
 use crate::rpc::failover::try_each;
 use crate::rpc::transport::RpcError;
 use crate::state::{RaftOperation, Reply, Request};

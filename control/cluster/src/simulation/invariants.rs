@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use super::world::World;
 use crate::HostId;
-use crate::ipam_client::client::{AddressBlock, HeldGrants};
+use crate::ipam_client::grants::{AddressBlock, HeldGrants};
 
 /// What a history comes to.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -21,11 +21,11 @@ use tokio::time::{Instant, sleep};
 use super::disk::Disk;
 use super::host::sorted;
 use crate::ipam::allocator::Grant;
-use crate::ipam_client::client::HeldGrants;
+use crate::ipam_client::grants::HeldGrants;
 use crate::raft::log_store::LogStore;
 use crate::raft::manager::Manager;
-use crate::raft::state_machine::View;
 use crate::raft::types::{RaftTypes, Random, Vote};
+use crate::raft::view::View;
 use crate::state::{Command, RaftOperation, Reply};
 use crate::{HostId, Role};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use cluster::AddressBlock;
 use cluster::ipam::allocator::{AllocRequest, NetworkDefinition, SubnetRequest};
-use cluster::raft::state_machine::View;
+use cluster::raft::view::View;
 use config::Driver;
 use dataplane::ids::Vni;
 use ipnet::IpNet;
@@ -113,7 +113,7 @@ impl Daemon {
     }
 
     /// Has a network here that the cluster has, since something is to be on it.
-    pub fn enter(&mut self, object: &Value) -> Result<(), Error> {
+    pub(crate) fn enter(&mut self, object: &Value) -> Result<(), Error> {
         let Some(name) = object["network"].as_str() else { return Ok(()) };
         if self.switch.inventory.model().networks.contains_key(name) {
             return Ok(());

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use cluster::ipam::allocator::{AllocRequest, NetworkDefinition};
-use cluster::raft::state_machine::View;
+use cluster::raft::view::View;
 use cluster::records::{EndpointRecord, RemoteRecords};
 use cluster::state::members::Member;
 use cluster::{ClusterEvent, HostId, Liveness, NodeInfo, Role};

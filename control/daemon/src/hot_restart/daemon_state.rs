@@ -7,7 +7,7 @@ use std::path::Path;
 
 use base::descriptors::FdList;
 use cluster::ClusterEvent;
-use cluster::raft::state_machine::View;
+use cluster::raft::view::View;
 use cluster::state::gossip_keys::GossipKeyring;
 use keys::{Batch, Command, Direction, Identity, PeerId};
 use switch::plane::remove_forgotten;

@@ -48,7 +48,7 @@ use std::time::Duration;
 use dataplane::worker::WorkerError;
 use serde::{Deserialize, Serialize};
 use switch::plane::PlaneHandoffError;
-pub use thiserror::Error;
+use thiserror::Error;
 
 use tokio::sync::oneshot;
 

@@ -19,7 +19,7 @@ use base::cow_map::Map;
 use config::subnet::Family;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-pub use thiserror::Error;
+use thiserror::Error;
 
 use pool::Pool;
 

@@ -17,6 +17,14 @@
 //!
 //! No worker waits for this thread: a full punt ring is a counted drop, and forwarding continues
 //! while the thread is slow or gone.
+//!
+//! Punts are rate-limited per network, and a worker wakes the thread once per batch. An ingress filter
+//! (complete headers, an on-link source) and a quota per traffic class precede the TCP/IP stack, which
+//! is created with the network's first packet. Output frames come from the thread's own pool.
+//!
+//! A network is removed in this order: the tables drop the host stack's port; the thread drains its
+//! rings, leaves the network and confirms; the workers process their pending messages and forget the
+//! port. Only then can the port's ID be reused.
 
 mod control_messages;
 mod filter;

@@ -5,8 +5,11 @@
 //! on each tick. [`FibMonitor`] connects it to the host's kernel. A peer costs one route lookup when
 //! it is added and one per change that affects its route. Each neighbour is looked up once, though
 //! a few gateways may serve thousands of peers. Events only mark what to look up again; their
-//! contents are not used, so the state always matches the kernel's latest answer. `beyond` resolves
+//! contents are not used, so the state always matches the kernel's latest answer. `external` resolves
 //! external hosts, for endpoint traffic that leaves by the same device.
+//!
+//! heddle's traffic bypasses the kernel and would not keep neighbour entries fresh, so they are marked
+//! `NTF_EXT_MANAGED`.
 
 mod external;
 mod fib_monitor;

@@ -12,6 +12,9 @@
 //! Source filters are ignored, and link-scoped groups are not snooped. A query from 0.0.0.0 or from
 //! heddle's own MLD address comes from a switch; any other querier marks a router port, which
 //! receives every group (RFC 4541, 2.1.1).
+//!
+//! Workers punt IGMP and MLD messages within a rate limit per port, and the host thread parses them and
+//! passes them to control. Group membership is not part of the model.
 
 mod frames;
 mod network;

@@ -9,9 +9,10 @@ use dataplane::worker::WorkerError;
 
 use super::Plane;
 use super::device::DeviceError;
-use super::handoff::{Inherited, InheritedState, Queue};
+use super::handoff::Queue;
 use super::io_backend::{self, IoBackendError};
 use super::port::{Device, Port, PortError};
+use super::takeover::{Inherited, InheritedState};
 
 impl Port {
     /// Goes on with queues that were left; what was not is served when the heddle before has ended. Nothing of a device

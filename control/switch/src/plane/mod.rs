@@ -1,8 +1,22 @@
 //! The control thread's handle on the data plane: packet memory, workers, published tables, and the
 //! devices of all ports.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `ports`, `port`, `port_spec`, `derive_spec` | the ports, and the desired state of each |
+//! | `tap`, `veth`, `engine_device`, `private_netns` | container devices, and heddle's own namespace |
+//! | `reconcile` | devices that disappear, are renamed, or change their queues or MTU |
+//! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
+//! | `published`, `reserved`, `proxy` | published ports |
+//! | `handoff`, `pause`, `takeover`, `inherit` | hot restart |
+//!
+//! The store records a device before it is created and until it is gone, so a leftover device is
+//! removed at the next start at the latest. A removed port's queues are closed here and not by the
+//! worker: the kernel waits 7 to 19 ms for a grace period with each, which would stall other ports.
 
 mod bindings;
 mod change;
+mod derive_spec;
 mod device;
 mod engine_device;
 mod esp;
@@ -17,6 +31,7 @@ mod mirror;
 mod mtu_mismatch;
 mod offloads;
 mod packets;
+mod pause;
 mod port;
 mod port_spec;
 mod ports;
@@ -26,6 +41,7 @@ mod published;
 mod reconcile;
 mod reserved;
 mod saved_counters;
+mod takeover;
 mod tap;
 mod tunnels;
 mod veth;
@@ -61,9 +77,10 @@ pub use private_netns::{PortResources, PortResourcesError};
 pub(crate) use saved_counters::SavedCounters;
 pub use xdp_stats::XskStats;
 
+pub use derive_spec::site;
 pub use mtu_mismatch::MtuMismatch;
 pub use port::{Device, Owner, Port};
-pub use ports::{Ports, site, sum};
+pub use ports::{Ports, sum};
 pub use tap::remove_strays;
 
 use base::descriptors::FdList;
@@ -71,8 +88,8 @@ use base::privileges::{SandboxProfile, confine};
 use protocols::dns::DnsServer;
 use protocols::host_stack::{Host, Wiring};
 
-use handoff::{InheritedState, Start};
 use packets::PacketMemory;
+use takeover::{InheritedState, Start};
 
 /// How large the data plane is.
 #[derive(Debug, Clone)]

@@ -50,7 +50,7 @@ impl Port {
     }
 
     /// Whether the route to a peer keeps an underlay from using AF_XDP.
-    pub fn has_detour(&self) -> bool {
+    pub(crate) fn has_detour(&self) -> bool {
         self.detour.is_some()
     }
 

@@ -14,14 +14,14 @@ pub(crate) type SavedCounters = BTreeMap<u16, BTreeMap<String, u64>>;
 
 impl Plane {
     /// What all ports have counted so far, those of gateways and peers too.
-    pub fn counted(&self, ports: &Ports) -> SavedCounters {
+    pub(crate) fn counted(&self, ports: &Ports) -> SavedCounters {
         let ports = ports.iter().map(|(port, one)| (port, &one.counters));
         let all = ports.chain(&self.gateways).chain(&self.tunnels);
         all.map(|(port, by_worker)| (port.0, sums(by_worker))).collect()
     }
 
     /// Counts on from there: as if one worker more had counted.
-    pub fn count_on(&mut self, ports: &mut Ports, counted: &SavedCounters) {
+    pub(crate) fn count_on(&mut self, ports: &mut Ports, counted: &SavedCounters) {
         for (port, counts) in counted {
             let port = PortId(*port);
             let tunnels = self.tunnels.get_mut(&port);

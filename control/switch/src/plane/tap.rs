@@ -1,5 +1,9 @@
 //! TAP devices: created in heddle's namespace, moved into the container's, named and addressed
 //! there, and adopted after a restart.
+//!
+//! A TAP is persistent and multi-queue. It is created under a temporary name and marked with an alias;
+//! its queues stay with heddle when it moves. The carrier goes up once all queues are served. After a
+//! crash the device remains, and the next start finds it by its alias and reopens its queues.
 
 use std::os::fd::{AsFd, OwnedFd};
 

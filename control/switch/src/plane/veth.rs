@@ -1,5 +1,9 @@
 //! Veth pairs: the far end is named and addressed in the container, and the near end is served by
 //! sockets in heddle's private namespace.
+//!
+//! In the private namespace nothing answers for the near end or filters it. The near end has one queue
+//! per worker and is named after a hash of its alias. The alias is set last, so a device without one is
+//! left over from an interrupted start. The far end goes up once it is served.
 
 use base::hash::fnv1a;
 use dataplane::device::ethtool;

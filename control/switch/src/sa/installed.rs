@@ -74,7 +74,7 @@ impl StaticSas {
     }
 
     /// Each of them, as another process goes on with it.
-    pub fn ends(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
+    pub(crate) fn ends(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
         let sa = |worker: usize, sa: &StaticSa| {
             let (spi, cipher, in_udp) = (sa.spec.spi, sa.spec.cipher, sa.in_udp);
             let worker = WorkerId(u8::try_from(worker).ok()?);

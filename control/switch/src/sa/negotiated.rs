@@ -83,7 +83,7 @@ impl NegotiatedSas {
     }
 
     /// Each of them, as another process goes on with it.
-    pub fn ends(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
+    pub(crate) fn ends(&self) -> impl Iterator<Item = (Sa, SaEnd)> {
         let inbound = self.inbound.iter();
         let inbound = inbound.map(|(sa, end)| (sa.clone(), SaEnd::Inbound(Arc::clone(end))));
         let outbound = self.outbound.values();

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use config::{Config, Direction, Sa};
 use dataplane::aead::{Cipher, Key};
-pub use thiserror::Error;
+use thiserror::Error;
 
 use zeroize::Zeroizing;
 

@@ -13,9 +13,9 @@ use crate::HostId;
 use crate::records::RemoteRecords;
 use crate::records::relays::{RecordScope, Subscriptions};
 use crate::records::signed_set::{RecordSetError, SetDelta, SetVersion, Source};
+use crate::rpc::client::RpcClient;
 use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT};
 use crate::rpc::paths::RECORDS_PATH;
-use crate::rpc::transport::RpcClient;
 
 /// The estimated time to parse one byte of a response.
 const PARSE_TIME_PER_BYTE: Duration = Duration::from_nanos(10);

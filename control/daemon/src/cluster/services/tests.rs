@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use cluster::raft::state_machine::View;
+use cluster::raft::view::View;
 use cluster::records::{EndpointRecord, Item, Records};
 use cluster::state::members::Member;
 use cluster::{ClusterEvent, Role};

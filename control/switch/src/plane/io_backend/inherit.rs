@@ -23,8 +23,9 @@ use super::{
     BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, choose, esp,
 };
 use crate::plane::frame_match::FrameMatch;
-use crate::plane::handoff::{Inherited, Queue};
+use crate::plane::handoff::Queue;
 use crate::plane::offloads::TurnedOff;
+use crate::plane::takeover::Inherited;
 
 /// Goes on with a device's sockets. `None` if it is to be driven otherwise now, or not all are there.
 ///

@@ -13,8 +13,9 @@ use crate::pki::certificate::{Authority, HostClaims, LIFETIME, der};
 use crate::pki::verifiers::AcceptAnyClient;
 use crate::raft::log_store::LogStore;
 use crate::raft::state_machine::StateMachine;
+use crate::rpc::client::RpcClient;
 use crate::rpc::paths::ALLOCATE_PATH;
-use crate::rpc::transport::{PROTOCOL, RpcClient, RpcError};
+use crate::rpc::transport::{PROTOCOL, RpcError};
 use crate::state::{Reply, Request, Session};
 
 /// A manager, and what a worker has left that does not run.

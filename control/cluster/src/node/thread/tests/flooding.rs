@@ -12,7 +12,8 @@ use rustls::ClientConnection;
 use super::*;
 use crate::pki::verifiers::AcceptAnyClient;
 use crate::rpc::rate_limit::{BURST, EMISSION_INTERVAL};
-use crate::rpc::transport::{MAX_UNAUTHENTICATED, PROTOCOL};
+use crate::rpc::server::MAX_UNAUTHENTICATED;
+use crate::rpc::transport::PROTOCOL;
 
 /// From one of many addresses.
 fn connect(from: u8, to: SocketAddr) -> TcpStream {

@@ -11,8 +11,9 @@ use crate::node::credentials::NodeCredentials;
 use crate::node::lifecycle::certified;
 use crate::pki::certificate::der;
 use crate::pki::verifiers::CaVerifier;
+use crate::rpc::client::RpcClient;
 use crate::rpc::paths::NODE_INFO_PATH;
-use crate::rpc::transport::{PROTOCOL, RpcClient};
+use crate::rpc::transport::PROTOCOL;
 use crate::state::members::Member;
 use crate::state::version::VERSION;
 

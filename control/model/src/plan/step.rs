@@ -15,12 +15,11 @@ use config::subnet::Family;
 use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
 
-use super::inventory::{default_mac, in_order, is_of};
-use super::{
-    Change, Endpoint, Inventory, Network, Origin, Peer, Plan, PlanError, Remote, Service,
-    published, service,
-};
+use super::macs::default_mac;
+use super::planner::{in_order, is_of};
+use super::{published, service};
 use crate::ipam;
+use crate::{Change, Endpoint, Inventory, Network, Origin, Peer, Plan, PlanError, Remote, Service};
 
 /// What a step comes to: `None` is for the plan of the whole to say.
 type Planned<T> = Result<Option<T>, Vec<PlanError>>;

@@ -8,8 +8,8 @@ use base::cow_map::Map;
 use base::hash::fnv1a;
 use config::service::{Listener, Published};
 
-use super::inventory::Planner;
-use super::{Desired, PlanError};
+use super::planner::Planner;
+use crate::{Desired, PlanError};
 
 /// Where they are chosen from: hosts don't give these to connections of their own.
 const RANGE: RangeInclusive<u16> = 30_000..=32_767;

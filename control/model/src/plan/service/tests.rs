@@ -1,11 +1,13 @@
 //! Tests of backend draining against a reference model.
 
 use config::Config;
+use config::service::State;
 use proptest::prelude::*;
 use serde_json::json;
 
 use super::*;
 use crate::Stored;
+use crate::service::BackendEligibility;
 
 const FILE: &str =
     "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";

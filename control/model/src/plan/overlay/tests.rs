@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use config::Config;
+use ipnet::IpNet;
 use proptest::prelude::*;
 
 use super::*;

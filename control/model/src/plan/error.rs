@@ -7,7 +7,8 @@ use dataplane::ids::{MacAddr, Mtu};
 use pipelines::tables::trunk::TrunkError;
 use thiserror::Error;
 
-use super::{IdError, service};
+use super::service;
+use crate::IdError;
 use crate::ipam;
 
 /// Why what is desired can't be.
@@ -138,7 +139,7 @@ pub enum PlanError {
 
 impl PlanError {
     /// That the owner of leases gets no address.
-    pub fn address(owner: &str, source: ipam::Error) -> Self {
+    pub(crate) fn address(owner: &str, source: ipam::Error) -> Self {
         match service::named(owner) {
             Some(service) => Self::Vip { service: service.to_owned(), source },
             None => Self::Address { endpoint: owner.to_owned(), source },

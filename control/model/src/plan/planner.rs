@@ -1,198 +1,31 @@
-//! The current model with its allocators, and the full planner that computes the next state from
-//! the desired one.
+//! The full planner: computes the next inventory from the whole desired state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use base::cow_map::Map;
 use config::mac;
 use config::subnet::Family;
-use dataplane::ids::{MacAddr, PortId, SegmentId, Vni};
+use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
 use pipelines::tables::trunk::{Trunk, TrunkError};
 
-use super::id_table::Owner;
-use super::published::{AllocatedPorts, ListenerKey, PublishedRecord};
-use super::service::{self, DrainRecord, Drains};
-use super::{
-    Change, Desired, Endpoint, IdError, Ids, Link, Model, Network, Origin, PlanError, Uplink,
-    VniRecord, uplink,
+use super::inventory::{Inventory, Retired};
+use super::macs::{Macs, default_mac};
+use super::published::PublishedRecord;
+use super::service;
+use crate::id_table::Owner;
+use crate::service::DrainRecord;
+use crate::{
+    Desired, Endpoint, IdError, Model, Network, Origin, PlanError, Uplink, VniRecord, ipam, uplink,
 };
-use crate::ipam::{self, Ipam};
-
-/// The model with the numbers and addresses that it uses.
-#[derive(Debug, Clone, Default)]
-pub struct Inventory {
-    pub(crate) model: Model,
-    pub(crate) ids: Ids,
-    pub(crate) ipam: Ipam,
-    /// The number of each overlay network, by its name.
-    pub(crate) vnis: BTreeMap<String, Vni>,
-    /// Since when backends of services drain.
-    pub(crate) drains: Drains,
-    /// The published ports that heddle has chosen.
-    pub(crate) published: AllocatedPorts,
-    /// How many remotes each peer has in each segment where it has any.
-    pub(crate) crowds: Map<(PortId, SegmentId), usize>,
-    /// Whether an endpoint has another MAC address than its default, which others have: only a
-    /// plan of the whole can tell who has it next.
-    pub(crate) is_evaded: bool,
-    /// The underlay's device, as it was planned for.
-    link: Link,
-}
-
-/// The way from one inventory to the next. It counts once `records`, `vnis`, `drains` and `published` are stored; then
-/// `next` replaces the inventory, and `retired` are given back when the workers have let go of them.
-#[derive(Debug, Clone, Default)]
-pub struct Plan {
-    /// The inventory after it.
-    pub next: Inventory,
-    /// What changes, in an order in which it can be done.
-    pub changes: Vec<Change>,
-    /// What must be stored.
-    pub records: Vec<ipam::Record>,
-    /// The same, of overlay networks' numbers.
-    pub vnis: Vec<VniRecord>,
-    /// The same, of backends that drain.
-    pub drains: Vec<DrainRecord>,
-    /// The same, of published ports that heddle chooses.
-    pub published: Vec<PublishedRecord>,
-    /// The numbers that are given up.
-    pub retired: Retired,
-}
-
-/// Numbers that wait for a grace period.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Retired {
-    /// Of networks and VLANs.
-    pub segments: Vec<SegmentId>,
-    /// Of endpoints, uplinks and peers, of the underlay, and of the host stack in networks.
-    pub ports: Vec<PortId>,
-}
-
-impl Inventory {
-    /// Nothing yet, with the addresses that `ipam` was restored with.
-    pub fn new(ipam: Ipam) -> Self {
-        Self { ipam, ..Self::default() }
-    }
-
-    /// The same with the numbers that overlay networks had, as they were stored.
-    pub fn numbered(self, vnis: impl IntoIterator<Item = (String, Vni)>) -> Self {
-        Self { vnis: vnis.into_iter().collect(), ..self }
-    }
-
-    /// The same with backends that drain since then, as it was stored.
-    pub fn draining(
-        self,
-        drains: impl IntoIterator<Item = ((String, config::service::BackendTarget), Duration)>,
-    ) -> Self {
-        Self { drains: drains.into_iter().collect(), ..self }
-    }
-
-    /// The same with the published ports that were chosen, as they were stored.
-    pub fn publishing(self, published: impl IntoIterator<Item = (ListenerKey, u16)>) -> Self {
-        Self { published: published.into_iter().collect(), ..self }
-    }
-
-    /// What there is.
-    pub fn model(&self) -> &Model {
-        &self.model
-    }
-
-    /// The underlay's device as this was planned for: the default without an underlay.
-    pub fn link(&self) -> &Link {
-        &self.link
-    }
-
-    /// The addresses.
-    pub fn ipam(&self) -> &Ipam {
-        &self.ipam
-    }
-
-    /// The state that has no accessor, so that tests can compare two inventories.
-    #[cfg(feature = "testing")]
-    pub fn bookkeeping(&self) -> (&Drains, &Map<(PortId, SegmentId), usize>, bool) {
-        (&self.drains, &self.crowds, self.is_evaded)
-    }
-
-    /// Says which addresses are this host's to choose in networks that a cluster hands out. What is given stays given.
-    pub fn choose_from(&mut self, slices: BTreeMap<String, Vec<ipam::AddressBlock>>) {
-        self.ipam.choose_from(slices);
-    }
-
-    /// Notes that another host has an address that was chosen here: the next plan of the whole chooses another one.
-    pub fn yield_address(&mut self, network: &str, address: IpAddr) {
-        self.ipam.yield_address(network, address);
-    }
-
-    /// Plans the way to what is desired, and changes nothing itself. If that has an underlay, it
-    /// says itself what its address is, and its device is an Ethernet.
-    ///
-    /// # Errors
-    ///
-    /// Everything that can't be had.
-    pub fn plan(&self, desired: &Desired, now: Duration) -> Result<Plan, Vec<PlanError>> {
-        self.plan_over(desired, &Link::default(), now)
-    }
-
-    /// The same over an underlay whose device is `link`.
-    ///
-    /// # Errors
-    ///
-    /// Everything that can't be had.
-    pub fn plan_over(
-        &self,
-        desired: &Desired,
-        link: &Link,
-        now: Duration,
-    ) -> Result<Plan, Vec<PlanError>> {
-        let mut planner = Planner::new(self);
-        planner.next.link = link.clone();
-        planner.place_underlay(desired, link);
-        planner.place_uplinks(desired);
-        planner.number_overlays(desired);
-        planner.place_networks(desired);
-        planner.leave_out_remotes(desired);
-        planner.release_unwanted(desired, now);
-        planner.claim_fixed(desired, now);
-        planner.allocate_missing(desired, now);
-        planner.refuse_held(desired);
-        planner.place_peers(desired);
-        planner.place_endpoints(desired);
-        planner.choose_published(desired);
-        planner.place_services(desired, now);
-        if !planner.errors.is_empty() {
-            return Err(planner.errors);
-        }
-        let retired = planner.retire_gone();
-        let Planner { next, records, vnis, drains, published, .. } = planner;
-        let changes = Model::diff(&self.model, &next.model);
-        Ok(Plan { next, changes, records, vnis, drains, published, retired })
-    }
-
-    /// Makes numbers free again, after every worker has seen tables without them.
-    ///
-    /// # Errors
-    ///
-    /// [`IdError::NotRetired`] for the first that is not retired.
-    pub fn release(&mut self, retired: &Retired) -> Result<(), IdError> {
-        retired.segments.iter().try_for_each(|id| self.ids.release_segment(*id))?;
-        retired.ports.iter().try_for_each(|id| self.ids.release_port(*id))
-    }
-
-    /// Forgets the addresses that have rested enough; the result must be stored.
-    pub fn expire(&mut self, now: Duration) -> Vec<ipam::Record> {
-        self.ipam.expire(now)
-    }
-}
 
 /// A plan in the making.
 pub(crate) struct Planner<'a> {
     pub(crate) old: &'a Model,
     pub(crate) next: Inventory,
-    records: Vec<ipam::Record>,
+    pub(super) records: Vec<ipam::Record>,
     pub(crate) vnis: Vec<VniRecord>,
     pub(crate) drains: Vec<DrainRecord>,
     pub(crate) published: Vec<PublishedRecord>,
@@ -206,7 +39,7 @@ pub(crate) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    fn new(current: &'a Inventory) -> Self {
+    pub(super) fn new(current: &'a Inventory) -> Self {
         let Inventory { ids, ipam, vnis, drains, published, .. } = current.clone();
         let next = Inventory { ids, ipam, vnis, drains, published, ..Inventory::default() };
         let (records, vnis, drains, published, addresses) = Default::default();
@@ -226,7 +59,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn place_uplinks(&mut self, desired: &Desired) {
+    pub(super) fn place_uplinks(&mut self, desired: &Desired) {
         for (device, wish) in uplink::uplink_specs(desired) {
             let (network, io, mtu) = (wish.network, wish.io, wish.mtu);
             let old = self.old.uplinks.get(device);
@@ -251,7 +84,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn place_networks(&mut self, desired: &Desired) {
+    pub(super) fn place_networks(&mut self, desired: &Desired) {
         let services = desired.services.iter().filter(|(_, service)| service.is_published());
         let publishing: HashSet<&str> = services.map(|(_, service)| &*service.network).collect();
         for (origin, spec) in &desired.networks {
@@ -304,7 +137,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Lets go of what no endpoint and no service wants any more.
-    fn release_unwanted(&mut self, desired: &Desired, now: Duration) {
+    pub(super) fn release_unwanted(&mut self, desired: &Desired, now: Duration) {
         let ports: HashMap<&str, &config::Port> =
             desired.ports.iter().map(|(_, port)| (&*port.name, port)).collect();
         let services: HashMap<&str, &config::Service> =
@@ -337,7 +170,7 @@ impl<'a> Planner<'a> {
         self.next.ipam.forget_yielded();
     }
 
-    fn claim_fixed(&mut self, desired: &Desired, now: Duration) {
+    pub(super) fn claim_fixed(&mut self, desired: &Desired, now: Duration) {
         for (_, port) in &desired.ports {
             for address in &port.addresses {
                 if port.reuse {
@@ -363,7 +196,7 @@ impl<'a> Planner<'a> {
         self.take(owner, before, claim);
     }
 
-    fn allocate_missing(&mut self, desired: &Desired, now: Duration) {
+    pub(super) fn allocate_missing(&mut self, desired: &Desired, now: Duration) {
         for (_, port) in &desired.ports {
             for family in [Family::V4, Family::V6] {
                 let has =
@@ -409,7 +242,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn place_endpoints(&mut self, desired: &Desired) {
+    pub(super) fn place_endpoints(&mut self, desired: &Desired) {
         let mut macs = Macs::default();
         for network in self.next.model.networks.values() {
             macs.taken.insert((network.host, network.gateway_mac));
@@ -479,7 +312,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Starts the grace period of every number that is not used any more.
-    fn retire_gone(&mut self) -> Retired {
+    pub(super) fn retire_gone(&mut self) -> Retired {
         let Inventory { model, ids, .. } = &mut self.next;
         let ((segments, ports), (old_segments, old_ports)) = (numbers(model), numbers(self.old));
         let segments = old_segments.difference(&segments).copied();
@@ -552,40 +385,4 @@ pub(crate) fn in_order(port: &config::Port, mut addresses: Vec<IpNet>) -> Vec<Ip
     let asked = |net: &IpNet| port.addresses.iter().position(|a| a.ip == net.addr());
     addresses.sort_by_key(|net| (net.addr().is_ipv6(), asked(net)));
     addresses
-}
-
-/// The MAC addresses that are taken in each network, for which the host stack's port there stands.
-#[derive(Debug, Default)]
-struct Macs {
-    taken: HashSet<(PortId, MacAddr)>,
-}
-
-/// What a port is given that asks for no MAC address, unless another one has it.
-pub(crate) fn default_mac(
-    port: &config::Port,
-    network: &config::Network,
-    addresses: &[IpNet],
-) -> MacAddr {
-    mac::default_mac(network, || addresses.iter().map(IpNet::addr), &port.name)
-}
-
-impl Macs {
-    /// The address that the port asks for, `None` if it is taken; or else the first of its
-    /// defaults that is not, by an endpoint on another host either.
-    fn choose(
-        &mut self,
-        port: &config::Port,
-        network: &Network,
-        addresses: &[IpNet],
-        is_remote: impl Fn(MacAddr) -> bool,
-    ) -> Option<MacAddr> {
-        if let Some(mac) = port.mac {
-            return self.taken.insert((network.host, mac)).then_some(mac);
-        }
-        let addresses = || addresses.iter().map(IpNet::addr);
-        let seed = mac::seed(&network.spec, addresses(), &port.name);
-        let default = |attempt| mac::default(addresses(), &seed, attempt);
-        let mut free = |mac: &MacAddr| !is_remote(*mac) && self.taken.insert((network.host, *mac));
-        (0..=u32::MAX).map(default).find(|mac| free(mac))
-    }
 }

@@ -1,0 +1,118 @@
+//! The Raft transport: openraft's network traits over the cluster's RPC client.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::RPCOption;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
+use openraft::{BasicNode, RaftNetwork, RaftNetworkFactory, Snapshot, SnapshotMeta};
+use rustls::client::ClientConfig;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use tokio::time::timeout;
+
+use super::types::{RaftTypes, Vote};
+use crate::HostId;
+use crate::rpc::client::RpcClient;
+use crate::rpc::transport::RpcError;
+
+/// Paths of what managers tell each other.
+pub(super) const APPEND: &str = "/v1/managers/append";
+
+pub(super) const VOTE: &str = "/v1/managers/vote";
+
+pub(super) const SNAPSHOT: &str = "/v1/managers/snapshot";
+
+/// A Raft snapshot as it is sent to another manager.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct SnapshotMessage {
+    pub(super) vote: Vote,
+    pub(super) meta: SnapshotMeta<HostId, BasicNode>,
+    pub(super) state: Box<RawValue>,
+}
+
+/// Builds a TLS configuration that accepts only the given host.
+pub(crate) type TlsClientFactory = Rc<dyn Fn(HostId) -> Option<Arc<ClientConfig>>>;
+
+/// The address of each host. One that a host reported itself applies until the managers commit a
+/// new one.
+pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
+
+/// Creates Raft connections to other managers.
+pub(crate) struct RaftTransport {
+    pub(crate) client: TlsClientFactory,
+    pub(crate) places: HostAddresses,
+}
+
+/// The Raft connection to one manager.
+pub(crate) struct RaftConnection {
+    to: HostId,
+    places: HostAddresses,
+    /// There is none if its address makes no sense.
+    line: Option<RpcClient>,
+}
+
+impl RaftNetworkFactory<RaftTypes> for RaftTransport {
+    type Network = RaftConnection;
+
+    async fn new_client(&mut self, to: HostId, node: &BasicNode) -> RaftConnection {
+        let way = node.addr.parse().ok().zip((self.client)(to));
+        let line = way.map(|(address, client)| RpcClient::new(address, client));
+        RaftConnection { to, places: Rc::clone(&self.places), line }
+    }
+}
+
+impl RaftConnection {
+    /// After a failure, whatever it is, the other manager is left alone for a moment.
+    async fn ask<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, Unreachable> {
+        let nowhere = || RpcError::Elsewhere(None);
+        let line = self.line.as_mut().ok_or_else(|| Unreachable::new(&nowhere()))?;
+        let place = self.places.borrow().get(&self.to).copied();
+        place.into_iter().for_each(|place| line.turn(place));
+        line.ask(path, body).await.map_err(|failure| Unreachable::new(&failure))
+    }
+}
+
+pub(super) type Failed = RPCError<HostId, BasicNode, RaftError<HostId>>;
+
+impl RaftNetwork<RaftTypes> for RaftConnection {
+    async fn append_entries(
+        &mut self,
+        entries: AppendEntriesRequest<RaftTypes>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<HostId>, Failed> {
+        Ok(self.ask(APPEND, &entries).await?)
+    }
+
+    async fn vote(
+        &mut self,
+        wish: VoteRequest<HostId>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<HostId>, Failed> {
+        Ok(self.ask(VOTE, &wish).await?)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        Snapshot { meta, snapshot }: Snapshot<RaftTypes>,
+        _: impl Future<Output = ReplicationClosed> + 'static,
+        option: RPCOption,
+    ) -> Result<SnapshotResponse<HostId>, StreamingError<RaftTypes, Fatal<HostId>>> {
+        let state = serde_json::from_slice(&snapshot).map_err(|error| Unreachable::new(&error))?;
+        let sent = SnapshotMessage { vote, meta, state };
+        let installed = timeout(option.hard_ttl(), self.ask(SNAPSHOT, &sent)).await;
+        Ok(installed.map_err(|late| Unreachable::new(&late))??)
+    }
+}

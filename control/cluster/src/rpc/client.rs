@@ -1,0 +1,102 @@
+//! The RPC client: one connection to one host, with one request at a time.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::Request;
+use hyper::body::Bytes;
+use hyper::client::conn::http1::{SendRequest, handshake};
+use hyper::header::HOST;
+use hyper_util::rt::TokioIo;
+use rustls::client::ClientConfig;
+use rustls::pki_types::ServerName;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::net::TcpStream;
+use tokio::task::spawn_local;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+
+use super::limits::MAX_RESPONSE_BYTES;
+use super::transport::{CONNECT_TIMEOUT, ErrorResponse, RpcError, keep_alive};
+use crate::pki::verifiers::is_worker_error;
+
+/// The RPC client for one host. It connects on demand and keeps the connection.
+pub(crate) struct RpcClient {
+    to: SocketAddr,
+    tls: Arc<ClientConfig>,
+    open: Option<SendRequest<Full<Bytes>>>,
+    is_alert: bool,
+}
+
+impl RpcClient {
+    pub(crate) fn new(to: SocketAddr, tls: Arc<ClientConfig>) -> Self {
+        Self { to, tls, open: None, is_alert: false }
+    }
+
+    /// Notices within seconds that nobody is there any more, also while it waits for an answer.
+    pub(crate) fn alert(self) -> Self {
+        Self { is_alert: true, ..self }
+    }
+
+    /// Leads to another address from now on, if the host is there by now.
+    pub(crate) fn turn(&mut self, to: SocketAddr) {
+        if self.to != to {
+            (self.to, self.open) = (to, None);
+        }
+    }
+
+    /// Asks for something and waits for the answer, however long that takes. If this is given up before its end, so is
+    /// the connection.
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        &mut self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, RpcError> {
+        let body = Full::new(Bytes::from(serde_json::to_vec(body)?));
+        let request = Request::post(path).header(HOST, "heddle").body(body);
+        let request = request.map_err(|error| RpcError::Refused(error.to_string()))?;
+        let open = self.open.take().filter(SendRequest::is_ready);
+        let mut open = match open {
+            Some(open) => open,
+            None => timeout(CONNECT_TIMEOUT, self.connect())
+                .await
+                .map_err(|_| RpcError::Silent(self.to))??,
+        };
+        let broken = |error| RpcError::Broken(self.to, error);
+        let response = open.send_request(request).await.map_err(broken)?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let body = body.map_err(|error| RpcError::Refused(error.to_string()))?.to_bytes();
+        self.open = Some(open);
+        if status.is_success() {
+            return Ok(serde_json::from_slice(&body)?);
+        }
+        Err(match serde_json::from_slice(&body)? {
+            ErrorResponse::Refused(why) => RpcError::Refused(why),
+            ErrorResponse::Elsewhere(leader) => RpcError::Elsewhere(leader),
+            ErrorResponse::Dismissed => RpcError::Dismissed,
+        })
+    }
+
+    async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, RpcError> {
+        let unreachable = |error| RpcError::Unreachable(self.to, error);
+        let stream = TcpStream::connect(self.to).await.map_err(unreachable)?;
+        stream.set_nodelay(true).map_err(unreachable)?;
+        if self.is_alert {
+            keep_alive(&stream).map_err(unreachable)?;
+        }
+        let connector = TlsConnector::from(Arc::clone(&self.tls));
+        let stream = connector.connect(ServerName::from(self.to.ip()), stream).await;
+        let stream = match stream {
+            Err(error) if is_worker_error(&error) => return Err(RpcError::Worker(self.to)),
+            stream => TokioIo::new(stream.map_err(unreachable)?),
+        };
+        let broken = |error| RpcError::Broken(self.to, error);
+        let (open, connection) = handshake(stream).await.map_err(broken)?;
+        // It ends with what sends by it.
+        spawn_local(connection);
+        Ok(open)
+    }
+}

@@ -1,0 +1,204 @@
+//! The RPC server. A member presents its cluster certificate, a joining host a self-signed one.
+//! Unauthenticated connections have tight limits, and the oldest is closed when there are too many.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::IpAddr;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use rustls::pki_types::CertificateDer;
+use rustls::server::ServerConfig;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsAcceptor;
+
+use super::rate_limit::ConnectionLimiter;
+use super::transport::{CONNECT_TIMEOUT, ErrorResponse, IDLE_TIMEOUT, RpcError};
+use crate::pki::certificate::HostClaims;
+use crate::{HostId, Role};
+
+/// The timeout for reading a request, and the lifetime of an unauthenticated connection.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum concurrent connections of non-members and unfinished handshakes.
+pub(crate) const MAX_UNAUTHENTICATED: usize = 128;
+
+/// Maximum concurrent connections of one member.
+const MAX_CONNECTIONS_PER_MEMBER: usize = 32;
+
+/// The request size limits: of a non-member; of a worker, which may list all its record sets; and
+/// of a manager, which may send a snapshot.
+const MAX_REQUEST_BYTES: [usize; 3] = [16 << 10, 16 << 20, 256 << 20];
+
+/// After this many rejected connections, accepting pauses for this long.
+const REJECT_BACKOFF: (u64, Duration) = (32, Duration::from_millis(2));
+
+/// The delay after an `accept` error, which is likely to recur.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Who asks.
+#[derive(Debug, Clone)]
+pub(crate) struct Caller {
+    /// A member's, if the cluster stands for its certificate.
+    pub(crate) pass: Option<HostClaims>,
+    /// What was shown.
+    pub(crate) certificate: CertificateDer<'static>,
+}
+
+/// Authenticates callers and serves their requests.
+pub(crate) trait RpcHandler: 'static {
+    /// Whom a certificate is for.
+    fn pass(&self, shown: &CertificateDer<'_>) -> Option<HostClaims>;
+
+    /// Whether a member is at an address.
+    fn expects(&self, from: IpAddr) -> bool;
+
+    /// Answers a request.
+    async fn answer(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError>;
+}
+
+/// The server's connections, oldest first, each with the handle that aborts it.
+#[derive(Default)]
+struct OpenConnections(RefCell<BTreeMap<Option<HostId>, BTreeMap<u64, AbortHandle>>>);
+
+impl OpenConnections {
+    /// Has one more of a member, or of a stranger. The oldest one ends if there are too many.
+    fn add(&self, host: Option<HostId>, number: u64, task: AbortHandle) {
+        let mut all = self.0.borrow_mut();
+        let open = all.entry(host).or_default();
+        open.insert(number, task);
+        let most = if host.is_some() { MAX_CONNECTIONS_PER_MEMBER } else { MAX_UNAUTHENTICATED };
+        if open.len() > most
+            && let Some((_, oldest)) = open.pop_first()
+        {
+            oldest.abort();
+        }
+    }
+
+    fn remove(&self, host: Option<HostId>, number: u64) -> Option<AbortHandle> {
+        let mut all = self.0.borrow_mut();
+        let open = all.get_mut(&host)?;
+        let task = open.remove(&number);
+        if open.is_empty() {
+            all.remove(&host);
+        }
+        task
+    }
+}
+
+/// Lets others ask, until it is dropped.
+pub(crate) async fn serve(
+    listener: TcpListener,
+    tls: Arc<ServerConfig>,
+    desk: Rc<impl RpcHandler>,
+) {
+    let open = Rc::new(OpenConnections::default());
+    let mut tasks = tokio::task::JoinSet::new();
+    let turnstiles = Rc::new(RefCell::new(ConnectionLimiter::new(Instant::now())));
+    for number in 0.. {
+        let (stream, from) = loop {
+            tokio::select! {
+                Some(_) = tasks.join_next() => {}
+                accepted = listener.accept() => match accepted {
+                    Ok((stream, from)) => break (stream, from.ip()),
+                    Err(_) => sleep(ACCEPT_RETRY_DELAY).await,
+                }
+            }
+        };
+        let is_counted = !desk.expects(from);
+        if is_counted && !turnstiles.borrow_mut().admit(from, Instant::now()) {
+            drop(stream);
+            if number % REJECT_BACKOFF.0 == 0 {
+                sleep(REJECT_BACKOFF.1).await;
+            }
+            continue;
+        }
+        let counted = is_counted.then(|| Rc::clone(&turnstiles));
+        let (tls, desk, all) = (Arc::clone(&tls), Rc::clone(&desk), Rc::clone(&open));
+        let task = tasks.spawn_local(async move {
+            let mut host = None;
+            if let Ok(Ok((stream, caller))) =
+                timeout(CONNECT_TIMEOUT, accept_tls(stream, tls, &*desk)).await
+            {
+                host = caller.pass.map(|pass| pass.host);
+                if let Some(member) = host {
+                    counted.inspect(|turnstiles| turnstiles.borrow_mut().pardon(member, from));
+                    let task = all.remove(None, number);
+                    task.into_iter().for_each(|task| all.add(host, number, task));
+                    serve_http(stream, caller, desk).await;
+                } else {
+                    let _ = timeout(REQUEST_TIMEOUT, serve_http(stream, caller, desk)).await;
+                }
+            }
+            all.remove(host, number);
+        });
+        open.add(None, number, task);
+    }
+}
+
+type Stream = tokio_rustls::server::TlsStream<TcpStream>;
+
+async fn accept_tls(
+    stream: TcpStream,
+    tls: Arc<ServerConfig>,
+    desk: &impl RpcHandler,
+) -> io::Result<(Stream, Caller)> {
+    stream.set_nodelay(true)?;
+    let stream = TlsAcceptor::from(tls).accept(stream).await?;
+    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+    let certificate = shown.ok_or(io::ErrorKind::PermissionDenied)?.clone().into_owned();
+    let pass = desk.pass(&certificate);
+    Ok((stream, Caller { pass, certificate }))
+}
+
+async fn serve_http(stream: Stream, caller: Caller, desk: Rc<impl RpcHandler>) {
+    let service = service_fn(|request| respond(request, &caller, &*desk));
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
+    // A stranger asks once.
+    http.keep_alive(caller.pass.is_some());
+    if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
+        tracing::debug!(%error, "cluster connection closed with an error");
+    }
+}
+
+async fn respond(
+    request: Request<Incoming>,
+    caller: &Caller,
+    desk: &impl RpcHandler,
+) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
+    let (head, body) = request.into_parts();
+    let [of_stranger, of_worker, of_manager] = MAX_REQUEST_BYTES;
+    let most = caller.pass.map_or(of_stranger, |pass| match pass.role {
+        Role::Worker => of_worker,
+        Role::Manager => of_manager,
+    });
+    let body = timeout(REQUEST_TIMEOUT, Limited::new(body, most).collect()).await;
+    let answer = match body {
+        Ok(Ok(body)) => desk.answer(caller, head.uri.path(), &body.to_bytes()).await,
+        Ok(Err(error)) => Err(RpcError::Refused(error.to_string())),
+        Err(_) => Err(RpcError::Refused("timed out reading the request".to_owned())),
+    };
+    let (status, body) = match answer {
+        Ok(answer) => (StatusCode::OK, answer),
+        Err(failure) => {
+            let no = match failure {
+                RpcError::Elsewhere(leader) => ErrorResponse::Elsewhere(leader),
+                RpcError::Dismissed => ErrorResponse::Dismissed,
+                failure => ErrorResponse::Refused(failure.to_string()),
+            };
+            (StatusCode::CONFLICT, serde_json::to_vec(&no).unwrap_or_default())
+        }
+    };
+    Response::builder().status(status).body(Full::new(Bytes::from(body)))
+}

@@ -1,0 +1,86 @@
+//! Periodic maintenance, and reconciliation with changes of devices and routes on the host.
+
+use base::clock::since_epoch;
+use config::OUTSIDE;
+
+use crate::Switch;
+use crate::SwitchError;
+use crate::plane::Device;
+use crate::underlay_link::look_at;
+
+impl Switch {
+    /// What is done every second or so.
+    ///
+    /// # Errors
+    ///
+    /// [`SwitchError`] when a worker is gone or stuck.
+    pub fn tend(&mut self) -> Result<(), SwitchError> {
+        self.plane.sweep()?;
+        if let Some(plan) = self.inventory.pass(since_epoch()) {
+            self.carry_out(plan)?;
+        }
+        self.weigh();
+        self.restrain()?;
+        let now = self.plane.now().tick();
+        self.duplicates.follow(self.plane.duplicates(), self.inventory.model(), now);
+        Ok(())
+    }
+
+    /// Looks after containers that came and went, and ways to peers that are others now. Answers
+    /// whether the underlay's device is another than what there is was planned for; as long as that
+    /// is so, with any news of the host's devices.
+    ///
+    /// # Errors
+    ///
+    /// [`SwitchError`] when a worker is gone or stuck.
+    pub fn look_after(&mut self) -> Result<bool, SwitchError> {
+        let heard = self.ports.look_after(&self.plane)?;
+        self.ports.open();
+        self.attend_way_out();
+        self.sound_anew();
+        let model = self.inventory.model();
+        let device = model.underlay.as_ref().map(|underlay| &*underlay.spec.device);
+        let is_another =
+            heard && device.is_some_and(|device| look_at(device) != *self.inventory.link());
+        let underlay = model.underlay.as_ref().map(|underlay| underlay.id);
+        self.find_ways()?;
+        self.take_in_published()?;
+        self.attend_served(underlay)?;
+        Ok(is_another)
+    }
+
+    /// Has the host do what the way out needs, as long as its device is there.
+    pub(crate) fn attend_way_out(&mut self) {
+        let model = self.inventory.model();
+        let port = model.endpoints.get(OUTSIDE).and_then(|own| self.ports.port(own.id));
+        let is_there = port.is_some_and(|port| !matches!(port.device, Device::Waiting { .. }));
+        self.way_out.follow(model, is_there);
+    }
+
+    /// Has the host do again what it does for the way out.
+    pub fn renew_way_out(&mut self) {
+        self.way_out.renew();
+    }
+
+    /// Has the underlay be driven as published ports need it, after the tables say by which frames packets leave.
+    pub(crate) fn take_in_published(&mut self) -> Result<(), SwitchError> {
+        let model = self.inventory.model();
+        let Some(underlay) = &model.underlay else { return Ok(()) };
+        self.ports.set_detour(underlay.id, self.scout.detour(model));
+        if self.ports.take_in_published(&self.plane, underlay.id)? {
+            self.find_ways()?;
+        }
+        Ok(())
+    }
+
+    /// Finds out what paths carry from an address that is here by now.
+    fn sound_anew(&mut self) {
+        let model = self.inventory.model();
+        let port = model.underlay.as_ref().and_then(|underlay| self.ports.port(underlay.id));
+        let is_laid = port.is_some_and(|port| matches!(port.device, Device::Driven { .. }));
+        if is_laid && !self.is_laid && self.sounder.prober().is_none() {
+            self.sounder.follow(model);
+        }
+        self.is_laid = is_laid;
+    }
+}

@@ -1,0 +1,33 @@
+//! Queries the kernel for the underlay device's MTU and addresses, which planning takes as input.
+
+use std::net::IpAddr;
+
+use dataplane::device::netlink::{self, Netlink};
+use dataplane::ids::Mtu;
+use model::Link;
+
+/// What the kernel says of the underlay's device. What is not there, or not answered for, may come:
+/// its port waits.
+pub(crate) fn look_at(device: &str) -> Link {
+    let look = || -> Result<Option<Link>, netlink::Error> {
+        let mut netlink = Netlink::open()?;
+        let Some(link) = netlink.link(device)? else { return Ok(None) };
+        let addresses = netlink.addresses(link.index)?;
+        let mtu = u16::try_from(link.mtu).unwrap_or(u16::MAX);
+        let addresses = addresses.into_iter().map(|(address, _)| address).filter(is_global);
+        let addresses = addresses.chain(Link::unseen().addresses).collect();
+        Ok(Some(Link { mtu: Mtu::new(mtu), addresses, mac: link.mac }))
+    };
+    match look() {
+        Ok(link) => link.unwrap_or_else(Link::unseen),
+        Err(error) => {
+            tracing::warn!(device, %error, "cannot query the underlay device");
+            Link::unseen()
+        }
+    }
+}
+
+/// Whether an address is more than one of a link, which peers elsewhere can't reach.
+fn is_global(address: &IpAddr) -> bool {
+    !matches!(address, IpAddr::V6(address) if address.is_unicast_link_local())
+}
