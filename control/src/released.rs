@@ -34,8 +34,8 @@ pub mod cluster {
         AdminCommand as Order, AdminReply as Outcome, ClusterEvent as News, Error,
         GrantError as Denied, HostId, Liveness, Thread,
     };
-    pub use config::cluster::PORT;
-    pub use config::seed::{BadSeed, Seed};
+    pub use config::CLUSTER_PORT as PORT;
+    pub use config::{BadSeed, Seed};
 
     #[deprecated]
     pub type Held = cluster::HeldGrants;
@@ -269,12 +269,12 @@ pub mod host {
 }
 
 pub mod ipam {
-    pub use config::subnet::Family;
+    pub use config::Family;
     pub use model::ipam::{AddressBlock as Slice, Error, Ipam, Lease, QUARANTINE as REST, Record};
 }
 
 pub mod keys {
-    pub use config::encryption::{PORT, Policy};
+    pub use config::{KEY_EXCHANGE_PORT as PORT, KeyPolicy as Policy};
     pub use keys::{
         Batch, Command, Direction, Identity, KeyExchangeError as Failure, KeyMaterial as Material,
         Peer, PeerId, Sa, Saved, StartError, Status, Thread, Usage,
@@ -305,7 +305,7 @@ pub mod manual {
 
 pub mod model {
     pub use base::hash::fnv1a;
-    pub use config::step::Step;
+    pub use config::Step;
     pub use model::{
         BackendEligibility as Share, Change, Desired, DrainRecord, Endpoint,
         EndpointRef as Resident, IdError, Ids, Inventory, Link, ListenerKey as Listening,
@@ -503,7 +503,7 @@ pub mod switch {
 }
 
 pub mod trace {
-    pub use config::filter::FilterError;
+    pub use config::FilterError;
     pub use diagnostics::trace::{Names, TraceLine as Line, parse_filter};
 }
 

@@ -5,7 +5,7 @@ use base::unix_socket::access::Role;
 use cluster::Role::Manager;
 use cluster::ipam::allocator::Pool;
 use cluster::{AdminCommand, AdminReply, Error};
-use config::seed::Seed;
+use config::Seed;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 
 use serde::Serialize;
 
-use super::document::Node;
-use super::fields::Fields;
-use super::values::{self, Mismatch};
+use crate::document::Node;
+use crate::document::fields::Fields;
+use crate::document::values::{self, Mismatch};
 
 /// What frames of a port come from and go to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -98,7 +98,7 @@ impl Device {
             ("pcap", Kind::Pcap),
         ];
         let expected = "kind = \"tap\", \"handover\", \"veth\", \"device\", \"memory\" or \"pcap\"";
-        match fields.required("kind", expected, values::choice(kinds, &[]))? {
+        match fields.required("kind", expected, values::choice(kinds))? {
             Kind::Tap => tap(fields),
             Kind::Handover => handover(fields),
             Kind::Veth => veth(fields),
@@ -170,7 +170,7 @@ impl Io {
     /// Reads how a device is driven.
     pub(crate) fn read(node: &Node) -> Result<Self, Mismatch> {
         let words = &[("auto", Self::Auto), ("af_xdp", Self::AfXdp), ("af_packet", Self::AfPacket)];
-        values::choice(words, &[])(node)
+        values::choice(words)(node)
     }
 }
 

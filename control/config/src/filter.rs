@@ -55,7 +55,7 @@ const ALLOWED: &str = "`port NAME`, `mac MAC`, `host ADDRESS`, `l4 port NUMBER`,
 /// # Errors
 ///
 /// [`FilterError`] for the first word that is wrong.
-pub fn parse<S: AsRef<str>>(
+pub fn parse_filter<S: AsRef<str>>(
     words: &[S],
     port: &dyn Fn(&str) -> Option<PortId>,
 ) -> Result<Filter, FilterError> {
@@ -176,7 +176,7 @@ mod tests {
     const WEB_1: PortId = PortId(7);
 
     fn parse_words(words: &[&str]) -> Result<Filter, FilterError> {
-        super::parse(words, &|name| (name == "web-1").then_some(WEB_1))
+        parse_filter(words, &|name| (name == "web-1").then_some(WEB_1))
     }
 
     fn parse(text: &str) -> Result<Filter, FilterError> {

@@ -6,9 +6,8 @@ use std::time::Instant;
 
 use base::clock::since_epoch;
 use base::host_listeners;
-use config::Problem;
 use config::service::Listener;
-use config::step::Step;
+use config::{Problem, Step};
 use model::store::Edit;
 use model::{Origin, Plan, Remote, Skipped, Stored};
 use serde_json::{Value, json};

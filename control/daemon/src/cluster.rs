@@ -23,9 +23,7 @@ use cluster::raft::state_machine::View;
 use cluster::records::{self, Item, Records};
 use cluster::state::members::Member;
 use cluster::{ClusterEvent, HostId, Liveness, NodeInfo, Thread};
-use config::cluster::PORT;
-use config::seed::Seed;
-use config::{Config, Fingerprint};
+use config::{CLUSTER_PORT, Config, Fingerprint, Seed};
 use dataplane::ids::Vni;
 use model::{Change, Model, Network, Origin, Stored};
 use serde_json::Value;
@@ -226,7 +224,7 @@ impl Daemon {
         let underlay = underlay.filter(|underlay| !underlay.address.is_unspecified())?;
         let told = underlay.spec.advertise.unwrap_or(underlay.address);
         let listen = self.config.cluster.listen;
-        let listen = listen.unwrap_or_else(|| SocketAddr::new(underlay.address, PORT));
+        let listen = listen.unwrap_or_else(|| SocketAddr::new(underlay.address, CLUSTER_PORT));
         // What others are told instead of the underlay's address says nothing of another one.
         let is_told = listen.ip() == underlay.address;
         let address = SocketAddr::new(if is_told { told } else { listen.ip() }, listen.port());

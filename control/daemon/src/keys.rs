@@ -3,8 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use config::encryption::Policy;
-use config::{Direction, Fingerprint, Transport};
+use config::{Direction, Fingerprint, KeyPolicy, Transport};
 use keys::{Batch, Identity, KeyingSpec, Peer, PeerId, Saved, Status, Thread};
 use switch::SwitchError;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -124,7 +123,7 @@ impl Daemon {
             port: encryption.port,
             hosts: model.peers.values().map(|peer| peer.spec.address).collect(),
             peers: peers.collect(),
-            policy: Policy { udp_encap: self.udp_encap(), ..encryption.policy },
+            policy: KeyPolicy { udp_encap: self.udp_encap(), ..encryption.policy },
             taken: inbound.map(|sa| sa.spec.spi).collect(),
         }
     }

@@ -4,8 +4,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use config::Problem;
-use config::step::Step;
+use config::{Problem, Step};
 use dataplane::ids::{MacAddr, PortId};
 use model::store::Edit;
 use model::{Model, Network, Origin, PlanError, Remote, Stored, ipam};

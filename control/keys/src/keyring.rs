@@ -6,8 +6,7 @@ pub(crate) mod peer_state;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
-use config::encryption::Policy;
-use config::{FIRST_FOREIGN_SPI, Fingerprint};
+use config::{FIRST_FOREIGN_SPI, Fingerprint, KeyPolicy};
 use dataplane::ids::Spi;
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +86,7 @@ pub(crate) struct Keyring {
 /// What all peers have in common.
 struct Shared {
     host: Host,
-    policy: Policy,
+    policy: KeyPolicy,
     /// Of all inbound SAs.
     spis: HashSet<Spi>,
     /// Of inbound SAs that are not ours.
@@ -112,7 +111,7 @@ impl Keyring {
     pub(crate) fn new(host: Host, random: Random) -> Self {
         let shared = Shared {
             host,
-            policy: Policy::default(),
+            policy: KeyPolicy::default(),
             spis: HashSet::new(),
             taken: HashSet::new(),
             online: false,
@@ -335,7 +334,7 @@ impl Context<'_> {
         self.shared.host
     }
 
-    pub(crate) fn policy(&self) -> Policy {
+    pub(crate) fn policy(&self) -> KeyPolicy {
         self.shared.policy
     }
 

@@ -46,8 +46,7 @@ mod tls;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use config::Fingerprint;
-use config::encryption::{PORT, Policy};
+use config::{Fingerprint, KEY_EXCHANGE_PORT, KeyPolicy};
 use dataplane::aead::Cipher;
 use dataplane::ids::{PortId, Spi, WorkerId};
 use pipelines::tables::fdb::PortGeneration;
@@ -71,7 +70,7 @@ pub struct KeyingSpec {
     /// Those that share an encrypted network with this host. SAs with others go.
     pub peers: Vec<Peer>,
     /// When keys are renewed, and what for.
-    pub policy: Policy,
+    pub policy: KeyPolicy,
     /// SPIs of inbound SAs that are not ours, such as manual ones.
     pub taken: Vec<Spi>,
 }
@@ -80,7 +79,14 @@ impl Default for KeyingSpec {
     /// No keys with anybody.
     fn default() -> Self {
         let (hosts, peers, taken) = Default::default();
-        Self { address: None, port: PORT, hosts, peers, policy: Policy::default(), taken }
+        Self {
+            address: None,
+            port: KEY_EXCHANGE_PORT,
+            hosts,
+            peers,
+            policy: KeyPolicy::default(),
+            taken,
+        }
     }
 }
 

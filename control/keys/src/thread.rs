@@ -21,8 +21,7 @@ use std::time::Duration;
 use aws_lc_rs::rand;
 use base::privileges::{SandboxProfile, confine};
 use base::service_thread::ServiceThread;
-use config::Fingerprint;
-use config::encryption::PORT;
+use config::{Fingerprint, KEY_EXCHANGE_PORT};
 use rustix::time::{ClockId, clock_gettime};
 use rustls::pki_types::ServerName;
 use thiserror::Error;
@@ -191,7 +190,7 @@ impl Exchanges {
             ring,
             tls: Tls::new(identity, Arc::clone(&known))?,
             known,
-            port: PORT,
+            port: KEY_EXCHANGE_PORT,
             address: None,
             listener: None,
             warned: false,

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use config::subnet::Family;
+use config::Family;
 use dataplane::ids::{MacAddr, Mtu};
 use pipelines::tables::trunk::TrunkError;
 use thiserror::Error;

@@ -7,8 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::cow_map::Map;
-use config::mac;
-use config::subnet::Family;
+use config::Family;
 use dataplane::ids::{MacAddr, PortId, SegmentId, Vni};
 use ipnet::IpNet;
 use pipelines::tables::trunk::{Trunk, TrunkError};
@@ -297,7 +296,7 @@ impl<'a> Planner<'a> {
             spec: config::Network { mtu, ..spec.clone() },
             host,
             host_generation: self.next.ids.generation(host),
-            gateway_mac: mac::gateway_mac(spec),
+            gateway_mac: config::gateway_mac(spec),
             publishes,
         };
         self.next.model.networks.insert(spec.name.clone(), Arc::new(network));
@@ -566,7 +565,7 @@ pub(crate) fn default_mac(
     network: &config::Network,
     addresses: &[IpNet],
 ) -> MacAddr {
-    mac::default_mac(network, || addresses.iter().map(IpNet::addr), &port.name)
+    config::default_mac(network, || addresses.iter().map(IpNet::addr), &port.name)
 }
 
 impl Macs {
@@ -583,8 +582,8 @@ impl Macs {
             return self.taken.insert((network.host, mac)).then_some(mac);
         }
         let addresses = || addresses.iter().map(IpNet::addr);
-        let seed = mac::seed(&network.spec, addresses(), &port.name);
-        let default = |attempt| mac::default(addresses(), &seed, attempt);
+        let seed = config::mac_seed(&network.spec, addresses(), &port.name);
+        let default = |attempt| config::derive_mac(addresses(), &seed, attempt);
         let mut free = |mac: &MacAddr| !is_remote(*mac) && self.taken.insert((network.host, *mac));
         (0..=u32::MAX).map(default).find(|mac| free(mac))
     }

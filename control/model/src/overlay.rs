@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-use config::overlay_mtu;
-use config::subnet::Family;
+use config::{Family, overlay_mtu};
 use dataplane::ids::{MacAddr, Mtu, PortId, SegmentId, Vni};
 use ipnet::IpNet;
 use pipelines::tables::fdb::PortGeneration;

@@ -10,8 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use config::service::BackendTarget;
-use config::step::Step;
-use config::subnet::Family;
+use config::{Family, Step};
 use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
 

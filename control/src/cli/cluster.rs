@@ -6,7 +6,7 @@ use api::show::{Align, Table, Topic};
 use clap::{Subcommand, ValueEnum};
 use client::Client;
 use cluster::ipam::allocator::Pool;
-use config::seed::Seed;
+use config::Seed;
 use hyper::Method;
 use serde_json::{Value, json};
 

@@ -27,8 +27,7 @@ use std::time::Duration;
 
 use base::clock::since_epoch;
 use base::descriptors::FdList;
-use config::step::Step;
-use config::{Config, OUTSIDE};
+use config::{Config, OUTSIDE, Step};
 use dataplane::device::netlink::{self, Netlink};
 use dataplane::ids::{Mtu, PortId};
 use dataplane::worker::WorkerError;

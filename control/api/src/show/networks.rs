@@ -2,8 +2,7 @@
 
 use std::collections::HashMap;
 
-use config::mac::gateway_mac;
-use config::{Lan, Parent, Trunk};
+use config::{Lan, Parent, Trunk, gateway_mac};
 use daemon::Daemon;
 use dataplane::wire::vlan::Vid;
 use model::Origin;

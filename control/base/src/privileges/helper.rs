@@ -2,45 +2,34 @@
 //! sandboxed thread.
 
 use std::io;
-use std::sync::mpsc::{Sender, channel};
-use std::thread::{Builder, JoinHandle};
+use std::sync::mpsc::channel;
+
+use crate::service_thread::ServiceThread;
 
 type Job = Box<dyn FnOnce() + Send>;
 
 /// The running helper thread. Dropping it stops the thread.
-pub struct PrivilegedHelper {
-    errands: Option<Sender<Job>>,
-    thread: Option<JoinHandle<()>>,
-}
+pub struct PrivilegedHelper(ServiceThread<Job>);
 
 impl PrivilegedHelper {
-    /// Starts the thread, with the rights of the calling one.
+    /// Starts the thread, with the privileges of the calling thread.
     pub fn start() -> io::Result<Self> {
-        let (errands, asked) = channel::<Job>();
-        let work = move || asked.into_iter().for_each(|errand| errand());
-        let thread = Builder::new().name("porter".to_owned()).spawn(work)?;
-        Ok(Self { errands: Some(errands), thread: Some(thread) })
+        let thread = ServiceThread::<Job>::start("porter", |mut jobs| {
+            while let Some(job) = jobs.blocking_recv() {
+                job();
+            }
+        });
+        thread.map(Self)
     }
 
-    /// Has `errand` done, and waits for what comes of it.
+    /// Runs `job` on the helper thread and waits for its result.
     pub fn ask<T: Send + 'static>(
         &self,
-        errand: impl FnOnce() -> T + Send + 'static,
+        job: impl FnOnce() -> T + Send + 'static,
     ) -> io::Result<T> {
-        let ended = || io::Error::other("the privileged helper thread has exited");
-        let (done, outcome) = channel();
-        let errand = Box::new(move || _ = done.send(errand()));
-        let errands = self.errands.as_ref().ok_or_else(ended)?;
-        errands.send(errand).map_err(|_| ended())?;
-        outcome.recv().map_err(|_| ended())
-    }
-}
-
-impl Drop for PrivilegedHelper {
-    fn drop(&mut self) {
-        self.errands = None;
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
+        let (done, result) = channel();
+        // If the thread has exited, the job is dropped along with `done`, and `recv` fails.
+        self.0.ask(Box::new(move || _ = done.send(job())));
+        result.recv().map_err(|_| io::Error::other("the privileged helper thread has exited"))
     }
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use config::subnet::Family;
+use config::Family;
 use model::ipam::{self, Ipam};
 
 use crate::AddressBlock;

@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use base::clock::since_epoch;
 use base::files::write_private;
-use config::seed::Seed;
+use config::Seed;
 use serde::{Deserialize, Serialize};
 
 use super::rpc_handler::Admission;

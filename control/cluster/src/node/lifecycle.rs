@@ -12,7 +12,7 @@ use std::time::Duration;
 use base::clock::since_epoch;
 use base::service_thread::ServiceThread;
 use base::tls::TlsEndpoint;
-use config::seed::{Seed, resolve};
+use config::{Seed, resolve_seeds};
 use keys::Identity;
 use rustls::client::ClientConfig;
 use rustls::pki_types::CertificateDer;
@@ -212,7 +212,7 @@ impl LocalNode {
         drop(listener(listen).await?);
         let introduction =
             JoinRequest { secret: token.secret, name, address, underlay, version: VERSION };
-        let sponsors = watch::Sender::new(resolve(&seeds).await?).subscribe();
+        let sponsors = watch::Sender::new(resolve_seeds(&seeds).await?).subscribe();
         let (admission, sponsor) = ask_for(&client, &sponsors, JOIN_PATH, &introduction).await?;
         // Of a cluster that this host never came to found.
         Manager::forget(&directory);

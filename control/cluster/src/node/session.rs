@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::seed::Seed;
+use config::Seed;
 use rustls::client::ClientConfig;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;

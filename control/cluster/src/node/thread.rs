@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use base::privileges::{SandboxProfile, confine};
 use base::service_thread::ServiceThread;
-use config::seed::{Seed, UnresolvedSeeds};
+use config::{Seed, UnresolvedSeeds};
 use keys::Identity;
 pub use thiserror::Error;
 

@@ -401,8 +401,8 @@ mod tests {
     use std::cell::Cell;
     use std::net::IpAddr;
 
+    use config::CLUSTER_PORT;
     use config::Fingerprint;
-    use config::cluster::PORT;
     use openraft::CommittedLeaderId;
     use rand::Rng;
     use redb::backends::InMemoryBackend;
@@ -426,7 +426,7 @@ mod tests {
         Member {
             name: format!("host-{number}"),
             role: Role::Worker,
-            address: (address, PORT).into(),
+            address: (address, CLUSTER_PORT).into(),
             underlay: vec![address],
             fingerprint,
             version: 1,

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;
 
-use config::subnet::Family;
+use config::Family;
 use model::ipam::{self, Ipam, Record};
 use model::store::Store;
 use rand::Rng;

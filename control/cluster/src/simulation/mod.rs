@@ -21,8 +21,7 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use config::Fingerprint;
-use config::cluster::PORT;
+use config::{CLUSTER_PORT, Fingerprint};
 use rand::Rng;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};
@@ -107,7 +106,7 @@ fn member(number: u64) -> Member {
     Member {
         name: format!("host-{number}"),
         role: Role::Manager,
-        address: (address, PORT).into(),
+        address: (address, CLUSTER_PORT).into(),
         underlay: vec![address],
         fingerprint: Fingerprint([octet; 32]),
         version: 1,

@@ -6,20 +6,19 @@ use dataplane::aead::Cipher;
 
 use super::refused::refused;
 use super::*;
-use crate::encryption::Policy;
 
 #[test]
 fn every_key_of_encryption_is_read() {
     let time = Duration::from_secs(5400);
     let (cipher, udp_encap) = (Cipher::Aes256Gcm, Some(true));
-    let policy = Policy { cipher, udp_encap, time, packets: 1_000_000, bytes: 1 << 40 };
+    let policy = KeyPolicy { cipher, udp_encap, time, packets: 1_000_000, bytes: 1 << 40 };
     let expected = Encryption { port: 7000, policy };
     assert_eq!(parse(FULL).unwrap().encryption, expected);
 }
 
 #[test]
 fn defaults_of_encryption() {
-    let default = Encryption { port: 7947, policy: Policy::default() };
+    let default = Encryption { port: 7947, policy: KeyPolicy::default() };
     let auto = "[encryption]\nrotate = { packets = \"auto\", bytes = \"auto\" }";
     for text in ["", "[encryption]", "[encryption]\nrotate = {}", auto] {
         assert_eq!(parse(text).unwrap().encryption, default, "{text}");

@@ -10,6 +10,7 @@ mod refused;
 mod robust;
 mod schema_agreement;
 mod service;
+mod stored_json;
 
 use super::*;
 

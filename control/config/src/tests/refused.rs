@@ -3,8 +3,10 @@
 use std::io::Write;
 use std::os::fd::AsRawFd;
 use std::thread;
+use std::time::Duration;
 
 use super::*;
+use crate::file::read_text;
 
 /// What a configuration is refused for: line, column, key and kind of each problem.
 pub(super) fn problems(text: &str) -> Vec<(usize, usize, String, Kind)> {

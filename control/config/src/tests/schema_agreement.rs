@@ -6,10 +6,12 @@ use jsonschema::Validator;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
-use super::super::schema::ROOT;
-use super::super::shape::{Key, Shape};
 use super::robust::{mutate, mutation};
 use super::*;
+use crate::document::Node;
+use crate::file::read;
+use crate::schema::ROOT;
+use crate::schema::shape::{Key, Shape};
 
 /// The keys that [`FULL`] does not have.
 const REST: &str = r#"

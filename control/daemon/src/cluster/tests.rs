@@ -8,8 +8,7 @@ use cluster::raft::state_machine::View;
 use cluster::records::{EndpointRecord, RemoteRecords};
 use cluster::state::members::Member;
 use cluster::{ClusterEvent, HostId, Liveness, NodeInfo, Role};
-use config::Fingerprint;
-use config::cluster::PORT;
+use config::{CLUSTER_PORT, Fingerprint};
 use serde_json::json;
 
 use crate::Kind;
@@ -30,7 +29,7 @@ fn view(world: &TestDaemon, hosts: &[u8]) -> ClusterEvent {
         let member = Member {
             name: format!("host-{number}"),
             role: Role::Worker,
-            address: (address, PORT).into(),
+            address: (address, CLUSTER_PORT).into(),
             underlay: vec![address],
             fingerprint: if number == 1 { world.daemon.fingerprint() } else { other },
             version: 1,

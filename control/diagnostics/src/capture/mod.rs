@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::clock::since_epoch;
-use config::filter::FilterError;
+use config::FilterError;
 use dataplane::drops::{OVERSIZED, PORT_FAILED, PORT_FULL, Reason};
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;

@@ -9,8 +9,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
-use config::filter;
-use config::filter::FilterError;
+use config::FilterError;
 use dataplane::drops::Reason;
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Kind;
@@ -371,7 +370,7 @@ fn word(kind: Kind) -> &'static str {
 ///
 /// [`FilterError`] for the first word that is wrong.
 pub fn parse_filter<S: AsRef<str>>(words: &[S], model: &Model) -> Result<Filter, FilterError> {
-    filter::parse(words, &|name| model.port(name))
+    config::parse_filter(words, &|name| model.port(name))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 
-use config::encryption::Policy;
+use config::KeyPolicy;
 use dataplane::aead::Cipher;
 use dataplane::ids::{PortId, Spi};
 use pipelines::tables::fdb::PortGeneration;
@@ -53,15 +53,15 @@ impl Site {
     }
 
     fn follow(&self, peer: Peer, time: Duration) {
-        self.follow_by(peer, Policy { time, ..Policy::default() });
+        self.follow_by(peer, KeyPolicy { time, ..KeyPolicy::default() });
     }
 
     /// Wants keys of another kind, for which it does not wait.
     fn change_cipher(&self, peer: Peer) {
-        self.follow_by(peer, Policy { cipher: Cipher::Aes256Gcm, ..Policy::default() });
+        self.follow_by(peer, KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() });
     }
 
-    fn follow_by(&self, peer: Peer, policy: Policy) {
+    fn follow_by(&self, peer: Peer, policy: KeyPolicy) {
         let (address, hosts, peers) = (Some(self.address), vec![peer.address], vec![peer]);
         self.thread.follow(KeyingSpec { address, hosts, peers, policy, ..KeyingSpec::default() });
     }
@@ -235,7 +235,7 @@ async fn let_go(mut stream: TcpStream) -> Duration {
 async fn strangers_who_only_connect_cost_little() {
     let mut lab = Lab::new(5, Duration::from_secs(3600));
     lab.work(Lab::agree).await;
-    let to = SocketAddr::new(lab.sites[0].address, PORT);
+    let to = SocketAddr::new(lab.sites[0].address, KEY_EXCHANGE_PORT);
     // From where no peer is: turned away at once, however many.
     for _ in 0..257 {
         let stream = dial(Some(address(5, 99)), to).await.expect("the port is open");

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base::cow_map::Map;
-use config::subnet::Family;
+use config::Family;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 pub use thiserror::Error;

@@ -5,8 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use base::cow_map::Map;
-use config::Subnet;
-use config::subnet::Family;
+use config::{Family, Subnet};
 use ipnet::IpNet;
 
 use super::{AddressBlock, Lease};

@@ -7,7 +7,7 @@ mod moved;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use config::cluster::PORT;
+use config::CLUSTER_PORT;
 use tempfile::TempDir;
 
 use super::*;
@@ -52,7 +52,7 @@ impl Host {
     fn own(&self, cluster: u8) -> NodeInfo {
         let address = IpAddr::from([127, 79, cluster, self.number]);
         let name = format!("host-{}", self.number);
-        let address = SocketAddr::new(address, PORT);
+        let address = SocketAddr::new(address, CLUSTER_PORT);
         NodeInfo { name, listen: address, address, underlay: vec![address.ip()] }
     }
 

@@ -6,8 +6,7 @@ use cluster::raft::state_machine::View;
 use cluster::records::{EndpointRecord, Item, Records};
 use cluster::state::members::Member;
 use cluster::{ClusterEvent, Role};
-use config::Fingerprint;
-use config::cluster::PORT;
+use config::{CLUSTER_PORT, Fingerprint};
 use dataplane::alloc::allocations;
 use model::Model;
 use pipelines::tables::Tables;
@@ -41,7 +40,7 @@ fn member(number: u8, file: &str) -> TestDaemon {
         let member = Member {
             name: format!("host-{other}"),
             role: Role::Worker,
-            address: (address, PORT).into(),
+            address: (address, CLUSTER_PORT).into(),
             underlay: vec![address],
             fingerprint: if other == number { own } else { Fingerprint([other; 32]) },
             version: 1,

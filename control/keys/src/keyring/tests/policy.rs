@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn keys_are_renewed_by_packets_and_bytes_and_have_an_end() {
-    let policy = Policy::default();
+    let policy = KeyPolicy::default();
     let used = |packets, bytes| Usage { peer: PEER, spi: spi(2001), packets, bytes, received: 1 };
     for (much, most) in [
         (used(policy.packets, 0), used(2 * policy.packets, 0)),
@@ -50,7 +50,7 @@ fn keys_that_are_used_up_at_once_are_not_renewed_all_the_time() {
 fn packets_are_in_udp_if_either_host_wants_that() {
     for (ours, theirs) in [(None, false), (Some(true), false), (Some(false), true)] {
         let mut rig = Rig::new(&[]);
-        let policy = Policy { udp_encap: ours, ..Policy::default() };
+        let policy = KeyPolicy { udp_encap: ours, ..KeyPolicy::default() };
         rig.ring.follow(&KeyingSpec { policy, ..wish(&[peer(9)]) }, rig.now);
         let link = rig.connects();
         rig.ring.connected(link, secret(1), rig.now);
@@ -74,7 +74,7 @@ fn esp_of_which_nothing_comes_back_goes_over_to_udp() {
         [(None, 0, true), (None, 1, false), (Some(false), 0, false)]
     {
         let mut rig = Rig::new(&[peer(9)]);
-        let policy = Policy { udp_encap, ..Policy::default() };
+        let policy = KeyPolicy { udp_encap, ..KeyPolicy::default() };
         rig.ring.follow(&KeyingSpec { policy, ..wish(&[peer(9)]) }, rig.now);
         rig.now += Duration::from_millis(10);
         rig.exchange(2000);
@@ -96,7 +96,7 @@ fn esp_of_which_nothing_comes_back_goes_over_to_udp() {
 fn another_cipher_is_agreed_on_at_once() {
     let mut rig = Rig::new(&[peer(9)]);
     rig.exchange(2000);
-    let policy = Policy { cipher: Cipher::Aes256Gcm, ..Policy::default() };
+    let policy = KeyPolicy { cipher: Cipher::Aes256Gcm, ..KeyPolicy::default() };
     rig.ring.follow(&KeyingSpec { policy, ..wish(&[peer(9)]) }, rig.now);
     rig.now += Duration::from_millis(10);
     assert_eq!(told(&rig.actions()), ["connect"]);

@@ -118,7 +118,7 @@ impl Node {
         let mut ring =
             Keyring::new(Host { fingerprint: own[host], workers: WORKERS[host] }, random);
         let peer = Peer { fingerprint: own[1 - host], ..peer(9) };
-        let policy = Policy { time: TIME, ..Policy::default() };
+        let policy = KeyPolicy { time: TIME, ..KeyPolicy::default() };
         ring.follow(&KeyingSpec { policy, ..wish(&[peer]) }, now);
         let (inbound, outbound, commands) = Default::default();
         Self { ring, life, asleep_until: Duration::ZERO, inbound, outbound, commands }

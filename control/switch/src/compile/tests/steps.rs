@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use config::step::Step;
-use config::{Config, ObjectValidator};
+use config::{Config, ObjectValidator, Step};
 use model::ipam::Ipam;
 use model::{Change, Inventory, Plan, ipam};
 use model::{Desired, Model, Stored};

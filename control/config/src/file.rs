@@ -1,0 +1,266 @@
+//! The configuration file: loads it, parses the TOML and reads all tables into a [`Config`].
+
+use std::io::{Error, ErrorKind, Read};
+use std::path::Path as FilePath;
+use std::sync::Arc;
+use std::time::Duration;
+
+use toml::de::DeTable;
+
+use crate::document::fields::Fields;
+use crate::document::report::{Kind, MAX_PROBLEMS, Problem, Report};
+use crate::document::{Node, Path, Value};
+use crate::host::Host;
+use crate::host::cluster::Cluster;
+use crate::host::outside::Outside;
+use crate::network::Network;
+use crate::port::Port;
+use crate::port::remote::Remote;
+use crate::schema;
+use crate::service::Service;
+use crate::underlay::Underlay;
+use crate::underlay::encryption::Encryption;
+use crate::underlay::peer::Peer;
+use crate::underlay::sa::Sa;
+use crate::validator::ObjectValidator;
+
+/// Maximum size of a configuration file.
+pub const MAX_FILE_BYTES: usize = 16 << 20;
+/// How long a file must have been unmodified before its content is used.
+const SETTLE_TIME: Duration = Duration::from_millis(20);
+/// How many times a file that keeps changing is read.
+const MAX_READ_ATTEMPTS: usize = 8;
+
+/// A checked configuration: every reference resolves and every default is filled in.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Config {
+    /// The process's own settings.
+    pub host: Host,
+    /// How other hosts reach this one.
+    pub underlay: Option<Underlay>,
+    /// Egress NAT.
+    pub outside: Outside,
+    /// Key exchange and rekeying.
+    pub encryption: Encryption,
+    /// The cluster listen address and manager addresses.
+    pub cluster: Cluster,
+    /// In the order of the file.
+    pub peers: Vec<Peer>,
+    /// In the order of the file.
+    pub sas: Vec<Sa>,
+    /// In the order of the file.
+    pub networks: Vec<Network>,
+    /// In the order of the file.
+    pub services: Vec<Arc<Service>>,
+    /// In the order of the file.
+    pub ports: Vec<Port>,
+    /// In the order of the file. There may be many, and plans share them.
+    pub remotes: Vec<Arc<Remote>>,
+}
+
+impl Config {
+    /// Reads the file at `path`.
+    ///
+    /// # Errors
+    ///
+    /// Everything that is wrong with it, or why it can't be read.
+    pub fn load(path: &FilePath) -> Result<Self, Report> {
+        let name = path.display().to_string();
+        let text = read_text(path, SETTLE_TIME).map_err(|error| {
+            let advice = "specify a readable file with --config";
+            let found = error.to_string();
+            Report::whole(&name, Kind::Unreadable, found, "a TOML file in UTF-8", advice)
+        })?;
+        Self::parse(&text, &name)
+    }
+
+    /// Reads a configuration from its text; `file_name` is what messages call it.
+    ///
+    /// # Errors
+    ///
+    /// Everything that is wrong with it.
+    pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
+        if text.len() > MAX_FILE_BYTES {
+            let (found, expected) = (format!("{} bytes", text.len()), "at most 16 MiB");
+            return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
+        }
+        let (root, errors) = DeTable::parse_recoverable(text);
+        if !errors.is_empty() {
+            let problems = errors.iter().map(syntax_problem).collect();
+            return Err(Report::at(file_name, text, problems));
+        }
+        let root = Node::from_toml(root);
+        let mut problems = Vec::new();
+        let config = read(&root, &mut problems);
+        if problems.is_empty() {
+            return Ok(config);
+        }
+        Err(Report::new(file_name, text, &root, problems))
+    }
+}
+
+/// Reads a file once it has been unmodified for `quiet`, or after `MAX_READ_ATTEMPTS`. Editors often
+/// truncate a file before writing it, and a partial file must not be applied.
+pub(crate) fn read_text(path: &FilePath, quiet: Duration) -> std::io::Result<String> {
+    let mut bytes = Vec::new();
+    for _ in 0..MAX_READ_ATTEMPTS {
+        bytes.clear();
+        let file = std::fs::File::open(path)?;
+        // One byte more than is allowed, to see that it is too long.
+        let limit = u64::try_from(MAX_FILE_BYTES + 1).unwrap_or(u64::MAX);
+        (&file).take(limit).read_to_end(&mut bytes)?;
+        let metadata = file.metadata()?;
+        // Don't wait if the modification time is missing or in the future, or for a pipe.
+        let written = metadata.modified().ok().filter(|_| metadata.is_file());
+        let written = written.and_then(|time| time.elapsed().ok());
+        match written.and_then(|ago| quiet.checked_sub(ago)) {
+            Some(rest) => std::thread::sleep(rest),
+            None => break,
+        }
+    }
+    if bytes.len() > MAX_FILE_BYTES {
+        return Err(Error::new(ErrorKind::FileTooLarge, "the file is larger than 16 MiB"));
+    }
+    if bytes.is_empty() {
+        let text = "an empty file (a failed write?); for an empty configuration, add a comment";
+        return Err(Error::new(ErrorKind::UnexpectedEof, text));
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        let at = error.utf8_error().valid_up_to();
+        Error::new(ErrorKind::InvalidData, format!("a byte that is not UTF-8 at offset {at}"))
+    })
+}
+
+fn syntax_problem(error: &toml::de::Error) -> (std::ops::Range<usize>, Problem) {
+    let found = error.message().to_owned();
+    let problem = Problem::new(Kind::Syntax, Path::default(), found, "valid TOML", "");
+    (error.span().unwrap_or(0..0), problem)
+}
+
+/// Reads the whole tree; the result counts only if there is no problem.
+pub(crate) fn read(root: &Node, problems: &mut Vec<Problem>) -> Config {
+    // Checks the root's keys; what they hold is read below.
+    Fields::open(root, Path::default(), &schema::ROOT, problems);
+    let mut config = Config::default();
+    if let Some(host) = member(root, "host") {
+        config.host = Host::read(host, Path::default().key("host"), problems);
+    }
+    if let Some(outside) = member(root, "outside") {
+        config.outside = Outside::read(outside, Path::default().key("outside"), problems);
+    }
+    if let Some(cluster) = member(root, "cluster") {
+        config.cluster = Cluster::read(cluster, Path::default().key("cluster"), problems);
+    }
+    let mut validator = ObjectValidator::default();
+    // Later objects refer to earlier ones.
+    read_tunnels(root, &mut config, &mut validator, problems);
+    if let Some(encryption) = member(root, "encryption") {
+        let (path, underlay) = (Path::default().key("encryption"), config.underlay.as_ref());
+        config.encryption = Encryption::read(encryption, path, underlay, problems);
+    }
+    read_each(root, "network", problems, |node, path, problems| {
+        if let Some(network) = Network::read(node, path.clone(), problems) {
+            extend(problems, &path, validator.add_network(&network));
+            config.networks.push(network);
+        }
+        // An invalid network must not cause more errors for its ports.
+        validator.refuse_network(name_of(node));
+    });
+    // Before ports, which may not have their addresses.
+    read_each(root, "service", problems, |node, path, problems| {
+        if let Some(service) = Service::read(node, path.clone(), problems) {
+            extend(problems, &path, validator.add_service(&service));
+            config.services.push(Arc::new(service));
+        }
+    });
+    read_each(root, "port", problems, |node, path, problems| {
+        if let Some(port) = Port::read(node, path.clone(), problems) {
+            extend(problems, &path, validator.add_port(&port));
+            config.ports.push(port);
+        }
+    });
+    read_each(root, "remote", problems, |node, path, problems| {
+        if let Some(remote) = Remote::read(node, path.clone(), problems) {
+            extend(problems, &path, validator.add_remote(&remote));
+            config.remotes.push(Arc::new(remote));
+        }
+    });
+    config
+}
+
+/// Reads the underlay, peers and static SAs.
+fn read_tunnels(
+    root: &Node,
+    config: &mut Config,
+    validator: &mut ObjectValidator,
+    problems: &mut Vec<Problem>,
+) {
+    if let Some(node) = member(root, "underlay") {
+        config.underlay = Underlay::read(node, Path::default().key("underlay"), problems);
+        match &config.underlay {
+            Some(underlay) => validator.set_underlay(underlay),
+            None => validator.refuse_underlay(),
+        }
+    }
+    read_each(root, "peer", problems, |node, path, problems| {
+        if let Some(peer) = Peer::read(node, path.clone(), problems) {
+            extend(problems, &path, validator.add_peer(&peer));
+            config.peers.push(peer);
+        }
+        // An invalid peer must not cause more errors for its remotes.
+        validator.refuse_peer(name_of(node));
+    });
+    read_each(root, "sa", problems, |node, path, problems| {
+        if let Some(sa) = Sa::read(node, path.clone(), problems) {
+            extend(problems, &path, validator.add_sa(&sa));
+            config.sas.push(sa);
+        }
+    });
+}
+
+/// Reads the tables under `[[key]]`, for as long as there are not too many problems.
+fn read_each(
+    root: &Node,
+    key: &str,
+    problems: &mut Vec<Problem>,
+    mut read: impl FnMut(&Node, Path, &mut Vec<Problem>),
+) {
+    for (path, node) in objects(root, key, problems) {
+        if problems.len() >= MAX_PROBLEMS {
+            return;
+        }
+        read(node, path, problems);
+    }
+}
+
+fn extend(problems: &mut Vec<Problem>, path: &Path, fits: Result<(), Vec<Problem>>) {
+    let more = fits.err().unwrap_or_default();
+    problems.extend(more.into_iter().map(|problem| problem.under(path)));
+}
+
+fn member<'n>(node: &'n Node, key: &str) -> Option<&'n Node> {
+    let Value::Table(entries) = &node.value else { return None };
+    entries.iter().find(|entry| entry.key == key).map(|entry| &entry.node)
+}
+
+/// A table's `name`, even if it is invalid.
+fn name_of(node: &Node) -> &str {
+    match member(node, "name").map(|node| &node.value) {
+        Some(Value::Text(name)) => name,
+        _ => "",
+    }
+}
+
+/// The tables under `[[key]]`.
+fn objects<'n>(root: &'n Node, key: &str, problems: &mut Vec<Problem>) -> Vec<(Path, &'n Node)> {
+    let path = Path::default().key(key);
+    let Some(node) = member(root, key) else { return Vec::new() };
+    match &node.value {
+        Value::List(items) => items.iter().enumerate().map(|(i, n)| (path.index(i), n)).collect(),
+        _ => {
+            let (expected, advice) = ("a list of tables", format!("write [[{key}]]"));
+            problems.push(Problem::new(Kind::WrongType, path, node.kind(), expected, advice));
+            Vec::new()
+        }
+    }
+}

@@ -1,0 +1,131 @@
+//! The `[outside]` table: egress NAT through the host's kernel, and the internal network and port
+//! that carry it.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use dataplane::ids::Mtu;
+use ipnet::IpNet;
+
+use crate::device::{Device, Netns};
+use crate::document::fields::Fields;
+use crate::document::report::{Kind, Problem};
+use crate::document::values;
+use crate::document::{Node, Path};
+use crate::network::Network;
+use crate::network::dns::Dns;
+use crate::network::driver::Driver;
+use crate::network::subnet::{self, Subnet};
+use crate::port::Port;
+use crate::port::limits::Limits;
+use crate::schema;
+use crate::units::Interval;
+
+/// The network that leads outside, and its only port: a name that no other object can have.
+pub const OUTSIDE: &str = "_outside";
+
+/// How endpoints of networks that are not internal reach what is outside.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outside {
+    /// Whether they do, as this host.
+    pub masquerade: bool,
+    /// What the device is called by which they do, and the table of nftables.
+    pub device: String,
+    /// The subnets between heddle and the host: one of each IP version that leads outside.
+    pub subnets: Vec<IpNet>,
+}
+
+impl Default for Outside {
+    fn default() -> Self {
+        let subnets = ["169.254.104.0/30", "fd68:6564:646c:65::/126"];
+        Self {
+            masquerade: true,
+            device: "heddle-out".to_owned(),
+            subnets: subnets.iter().filter_map(|subnet| subnet.parse().ok()).collect(),
+        }
+    }
+}
+
+impl Outside {
+    /// Reads the table; what is not there or wrong keeps its default.
+    pub(crate) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Self {
+        let default = Self::default();
+        let Some(mut fields) = Fields::open(node, path, &schema::OUTSIDE, problems) else {
+            return default;
+        };
+        Self {
+            masquerade: fields
+                .optional("masquerade", values::boolean)
+                .unwrap_or(default.masquerade),
+            device: fields.optional("device", values::device).unwrap_or(default.device),
+            subnets: subnets(&mut fields).unwrap_or(default.subnets),
+        }
+    }
+
+    /// Whether endpoints of a network reach what is outside of it by this host.
+    pub fn serves(network: &Network) -> bool {
+        let has_gateway = network.subnets.iter().any(|subnet| subnet.gateway.is_some());
+        has_gateway && !network.internal && network.parent.is_none()
+    }
+
+    /// The network that leads outside.
+    pub fn network(&self) -> Network {
+        Network {
+            name: OUTSIDE.to_owned(),
+            driver: Driver::Bridge,
+            parent: None,
+            overlay: None,
+            subnets: self.subnets.iter().copied().map(Subnet::new).collect(),
+            reserved: Vec::new(),
+            // The host has a default route already.
+            internal: true,
+            isolated: false,
+            // It forwards what others send.
+            anti_spoof: false,
+            mtu: Mtu::ETHERNET,
+            ageing: Interval::from_secs(300),
+            mac_limit: 16,
+            multicast_snooping: false,
+            // What is behind the port is the host.
+            dns: Dns { upstreams: Some(Arc::new([])), loopback: false },
+            acl: None,
+        }
+    }
+
+    /// The port behind which the host is.
+    pub fn port(&self) -> Port {
+        let netns = Netns::Path(PathBuf::from("/proc/self/ns/net"));
+        Port {
+            network: OUTSIDE.to_owned(),
+            name: OUTSIDE.to_owned(),
+            device: Device::Tap { netns, name: self.device.clone() },
+            addresses: Vec::new(),
+            mac: None,
+            aliases: Vec::new(),
+            reuse: false,
+            limits: Limits::default(),
+            acl: None,
+            dscp: None,
+            mirror: None,
+        }
+    }
+}
+
+/// One of each IP version at most, with room for heddle and the host.
+fn subnets(fields: &mut Fields<'_>) -> Option<Vec<IpNet>> {
+    if !fields.has("subnets") {
+        return None;
+    }
+    let mut subnets: Vec<IpNet> = Vec::new();
+    for (path, subnet) in fields.list("subnets", subnet::prefix) {
+        let again = subnets.iter().any(|other| other.addr().is_ipv4() == subnet.addr().is_ipv4());
+        if again || subnet.prefix_len() == subnet.max_prefix_len() {
+            let expected = "one subnet of each IP version, with at least two addresses";
+            let found = subnet.to_string();
+            fields.problem(Problem::new(Kind::Conflict, path, found, expected, ""));
+        } else {
+            subnets.push(subnet);
+        }
+    }
+    Some(subnets)
+}

@@ -1,0 +1,166 @@
+//! Seeds: the manager addresses or DNS names that the user gives for joining a cluster.
+
+use std::net::{IpAddr, SocketAddr};
+use std::str::FromStr;
+use std::time::Duration;
+use std::{fmt, io};
+
+use rustls::pki_types::DnsName;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+use tokio::net::lookup_host;
+use tokio::time::timeout;
+
+/// The default TCP and UDP port of cluster traffic, on the underlay address.
+pub const CLUSTER_PORT: u16 = 7946;
+/// The timeout of a DNS lookup. Unresolved names are retried later.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The address of a current or former manager. Without a port, the default port is used.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(try_from = "String", into = "String")]
+pub enum Seed {
+    /// An IP address and port.
+    Address(SocketAddr),
+    /// A DNS name, whose addresses may change, and a port.
+    Name(String, u16),
+}
+
+/// A text that names no host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[error("expected a host name or IP address with an optional port, as in 192.0.2.11:7946")]
+pub struct BadSeed;
+
+/// None of the seeds could be resolved.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("cannot resolve any manager's address: {0}")]
+pub struct UnresolvedSeeds(String);
+
+impl Seed {
+    /// Where it is by now. The system's resolver has a thread of its own.
+    ///
+    /// # Errors
+    ///
+    /// What the resolver says.
+    pub async fn resolve(&self) -> io::Result<Vec<SocketAddr>> {
+        match self {
+            Self::Address(address) => Ok(vec![*address]),
+            Self::Name(name, port) => {
+                let found = timeout(RESOLVE_TIMEOUT, lookup_host((name.as_str(), *port))).await;
+                Ok(found.map_err(|_| io::ErrorKind::TimedOut)??.collect())
+            }
+        }
+    }
+}
+
+/// Where they all are by now; there is something.
+///
+/// # Errors
+///
+/// [`UnresolvedSeeds`], if that is so for each.
+pub async fn resolve_seeds(seeds: &[Seed]) -> Result<Vec<SocketAddr>, UnresolvedSeeds> {
+    let (mut found, mut failed) = (Vec::new(), Vec::new());
+    for seed in seeds {
+        match seed.resolve().await {
+            Ok(addresses) => found.extend(addresses),
+            Err(error) => failed.push(format!("{seed}: {error}")),
+        }
+    }
+    if found.is_empty() { Err(UnresolvedSeeds(failed.join("; "))) } else { Ok(found) }
+}
+
+impl FromStr for Seed {
+    type Err = BadSeed;
+
+    fn from_str(text: &str) -> Result<Self, BadSeed> {
+        let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
+        let alone = bare.parse().map(|address: IpAddr| SocketAddr::new(address, CLUSTER_PORT));
+        if let Ok(address) = alone.or_else(|_| text.parse::<SocketAddr>()) {
+            let is_host = !address.ip().is_unspecified() && !address.ip().is_multicast();
+            return (is_host && address.port() > 0)
+                .then_some(Self::Address(address))
+                .ok_or(BadSeed);
+        }
+        let (name, port) = match text.split_once(':') {
+            Some((name, port)) => (name, port.parse().map_err(|_| BadSeed)?),
+            None => (text, CLUSTER_PORT),
+        };
+        let is_name = DnsName::try_from(name).is_ok();
+        (is_name && port > 0).then(|| Self::Name(name.to_owned(), port)).ok_or(BadSeed)
+    }
+}
+
+impl fmt::Display for Seed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Address(address) => address.fmt(f),
+            Self::Name(name, port) => write!(f, "{name}:{port}"),
+        }
+    }
+}
+
+impl TryFrom<String> for Seed {
+    type Error = BadSeed;
+
+    fn try_from(text: String) -> Result<Self, BadSeed> {
+        text.parse()
+    }
+}
+
+impl From<Seed> for String {
+    fn from(seed: Seed) -> Self {
+        seed.to_string()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hosts_are_named_by_people() {
+        for (text, full) in [
+            ("192.0.2.11", "192.0.2.11:7946"),
+            ("192.0.2.11:67", "192.0.2.11:67"),
+            ("2001:db8::11", "[2001:db8::11]:7946"),
+            ("[2001:db8::11]", "[2001:db8::11]:7946"),
+            ("[2001:db8::11]:67", "[2001:db8::11]:67"),
+            ("manager", "manager:7946"),
+            ("a.manager.example.:67", "a.manager.example.:67"),
+        ] {
+            let seed: Seed = text.parse().unwrap();
+            assert_eq!(seed.to_string(), full);
+            assert_eq!(full.parse(), Ok(seed));
+        }
+        for bad in [
+            "",
+            ":67",
+            "192.0.2",
+            "192.0.2.256",
+            "192.0.2.11:0",
+            "192.0.2.11:65536",
+            "0.0.0.0",
+            "ff02::1",
+            "[manager]",
+            "manager:",
+            "manager:0",
+            "manager:67:67",
+            "man ager",
+            "-manager",
+            "http://manager",
+        ] {
+            assert_eq!(bad.parse::<Seed>(), Err(BadSeed), "{bad}");
+        }
+    }
+
+    #[test]
+    fn names_are_looked_up() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let found = Seed::Name("localhost".to_owned(), 67).resolve().await.unwrap();
+            assert!(found.iter().any(|at| at.ip().is_loopback() && at.port() == 67), "{found:?}");
+            let nowhere = Seed::Name("nowhere.invalid".to_owned(), 67).resolve().await;
+            assert!(nowhere.is_err(), "{nowhere:?}");
+        });
+    }
+}

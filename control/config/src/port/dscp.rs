@@ -1,0 +1,81 @@
+//! A port's `dscp` key: DSCP marking of its outgoing packets, by name or number.
+
+use std::fmt;
+
+use pipelines::packet::class::Codepoint;
+
+use crate::document::values::Mismatch;
+use crate::document::{Node, Value};
+
+/// Names of codepoints beside those that follow from numbers (RFC 3246, RFC 5865, RFC 8622).
+const NAMES: [(&str, u8); 4] = [("ef", 46), ("va", 44), ("le", 1), ("be", 0)];
+
+/// A codepoint as it is written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Dscp(pub Codepoint);
+
+/// A codepoint by name or number; `None` for what leaves it to the endpoint.
+pub(crate) fn read(node: &Node) -> Result<Option<Dscp>, Mismatch> {
+    let expected =
+        "\"trust\", a number from 0 to 63, or a name such as \"ef\", \"af41\" or \"cs1\"";
+    let number = match &node.value {
+        Value::Text(text) if text == "trust" => return Ok(None),
+        Value::Text(text) => number(text),
+        Value::Integer(number, _) => number.and_then(|number| u8::try_from(number).ok()),
+        _ => return Err(Mismatch::kind(expected)),
+    };
+    let codepoint = number.and_then(Codepoint::new);
+    codepoint.map(|codepoint| Some(Dscp(codepoint))).ok_or_else(|| Mismatch::value(expected, ""))
+}
+
+/// Assured forwarding is `af`, a class from 1 to 4 and a drop precedence from 1 to 3 (RFC 2597); a class selector is `cs`
+/// and a number from 0 to 7 (RFC 2474, 4.2.2).
+fn number(name: &str) -> Option<u8> {
+    let known = NAMES.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
+    let digit = |digit: u8, most: u8| digit.checked_sub(b'0').filter(|digit| *digit <= most);
+    known.or_else(|| match *name.as_bytes() {
+        [b'c', b's', class] => Some(digit(class, 7)? << 3),
+        [b'a', b'f', class @ b'1'..=b'4', precedence @ b'1'..=b'3'] => {
+            Some(digit(class, 4)? << 3 | digit(precedence, 3)? << 1)
+        }
+        _ => None,
+    })
+}
+
+impl fmt::Display for Dscp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let number = self.0.number();
+        match NAMES.iter().find(|(_, known)| *known == number) {
+            Some((name, _)) => f.write_str(name),
+            None if number.is_multiple_of(8) => write!(f, "cs{}", number / 8),
+            None if number.is_multiple_of(2) && matches!(number, 8..=39) => {
+                write!(f, "af{}{}", number / 8, number % 8 / 2)
+            }
+            None => number.fmt(f),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_codepoint_reads_back() {
+        let read = |json: serde_json::Value| read(&Node::from_json(json));
+        for number in 0..64 {
+            let dscp = read(number.into()).unwrap().unwrap();
+            let text = dscp.to_string();
+            let again = text.parse::<u8>().map_or_else(|_| read(text.into()), |n| read(n.into()));
+            assert_eq!(again.unwrap(), Some(dscp));
+        }
+        for (name, expected) in [("af41", 34), ("cs6", 48), ("ef", 46)] {
+            assert_eq!(read(name.into()).unwrap().unwrap().0.number(), expected);
+        }
+        for wrong in ["af40", "af51", "cs8", "EF", ""] {
+            assert!(read(wrong.into()).is_err(), "{wrong}");
+        }
+        assert!(read(64.into()).is_err());
+        assert_eq!(read("trust".into()).unwrap(), None);
+    }
+}

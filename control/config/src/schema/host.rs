@@ -1,0 +1,110 @@
+//! The keys of `[host]`, `[outside]` and `[cluster]`.
+
+use super::shape::{
+    AUTO, DEVICE, HOST_AND_PORT, Key, NAME, NAMES, PATH, PREFIX, SIZE, SOCKET, Schema, Shape,
+};
+
+pub(crate) const HOST: Schema = Schema::new(
+    "[host]",
+    &[
+        Key::new(
+            "name",
+            NAME,
+            "This host's name as other hosts see it. Defaults to the kernel's host name.",
+        ),
+        Key::new(
+            "workers",
+            Shape::Either(&[AUTO, Shape::List(&Shape::Integer(0, 65_535))]),
+            "Packet worker threads: chosen automatically, or one pinned to each listed core.",
+        )
+        .or("\"auto\""),
+        Key::new(
+            "state",
+            PATH,
+            "Directory for persistent state: allocations and objects created at run time.",
+        )
+        .or("\"/var/lib/heddle\""),
+        Key::new("api", PATH, "Path of the API's Unix socket.").or("\"/run/heddle/heddle.sock\""),
+        Key::new(
+            "viewers",
+            NAMES,
+            "Users with read-only API access, like members of the group `heddle-view`.",
+        )
+        .or("[]"),
+        Key::new(
+            "metrics",
+            Shape::Either(&[Shape::Words(&["off"]), SOCKET]),
+            "Listen address for Prometheus metrics.",
+        )
+        .or("\"127.0.0.1:9477\""),
+        Key::new(
+            "memory",
+            SIZE,
+            "Memory budget for packet buffers and learned MAC addresses, at least 64MiB.",
+        )
+        .or("\"512MiB\""),
+        Key::new(
+            "netns",
+            NAME,
+            "Name of the private network namespace that holds heddle's ends of veth pairs. Must \
+             differ between heddle instances on a host.",
+        )
+        .or("\"heddle\""),
+        Key::new(
+            "docker",
+            PATH,
+            "Socket of the Docker network driver plug-in, normally \
+             /run/docker/plugins/heddle.sock. If unset, the plug-in is disabled.",
+        ),
+        Key::new(
+            "swarm",
+            PATH,
+            "Socket of a Docker Engine that is a swarm manager, normally /run/docker.sock. heddle \
+             serves the swarm services that have the label `heddle.port`.",
+        ),
+    ],
+);
+
+pub(crate) const OUTSIDE: Schema = Schema::new(
+    "[outside]",
+    &[
+        Key::new(
+            "masquerade",
+            Shape::Boolean,
+            "Let endpoints reach external hosts, with SNAT to this host's address.",
+        )
+        .or("true"),
+        Key::new(
+            "device",
+            DEVICE,
+            "Name of the egress device and of its nftables table. Must differ between heddle \
+             instances on a host.",
+        )
+        .or("\"heddle-out\""),
+        Key::new(
+            "subnets",
+            Shape::Several(&PREFIX),
+            "Transfer subnets between heddle and the host's kernel: one for each IP version that \
+             has egress.",
+        )
+        .or("[\"169.254.104.0/30\", \"fd68:6564:646c:65::/126\"]"),
+    ],
+);
+
+pub(crate) const CLUSTER: Schema = Schema::new(
+    "[cluster]",
+    &[
+        Key::new(
+            "listen",
+            SOCKET,
+            "Listen address for cluster traffic. Defaults to the underlay address, port 7946.",
+        ),
+        Key::new(
+            "join",
+            Shape::Several(&HOST_AND_PORT),
+            "Managers to contact when this host joins, and when it can no longer reach the other \
+             members.",
+        )
+        .or("[]"),
+    ],
+);

@@ -1,0 +1,77 @@
+//! The exact JSON of the objects that derive it. It is a stored format and must not change.
+
+use serde_json::json;
+
+use super::*;
+
+#[test]
+fn a_service_writes_every_key() {
+    let stored = json!({
+        "name": "web", "network": "front", "host": "b", "mode": "vip", "vip": ["10.0.9.2"],
+        "ports": [
+            { "target": 53, "protocol": "udp" },
+            { "target": 80, "protocol": "tcp", "published": 8080, "mode": "ingress" },
+            { "target": 81, "protocol": "tcp", "published": "auto", "mode": "host" },
+        ],
+        "backends": [
+            { "endpoint": "web-1", "weight": 1, "state": "active" },
+            { "address": "10.0.9.66", "weight": 0, "state": "draining" },
+            { "address": "[fd00::1]:8000", "weight": 7, "state": "down" },
+        ],
+        "health": {
+            "check": "http", "path": "/up", "port": 81,
+            "interval": "2s", "timeout": "1s", "rise": 2, "fall": 3,
+        },
+        "drain": "30s", "balance": "least_connections", "affinity": "client_ip 3h",
+        "idle": { "tcp": "2h", "udp": "30s" }, "masquerade": true,
+    });
+    assert_eq!(Service::from_stored(stored.clone()).unwrap().to_json(), stored);
+}
+
+#[test]
+fn a_service_omits_unset_keys() {
+    let second = units::Interval::from_secs(1);
+    let mut service = Service {
+        name: "web".into(),
+        host: None,
+        network: "front".into(),
+        mode: crate::service::Mode::Dnsrr,
+        vips: Vec::new(),
+        ports: Vec::new(),
+        backends: Vec::new(),
+        drain: second,
+        health: None,
+        sharing: BalancingPolicy::default(),
+    };
+    let mut stored = json!({
+        "name": "web", "network": "front", "mode": "dnsrr", "ports": [], "backends": [],
+        "drain": "1s", "balance": "maglev", "affinity": "none", "masquerade": false,
+    });
+    assert_eq!(service.to_json(), stored);
+
+    service.sharing.idle.udp = Some(second);
+    service.health = Some(Health {
+        check: Check::Tcp,
+        interval: second,
+        timeout: second,
+        rise: 2,
+        fall: 3,
+        port: None,
+    });
+    stored["idle"] = json!({ "udp": "1s" });
+    stored["health"] =
+        json!({ "check": "tcp", "interval": "1s", "timeout": "1s", "rise": 2, "fall": 3 });
+    assert_eq!(service.to_json(), stored);
+}
+
+#[test]
+fn a_remote_writes_only_the_keys_that_are_set() {
+    let stored = json!({
+        "network": "front", "peer": "b", "name": "db", "aliases": ["sql"],
+        "address": ["10.0.9.5/24", "fd00::5"], "mac": "02:42:0a:00:09:05",
+    });
+    let full = Remote::from_json(stored.clone()).unwrap();
+    assert_eq!(full.to_json(), stored);
+    let bare = Remote { name: None, aliases: Vec::new(), addresses: Vec::new(), mac: None, ..full };
+    assert_eq!(bare.to_json(), json!({ "network": "front", "peer": "b" }));
+}

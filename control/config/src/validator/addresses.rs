@@ -1,0 +1,102 @@
+//! Validation of the explicit IP and MAC addresses of ports, remotes and services.
+
+use std::collections::{HashMap, HashSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use dataplane::ids::MacAddr;
+
+use crate::document::Path;
+use crate::document::report::{Kind, Problem};
+use crate::network::Network;
+use crate::port::Address;
+
+/// The explicit addresses in use, by network name.
+#[derive(Debug, Clone, Default)]
+pub(super) struct AddressOwners(HashMap<String, Owners>);
+
+/// The owner of each IP and MAC address in one network, as named in messages.
+#[derive(Debug, Clone, Default)]
+struct Owners {
+    addresses: HashMap<IpAddr, Arc<str>>,
+    macs: HashMap<MacAddr, Arc<str>>,
+}
+
+impl AddressOwners {
+    pub(super) fn take(
+        &mut self,
+        network: &str,
+        addresses: &[Address],
+        mac: Option<MacAddr>,
+        owner: String,
+    ) {
+        let taken = self.0.entry(network.to_owned()).or_default();
+        let owner: Arc<str> = owner.into();
+        taken.addresses.extend(addresses.iter().map(|address| (address.ip, Arc::clone(&owner))));
+        taken.macs.extend(mac.map(|mac| (mac, owner)));
+    }
+
+    pub(super) fn release(&mut self, network: &str, addresses: &[Address], mac: Option<MacAddr>) {
+        let Some(taken) = self.0.get_mut(network) else { return };
+        addresses.iter().for_each(|address| _ = taken.addresses.remove(&address.ip));
+        mac.map(|mac| taken.macs.remove(&mac));
+    }
+
+    pub(super) fn clash_of_mac(&self, network: &str, mac: MacAddr) -> Option<Problem> {
+        let owner = self.0.get(network)?.macs.get(&mac)?;
+        let expected = format!("a MAC address not used by {owner}");
+        let path = Path::default().key("mac");
+        Some(Problem::new(Kind::Conflict, path, mac.to_string(), expected, ""))
+    }
+
+    /// What is wrong with the addresses under `key` of a port, remote or service: `what` it is.
+    pub(super) fn clash_of_addresses(
+        &self,
+        addresses: &[Address],
+        network: &Network,
+        (key, what): (&str, &str),
+    ) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let several = addresses.len() > 1;
+        let base = Path::default().key(key);
+        let mut own = HashSet::new();
+        for (index, address) in addresses.iter().enumerate() {
+            let expected = if own.insert(address.ip) {
+                self.misplaced(address, network)
+            } else {
+                Some(format!("each address of this {what} listed once"))
+            };
+            let Some(expected) = expected else { continue };
+            let path = if several { base.index(index) } else { base.clone() };
+            let found = format!("`{address}`");
+            problems.push(Problem::new(Kind::Conflict, path, found, expected, ""));
+        }
+        problems
+    }
+
+    /// What an address of an endpoint in `network` should be instead.
+    fn misplaced(&self, address: &Address, network: &Network) -> Option<String> {
+        let ip = address.ip;
+        let Some(subnet) = network.subnet_of(ip) else {
+            let subnets: Vec<String> =
+                network.subnets.iter().map(|s| s.prefix.to_string()).collect();
+            let subnets = if subnets.is_empty() { "none".to_owned() } else { subnets.join(", ") };
+            return Some(format!("an address in a subnet of `{}` ({subnets})", network.name));
+        };
+        let length = subnet.prefix.prefix_len();
+        if address.prefix_len.is_some_and(|given| given != length) {
+            return Some(format!("{ip}/{length}, to match the subnet {}", subnet.prefix));
+        }
+        if Some(ip) == subnet.gateway {
+            return Some("an address other than the gateway's".to_owned());
+        }
+        if !subnet.is_host(ip) {
+            return Some(format!("a host address in {}, not its first or last", subnet.prefix));
+        }
+        if let Some(reserved) = network.reservation(ip) {
+            return Some(format!("an address that is not reserved (for `{}`)", reserved.name));
+        }
+        let owner = self.0.get(&network.name)?.addresses.get(&ip)?;
+        Some(format!("an address not used by {owner}"))
+    }
+}

@@ -1,0 +1,66 @@
+//! Validation of a service against its network.
+
+use dataplane::wire::protocol;
+
+use super::problems::conflict;
+use crate::document::report::Problem;
+use crate::network::Network;
+use crate::service::{Backend, BackendTarget, Listener, Mode, Service};
+
+impl Service {
+    /// The service's conflicts with itself and its network, with paths relative to the service.
+    pub(super) fn clashes(&self, network: &Network) -> Vec<Problem> {
+        let conflict =
+            |key: &str, found: String, expected: &str| conflict(key, found, expected, "");
+        let mut problems = Vec::new();
+        let same = |a: &Listener, b: &Listener| (a.port, a.protocol) == (b.port, b.protocol);
+        let twice =
+            |index: usize| self.ports[..index].iter().any(|other| same(other, &self.ports[index]));
+        if let Some(index) = (0..self.ports.len()).find(|&index| twice(index)) {
+            problems.push(conflict("ports", self.ports[index].to_string(), "each port once"));
+        }
+        let place = |index: usize| &self.backends[index].place;
+        let twice = |index: usize| (0..index).any(|other| place(other) == place(index));
+        if let Some(index) = (0..self.backends.len()).find(|&index| twice(index)) {
+            problems.push(conflict("backends", place(index).to_string(), "each backend once"));
+        }
+        let sctp = self.ports.iter().find(|port| port.protocol == protocol::SCTP);
+        let moved = |backend: &&Backend| {
+            let other = |port: &Listener| Some(port.port);
+            matches!(backend.place, BackendTarget::Address(_, Some(own)) if sctp.and_then(other) != Some(own))
+        };
+        if let Some(backend) = self.backends.iter().find(moved).filter(|_| sctp.is_some()) {
+            let expected = "the service's own port: sctp ports can't be translated";
+            problems.push(conflict("backends", backend.place.to_string(), expected));
+        }
+        let named = || format!("`{}`", network.name);
+        if network.parent.is_some() || network.isolated {
+            let expected = "a network without `parent` that is not `isolated`";
+            problems.push(conflict("network", named(), expected));
+        } else if self.mode == Mode::Vip && network.subnets.iter().all(|s| s.gateway.is_none()) {
+            let expected = "a network with a gateway, which answers for virtual IP addresses";
+            problems.push(conflict("network", named(), expected));
+        } else if self.is_allocated() && network.overlay.is_some() {
+            // Each host would choose another one.
+            let expected = "an address, the same on every host of the overlay network";
+            problems.push(conflict("vip", "nothing".to_owned(), expected));
+        }
+        let is_chosen = |port: &&Listener| {
+            port.published.is_some_and(|published| published.port.is_none() && !published.is_local)
+        };
+        if let Some(port) = self.ports.iter().find(is_chosen).filter(|_| network.overlay.is_some())
+        {
+            // The same.
+            let expected = "an explicit published port, the same on every host of the overlay \
+                network, or mode = \"host\"";
+            problems.push(conflict("ports", format!("\"auto\" for {port}"), expected));
+        }
+        for &vip in &self.vips {
+            if network.subnet_of(vip).is_some_and(|subnet| subnet.gateway.is_none()) {
+                let expected = "an address in a subnet with a gateway";
+                problems.push(conflict("vip", vip.to_string(), expected));
+            }
+        }
+        problems
+    }
+}

@@ -1,0 +1,54 @@
+//! A change to a single object, which can be validated and planned incrementally.
+
+use std::sync::Arc;
+
+use crate::port::Port;
+use crate::port::remote::Remote;
+use crate::service::Service;
+use crate::underlay::peer::Peer;
+
+/// The creation, removal or replacement of one run-time object. At least one of `old` and `new` is
+/// set.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Step {
+    /// Another host.
+    Peer {
+        /// The object before the change.
+        old: Option<Peer>,
+        /// The object after the change.
+        new: Option<Peer>,
+    },
+    /// An endpoint of this host.
+    Endpoint {
+        /// The object before the change.
+        old: Option<Arc<Port>>,
+        /// The object after the change.
+        new: Option<Arc<Port>>,
+    },
+    /// An endpoint of another host.
+    Remote {
+        /// The object before the change.
+        old: Option<Arc<Remote>>,
+        /// The object after the change.
+        new: Option<Arc<Remote>>,
+    },
+    /// A service.
+    Service {
+        /// The object before the change.
+        old: Option<Arc<Service>>,
+        /// The object after the change.
+        new: Option<Arc<Service>>,
+    },
+}
+
+impl Step {
+    /// The change that undoes this one.
+    pub fn inverse(self) -> Self {
+        match self {
+            Self::Peer { old, new } => Self::Peer { old: new, new: old },
+            Self::Endpoint { old, new } => Self::Endpoint { old: new, new: old },
+            Self::Remote { old, new } => Self::Remote { old: new, new: old },
+            Self::Service { old, new } => Self::Service { old: new, new: old },
+        }
+    }
+}
