@@ -44,8 +44,7 @@ use std::time::Duration;
 
 use base::clock::since_epoch;
 use base::descriptors::FdList;
-use config::Config;
-use config::step::Step;
+use config::{Config, Step};
 use model::{Desired, Inventory, Model, Plan, PlanError};
 use protocols::pmtu::Prober;
 use protocols::snooping::Snooper;

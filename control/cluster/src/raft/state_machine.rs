@@ -258,8 +258,8 @@ mod tests {
     use std::net::IpAddr;
     use std::time::Duration;
 
+    use config::CLUSTER_PORT;
     use config::Fingerprint;
-    use config::cluster::PORT;
     use openraft::CommittedLeaderId;
     use rand::Rng;
     use redb::backends::InMemoryBackend;
@@ -284,7 +284,7 @@ mod tests {
         Member {
             name: format!("host-{number}"),
             role: Role::Worker,
-            address: (address, PORT).into(),
+            address: (address, CLUSTER_PORT).into(),
             underlay: vec![address],
             fingerprint,
             version: 1,

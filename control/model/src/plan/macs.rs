@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 
-use config::mac;
 use dataplane::ids::{MacAddr, PortId};
 use ipnet::IpNet;
 
@@ -20,7 +19,7 @@ pub(crate) fn default_mac(
     network: &config::Network,
     addresses: &[IpNet],
 ) -> MacAddr {
-    mac::default_mac(network, || addresses.iter().map(IpNet::addr), &port.name)
+    config::default_mac(network, || addresses.iter().map(IpNet::addr), &port.name)
 }
 
 impl Macs {
@@ -37,8 +36,8 @@ impl Macs {
             return self.taken.insert((network.host, mac)).then_some(mac);
         }
         let addresses = || addresses.iter().map(IpNet::addr);
-        let seed = mac::seed(&network.spec, addresses(), &port.name);
-        let default = |attempt| mac::default(addresses(), &seed, attempt);
+        let seed = config::mac_seed(&network.spec, addresses(), &port.name);
+        let default = |attempt| config::derive_mac(addresses(), &seed, attempt);
         let mut free = |mac: &MacAddr| !is_remote(*mac) && self.taken.insert((network.host, *mac));
         (0..=u32::MAX).map(default).find(|mac| free(mac))
     }

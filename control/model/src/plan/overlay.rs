@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use config::overlay_mtu;
-use config::subnet::Family;
+use config::{Family, overlay_mtu};
 use dataplane::ids::{Mtu, PortId, SegmentId, Vni};
 
 use super::inventory::Inventory;

@@ -5,8 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::mac;
-use config::subnet::Family;
+use config::Family;
 use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
 use pipelines::tables::trunk::{Trunk, TrunkError};
@@ -130,7 +129,7 @@ impl<'a> Planner<'a> {
             spec: config::Network { mtu, ..spec.clone() },
             host,
             host_generation: self.next.ids.generation(host),
-            gateway_mac: mac::gateway_mac(spec),
+            gateway_mac: config::gateway_mac(spec),
             publishes,
         };
         self.next.model.networks.insert(spec.name.clone(), Arc::new(network));
