@@ -34,24 +34,24 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Client {
-    /// Will talk to the heddle at `socket`.
+    /// Creates a client for the API at `socket`.
     pub fn new(socket: &Path) -> Result<Self, Error> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         let runtime = runtime.map_err(|error| Error::System("start the async runtime", error))?;
         Ok(Self { heddle: AsyncClient::at(socket), runtime })
     }
 
-    /// Asks for `path`.
+    /// Sends a GET request.
     pub fn fetch(&self, path: &str) -> Result<Value, Error> {
         self.call(Method::GET, path, None)
     }
 
-    /// Sends a request and waits for the whole answer.
+    /// Sends a request and returns the response body.
     pub fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value, Error> {
         self.runtime.block_on(self.heddle.call(method, path, body))
     }
 
-    /// Asks for `path` and hands over each line of the answer, until it ends or `take` fails.
+    /// Passes each line of a streamed response to `take`, until the stream ends or `take` fails.
     pub fn lines<E: From<Error>>(
         &self,
         path: &str,
@@ -66,19 +66,19 @@ impl Client {
         })
     }
 
-    /// The heddle that it talks to.
+    /// The underlying asynchronous client.
     pub fn heddle(&self) -> &AsyncClient {
         &self.heddle
     }
 
-    /// Does something that talks to it, and waits for the end.
+    /// Runs a future on the client's runtime.
     pub fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.block_on(work)
     }
 
-    /// Asks for `path` and hands over the answer piece by piece, until it ends or `take` fails.
-    /// Ctrl-C, or SIGTERM, deletes `path`, so that the answer ends in good order; the second time
-    /// it ends at once.
+    /// Passes each chunk of a streamed response to `take`, until the stream ends or `take` fails.
+    /// The first SIGINT or SIGTERM deletes `path`, which ends the stream cleanly; the second
+    /// returns at once.
     pub fn until_interrupted<E: From<Error>>(
         &self,
         path: &str,
@@ -88,18 +88,18 @@ impl Client {
         self.runtime.block_on(async {
             let mut signals = Signals::listen()?;
             let mut body = self.heddle.open(&format!("{path}?{query}")).await?;
-            let mut asked = false;
+            let mut interrupted = false;
             loop {
                 tokio::select! {
-                    piece = self.heddle.piece(&mut body) => match piece? {
-                        Some(piece) => take(&piece)?,
+                    chunk = self.heddle.chunk(&mut body) => match chunk? {
+                        Some(chunk) => take(&chunk)?,
                         None => return Ok(()),
                     },
                     () = signals.next() => {
-                        if std::mem::replace(&mut asked, true) {
+                        if std::mem::replace(&mut interrupted, true) {
                             return Ok(());
                         }
-                        // If it has ended by itself meanwhile, so much the better.
+                        // The stream may have ended already, so the status is ignored.
                         let _ = self.heddle.send(Method::DELETE, path, None).await?;
                     }
                 }
@@ -107,10 +107,10 @@ impl Client {
         })
     }
 
-    /// Waits until nobody listens at the socket any more.
+    /// Waits until the socket no longer accepts connections.
     pub fn wait_until_gone(&self) -> Result<(), Error> {
         let gone = async {
-            while self.heddle.is_there().await {
+            while self.heddle.is_listening().await {
                 tokio::time::sleep(EXIT_POLL_INTERVAL).await;
             }
         };
@@ -121,17 +121,17 @@ impl Client {
 }
 
 impl AsyncClient {
-    /// The one whose API is at `socket`.
+    /// Creates a client for the API at `socket`.
     pub fn at(socket: &Path) -> Self {
         Self { socket: socket.to_owned() }
     }
 
-    /// Whether somebody listens there.
-    pub async fn is_there(&self) -> bool {
+    /// Whether the socket accepts connections.
+    pub async fn is_listening(&self) -> bool {
         UnixStream::connect(&self.socket).await.is_ok()
     }
 
-    /// Sends a request and waits for the whole answer.
+    /// Sends a request and returns the response body.
     pub async fn call(
         &self,
         method: Method,
@@ -143,26 +143,12 @@ impl AsyncClient {
         tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(|_| late())?
     }
 
-    /// The same about something that may not be there: `None` then.
-    pub async fn try_call(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<Option<Value>, Error> {
-        match self.call(method, path, body).await {
-            Ok(answer) => Ok(Some(answer)),
-            Err(error) if error.is_not_found() => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Asks for `path`, whose answer is lines.
+    /// Opens a streamed response for reading by line.
     pub async fn lines(&self, path: &str) -> Result<Lines<'_>, Error> {
         Ok(Lines { heddle: self, body: self.open(path).await?, text: Vec::new() })
     }
 
-    /// Asks for `path`; the body of the answer, which may go on for long.
+    /// Sends a GET request and returns the body as a stream.
     async fn open(&self, path: &str) -> Result<Incoming, Error> {
         let response = self.send(Method::GET, path, None).await?;
         if response.status().is_success() {
@@ -171,10 +157,10 @@ impl AsyncClient {
         Err(rejection(response.status(), &self.json(response).await?))
     }
 
-    /// The next piece of a body, unless it has ended.
-    async fn piece(&self, body: &mut Incoming) -> Result<Option<Bytes>, Error> {
+    /// The next chunk of a body; `None` at its end.
+    async fn chunk(&self, body: &mut Incoming) -> Result<Option<Bytes>, Error> {
         let Some(frame) = body.frame().await else { return Ok(None) };
-        let frame = frame.map_err(|error| self.broken(error))?;
+        let frame = frame.map_err(|error| self.disconnected(error))?;
         Ok(Some(frame.into_data().unwrap_or_default()))
     }
 
@@ -188,12 +174,12 @@ impl AsyncClient {
             .await
             .map_err(|source| Error::Unreachable { socket: self.socket.clone(), source })?;
         let (mut sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(|e| self.broken(e))?;
+            http1::handshake(TokioIo::new(stream)).await.map_err(|e| self.disconnected(e))?;
         tokio::spawn(connection);
         let body = body.map(Value::to_string).unwrap_or_default();
         let request = Request::builder().method(method).uri(path).header("host", "heddle");
         let request = request.body(Full::new(Bytes::from(body)))?;
-        sender.send_request(request).await.map_err(|e| self.broken(e))
+        sender.send_request(request).await.map_err(|e| self.disconnected(e))
     }
 
     /// The body of a successful response, or the error that it reports.
@@ -205,16 +191,17 @@ impl AsyncClient {
 
     /// The whole body of a response; null if it is not JSON.
     async fn json(&self, response: Response<Incoming>) -> Result<Value, Error> {
-        let body = response.into_body().collect().await.map_err(|error| self.broken(error))?;
+        let body =
+            response.into_body().collect().await.map_err(|error| self.disconnected(error))?;
         Ok(serde_json::from_slice(&body.to_bytes()).unwrap_or(Value::Null))
     }
 
-    fn broken(&self, source: hyper::Error) -> Error {
+    fn disconnected(&self, source: hyper::Error) -> Error {
         Error::Disconnected { socket: self.socket.clone(), source }
     }
 }
 
-/// The lines of an answer that goes on.
+/// The lines of a streamed response.
 pub struct Lines<'h> {
     heddle: &'h AsyncClient,
     body: Incoming,
@@ -222,15 +209,15 @@ pub struct Lines<'h> {
 }
 
 impl Lines<'_> {
-    /// The next one; `None` after the last.
+    /// The next line; `None` after the last.
     pub async fn next(&mut self) -> Result<Option<String>, Error> {
         loop {
             if let Some(end) = self.text.iter().position(|&byte| byte == b'\n') {
                 let line: Vec<u8> = self.text.drain(..=end).collect();
                 return Ok(Some(String::from_utf8_lossy(&line).trim_end().to_owned()));
             }
-            match self.heddle.piece(&mut self.body).await? {
-                Some(piece) => self.text.extend_from_slice(&piece),
+            match self.heddle.chunk(&mut self.body).await? {
+                Some(chunk) => self.text.extend_from_slice(&chunk),
                 None => return Ok(None),
             }
         }
@@ -252,7 +239,7 @@ impl Signals {
         Ok(Self { interrupt, terminate: listen(SignalKind::terminate())? })
     }
 
-    /// The next wish that it ends.
+    /// Waits for the next signal.
     pub async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}

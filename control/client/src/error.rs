@@ -35,6 +35,9 @@ pub enum Error {
     /// The request cannot be encoded, for example because a name is not valid in a path.
     #[error(transparent)]
     InvalidRequest(#[from] hyper::http::Error),
+    /// The response body does not have the expected structure.
+    #[error("unexpected response from heddle: {0}")]
+    Decode(#[from] serde_json::Error),
     /// heddle responded with an error status.
     #[error("{message}")]
     Rejected {

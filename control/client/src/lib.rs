@@ -1,9 +1,11 @@
 //! The client side of heddle's API, for the command line and the container plug-ins: requests over the
-//! Unix socket, their errors, and the flags that describe a service.
+//! Unix socket, their typed bodies and errors, and the flags that describe a service.
 #![forbid(unsafe_code)]
 
 mod connection;
 mod error;
+pub mod objects;
+mod requests;
 pub mod service_flags;
 
 pub use connection::{AsyncClient, Client, Lines, Signals};

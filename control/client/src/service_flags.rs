@@ -84,7 +84,7 @@ impl ServiceKeys {
     }
 }
 
-/// What a backend is called, and its further keys.
+/// A backend's name and its other keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
     /// An endpoint's name, or an address.
@@ -105,14 +105,10 @@ impl Backend {
     }
 }
 
-/// A service's keys by what `heddle service create` takes: flags without their dashes, with their values.
-///
-/// # Errors
-///
-/// What is wrong with them.
+/// Parses flags of `heddle service create`, given without their dashes, into the keys of a service.
 pub fn parse_flags<'f>(
     flags: impl Iterator<Item = (&'f str, &'f str)>,
-) -> Result<Map<String, Value>, String> {
+) -> Result<Map<String, Value>, FlagError> {
     #[derive(Parser)]
     #[command(no_binary_name = true, disable_help_flag = true)]
     struct Flags {
@@ -121,11 +117,16 @@ pub fn parse_flags<'f>(
     }
     let words = flags.map(|(flag, value)| format!("--{flag}={value}"));
     let parsed = Flags::try_parse_from(words);
-    // What follows is for people at a terminal.
+    // The other lines are usage text.
     let first =
         |error: clap::Error| error.to_string().lines().next().unwrap_or_default().to_owned();
-    parsed.map(|flags| flags.keys.json()).map_err(first)
+    parsed.map(|flags| flags.keys.json()).map_err(first).map_err(FlagError)
 }
+
+/// An unknown flag or an invalid value.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct FlagError(String);
 
 fn listener(text: &str) -> Result<Value, String> {
     let (ports, mode) = match text.split_once(",mode=") {

@@ -1,22 +1,22 @@
-//! Container engines and runtimes that say anything.
+//! Fuzz entry point for the requests of Docker, CNI runtimes and netavark.
 
 use crate::cni::{self, netavark};
 use crate::docker;
 
-/// Asks for something at a door of a host without a heddle. The first line says at which one: a method of Docker's plug-ins,
-/// `cni`, or `netavark`. Makes sure that whoever is refused hears why.
+/// Handles one request without a daemon. The first line of `script` is a Docker plug-in method, `cni`
+/// or `netavark`; the rest is the request body.
 ///
 /// # Panics
-/// If he does not.
+/// If the request fails without a meaningful message.
 pub fn knock(script: &str) {
-    let (door, request) = script.split_once('\n').unwrap_or((script, ""));
-    let answer = match door {
-        "cni" => cni::rehearse(request),
-        "netavark" => netavark::rehearse(request),
-        method => docker::answer_alone(method, request),
+    let (target, request) = script.split_once('\n').unwrap_or((script, ""));
+    let result = match target {
+        "cni" => cni::dry_run(request),
+        "netavark" => netavark::dry_run(request),
+        method => docker::dry_run(method, request),
     };
-    if let Err(why) = answer {
-        assert!(why.len() > 9, "{why}");
+    if let Err(error) = result {
+        assert!(error.to_string().len() > 9, "{error}");
     }
 }
 
@@ -27,8 +27,8 @@ mod tests {
 
     use super::*;
 
-    /// Every method of Docker's plug-ins, and the other doors.
-    const DOORS: [&str; 17] = [
+    /// Docker's plug-in methods, and the other front ends.
+    const TARGETS: [&str; 17] = [
         "IpamDriver.RequestPool",
         "IpamDriver.ReleasePool",
         "IpamDriver.RequestAddress",
@@ -48,7 +48,7 @@ mod tests {
         "netavark",
     ];
 
-    /// Requests as they are meant, of which parts are replaced.
+    /// A valid request for every target, to be mutated.
     fn request() -> Value {
         let network = json!({ "name": "web", "internal": false, "subnets": [{ "subnet": "10.0.9.0/24" }], "options": {} });
         json!({
@@ -71,7 +71,7 @@ mod tests {
         })
     }
 
-    /// What may stand in the place of anything.
+    /// An arbitrary JSON value.
     fn other() -> impl Strategy<Value = Value> {
         let leaf = prop_oneof![
             Just(Value::Null),
@@ -91,14 +91,14 @@ mod tests {
         })
     }
 
-    /// Puts `other` in the place of what `way` leads to.
-    fn replace(value: &mut Value, way: &[prop::sample::Index], other: Value) {
+    /// Replaces the value at `path` with `other`.
+    fn replace(value: &mut Value, path: &[prop::sample::Index], other: Value) {
         let parts: Vec<&mut Value> = match value {
             Value::Object(members) => members.values_mut().collect(),
             Value::Array(list) => list.iter_mut().collect(),
             _ => Vec::new(),
         };
-        match way.split_first() {
+        match path.split_first() {
             Some((step, rest)) if !parts.is_empty() => {
                 let step = step.index(parts.len());
                 parts
@@ -115,20 +115,20 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(2_570))]
 
         #[test]
-        fn nothing_that_is_said_makes_a_door_fall(
-            door in prop::sample::select(DOORS.to_vec()),
+        fn no_request_causes_a_panic(
+            target in prop::sample::select(TARGETS.to_vec()),
             changes in prop::collection::vec((prop::collection::vec(any::<prop::sample::Index>(), 1..5), other()), 0..3),
         ) {
             let mut request = request();
-            for (way, other) in changes {
-                replace(&mut request, &way, other);
+            for (path, other) in changes {
+                replace(&mut request, &path, other);
             }
-            knock(&format!("{door}\n{request}"));
+            knock(&format!("{target}\n{request}"));
         }
     }
 
     #[test]
-    fn what_is_deep_or_long_is_refused() {
+    fn deep_or_long_requests_are_rejected() {
         let deep = "[".repeat(100_000);
         let many = json!({ "protocol": "tcp,".repeat(9_999), "range": 65_535 });
         let mut request = request();
@@ -136,11 +136,11 @@ mod tests {
             .as_object_mut()
             .unwrap()
             .extend(many.as_object().unwrap().clone());
-        for door in DOORS {
-            knock(&format!("{door}\n{deep}"));
-            knock(&format!("{door}\n{request}"));
+        for target in TARGETS {
+            knock(&format!("{target}\n{deep}"));
+            knock(&format!("{target}\n{request}"));
         }
-        let why = netavark::rehearse(&request.to_string()).unwrap_err();
-        assert!(why.contains("at most 4096 ports"), "{why}");
+        let error = netavark::dry_run(&request.to_string()).unwrap_err().to_string();
+        assert!(error.contains("at most 4096 ports"), "{error}");
     }
 }

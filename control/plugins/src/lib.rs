@@ -7,6 +7,7 @@ pub mod docker;
 mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
-pub mod objects;
+mod network;
+mod publish;
 
 pub use error::Error;

@@ -1,177 +1,153 @@
-//! A container's endpoint, with its network and its published ports, by heddle's API.
+//! API operations shared by CNI and netavark: a container's network, endpoint and published ports.
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use client::Client;
-use hyper::Method;
-use serde::Serialize;
-use serde_json::{Map, Value, json};
+use client::objects::{Endpoint, EndpointSpec, HostPort, Keys, Network, PortState, Published};
+use serde_json::json;
 
+use super::error::{CniError, Code};
 use super::ipam::Ip;
-use super::refusal::Refusal;
-use crate::objects;
+use crate::{network, publish};
 
-/// Those of one heddle.
+/// A blocking client for one daemon's attachments.
 #[derive(Debug)]
 pub(super) struct Attachments {
-    heddle: Client,
+    client: Client,
 }
 
-/// What a container's endpoint is to be, as the API takes it.
-#[derive(Debug, Serialize)]
-pub(super) struct Endpoint<'a> {
-    pub(super) name: String,
-    pub(super) network: &'a str,
-    pub(super) netns: &'a str,
-    pub(super) device: &'a str,
-    /// Those that somebody else has given; none are for heddle to choose.
-    pub(super) address: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) mac: Option<&'a str>,
-    pub(super) aliases: Vec<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) limits: Option<Value>,
-}
+/// How much of a container ID appears in an endpoint's name. Some IDs start with a group name.
+const ID_PREFIX_LEN: usize = 20;
 
-/// Of a container's identifier, as many letters as tell people which one it is: some begin with the name of a group.
-const SHOWN: usize = 20;
-
-/// What the endpoint of a container's device is called, whoever asks: the beginning is for people, and the
-/// end is no other's.
+/// The endpoint name for a container's device: a readable prefix and a unique hash.
 pub(super) fn name(prefix: &str, container: &str, device: &str) -> String {
     let digest = digest(&SHA256, format!("{container}/{device}").as_bytes());
     let unique: String = digest.as_ref().iter().take(8).map(|byte| format!("{byte:02x}")).collect();
     let is_shown = |letter: &char| letter.is_ascii_alphanumeric() || "_.-".contains(*letter);
-    let shown: String = container.chars().filter(is_shown).take(SHOWN).collect();
+    let shown: String = container.chars().filter(is_shown).take(ID_PREFIX_LEN).collect();
     format!("{prefix}-{shown}-{unique}")
 }
 
 impl Attachments {
-    /// Those of the heddle whose API is at `api`. One that is not there may be about to come.
-    pub(super) fn at(api: &Path) -> Result<Self, Refusal> {
+    /// Connects to the daemon at `api`. Failure is temporary: the daemon may be starting.
+    pub(super) fn at(api: &Path) -> Result<Self, CniError> {
         let absent = |error| {
-            let why = format!("no heddle at {}: {error}; is it running?", api.display());
-            Refusal::new(Refusal::TRY_AGAIN, why)
+            let why =
+                format!("cannot connect to heddle at {}: {error}; is it running?", api.display());
+            CniError::new(Code::TryAgainLater, why)
         };
         UnixStream::connect(api).map_err(absent)?;
-        Ok(Self { heddle: Client::new(api)? })
+        Ok(Self { client: Client::new(api)? })
     }
 
-    /// The network that `body` describes: as it is, unless that is not what is `demanded`, or else as it says.
+    /// Returns the network `name`, created from `keys` if it does not exist. It must match `required`.
     pub(super) fn network(
         &self,
-        body: &Value,
-        demanded: &Map<String, Value>,
-    ) -> Result<Value, Refusal> {
-        let name = body["name"].as_str().unwrap_or_default();
-        let find = || self.heddle.fetch(&format!("/v1/networks/{name}"));
-        let found = match find() {
-            Err(failure) if failure.is_not_found() => {
-                let made = self.heddle.call(Method::POST, "/v1/networks", Some(body));
-                // Another container may have been quicker.
-                made.or_else(|why| find().map_err(|_| why))
+        name: &str,
+        keys: &Keys,
+        required: &Keys,
+    ) -> Result<Network, CniError> {
+        let api = self.client.heddle();
+        let found = self.client.block_on(async {
+            if let Some(network) = api.network(name).await? {
+                return Ok(network);
             }
-            found => found,
-        };
-        let found = found.map_err(|failure| Refusal::from(failure).with(Refusal::CONFIG))?;
-        objects::hold_to(&found, demanded).map_err(|why| Refusal::new(Refusal::CONFIG, why))?;
+            match api.create_network(keys).await {
+                // A concurrent command may have created it.
+                Err(error) => api.network(name).await.ok().flatten().ok_or(error),
+                created => created,
+            }
+        });
+        let found = found.map_err(|error| CniError::from(error).with_code(Code::InvalidConfig))?;
+        network::check(&found, required)
+            .map_err(|error| CniError::new(Code::InvalidConfig, error.to_string()))?;
         Ok(found)
     }
 
     /// The names of the endpoints in a network.
-    pub(super) fn names(&self, network: &str) -> Result<Vec<String>, Refusal> {
-        match self.heddle.fetch(&format!("/v1/networks/{network}")) {
-            Err(failure) if failure.is_not_found() => Ok(Vec::new()),
-            found => {
-                let endpoints = found?["endpoints"].take();
-                let names = endpoints.as_array().into_iter().flatten().filter_map(Value::as_str);
-                Ok(names.map(str::to_owned).collect())
-            }
-        }
+    pub(super) fn names(&self, network: &str) -> Result<Vec<String>, CniError> {
+        let network = self.client.block_on(self.client.heddle().network(network))?;
+        Ok(network.unwrap_or_default().endpoints)
     }
 
-    /// Makes an endpoint, and lets clients outside reach it by `ports`, those of a service. Whatever
-    /// fails, nothing of it is left.
-    pub(super) fn attach(&self, wanted: &Endpoint<'_>, ports: &[Value]) -> Result<Value, Refusal> {
-        // Of a container of this name that nobody has taken leave of, for example before the host's last start.
-        self.detach(&wanted.name)?;
-        self.make(wanted, ports).inspect_err(|_| _ = self.detach(&wanted.name))
+    /// Creates an endpoint and publishes its ports. On failure, nothing of it remains.
+    pub(super) fn attach(
+        &self,
+        spec: &EndpointSpec<'_>,
+        ports: Vec<HostPort>,
+    ) -> Result<Endpoint, CniError> {
+        // A stale endpoint may have this name, for example from before a reboot.
+        self.detach(spec.name)?;
+        self.create(spec, ports).inspect_err(|_| _ = self.detach(spec.name))
     }
 
-    fn make(&self, wanted: &Endpoint<'_>, ports: &[Value]) -> Result<Value, Refusal> {
-        let name = &wanted.name;
-        let mut body = json!(wanted);
-        body["kind"] = "tap".into();
-        body["reuse"] = true.into();
-        let endpoint = self.heddle.call(Method::POST, "/v1/endpoints", Some(&body))?;
-        self.check(name)?;
-        for (number, port) in ports.iter().enumerate() {
-            let service = objects::service(wanted.network, name, number, port);
-            self.heddle.call(Method::POST, "/v1/services", Some(&service))?;
+    fn create(&self, spec: &EndpointSpec<'_>, ports: Vec<HostPort>) -> Result<Endpoint, CniError> {
+        let api = self.client.heddle();
+        let endpoint = self.client.block_on(api.create_endpoint(spec))?;
+        self.check(spec.name)?;
+        for (index, port) in ports.into_iter().enumerate() {
+            let service = publish::service(spec.network, spec.name, index, port);
+            self.client.block_on(api.create_service(&service))?;
         }
         Ok(endpoint)
     }
 
-    /// Removes an endpoint and its services, if they are there.
-    pub(super) fn detach(&self, name: &str) -> Result<(), Refusal> {
-        let services = objects::services_of(name, &self.heddle.fetch("/v1/services")?);
-        let paths = services.iter().map(|service| format!("/v1/services/{service}"));
-        for path in paths.chain([format!("/v1/endpoints/{name}")]) {
-            match self.heddle.call(Method::DELETE, &path, None) {
-                Err(failure) if !failure.is_not_found() => return Err(failure.into()),
-                _ => {}
-            }
+    /// Removes an endpoint and its services, if they exist.
+    pub(super) fn detach(&self, name: &str) -> Result<(), CniError> {
+        let api = self.client.heddle();
+        let services = self.client.block_on(api.service_names())?;
+        for service in services.iter().filter(|service| publish::belongs_to(service, name)) {
+            self.client.block_on(api.delete_service(service))?;
         }
-        Ok(())
+        Ok(self.client.block_on(api.delete_endpoint(name))?)
     }
 
-    /// Removes endpoints whose names begin so, and whose containers' namespaces are gone: of those that ran before the
-    /// host's last start, nobody may take leave any more.
-    pub(super) fn sweep(&self, prefix: &str) -> Result<(), Refusal> {
-        let shown = self.heddle.fetch("/v1/ports")?;
+    /// Removes the endpoints with this name prefix whose namespaces are gone. Containers from before
+    /// a reboot get no teardown.
+    pub(super) fn sweep(&self, prefix: &str) -> Result<(), CniError> {
+        let ports = self.client.block_on(self.client.heddle().ports())?;
         let is_gone = |netns: &str| netns.starts_with('/') && !Path::new(netns).exists();
-        let ports = shown["ports"].as_array().into_iter().flatten();
-        let gone = ports.filter(|port| port["netns"].as_str().is_some_and(is_gone));
-        let names = gone.filter_map(|port| port["name"].as_str());
-        names.filter(|name| name.starts_with(prefix)).try_for_each(|name| self.detach(name))
+        let stale = ports.iter().filter(|port| port.netns.as_deref().is_some_and(is_gone));
+        stale
+            .filter(|port| port.name.starts_with(prefix))
+            .try_for_each(|port| self.detach(&port.name))
     }
 
-    /// Refuses an endpoint that heddle does not serve, with the reason.
-    pub(super) fn check(&self, name: &str) -> Result<(), Refusal> {
-        let shown = self.heddle.fetch("/v1/ports")?;
-        let mut ports = shown["ports"].as_array().into_iter().flatten();
-        let why = match ports.find(|port| port["name"] == name) {
-            Some(port) if port["state"] == "serving" => return Ok(()),
-            Some(port) => port["reason"].as_str().unwrap_or("its device is not served").to_owned(),
+    /// Fails, with the daemon's reason, unless the endpoint is served.
+    pub(super) fn check(&self, name: &str) -> Result<(), CniError> {
+        let ports = self.client.block_on(self.client.heddle().ports())?;
+        let message = match ports.into_iter().find(|port| port.name == name) {
+            Some(port) if port.state == PortState::Serving => return Ok(()),
+            Some(port) => port.reason.unwrap_or_else(|| format!("endpoint `{name}` is not served")),
             None => format!("heddle has no endpoint `{name}`"),
         };
-        Err(Refusal::new(Refusal::HEDDLE, why))
+        Err(CniError::new(Code::Heddle, message))
     }
 }
 
-/// Gives a network the subnets that these addresses are in, with their gateways, unless it says which. Without any, a
-/// cluster's managers choose.
-pub(super) fn set_subnets(network: &mut Map<String, Value>, ips: &[Ip]) {
+/// Sets a network's subnets and gateways from these addresses, unless its keys name them. Without
+/// subnets, the cluster allocates one.
+pub(super) fn set_subnets(network: &mut Keys, ips: &[Ip]) {
     if ips.is_empty() {
         return;
     }
     let subnets = ips.iter().map(|ip| json!(ip.address.trunc())).collect();
     network.entry("subnets").or_insert(subnets);
-    objects::set_gateways(network, &ips.iter().filter_map(|ip| ip.gateway).collect::<Vec<_>>());
+    network::set_gateways(network, &ips.iter().filter_map(|ip| ip.gateway).collect::<Vec<_>>());
 }
 
-/// A port of a service that leads from one of the host's to one of the container's.
+/// Maps a host port to a container port.
 pub(super) fn published(
     host: u16,
     container: u16,
     protocol: &str,
     address: &str,
-) -> Result<Value, Refusal> {
+) -> Result<HostPort, CniError> {
     let protocol = if protocol.is_empty() { "tcp" } else { protocol };
-    let port = objects::port(host, container, &protocol.to_lowercase(), address);
-    port.map_err(|why| Refusal::new(Refusal::FIELD, format!("port {host}: {why}")))
+    let port = publish::port(Published::Port(host), container, &protocol.to_lowercase(), address);
+    port.map_err(|why| CniError::new(Code::UnsupportedField, format!("port {host}: {why}")))
 }
 
 #[cfg(test)]
@@ -179,12 +155,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_without_subnets_says_nothing_of_them() {
+    fn subnets_follow_from_addresses() {
         let ip = |address: &str, gateway: &str| Ip {
             address: address.parse().unwrap(),
             gateway: gateway.parse().ok(),
         };
-        let mut network = Map::new();
+        let mut network = Keys::new();
         set_subnets(&mut network, &[]);
         assert_eq!(json!(network), json!({}));
         set_subnets(&mut network, &[ip("10.66.0.7/24", "10.66.0.254"), ip("fd00:66::7/64", "")]);
@@ -194,7 +170,7 @@ mod tests {
         });
         assert_eq!(json!(network), expected);
         // Beside a parent, the gateway is the LAN's router.
-        let mut network = Map::from_iter([("parent".to_owned(), json!("eth1"))]);
+        let mut network = Keys::from_iter([("parent".to_owned(), json!("eth1"))]);
         set_subnets(&mut network, &[ip("10.66.0.7/24", "10.66.0.254")]);
         let expected = json!({
             "parent": "eth1", "subnets": ["10.66.0.0/24"], "reserved": { "router": "10.66.0.254" },
@@ -203,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_short_and_nobody_elses() {
+    fn names_are_short_and_unique() {
         let id = "c0ffee0123456789".repeat(4);
         let name_of = |device| name("cni", &id, device);
         assert!(name_of("eth0").starts_with("cni-c0ffee0123456789c0ff-"));

@@ -1,4 +1,4 @@
-//! Addresses that another plug-in gives out: it is run as heddle was, with the same configuration.
+//! Delegation to a CNI IPAM plug-in, which runs with heddle's own environment and configuration.
 
 use std::env;
 use std::io::{Read, Write};
@@ -10,14 +10,14 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::call::{Call, variable};
-use super::refusal::Refusal;
-use super::{COMMAND, MOST_BYTES};
+use super::error::{CniError, Code};
+use super::request::{Request, variable};
+use super::{COMMAND, MAX_INPUT_BYTES};
 
-/// What a container is given; nothing is for heddle to choose.
+/// The result of an IPAM plug-in; empty if heddle allocates the addresses.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Given {
+pub(super) struct IpamResult {
     pub(super) ips: Vec<Ip>,
     pub(super) routes: Vec<Route>,
     pub(super) dns: Map<String, Value>,
@@ -32,48 +32,59 @@ pub(super) struct Ip {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Route {
     pub(super) dst: IpNet,
-    /// The gateway's if it does not say.
+    /// The next hop; by default the gateway.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) gw: Option<IpAddr>,
 }
 
-/// Has a container be given addresses.
-pub(super) fn add(call: &Call) -> Result<Given, Refusal> {
-    let answer = ask(call, "ADD").inspect_err(|_| _ = ask(call, "DEL"))?;
+/// The error object of a failed plug-in.
+#[derive(Debug, Default, Deserialize)]
+struct Failure {
+    code: Option<u64>,
+    msg: Option<String>,
+}
+
+/// Allocates addresses, and releases them again if that fails.
+pub(super) fn add(request: &Request) -> Result<IpamResult, CniError> {
+    let answer = delegate(request, "ADD").inspect_err(|_| _ = delegate(request, "DEL"))?;
     if answer.is_null() {
-        return Ok(Given::default());
+        return Ok(IpamResult::default());
     }
-    let decode = |error| Refusal::new(Refusal::DECODE, format!("the addresses given: {error}"));
+    let decode = |error| CniError::new(Code::Decode, format!("invalid IPAM result: {error}"));
     serde_json::from_value(answer).map_err(decode)
 }
 
-/// Runs the plug-in that the configuration names, if it names one, and hands on what it says.
-pub(super) fn ask(call: &Call, command: &str) -> Result<Value, Refusal> {
-    let Some(plugin) = call.ipam() else { return Ok(Value::Null) };
-    let failed = |error| Refusal::new(Refusal::IO, format!("the plug-in `{plugin}`: {error}"));
+/// Runs the configured IPAM plug-in, if there is one, and returns its output.
+pub(super) fn delegate(request: &Request, command: &str) -> Result<Value, CniError> {
+    let Some(plugin) = request.ipam() else { return Ok(Value::Null) };
+    let failed =
+        |error| CniError::new(Code::Io, format!("cannot run IPAM plug-in `{plugin}`: {error}"));
     let mut process = Command::new(find(plugin)?);
     process.env(COMMAND, command).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut process = process.spawn().map_err(failed)?;
-    // One that needs no configuration may have ended by now.
-    _ = process.stdin.take().map(|mut input| input.write_all(call.text.as_bytes()));
-    let mut said = Vec::new();
-    let output = process.stdout.take().map(|output| output.take(MOST_BYTES).read_to_end(&mut said));
+    // A plug-in that reads no configuration may have exited already.
+    _ = process.stdin.take().map(|mut input| input.write_all(request.text.as_bytes()));
+    let mut stdout = Vec::new();
+    let output =
+        process.stdout.take().map(|output| output.take(MAX_INPUT_BYTES).read_to_end(&mut stdout));
     output.transpose().map_err(failed)?;
     let status = process.wait().map_err(failed)?;
-    let said: Value = serde_json::from_slice(&said).unwrap_or_default();
+    let stdout: Value = serde_json::from_slice(&stdout).unwrap_or_default();
     if status.success() {
-        return Ok(said);
+        return Ok(stdout);
     }
-    let why = said["msg"].as_str().unwrap_or("it does not say why");
-    let why = format!("the plug-in `{plugin}` does not do {command}: {why}");
-    Err(Refusal::new(said["code"].as_u64().unwrap_or(Refusal::IO), why))
+    let Failure { code, msg } = Failure::deserialize(stdout).unwrap_or_default();
+    let reason = msg.as_deref().unwrap_or("no error message");
+    let message = format!("IPAM plug-in `{plugin}` failed on {command}: {reason}");
+    Err(CniError::new(code.map_or(Code::Io, Code::Delegated), message))
 }
 
-fn find(plugin: &str) -> Result<PathBuf, Refusal> {
+fn find(plugin: &str) -> Result<PathBuf, CniError> {
     let path = variable("CNI_PATH")?;
-    // A name, never a way to somewhere else.
-    let mut places = env::split_paths(&path).filter(|_| !plugin.contains('/'));
-    let found = places.find_map(|place| Some(place.join(plugin)).filter(|file| file.is_file()));
-    let absent = || format!("there is no plug-in `{plugin}` in {path}, which is CNI_PATH");
-    found.ok_or_else(|| Refusal::new(Refusal::CONFIG, absent()))
+    // The type must be a file name, not a path.
+    let mut directories = env::split_paths(&path).filter(|_| !plugin.contains('/'));
+    let found = directories
+        .find_map(|directory| Some(directory.join(plugin)).filter(|file| file.is_file()));
+    let absent = || format!("IPAM plug-in `{plugin}` not found in CNI_PATH ({path})");
+    found.ok_or_else(|| CniError::new(Code::InvalidConfig, absent()))
 }

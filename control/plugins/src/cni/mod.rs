@@ -1,91 +1,96 @@
-//! Containers of runtimes that speak CNI, and of Podman: heddle as a program that they run for each container.
+//! The CNI plug-in (specification 1.1.0) and the [`netavark`] plug-in for Podman. The runtime executes
+//! heddle once for each operation, which becomes requests to the API.
 //!
-//! A runtime says in variables what is to be done, and writes a configuration (CNI specification, 1.1.0); netavark,
-//! which does it for Podman, has arguments instead ([`netavark`]). Either becomes requests to heddle's API
-//! ([`attachments::Attachments`]). Nothing is kept here: what an endpoint is called follows from its container and device.
+//! Neither keeps state: an endpoint's name derives from its container ID and device name.
 
 mod attachments;
-mod call;
+mod commands;
+mod error;
 mod ipam;
 pub mod netavark;
-mod plugin;
-mod refusal;
+mod request;
 mod result;
 
 use std::io::Read;
 use std::path::Path;
 
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use call::{Call, VERSIONS};
-use ipam::Given;
-use refusal::Refusal;
-use result::Made;
+use error::{CniError, Code};
+use request::{Request, VERSIONS};
 
-/// The variable that says what is to be done.
+/// The environment variable that names the operation.
 pub const COMMAND: &str = "CNI_COMMAND";
 
-/// Longer input is refused.
-const MOST_BYTES: u64 = 1 << 20;
+/// The maximum size of standard input, and of an IPAM plug-in's output.
+const MAX_INPUT_BYTES: u64 = 1 << 20;
 
 /// What a plug-in prints for its caller: a result, which may be null, or an error object.
 pub type Reply = Result<Value, Value>;
 
-/// Does what a runtime asks for by the heddle whose API is at `api`, unless the configuration names another one.
+/// Runs the CNI command in the environment against the daemon at `api`, unless the configuration
+/// names another socket.
 pub fn run(api: &Path) -> Reply {
     let text = input();
     let version = version(text.as_deref().unwrap_or_default());
-    text.and_then(|text| answer(api, &text)).map_err(|refusal| refusal.to_json(&version))
+    text.and_then(|text| dispatch(api, &text)).map_err(|error| error.to_json(&version))
 }
 
-/// What a runtime, or netavark, has written.
-fn input() -> Result<String, Refusal> {
-    let wrong = |why: String| Refusal::new(Refusal::IO, format!("standard input: {why}"));
+/// Reads standard input.
+fn input() -> Result<String, CniError> {
+    let wrong = |why: String| CniError::new(Code::Io, format!("standard input: {why}"));
     let mut text = String::new();
-    let read = std::io::stdin().take(MOST_BYTES + 1).read_to_string(&mut text);
+    let read = std::io::stdin().take(MAX_INPUT_BYTES + 1).read_to_string(&mut text);
     match read.map_err(|error| wrong(error.to_string()))? {
-        length if length as u64 > MOST_BYTES => Err(wrong(format!("more than {MOST_BYTES} bytes"))),
+        length if length as u64 > MAX_INPUT_BYTES => {
+            Err(wrong(format!("more than {MAX_INPUT_BYTES} bytes")))
+        }
         _ => Ok(text),
     }
 }
 
-/// Does with a configuration what needs neither a heddle nor a container.
+/// Processes a configuration as far as is possible without a daemon or a container.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn rehearse(text: &str) -> Result<(), String> {
-    let done = Call::read(Path::new("/"), text).and_then(|call| {
-        call.known()?;
-        call.refuse_unknown()?;
-        let network = plugin::network(&call, &Given::default());
-        let made = Made::new(&network, &network, &Given::default());
-        made.result(&call, json!({}));
-        Ok(())
-    });
-    done.map_err(|refusal| refusal.message().to_owned())
+pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
+    let request = Request::read(Path::new("/"), text)?;
+    request.known()?;
+    request.reject_unknown()?;
+    let ipam = ipam::IpamResult::default();
+    let network = client::objects::Network::from_keys(commands::network(&request, &ipam));
+    let attached = result::Attached::new(&Default::default(), &network.unwrap_or_default(), &ipam);
+    attached.result(&request, result::Interface::default());
+    Ok(())
 }
 
-fn answer(api: &Path, text: &str) -> Result<Value, Refusal> {
-    let command = call::variable(COMMAND)?;
+fn dispatch(api: &Path, text: &str) -> Result<Value, CniError> {
+    let command = request::variable(COMMAND)?;
     if command == "VERSION" {
         return Ok(json!({ "cniVersion": version(text), "supportedVersions": VERSIONS }));
     }
-    call::check_variables(&command)?;
-    let call = Call::read(api, text)?;
+    request::check_variables(&command)?;
+    let request = Request::read(api, text)?;
     match &*command {
-        "ADD" => plugin::add(&call),
-        "DEL" => plugin::delete(&call).map(|()| Value::Null),
-        "CHECK" => plugin::check(&call).map(|()| Value::Null),
-        "GC" => plugin::collect(&call).map(|()| Value::Null),
-        "STATUS" => plugin::status(&call).map(|()| Value::Null),
+        "ADD" => commands::add(&request),
+        "DEL" => commands::delete(&request).map(|()| Value::Null),
+        "CHECK" => commands::check(&request).map(|()| Value::Null),
+        "GC" => commands::collect(&request).map(|()| Value::Null),
+        "STATUS" => commands::status(&request).map(|()| Value::Null),
         _ => {
-            let why = format!("{COMMAND} is `{command}`, which heddle does not know");
-            Err(Refusal::new(Refusal::ENVIRONMENT, why))
+            let why = format!("{COMMAND} is `{command}`, which is not a CNI command");
+            Err(CniError::new(Code::InvalidEnvironment, why))
         }
     }
 }
 
-/// The version that a runtime speaks, in which it is answered; the newest if it does not say.
+/// The version for the reply: the runtime's, or else the newest.
 fn version(text: &str) -> String {
-    let json: Value = serde_json::from_str(text).unwrap_or_default();
-    let newest = VERSIONS[VERSIONS.len() - 1];
-    json["cniVersion"].as_str().unwrap_or(newest).to_owned()
+    #[derive(Deserialize)]
+    struct Versioned {
+        #[serde(rename = "cniVersion")]
+        version: String,
+    }
+    let config = serde_json::from_str::<Value>(text).ok().filter(Value::is_object);
+    let config = config.and_then(|config| Versioned::deserialize(config).ok());
+    config.map_or_else(|| VERSIONS[VERSIONS.len() - 1].to_owned(), |config| config.version)
 }

@@ -1,44 +1,45 @@
-//! Podman's containers: what netavark asks of its plug-ins (netavark, `plugin-API.md`, 1.0.0).
+//! The netavark plug-in, for Podman (netavark, `plugin-API.md`, 1.0.0).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use client::objects::{EndpointSpec, HostPort, Keys};
 use config::is_name;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::attachments::{self, Attachments, Endpoint};
+use super::attachments::{self, Attachments};
+use super::error::{CniError, Code};
 use super::input;
-use super::ipam::{Given, Ip};
-use super::refusal::Refusal;
-use super::result::{self, Made};
-use crate::objects::protections;
+use super::ipam::{Ip, IpamResult};
+use super::result::{self, Attached};
+use crate::network::security_keys;
 
-/// What netavark has done.
+/// A netavark plug-in command.
 #[derive(Debug, Subcommand)]
 pub enum Netavark {
-    /// Make the network that standard input describes.
+    /// Create the network described on standard input.
     Create,
-    /// Put the container that standard input describes on a network.
+    /// Attach the container described on standard input to a network.
     Setup {
         /// The path of its network namespace.
         netns: String,
     },
-    /// Take it off again.
+    /// Detach the container described on standard input from a network.
     Teardown {
         /// The path of its network namespace.
         netns: String,
     },
-    /// Say which version this is.
+    /// Print the plug-in's version and API version.
     Info,
 }
 
 impl Netavark {
-    /// What they are called.
+    /// The names of the commands.
     pub const NAMES: [&str; 4] = ["create", "setup", "teardown", "info"];
 }
 
@@ -48,7 +49,7 @@ struct Container {
     container_name: String,
     port_mappings: Option<Vec<PortMapping>>,
     network: Network,
-    network_options: Wishes,
+    network_options: NetworkOptions,
 }
 
 #[derive(Debug, Deserialize)]
@@ -56,7 +57,7 @@ struct Network {
     name: String,
     internal: bool,
     subnets: Option<Vec<Subnet>>,
-    /// What people have said with `-o`.
+    /// The user's `-o` options.
     options: Option<BTreeMap<String, String>>,
 }
 
@@ -72,26 +73,27 @@ struct PortMapping {
     container_port: u16,
     host_port: u16,
     host_ip: String,
-    /// Perhaps several, with commas.
+    /// One or more protocols, separated by commas.
     protocol: String,
-    /// How many there are, one after the other.
+    /// The number of consecutive ports.
     range: u16,
 }
 
 #[derive(Debug, Deserialize)]
-struct Wishes {
+struct NetworkOptions {
     interface_name: String,
     aliases: Option<Vec<String>>,
     static_ips: Option<Vec<IpAddr>>,
     static_mac: Option<String>,
 }
 
-/// Each is a service.
-const MOST_PORTS: usize = 4_096;
-/// Begins the names of Podman's endpoints.
-const OWN: &str = "podman";
+/// The maximum number of published ports per container; each is a service.
+const MAX_PORTS: usize = 4_096;
+/// The prefix of the names of Podman's endpoints.
+const NAME_PREFIX: &str = "podman";
 
-/// Does what netavark asks for by the heddle whose API is at `api`, unless the network has another one for an option.
+/// Runs a netavark command against the daemon at `api`, unless the network's option `api` names
+/// another socket.
 pub fn run(api: &Path, command: &Netavark) -> super::Reply {
     let answer = match command {
         Netavark::Create => input().and_then(|text| create(api, read(&text)?)),
@@ -101,31 +103,32 @@ pub fn run(api: &Path, command: &Netavark) -> super::Reply {
             Ok(json!({ "version": env!("CARGO_PKG_VERSION"), "api_version": "1.0.0" }))
         }
     };
-    answer.map_err(|refusal| json!({ "error": refusal.message() }))
+    answer.map_err(|error| json!({ "error": error.message() }))
 }
 
-fn read<T: DeserializeOwned>(text: &str) -> Result<T, Refusal> {
-    let wrong = |error| Refusal::new(Refusal::DECODE, format!("standard input: {error}"));
+fn read<T: DeserializeOwned>(text: &str) -> Result<T, CniError> {
+    let wrong = |error| CniError::new(Code::Decode, format!("standard input: {error}"));
     serde_json::from_str(text).map_err(wrong)
 }
 
-/// Does with a container what needs no heddle.
+/// Processes a container as far as is possible without a daemon.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn rehearse(text: &str) -> Result<(), String> {
-    let done = read(text).and_then(|container: Container| {
-        container.network.said(Path::new("/"))?;
-        container.ports()
-    });
-    done.map(drop).map_err(|refusal| refusal.message().to_owned())
+pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
+    let container: Container = read(text)?;
+    container.network.requested(Path::new("/"))?;
+    container.ports()?;
+    Ok(())
 }
 
-/// Makes a network, or finds out what the one of this name is. heddle gives out its addresses, and knows its names.
-fn create(api: &Path, mut network: Value) -> Result<Value, Refusal> {
-    let decode = |error: serde_json::Error| Refusal::new(Refusal::DECODE, error.to_string());
-    let wanted: Network = serde_json::from_value(network.clone()).map_err(decode)?;
-    let (api, said) = wanted.said(api)?;
-    let made = Attachments::at(&api)?.network(&body(said.clone()), &said)?;
-    let subnets = result::ips(&made["subnets"], &made).into_iter();
+/// Creates or looks up a network, and returns Podman's description of it. heddle provides IPAM and
+/// DNS.
+fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {
+    let decode = |error: serde_json::Error| CniError::new(Code::Decode, error.to_string());
+    let spec: Network = serde_json::from_value(network.clone()).map_err(decode)?;
+    let (api, requested) = spec.requested(api)?;
+    let actual =
+        Attachments::at(&api)?.network(name(&requested), &body(requested.clone()), &requested)?;
+    let subnets = result::ips(&actual.subnets, &actual).into_iter();
     let subnets = subnets.map(|ip| json!({ "subnet": ip.address, "gateway": ip.gateway }));
     network["subnets"] = subnets.collect();
     network["ipam_options"] = json!({ "driver": "none" });
@@ -133,48 +136,54 @@ fn create(api: &Path, mut network: Value) -> Result<Value, Refusal> {
     Ok(network)
 }
 
-fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, Refusal> {
-    let wishes = &container.network_options;
-    let (api, said) = container.network.said(api)?;
+fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniError> {
+    let options = &container.network_options;
+    let (api, requested) = container.network.requested(api)?;
     let heddle = Attachments::at(&api)?;
-    let network = heddle.network(&body(said.clone()), &protections(said))?;
-    heddle.sweep(&format!("{OWN}-"))?;
+    let network = heddle.network(
+        name(&requested),
+        &body(requested.clone()),
+        &security_keys(requested.clone()),
+    )?;
+    heddle.sweep(&format!("{NAME_PREFIX}-"))?;
     let own = Some(&container.container_name).filter(|name| is_name(name));
-    let aliases = wishes.aliases.iter().flatten().chain(own);
+    let aliases = options.aliases.iter().flatten().chain(own);
     let aliases: BTreeSet<&str> = aliases.map(String::as_str).collect();
-    let wanted = Endpoint {
-        name: container.endpoint(),
-        network: network["name"].as_str().unwrap_or(&container.network.name),
-        netns,
-        device: &wishes.interface_name,
-        address: wishes.static_ips.iter().flatten().map(ToString::to_string).collect(),
-        mac: wishes.static_mac.as_deref(),
-        aliases: aliases.into_iter().collect(),
-        limits: None,
+    let name = container.endpoint();
+    let spec = EndpointSpec {
+        name: &name,
+        network: &network.name,
+        netns: Some(netns),
+        device: Some(&options.interface_name),
+        address: Some(options.static_ips.iter().flatten().map(ToString::to_string).collect()),
+        mac: options.static_mac.as_deref(),
+        aliases: Some(aliases.into_iter().collect()),
+        reuse: true,
+        ..EndpointSpec::default()
     };
-    let endpoint = heddle.attach(&wanted, &container.ports()?)?;
-    let made = Made::new(&endpoint, &network, &Given::default());
-    let subnets = made.ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
-    let device = json!({ "mac_address": made.mac, "subnets": subnets.collect::<Vec<_>>() });
+    let endpoint = heddle.attach(&spec, container.ports()?)?;
+    let actual = Attached::new(&endpoint, &network, &IpamResult::default());
+    let subnets = actual.ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
+    let device = json!({ "mac_address": actual.mac, "subnets": subnets.collect::<Vec<_>>() });
     Ok(json!({
-        "dns_server_ips": made.gateways,
+        "dns_server_ips": actual.gateways,
         "dns_search_domains": [],
-        "interfaces": { &wishes.interface_name: device },
+        "interfaces": { &options.interface_name: device },
     }))
 }
 
-fn teardown(api: &Path, container: &Container) -> Result<Value, Refusal> {
-    let (api, _) = container.network.said(api)?;
+fn teardown(api: &Path, container: &Container) -> Result<Value, CniError> {
+    let (api, _) = container.network.requested(api)?;
     Attachments::at(&api)?.detach(&container.endpoint())?;
     Ok(Value::Null)
 }
 
 impl Container {
     fn endpoint(&self) -> String {
-        attachments::name(OWN, &self.container_id, &self.network_options.interface_name)
+        attachments::name(NAME_PREFIX, &self.container_id, &self.network_options.interface_name)
     }
 
-    fn ports(&self) -> Result<Vec<Value>, Refusal> {
+    fn ports(&self) -> Result<Vec<HostPort>, CniError> {
         let mappings = self.port_mappings.iter().flatten();
         let each = mappings.flat_map(|mapping| {
             let protocols = mapping.protocol.split(',');
@@ -187,29 +196,29 @@ impl Container {
             let container = mapping.container_port.saturating_add(step);
             attachments::published(host, container, protocol, &mapping.host_ip)
         });
-        let published = published.take(MOST_PORTS + 1).collect::<Result<Vec<_>, _>>()?;
-        if published.len() > MOST_PORTS {
-            let why = format!("heddle publishes at most {MOST_PORTS} ports of a container");
-            return Err(Refusal::new(Refusal::FIELD, why));
+        let published = published.take(MAX_PORTS + 1).collect::<Result<Vec<_>, _>>()?;
+        if published.len() > MAX_PORTS {
+            let why = format!("heddle publishes at most {MAX_PORTS} ports of a container");
+            return Err(CniError::new(Code::UnsupportedField, why));
         }
         Ok(published)
     }
 }
 
 impl Network {
-    /// Where heddle's API is, and what people have said of the network, by keys of `[[network]]`.
-    fn said(&self, api: &Path) -> Result<(PathBuf, Map<String, Value>), Refusal> {
+    /// The API socket, and the requested keys of `[[network]]`.
+    fn requested(&self, api: &Path) -> Result<(PathBuf, Keys), CniError> {
         let subnets = || self.subnets.iter().flatten();
         if subnets().any(|subnet| subnet.lease_range.is_some()) {
-            let why = "heddle takes a range of addresses as `-o ip_range=10.66.0.64/26`";
-            return Err(Refusal::new(Refusal::FIELD, why));
+            let why = "lease ranges are not supported; use `-o ip_range=10.66.0.64/26`";
+            return Err(CniError::new(Code::UnsupportedField, why));
         }
         let mut body = Map::new();
         body.insert("name".to_owned(), self.name.as_str().into());
         if self.internal {
             body.insert("internal".to_owned(), true.into());
         }
-        // Numbers and truths are texts there.
+        // Podman passes numbers and booleans as strings.
         let value = |text: &String| serde_json::from_str(text).unwrap_or_else(|_| json!(text));
         let options = self.options.iter().flatten();
         body.extend(options.map(|(key, text)| (key.clone(), value(text))));
@@ -222,8 +231,13 @@ impl Network {
     }
 }
 
-/// What heddle is to make of that, if it has no network of the name.
-fn body(mut said: Map<String, Value>) -> Value {
-    said.entry("driver").or_insert_with(|| "bridge".into());
-    said.into()
+/// The keys for creating the network.
+fn body(mut requested: Keys) -> Keys {
+    requested.entry("driver").or_insert_with(|| "bridge".into());
+    requested
+}
+
+/// The name of heddle's network, which `-o name=` may override.
+fn name(keys: &Keys) -> &str {
+    keys.get("name").and_then(Value::as_str).unwrap_or_default()
 }

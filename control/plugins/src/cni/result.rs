@@ -1,18 +1,53 @@
-//! What a container has got, as a runtime is told.
+//! The CNI result: a container's interface, addresses, routes and DNS settings.
 
 use std::net::IpAddr;
 
+use client::objects::{Endpoint, Network};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::call::{Call, Resolver};
-use super::ipam::{Given, Ip, Route};
-use crate::objects::{gateways, hops, list};
+use super::ipam::{Ip, IpamResult, Route};
+use super::request::{Request, Resolver};
 
-/// What a container has got.
+/// An entry of a result's `interfaces`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Interface {
+    pub(super) name: String,
+    pub(super) sandbox: String,
+    pub(super) mac: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) mtu: Option<u64>,
+}
+
+/// An entry of a result's `ips`.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct IpConfig {
+    pub(super) address: IpNet,
+    /// The index into `interfaces`.
+    pub(super) interface: usize,
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    gateway: Option<IpAddr>,
+    /// The IP version; only in CNI 0.4.0.
+    #[serde(skip_deserializing, skip_serializing_if = "Option::is_none")]
+    version: Option<char>,
+}
+
+/// The entries of a list in a previous result, with `None` for those that are malformed.
+pub(super) fn entries<T: DeserializeOwned>(
+    result: &Map<String, Value>,
+    key: &str,
+) -> Vec<Option<T>> {
+    let entries = result.get(key).and_then(Value::as_array).into_iter().flatten();
+    entries.map(|entry| T::deserialize(entry).ok()).collect()
+}
+
+/// The network settings of an attached container.
 #[derive(Debug)]
-pub(super) struct Made {
-    pub(super) mac: Value,
+pub(super) struct Attached {
+    pub(super) mac: Option<String>,
     pub(super) ips: Vec<Ip>,
     pub(super) routes: Vec<Route>,
     /// heddle's own addresses.
@@ -20,57 +55,53 @@ pub(super) struct Made {
     dns: Map<String, Value>,
 }
 
-impl Made {
-    /// What follows from an endpoint and its network as heddle shows them, and from what another plug-in has given.
-    pub(super) fn new(endpoint: &Value, network: &Value, given: &Given) -> Self {
-        let hops = hops(network);
+impl Attached {
+    /// Combines an endpoint, its network and the IPAM plug-in's result.
+    pub(super) fn new(endpoint: &Endpoint, network: &Network, ipam: &IpamResult) -> Self {
+        let hops = network.next_hops();
         let hop =
             |dst: IpNet| hops.iter().find(|hop| hop.is_ipv4() == dst.addr().is_ipv4()).copied();
         let everywhere = [Ipv4Net::default().into(), Ipv6Net::default().into()].into_iter();
-        let outside = everywhere.filter(|_| network["internal"] != true);
-        let outside = outside.filter_map(|dst| Some(Route { dst, gw: Some(hop(dst)?) }));
-        let others = given.routes.iter().filter(|route| route.dst.prefix_len() > 0);
+        let defaults = everywhere.filter(|_| !network.internal);
+        let defaults = defaults.filter_map(|dst| Some(Route { dst, gw: Some(hop(dst)?) }));
+        let others = ipam.routes.iter().filter(|route| route.dst.prefix_len() > 0);
         let others =
             others.map(|route| Route { gw: route.gw.or_else(|| hop(route.dst)), ..*route });
         Self {
-            mac: endpoint["mac"].clone(),
-            ips: ips(&endpoint["address"], network),
-            routes: outside.chain(others).collect(),
-            gateways: gateways(network),
-            dns: given.dns.clone(),
+            mac: endpoint.mac.clone(),
+            ips: ips(&endpoint.address, network),
+            routes: defaults.chain(others).collect(),
+            gateways: network.gateways(),
+            dns: ipam.dns.clone(),
         }
     }
 
-    /// As the runtime's version has it for a device, beside what plug-ins before this one have done.
-    pub(super) fn result(self, call: &Call, mut device: Value) -> Value {
-        let version = &call.config.cni_version;
-        let mut result = Value::Object(call.config.prev_result.clone().unwrap_or_default());
+    /// Appends the settings to the previous result, in the runtime's CNI version.
+    pub(super) fn result(self, request: &Request, device: Interface) -> Value {
+        let version = &request.config.cni_version;
+        let mut result = Value::Object(request.config.prev_result.clone().unwrap_or_default());
         let interface = result["interfaces"].as_array().map_or(0, Vec::len);
         let ips = self.ips.iter().map(|ip| {
-            let mut json = json!({ "address": ip.address, "interface": interface });
-            if let Some(gateway) = ip.gateway {
-                json["gateway"] = json!(gateway);
-            }
-            if version == "0.4.0" {
-                json["version"] = if ip.address.addr().is_ipv4() { "4" } else { "6" }.into();
-            }
-            json
+            let family = if ip.address.addr().is_ipv4() { '4' } else { '6' };
+            let version = (version == "0.4.0").then_some(family);
+            json!(IpConfig { address: ip.address, interface, gateway: ip.gateway, version })
         });
         let ips = ips.collect();
-        device["mac"] = self.mac.clone();
-        extend(&mut result["interfaces"], vec![device]);
+        let device = Interface { mac: self.mac.clone(), ..device };
+        extend(&mut result["interfaces"], vec![json!(device)]);
         extend(&mut result["ips"], ips);
         extend(&mut result["routes"], self.routes.iter().map(|route| json!(route)).collect());
-        result["dns"] = self.dns(call).into();
+        result["dns"] = self.dns(request).into();
         result["cniVersion"] = version.as_str().into();
         result
     }
 
-    /// What is wanted for the container, or else for the network; otherwise heddle answers itself.
-    fn dns(&self, call: &Call) -> Map<String, Value> {
+    /// DNS settings: the container's override the network's. The default servers are heddle's
+    /// gateways.
+    fn dns(&self, request: &Request) -> Map<String, Value> {
         let mut dns = self.dns.clone();
-        dns.extend(call.config.dns.clone());
-        if let Some(Resolver { servers, searches, options }) = &call.config.runtime_config.dns {
+        dns.extend(request.config.dns.clone());
+        if let Some(Resolver { servers, searches, options }) = &request.config.runtime_config.dns {
             dns.extend(servers.as_ref().map(|all| ("nameservers".to_owned(), json!(all))));
             dns.extend(searches.as_ref().map(|all| ("search".to_owned(), json!(all))));
             dns.extend(options.as_ref().map(|all| ("options".to_owned(), json!(all))));
@@ -80,14 +111,14 @@ impl Made {
     }
 }
 
-/// A network's addresses or prefixes, each with where its default route goes.
-pub(super) fn ips(addresses: &Value, network: &Value) -> Vec<Ip> {
-    let hops = hops(network);
+/// Pairs each address or prefix with its default gateway.
+pub(super) fn ips(addresses: &[IpNet], network: &Network) -> Vec<Ip> {
+    let hops = network.next_hops();
     let ip = |address: IpNet| {
         let gateway = hops.iter().find(|hop| address.contains(*hop)).copied();
         Ip { address, gateway }
     };
-    list(addresses).into_iter().map(ip).collect()
+    addresses.iter().copied().map(ip).collect()
 }
 
 fn extend(list: &mut Value, more: Vec<Value>) {
@@ -104,7 +135,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_have_done_stays() {
+    fn the_previous_result_is_kept() {
         let network = json!({
             "gateway": ["10.66.0.1"],
             "gateway6": [],
@@ -123,8 +154,12 @@ mod tests {
             "dns": { "domain": "example.org" },
             "prevResult": before,
         });
-        let call = Call::read(Path::new("/"), &config.to_string()).unwrap();
-        let made = Made::new(&endpoint, &network, &Given::default());
+        let request = Request::read(Path::new("/"), &config.to_string()).unwrap();
+        let network = Network::deserialize(network).unwrap();
+        let endpoint = Endpoint::deserialize(endpoint).unwrap();
+        let device =
+            Interface { name: "eth0".into(), sandbox: "/ns".into(), ..Interface::default() };
+        let attached = Attached::new(&endpoint, &network, &IpamResult::default());
         let eth0 = json!({ "name": "eth0", "mac": "02:42:0a:42:00:02", "sandbox": "/ns" });
         let ip = json!({
             "version": "4", "address": "10.66.0.2/24", "gateway": "10.66.0.9", "interface": 1,
@@ -136,6 +171,6 @@ mod tests {
             "routes": [{ "dst": "0.0.0.0/0", "gw": "10.66.0.9" }],
             "dns": { "domain": "example.org", "nameservers": ["10.66.0.1"] },
         });
-        assert_eq!(made.result(&call, json!({ "name": "eth0", "sandbox": "/ns" })), expected);
+        assert_eq!(attached.result(&request, device), expected);
     }
 }

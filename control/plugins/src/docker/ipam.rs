@@ -1,7 +1,7 @@
-//! The methods of `IpamDriver`: addresses that heddle gives, so that engines on several hosts share a network.
+//! Docker's `IpamDriver` methods. heddle allocates the addresses, so that engines on several hosts can share a network.
 //!
-//! The engine asks for an address before it says which endpoint is to have it. Meanwhile another one holds it, which has no
-//! device and goes as soon as that endpoint comes.
+//! Docker requests an address before it names the endpoint. Until then a reservation, an endpoint
+//! without a device, holds the address.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,62 +9,62 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use base::secret_string::SecretString;
-use hyper::Method;
+use client::objects::{EndpointKind, EndpointSpec, Keys, Network, Port};
 use ipnet::IpNet;
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
-use super::book::{Entry, made};
-use super::driver::Driver;
-use super::forgotten::is_own;
-use super::message::{CreateNetwork, OfAddress, RequestPool};
+use super::driver::{Driver, NAME_PREFIX};
+use super::error::{DriverError, Result};
+use super::message::{AddressRequest, CreateNetwork, RequestPool};
 use super::options::{self, PORT};
-use crate::objects::{hold_to, hops, list};
+use super::reply::{Address, Empty, Pool};
+use super::state::{Entry, pool_key};
+use crate::network::check;
 
-/// The engine's networks whose addresses are heddle's have this in their `AddressSpace`.
-pub(super) const SPACE: &str = "heddle";
-/// Begins the names of endpoints that hold an address.
-const HOLDER: &str = "docker-holds-";
-/// Between a network and one of its subnets, in what the engine knows a pool by.
-const IN: char = ' ';
+/// The `AddressSpace` of Docker networks whose addresses heddle allocates.
+pub(super) const ADDRESS_SPACE: &str = "heddle";
+/// The prefix of the names of reservations.
+const RESERVATION_PREFIX: &str = "docker-holds-";
+/// Separates the network's name from the subnet in a pool ID.
+const POOL_ID_SEPARATOR: char = ' ';
 const ADDRESS_TYPE: &str = "RequestAddressType";
 const GATEWAY: &str = "com.docker.network.gateway";
 
-/// What the engine has been given, and is about to use.
+/// Pools and addresses that Docker has received but does not use yet.
 #[derive(Debug, Default)]
 pub(super) struct Pools {
-    /// The endpoints that hold addresses, by network and address.
-    pub(super) holders: RefCell<BTreeMap<(String, IpAddr), String>>,
-    /// Pools of networks that the engine has not made yet.
+    /// The names of reservations, by network and address.
+    pub(super) reservations: RefCell<BTreeMap<(String, IpAddr), String>>,
+    /// The IDs of pools whose Docker networks do not exist yet.
     pub(super) offered: RefCell<BTreeSet<String>>,
 }
 
 impl Driver {
-    /// A subnet of a network that heddle has, or makes now.
-    pub(super) async fn request_pool(&self, request: &RequestPool) -> Result<Value, String> {
+    /// Returns a subnet of the named network, which is created if it does not exist.
+    pub(super) async fn request_pool(&self, request: &RequestPool) -> Result<Pool> {
         let body = options::read_all(request.options.iter().flatten())?;
         let name = body.get("name").and_then(Value::as_str).map(str::to_owned);
-        let name = name.ok_or(
-            "heddle gives addresses of its own networks alone: say which one by --ipam-opt name=NAME",
-        )?;
-        let network = match self.find("networks", &name).await? {
+        let name = name.ok_or(DriverError::NoNetworkName)?;
+        let network = match self.api().await.network(&name).await? {
             Some(network) => network,
-            None => self.make_network(&name, body.clone(), request).await?,
+            None => self.create_pool_network(&name, body.clone(), request).await?,
         };
-        let offered = hold_to(&network, &body).and_then(|()| self.offer(&name, &network, request));
-        if offered.is_err() && self.book.sharers(&name).is_empty() {
-            self.give_up(&name).await?;
+        let offered = check(&network, &body).map_err(DriverError::from);
+        let offered = offered.and_then(|()| self.offer(&name, &network, request));
+        if offered.is_err() && self.state.sharers(&name).is_empty() {
+            self.release_network(&name).await?;
         }
         offered
     }
 
-    /// Makes a network, which goes when the engine no longer needs it. Another host may be quicker.
-    async fn make_network(
+    /// Creates a network that is removed when Docker releases it. Another host may create it first.
+    async fn create_pool_network(
         &self,
         name: &str,
-        mut body: Map<String, Value>,
+        mut body: Keys,
         request: &RequestPool,
-    ) -> Result<Value, String> {
+    ) -> Result<Network> {
         body.entry("driver").or_insert_with(|| "overlay".into());
         if !request.pool.is_empty() {
             body.entry("subnets").or_insert_with(|| json!([request.pool]));
@@ -73,208 +73,204 @@ impl Driver {
             body.entry("ip_range").or_insert_with(|| json!([request.sub_pool]));
         }
         let entry = Entry { name: name.to_owned(), is_made: true, ..Entry::default() };
-        self.book.write(&made(name), Some(entry))?;
-        match self.ask(Method::POST, "/v1/networks", Some(&Value::Object(body))).await {
+        self.state.write(&pool_key(name), Some(entry))?;
+        match self.api().await.create_network(&body).await {
             Ok(network) => Ok(network),
-            Err(why) => {
-                self.book.write(&made(name), None)?;
-                self.find("networks", name).await?.ok_or(why)
+            Err(error) => {
+                self.state.write(&pool_key(name), None)?;
+                self.api().await.network(name).await?.ok_or(DriverError::Api(error))
             }
         }
     }
 
-    fn offer(&self, name: &str, network: &Value, request: &RequestPool) -> Result<Value, String> {
-        let version = if request.v6 { "IPv6" } else { "IPv4" };
+    fn offer(&self, name: &str, network: &Network, request: &RequestPool) -> Result<Pool> {
         let pool = if request.pool.is_empty() {
-            let mut own = list::<IpNet>(&network["subnets"]).into_iter();
-            own.find(|subnet| subnet.addr().is_ipv6() == request.v6).ok_or_else(|| {
-                format!("the network `{name}` has no {version} subnet: --ipam-opt subnets=… gives a new one its own")
-            })?
+            let version = if request.v6 { 6 } else { 4 };
+            let subnet =
+                network.subnets.iter().find(|subnet| subnet.addr().is_ipv6() == request.v6);
+            *subnet.ok_or_else(|| DriverError::NoSubnet { network: name.to_owned(), version })?
         } else {
-            among(network, ("subnets", list(&network["subnets"])), &request.pool)?
+            one_of(network, "subnets", &network.subnets, &request.pool)?
         };
         if !request.sub_pool.is_empty() {
-            among::<IpNet>(network, ("ip_range", list(&network["ip_range"])), &request.sub_pool)?;
+            one_of(network, "ip_range", &network.ip_range, &request.sub_pool)?;
         }
-        let id = format!("{name}{IN}{pool}");
-        // The engine asks again and again for a subnet that does not overlap with any route of the host.
+        let id = format!("{name}{POOL_ID_SEPARATOR}{pool}");
+        // Docker keeps requesting pools until one overlaps no route of the host.
         if !self.pools.offered.borrow_mut().insert(id.clone()) && request.pool.is_empty() {
-            return Err(format!(
-                "this host has a route that overlaps with {pool} of `{name}`: say --subnet {pool} if that does no harm"
-            ));
+            return Err(DriverError::RouteOverlap { network: name.to_owned(), pool });
         }
-        Ok(json!({ "PoolID": id, "Pool": pool, "Data": {} }))
+        Ok(Pool { id, pool, data: Empty {} })
     }
 
-    /// Does without a subnet, and its network if that was made for this engine, unless others still use it.
-    pub(super) async fn release_pool(&self, request: &OfAddress) -> Result<Value, String> {
-        let (network, _) = parts(&request.pool)?;
+    /// Releases a pool, and its network if that was created for this engine and has no other users.
+    pub(super) async fn release_pool(&self, request: &AddressRequest) -> Result<()> {
+        let (network, _) = parse_pool_id(&request.pool)?;
         let was_offered = self.pools.offered.borrow_mut().remove(&request.pool);
-        // Engines do this before they delete the network, or instead of making it.
-        if self.book.sharers(network).len() <= usize::from(!was_offered) {
-            self.give_up(network).await?;
-        }
-        Ok(json!({}))
-    }
-
-    pub(super) async fn give_up(&self, network: &str) -> Result<(), String> {
-        if self.book.find(&made(network)).is_some() {
-            if let Err(why) = self.remove("networks", network).await {
-                tracing::warn!(why, "`heddle network rm` removes it");
-            }
-            self.book.write(&made(network), None)?;
+        // Docker releases the pool before it deletes the network, or after failing to create it.
+        if self.state.sharers(network).len() <= usize::from(!was_offered) {
+            self.release_network(network).await?;
         }
         Ok(())
     }
 
-    /// Has one of the engine's networks be the one with this subnet.
-    pub(super) async fn share_network(
-        &self,
-        request: &CreateNetwork,
-        pool: IpNet,
-    ) -> Result<(), String> {
-        let has_veths = options::has_veths(request)?;
-        if let Some((option, _)) = options::given(request).find(|(option, _)| *option != PORT) {
-            return Err(format!(
-                "say `{option}` by --ipam-opt, since heddle makes the network for its addresses"
-            ));
-        }
-        let name = self.network_with(pool).await?;
-        let network = self.find("networks", &name).await?.unwrap_or_default();
-        if options::is_internal(request) && network["internal"] != true {
-            return Err(format!(
-                "the network `{name}` is not internal: --ipam-opt internal makes a new one so"
-            ));
-        }
-        if !network["endpoints"].as_array().into_iter().flatten().any(is_own) {
-            // Of those that it knows, the engine says so when they have a container.
-            for forgotten in self.book.sharers(&name).iter().filter(|id| self.is_earlier(id)) {
-                self.book.write(forgotten, None)?;
+    pub(super) async fn release_network(&self, network: &str) -> Result<()> {
+        if self.state.find(&pool_key(network)).is_some() {
+            if let Err(error) = self.api().await.delete_network(network).await {
+                tracing::warn!(network, %error, "cannot remove the network; use `heddle network rm`");
             }
+            self.state.write(&pool_key(network), None)?;
         }
-        let is_other = |pool: &String| parts(pool).is_ok_and(|(other, _)| other != name);
-        self.pools.offered.borrow_mut().retain(is_other);
-        let entry = Entry { name: name.clone(), is_made: false, has_veths };
-        self.book.write(&request.network, Some(entry))
+        Ok(())
     }
 
-    pub(super) async fn request_address(&self, request: &OfAddress) -> Result<Value, String> {
-        let (network, pool) = parts(&request.pool)?;
-        let whole = |address: IpAddr| {
-            let net = IpNet::new(address, pool.prefix_len()).map_err(|error| error.to_string())?;
-            Ok(json!({ "Address": net, "Data": {} }))
+    /// Maps a Docker network to the network that `pool` was offered from.
+    pub(super) async fn share_network(&self, request: &CreateNetwork, pool: IpNet) -> Result<()> {
+        let has_veths = options::has_veths(request)?;
+        if let Some((option, _)) = options::given(request).find(|(option, _)| *option != PORT) {
+            return Err(DriverError::NeedsIpamOpt(option.clone()));
+        }
+        let name = self.network_with(pool).await?;
+        let network = self.api().await.network(&name).await?.unwrap_or_default();
+        if options::is_internal(request) && !network.internal {
+            return Err(DriverError::NotInternal(name));
+        }
+        if !network.endpoints.iter().any(|endpoint| endpoint.starts_with(NAME_PREFIX)) {
+            // Entries that are still valid are recovered with their next endpoint.
+            for stale in
+                self.state.sharers(&name).iter().filter(|id| self.is_from_previous_engine(id))
+            {
+                self.state.write(stale, None)?;
+            }
+        }
+        let is_other = |pool: &String| parse_pool_id(pool).is_ok_and(|(other, _)| other != name);
+        self.pools.offered.borrow_mut().retain(is_other);
+        let entry = Entry { name: name.clone(), is_made: false, has_veths };
+        Ok(self.state.write(&request.network, Some(entry))?)
+    }
+
+    pub(super) async fn request_address(&self, request: &AddressRequest) -> Result<Address> {
+        let (network, pool) = parse_pool_id(&request.pool)?;
+        let reply = |address: IpAddr| -> Result<Address> {
+            Ok(Address { address: IpNet::new(address, pool.prefix_len())?, data: Empty {} })
         };
         let kind = request.options.as_ref().and_then(|options| options.get(ADDRESS_TYPE));
         if kind.is_some_and(|kind| kind == GATEWAY) {
-            let found = self.find("networks", network).await?.unwrap_or_default();
-            return whole(gateway(&found, pool, &request.address)?);
+            let found = self.api().await.network(network).await?.unwrap_or_default();
+            return reply(gateway(&found, pool, &request.address)?);
         }
-        let is_new = self.book.sharers(network).is_empty();
+        let is_new = self.state.sharers(network).is_empty();
         if is_new && self.pools.offered.borrow().contains(&request.pool) {
-            // Before the engine has made its network, it asks for `--aux-address` alone.
-            let found = self.find("networks", network).await?.unwrap_or_default();
-            let reserved = found["reserved"].as_object().into_iter().flat_map(Map::values);
-            let reserved = list(&reserved.cloned().collect());
-            return whole(among(&found, ("reserved", reserved), &request.address)?);
+            // Before it creates the network, Docker requests only `--aux-address` addresses.
+            let found = self.api().await.network(network).await?.unwrap_or_default();
+            let reserved: Vec<_> = found.reserved.values().copied().collect();
+            return reply(one_of(&found, "reserved", &reserved, &request.address)?);
         }
-        let holder = format!("{HOLDER}{}", SecretString::random::<8>().0);
-        let mut body = json!({
-            "name": holder, "network": network, "kind": "memory", "reuse": true,
-        });
-        if !request.address.is_empty() {
-            body["address"] = json!([request.address]);
-        }
-        let held = self.ask(Method::POST, "/v1/endpoints", Some(&body)).await?;
-        // The engine asks for its first subnet, also when only another one has room.
-        let is_wanted = |given: &IpNet| given.addr().is_ipv4() == pool.addr().is_ipv4();
-        let Some(given) = list(&held["address"]).into_iter().find(is_wanted) else {
-            self.remove("endpoints", &holder).await?;
-            return Err(format!("`{network}` gives no address of {pool}"));
+        let reservation = format!("{RESERVATION_PREFIX}{}", SecretString::random::<8>().0);
+        let spec = EndpointSpec {
+            name: &reservation,
+            network,
+            kind: EndpointKind::Memory,
+            address: (!request.address.is_empty()).then(|| vec![request.address.clone()]),
+            reuse: true,
+            ..EndpointSpec::default()
         };
-        self.pools.holders.borrow_mut().insert((network.to_owned(), given.addr()), holder);
-        Ok(json!({ "Address": given, "Data": {} }))
+        let held = self.api().await.create_endpoint(&spec).await?;
+        // Docker names its first subnet even if only another one has free addresses.
+        let is_wanted = |given: &IpNet| given.addr().is_ipv4() == pool.addr().is_ipv4();
+        let Some(given) = held.address.into_iter().find(is_wanted) else {
+            self.api().await.delete_endpoint(&reservation).await?;
+            return Err(DriverError::NoAddress { network: network.to_owned(), pool });
+        };
+        self.pools
+            .reservations
+            .borrow_mut()
+            .insert((network.to_owned(), given.addr()), reservation);
+        Ok(Address { address: given, data: Empty {} })
     }
 
-    pub(super) async fn release_address(&self, request: &OfAddress) -> Result<Value, String> {
-        let (network, _) = parts(&request.pool)?;
+    pub(super) async fn release_address(&self, request: &AddressRequest) -> Result<()> {
+        let (network, _) = parse_pool_id(&request.pool)?;
         if let Ok(address) = request.address.parse() {
-            self.let_go(network, address).await?;
-        }
-        Ok(json!({}))
-    }
-
-    /// Has an address held no longer, for the endpoint that is to have it, or for nobody.
-    pub(super) async fn let_go(&self, network: &str, address: IpAddr) -> Result<(), String> {
-        let place = (network.to_owned(), address);
-        let holder = self.pools.holders.borrow().get(&place).cloned();
-        if let Some(holder) = holder {
-            self.remove("endpoints", &holder).await?;
-            self.pools.holders.borrow_mut().remove(&place);
+            self.release_reservation(network, address).await?;
         }
         Ok(())
     }
 
-    /// Forgets what was held when an earlier plugin ended: whoever still wants it asks for it by address.
-    pub(super) async fn let_all_go(&self) -> Result<(), String> {
-        let ports = self.ask(Method::GET, "/v1/ports", None).await?;
-        let names = ports["ports"].as_array().into_iter().flatten();
-        let names = names.filter_map(|port| port["name"].as_str());
-        for name in names.filter(|name| name.starts_with(HOLDER)) {
-            let is_own = self.pools.holders.borrow().values().any(|holder| holder == name);
+    /// Removes the reservation of an address, if there is one.
+    pub(super) async fn release_reservation(&self, network: &str, address: IpAddr) -> Result<()> {
+        let place = (network.to_owned(), address);
+        let reservation = self.pools.reservations.borrow().get(&place).cloned();
+        if let Some(reservation) = reservation {
+            self.api().await.delete_endpoint(&reservation).await?;
+            self.pools.reservations.borrow_mut().remove(&place);
+        }
+        Ok(())
+    }
+
+    /// Removes reservations left by a previous plug-in process. Docker passes addresses that it
+    /// still needs explicitly.
+    pub(super) async fn release_stale_reservations(&self) -> Result<()> {
+        let ports = self.api().await.ports().await?;
+        for Port { name, .. } in
+            ports.iter().filter(|port| port.name.starts_with(RESERVATION_PREFIX))
+        {
+            let is_own =
+                self.pools.reservations.borrow().values().any(|reservation| reservation == name);
             if !is_own {
-                self.remove("endpoints", name).await?;
+                self.api().await.delete_endpoint(name).await?;
             }
         }
         Ok(())
     }
 
-    /// The network that a subnet is of which heddle gives addresses.
-    async fn network_with(&self, pool: IpNet) -> Result<String, String> {
+    /// The network from which `pool` was offered.
+    async fn network_with(&self, pool: IpNet) -> Result<String> {
         let offered = self.pools.offered.borrow().clone();
-        let names = offered.iter().filter_map(|id| parts(id).ok());
+        let names = offered.iter().filter_map(|id| parse_pool_id(id).ok());
         let names: Vec<_> = names.filter(|(_, own)| *own == pool).map(|(name, _)| name).collect();
         match names[..] {
             [name] => Ok(name.to_owned()),
-            [] => Err(format!("heddle has not given the engine {pool}: make the network again")),
-            _ => Err(format!(
-                "{pool} is of several networks that are being made: {}",
-                names.join(", ")
-            )),
+            [] => Err(DriverError::PoolNotOffered(pool)),
+            _ => Err(DriverError::AmbiguousPool(pool, names.join(", "))),
         }
     }
 }
 
-/// Where default routes of a subnet go: the one that people want, if they have said one.
-fn gateway(network: &Value, pool: IpNet, wanted: &str) -> Result<IpAddr, String> {
-    let mut hops = hops(network);
+/// The default gateway of a subnet: `wanted`, or the preferred one if that is empty.
+fn gateway(network: &Network, pool: IpNet, wanted: &str) -> Result<IpAddr> {
+    let mut hops = network.next_hops();
     hops.retain(|hop| pool.contains(hop));
     let Some(&first) = hops.first() else {
-        let name = network["name"].as_str().unwrap_or_default();
-        return Err(format!(
-            "{pool} of `{name}` has no gateway: --ipam-opt reserved=router=… gives a new network its LAN's"
-        ));
+        return Err(DriverError::NoGateway { network: network.name.clone(), pool });
     };
-    let key = match (network["parent"].is_string(), first) {
+    let key = match (network.parent.is_some(), first) {
         (true, _) => "reserved",
         (false, IpAddr::V4(_)) => "gateway",
         (false, IpAddr::V6(_)) => "gateway6",
     };
-    if wanted.is_empty() { Ok(first) } else { among(network, (key, hops), wanted) }
+    if wanted.is_empty() { Ok(first) } else { one_of(network, key, &hops, wanted) }
 }
 
-/// What people have said to the engine, if it is one of those that the network has at a key.
-fn among<T: FromStr + PartialEq + Serialize>(
-    network: &Value,
-    (key, own): (&str, Vec<T>),
-    said: &str,
-) -> Result<T, String> {
-    said.parse().ok().filter(|said| own.contains(said)).ok_or_else(|| {
-        let (name, own) = (network["name"].as_str().unwrap_or_default(), json!(own));
-        format!("the network `{name}` has {own} for `{key}`, not {said}: --ipam-opt {key}=… gives a new one its own")
+/// Parses `requested`, which must be one of the network's `values` for `key`.
+fn one_of<T: FromStr + PartialEq + Serialize>(
+    network: &Network,
+    key: &'static str,
+    values: &[T],
+    requested: &str,
+) -> Result<T> {
+    let value = requested.parse().ok().filter(|value| values.contains(value));
+    value.ok_or_else(|| DriverError::NotInNetwork {
+        network: network.name.clone(),
+        key,
+        actual: json!(values).to_string(),
+        requested: requested.to_owned(),
     })
 }
 
-fn parts(pool: &str) -> Result<(&str, IpNet), String> {
-    let parts = pool.split_once(IN).and_then(|(name, pool)| Some((name, pool.parse().ok()?)));
-    parts.ok_or_else(|| format!("heddle does not know the pool `{pool}`"))
+fn parse_pool_id(pool: &str) -> Result<(&str, IpNet)> {
+    let parse_pool_id = pool
+        .split_once(POOL_ID_SEPARATOR)
+        .and_then(|(name, pool)| Some((name, pool.parse().ok()?)));
+    parse_pool_id.ok_or_else(|| DriverError::UnknownPool(pool.to_owned()))
 }

@@ -1,7 +1,7 @@
-//! A plugin that the engine itself runs, which swarm mode demands: this program, with what it needs of the host's files.
+//! Packages this program as a managed Docker plug-in, which swarm mode requires.
 //!
-//! It carries nothing: the host's heddle does, and goes on whatever becomes of the plugin. An engine of version 20.10 does not
-//! start where a plugin does not that one of its networks has: so nothing is mounted that may be missing.
+//! The plug-in forwards no packets; the host's daemon does, whatever happens to the plug-in. Docker 20.10
+//! does not start if the plug-in of one of its networks fails to, so nothing is mounted that may be missing.
 
 use std::env;
 use std::fs::{self, DirBuilder};
@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf, absolute};
 use crate::Error;
 use serde_json::{Value, json};
 
-/// The file's name of the socket in the plugin, whose directory the engine shares with it.
+/// The name of the plug-in's socket, in a directory shared with Docker.
 const SOCKET: &str = "heddle.sock";
-/// What this program is called there.
+/// The name of the executable in the plug-in.
 const PROGRAM: &str = "heddle";
-/// Where the libraries are that it is linked to.
+/// The directories of its shared libraries.
 const LIBRARIES: [&str; 3] = ["/usr", "/lib", "/lib64"];
-/// Where the plugin finds directories of the host.
+/// Mount points of the host's directories.
 const API: &str = "/host/api";
 const STATE: &str = "/host/state";
 
@@ -35,7 +35,7 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     let program = env::current_exe().map_err(failed(Path::new("this program")))?;
     let api = absolute(api).map_err(failed(api))?;
     let state = absolute(state).map_err(failed(state))?;
-    // Nobody else may change what the engine is to run.
+    // Docker runs the contents as root, so other users must not change them.
     DirBuilder::new().mode(0o700).create(directory).map_err(failed(directory))?;
     let root = directory.join("rootfs");
     fs::create_dir(&root).map_err(failed(&root))?;
@@ -49,7 +49,7 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
 fn config(api: &Path, state: &Path) -> Value {
     let libraries = LIBRARIES.iter().map(Path::new).filter(|path| path.exists());
     let libraries = libraries.map(|path| mount(path, path, "ro"));
-    let (apis, api) = lent(api);
+    let (apis, api) = api_mount(api);
     let states = mount(state, Path::new(STATE), "rw");
     json!({
         "description": "heddle for swarm mode",
@@ -61,14 +61,15 @@ fn config(api: &Path, state: &Path) -> Value {
     })
 }
 
-/// Has the plugin reach heddle's socket, which may come later, as its directory may. Answers where it is there.
-fn lent(socket: &Path) -> (Value, PathBuf) {
+/// The mount for the API socket, and the socket's path in the plug-in. Neither the socket nor its
+/// directory needs to exist yet.
+fn api_mount(socket: &Path) -> (Value, PathBuf) {
     let top = socket.ancestors().take(3).last().unwrap_or(socket);
     let own = Path::new(API).join(socket.strip_prefix(top).unwrap_or(socket));
     (mount(top, Path::new(API), "ro"), own)
 }
 
-/// Without what is mounted below: a namespace of a container lives for as long as it is mounted anywhere.
+/// A non-recursive bind mount: a container's namespace lives as long as it is mounted anywhere.
 fn mount(source: &Path, destination: &Path, access: &str) -> Value {
     json!({ "type": "bind", "source": source, "destination": destination, "options": ["bind", access] })
 }
@@ -78,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_later_is_reached_too() {
+    fn the_api_mount_does_not_need_the_socket() {
         let api = Path::new("/run/heddle/heddle.sock");
         let config = config(api, Path::new("/var/lib/heddle/swarm"));
         assert_eq!(config["entrypoint"][2], "/host/api/heddle/heddle.sock");

@@ -1,4 +1,4 @@
-//! What the engine says: only those keys that matter here.
+//! Requests from Docker to its network and IPAM drivers, with the fields that heddle uses.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub(super) struct CreateNetwork {
     pub(super) v6: Option<Vec<Subnet>>,
 }
 
-/// A subnet that the engine's address management has chosen.
+/// A subnet chosen by Docker's IPAM driver.
 #[derive(Debug, Clone, Deserialize)]
 pub(super) struct Subnet {
     #[serde(rename = "AddressSpace", default)]
@@ -34,7 +34,7 @@ pub(super) struct Subnet {
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct RequestPool {
-    /// What people ask for, or nothing.
+    /// The requested subnet; empty for any.
     #[serde(default)]
     pub(super) pool: String,
     /// The part of it that automatic addresses come from.
@@ -46,10 +46,10 @@ pub(super) struct RequestPool {
     pub(super) v6: bool,
 }
 
-/// An address of a pool, or any.
+/// A request about a pool or one of its addresses; an empty address means any.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct OfAddress {
+pub(super) struct AddressRequest {
     #[serde(rename = "PoolID")]
     pub(super) pool: String,
     #[serde(default)]
@@ -58,16 +58,16 @@ pub(super) struct OfAddress {
     pub(super) options: Option<BTreeMap<String, Value>>,
 }
 
-/// Which network.
+/// A request about a network.
 #[derive(Debug, Deserialize)]
-pub(super) struct OfNetwork {
+pub(super) struct NetworkRequest {
     #[serde(rename = "NetworkID")]
     pub(super) network: String,
 }
 
-/// Which endpoint, and what becomes of it.
+/// A request about an endpoint.
 #[derive(Debug, Deserialize)]
-pub(super) struct OfEndpoint {
+pub(super) struct EndpointRequest {
     #[serde(rename = "NetworkID")]
     pub(super) network: String,
     #[serde(rename = "EndpointID")]
@@ -81,7 +81,7 @@ pub(super) struct OfEndpoint {
     pub(super) options: Option<Options>,
 }
 
-/// What is empty is for the driver to say.
+/// The driver chooses the values that are empty.
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Interface {
@@ -94,23 +94,23 @@ pub(super) struct Interface {
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Options {
     #[serde(rename = "com.docker.network.portmap", default)]
-    pub(super) published: Option<Vec<Published>>,
-    /// Those of the engine, and what people have said with `driver-opt`.
+    pub(super) published: Option<Vec<PortBinding>>,
+    /// Docker's own options and the user's `driver-opt`.
     #[serde(flatten)]
     pub(super) others: BTreeMap<String, Value>,
 }
 
-/// A port that people outside reach the container by.
+/// A published port.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Published {
-    /// As in IP headers.
+pub(super) struct PortBinding {
+    /// The IP protocol number.
     pub(super) proto: u8,
-    /// The container's.
+    /// The container port.
     pub(super) port: u16,
     #[serde(rename = "HostIP", default)]
     pub(super) host_ip: String,
-    /// The first of those that will do; 0 is any.
+    /// The first host port of the range; 0 for any.
     #[serde(default)]
     pub(super) host_port: u16,
     #[serde(default)]

@@ -1,19 +1,23 @@
-//! Networks of Docker Engine: what it asks of a network driver becomes objects of heddle's API.
+//! The Docker network and IPAM plug-in: an HTTP server that translates Docker's requests into API requests.
 //!
-//! The engine posts JSON to a Unix socket, `NetworkDriver.CreateNetwork` and the like (moby, `libnetwork/drivers/remote/api`),
-//! and waits for each answer with locks of its own: so answers are quick, come a second time as they did the first, and
-//! never need anything of the engine. It does not tell a second time which networks there are, so they are
-//! kept ([`Book`]).
+//! Docker posts JSON to a Unix socket (moby, `libnetwork/drivers/remote/api`) and holds its own locks until
+//! the reply arrives. Handlers are therefore fast and idempotent, and never call Docker. Docker announces
+//! each network only once, so the networks are kept in a state file.
 
-mod book;
 mod driver;
+mod endpoints;
 mod engine;
-mod forgotten;
+mod engine_objects;
+mod error;
 mod ipam;
+mod labels;
 pub mod managed;
 mod message;
 mod options;
+mod orphans;
+mod reply;
 mod services;
+mod state;
 mod swarm;
 
 use std::convert::Infallible;
@@ -37,72 +41,72 @@ use tokio::net::UnixStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinSet, LocalSet};
 
-use book::Book;
 use driver::Driver;
+use error::{DriverError, Result};
+use state::StateFile;
 
 pub use services::Watcher;
 
 pub use swarm::Scope;
 
-/// A longer request is refused.
-const MOST_BYTES: usize = 1 << 20;
-/// How long to wait when there is no descriptor for the engine.
-const BREATH: Duration = Duration::from_millis(100);
-/// When what was left behind is looked for again, and how long after its last connection an engine is gone.
-const LATER: Duration = Duration::from_secs(5);
+/// The maximum size of a request body.
+const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// The delay after accept(2) fails, for example for lack of descriptors.
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval between clean-up attempts.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
+/// The engine is considered gone this long after its last connection closed.
+const ENGINE_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the engine talks to.
+/// The plug-in's server.
 pub struct Plugin {
     driver: Rc<Driver>,
     socket: Socket,
 }
 
 impl Plugin {
-    /// Listens by `socket`, for the heddle whose API is at `api`. What has to be kept is in `state`.
-    ///
-    /// # Errors
-    ///
-    /// [`Error`] when what it has kept can't be read.
+    /// Creates a server on `socket` for the daemon at `api`, and loads the state file from the
+    /// directory `state`.
     pub fn open(api: &Path, socket: Socket, state: &Path, scope: Scope) -> Result<Self, Error> {
-        let driver = Rc::new(Driver::new(AsyncClient::at(api), Book::open(state)?, scope));
+        let driver = Rc::new(Driver::new(AsyncClient::at(api), StateFile::open(state)?, scope));
         Ok(Self { driver, socket })
     }
 
-    /// Answers the engine for as long as it is polled, in a [`LocalSet`].
+    /// Serves Docker until the future is dropped. It must run in a [`LocalSet`].
     pub async fn serve(self) {
         let Self { driver, socket } = self;
-        let (mut conversations, mut chores) = (JoinSet::new(), JoinSet::new());
+        let (mut connections, mut cleanups) = (JoinSet::new(), JoinSet::new());
         let own = Rc::clone(&driver);
-        chores.spawn_local(async move {
+        cleanups.spawn_local(async move {
             if own.scope == Scope::Local {
-                return insist(async || own.let_all_go().await).await;
+                return retry(async || own.release_stale_reservations().await).await;
             }
             loop {
-                insist(async || own.remove_freed(|_| true).await).await;
-                tokio::time::sleep(LATER).await;
+                retry(async || own.remove_freed(|_| true).await).await;
+                tokio::time::sleep(CLEANUP_INTERVAL).await;
             }
         });
-        let mut has_talked = false;
+        let mut was_connected = false;
         loop {
             tokio::select! {
-                Some(_) = conversations.join_next() => has_talked = true,
-                Some(_) = chores.join_next() => {}
-                () = driver.has_changed.notified() => {
+                Some(_) = connections.join_next() => was_connected = true,
+                Some(_) = cleanups.join_next() => {}
+                () = driver.cleanup_needed.notified() => {
                     let own = Rc::clone(&driver);
-                    chores.spawn_local(insist(async move || own.forget_earlier().await));
+                    cleanups.spawn_local(retry(async move || own.clean_up_once().await));
                 }
-                // An engine keeps its connections for as long as it lives.
-                () = tokio::time::sleep(LATER), if has_talked && conversations.is_empty() => {
-                    has_talked = false;
-                    driver.expect_another();
+                // A running engine keeps its connections open.
+                () = tokio::time::sleep(ENGINE_IDLE_TIMEOUT), if was_connected && connections.is_empty() => {
+                    was_connected = false;
+                    driver.engine_changed();
                 }
                 accepted = socket.accept() => match accepted {
                     Ok(stream) => {
-                        conversations.spawn_local(converse(stream, Rc::clone(&driver)));
+                        connections.spawn_local(serve_connection(stream, Rc::clone(&driver)));
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "the engine was not accepted");
-                        tokio::time::sleep(BREATH).await;
+                        tracing::warn!(%error, "cannot accept a connection from Docker");
+                        tokio::time::sleep(ACCEPT_RETRY_INTERVAL).await;
                     }
                 },
             }
@@ -110,11 +114,7 @@ impl Plugin {
     }
 }
 
-/// Answers the engine until it is told to end.
-///
-/// # Errors
-///
-/// Those of [`Plugin::open`], and when it can't listen at `socket`.
+/// Runs the plug-in as its own process, until SIGINT or SIGTERM.
 pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime =
@@ -136,39 +136,42 @@ pub fn run(api: &Path, socket: &Path, state: &Path, scope: Scope) -> Result<(), 
     })
 }
 
-/// Has what was left behind be removed, however long there is no heddle.
-async fn insist(remove: impl AsyncFn() -> Result<(), String>) {
-    while let Err(why) = remove().await {
-        tracing::debug!(why, "something may be held for nobody");
-        tokio::time::sleep(LATER).await;
+/// Retries a clean-up until it succeeds, however long the daemon is down.
+async fn retry(remove: impl AsyncFn() -> Result<()>) {
+    while let Err(error) = remove().await {
+        tracing::debug!(%error, "clean-up failed; retrying");
+        tokio::time::sleep(CLEANUP_INTERVAL).await;
     }
 }
 
-async fn converse(stream: UnixStream, driver: Rc<Driver>) {
+async fn serve_connection(stream: UnixStream, driver: Rc<Driver>) {
     let service = service_fn(|request| {
         let driver = Rc::clone(&driver);
-        async move { Ok::<_, Infallible>(answer(&driver, request).await) }
+        async move { Ok::<_, Infallible>(respond(&driver, request).await) }
     });
     if let Err(error) = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await
     {
-        tracing::debug!(%error, "the engine went away");
+        tracing::debug!(%error, "connection to Docker lost");
     }
 }
 
-/// The engine shows people the text in `Err`.
-async fn answer(driver: &Driver, request: Request<Incoming>) -> Response<Full<Bytes>> {
+/// Docker shows the text in `Err` to the user.
+async fn respond(driver: &Driver, request: Request<Incoming>) -> Response<Full<Bytes>> {
     let method = request.uri().path().trim_start_matches('/').to_owned();
     let answer = match body(request).await {
-        Ok(body) => driver.answer(&method, body).await,
-        Err(why) => Err(why),
+        Ok(body) => driver.handle(&method, body).await,
+        Err(error) => Err(error),
     };
     let (status, json) = match answer {
         Ok(Some(json)) => (StatusCode::OK, json),
-        // By which the engine knows that a method is not there.
-        Ok(None) => (StatusCode::NOT_FOUND, json!({ "Err": format!("heddle has no `{method}`") })),
-        Err(why) => {
-            tracing::warn!(method, why, "the engine was refused something");
-            (StatusCode::INTERNAL_SERVER_ERROR, json!({ "Err": why }))
+        // Docker recognizes an unimplemented method by this status.
+        Ok(None) => (
+            StatusCode::NOT_FOUND,
+            json!({ "Err": format!("method `{method}` is not implemented") }),
+        ),
+        Err(error) => {
+            tracing::warn!(method, %error, "Docker request failed");
+            (StatusCode::INTERNAL_SERVER_ERROR, json!({ "Err": error.to_string() }))
         }
     };
     let mut response = Response::new(Full::new(Bytes::from(json.to_string())));
@@ -176,25 +179,26 @@ async fn answer(driver: &Driver, request: Request<Incoming>) -> Response<Full<By
     response
 }
 
-/// Whatever its content type says; nothing is `null`.
-async fn body(request: Request<Incoming>) -> Result<Value, String> {
-    let collected = Limited::new(request.into_body(), MOST_BYTES).collect().await;
-    read(&collected.map_err(|error| error.to_string())?.to_bytes())
+/// Reads the body as JSON, whatever its content type; an empty body is `null`.
+async fn body(request: Request<Incoming>) -> Result<Value> {
+    let collected = Limited::new(request.into_body(), MAX_REQUEST_BYTES).collect().await;
+    read(&collected.map_err(DriverError::Body)?.to_bytes())
 }
 
-fn read(bytes: &[u8]) -> Result<Value, String> {
+fn read(bytes: &[u8]) -> Result<Value> {
     if bytes.trim_ascii().is_empty() {
         return Ok(Value::Null);
     }
-    serde_json::from_slice(bytes).map_err(|error| format!("the request is not JSON: {error}"))
+    Ok(serde_json::from_slice(bytes)?)
 }
 
-/// Answers an engine on a host that has no heddle.
+/// Handles one request without a daemon.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn answer_alone(method: &str, request: &str) -> Result<(), String> {
-    let driver = Driver::new(AsyncClient::at(Path::new("/")), Book::default(), Scope::Local);
-    driver.is_given_up.set(true);
+pub(crate) fn dry_run(method: &str, request: &str) -> Result<(), Box<dyn std::error::Error>> {
+    let driver = Driver::new(AsyncClient::at(Path::new("/")), StateFile::default(), Scope::Local);
+    driver.daemon_is_down.set(true);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let answer = driver.answer(method, read(request.as_bytes())?);
-    runtime.map_err(|error| error.to_string())?.block_on(answer).map(drop)
+    let answer = driver.handle(method, read(request.as_bytes())?);
+    runtime?.block_on(answer)?;
+    Ok(())
 }

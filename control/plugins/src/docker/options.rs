@@ -1,46 +1,64 @@
-//! What a network of the engine's is to be, as a body that heddle's API takes.
+//! Translates the options of `docker network create` into the keys of `[[network]]`.
 
 use std::collections::BTreeMap;
 
+use client::objects::{Keys, Network};
 use serde_json::{Map, Value, json};
+use thiserror::Error;
 
+use super::error::DriverError;
 use super::message::{CreateNetwork, Subnet};
-use crate::objects::set_gateways;
+use crate::network::set_gateways;
 
-/// Where the engine puts what people have said with `--opt`.
+/// An invalid option of a network or container.
+#[derive(Debug, PartialEq, Error)]
+pub(super) enum OptionError {
+    #[error("heddle has no option `{0}`; valid options: {all}", all = OPTIONS.map(|(key, _)| key).join(", "))]
+    Unknown(String),
+    #[error("heddle has no option `{0}` for a container; the only one is `aliases`")]
+    UnknownForContainer(String),
+    #[error("option `{key}` must be {expected}, not `{found}`")]
+    Invalid { key: String, expected: &'static str, found: String },
+    #[error("option `port` must be tap or veth")]
+    Port,
+    #[error("Docker allocates this network's addresses: use {flag} instead of option `{key}`")]
+    Addressing { key: &'static str, flag: &'static str },
+}
+
+/// The key under which Docker passes `--opt` options.
 pub(super) const GENERIC: &str = "com.docker.network.generic";
 const INTERNAL: &str = "com.docker.network.internal";
-/// By which engines know the MTU of any driver's network.
+/// Docker's driver-independent MTU option.
 const MTU: &str = "com.docker.network.driver.mtu";
 
-/// Options for heddle's own IPAM driver, and what people say instead where the engine gives the addresses.
-const OF_ADDRESSES: [(&str, &str); 5] = [
+/// Options of heddle's IPAM driver, each with the flag to use when Docker allocates addresses.
+const IPAM_OPTIONS: [(&str, &str); 5] = [
     ("subnets", "--subnet"),
     ("gateway", "--gateway"),
     ("gateway6", "--gateway"),
     ("ip_range", "--ip-range"),
     ("reserved", "--aux-address"),
 ];
-/// What containers have on the network. heddle's own networks know nothing of it.
+/// The option that selects the containers' device type. It is not a key of `[[network]]`.
 pub(super) const PORT: &str = "port";
 /// The one option of a container.
 const ALIASES: &str = "aliases";
-/// Begins the keys that are the engine's own.
-const ENGINES: &str = "com.docker.";
+/// The prefix of Docker's own options.
+const DOCKER_PREFIX: &str = "com.docker.";
 
-/// How the text of an option is meant.
+/// The syntax of an option's value.
 #[derive(Clone, Copy)]
 enum Kind {
     Text,
     Number,
     Flag,
-    /// With commas between.
+    /// Comma-separated.
     List,
     /// A list of `NAME=VALUE`.
     Table,
 }
 
-/// The options that people give, which are called as in `[[network]]`.
+/// The network options, named as in `[[network]]`.
 const OPTIONS: [(&str, Kind); 18] = [
     ("name", Kind::Text),
     ("driver", Kind::Text),
@@ -62,15 +80,15 @@ const OPTIONS: [(&str, Kind); 18] = [
     (PORT, Kind::Text),
 ];
 
-/// What heddle is to make. Without a name it is called by the engine's identifier.
-pub(super) fn network(request: &CreateNetwork) -> Result<Value, String> {
+/// The requested network. Its default name derives from the Docker ID.
+pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
     let mut body = Map::new();
-    body.insert("name".to_owned(), super::driver::called(&request.network).into());
+    body.insert("name".to_owned(), super::driver::object_name(&request.network).into());
     body.insert("driver".to_owned(), "bridge".into());
     body.extend(read_all(given(request))?);
     body.remove(PORT);
-    if let Some((key, flag)) = OF_ADDRESSES.iter().find(|(key, _)| body.contains_key(*key)) {
-        return Err(format!("the engine gives the addresses: say {flag}, and no option `{key}`"));
+    if let Some(&(key, flag)) = IPAM_OPTIONS.iter().find(|(key, _)| body.contains_key(*key)) {
+        return Err(OptionError::Addressing { key, flag }.into());
     }
     if is_internal(request) {
         body.insert("internal".to_owned(), true.into());
@@ -84,33 +102,33 @@ pub(super) fn network(request: &CreateNetwork) -> Result<Value, String> {
     }
     let gateways: Vec<_> = subnets().filter_map(|subnet| Some(subnet.gateway?.addr())).collect();
     set_gateways(&mut body, &gateways);
-    Ok(Value::Object(body))
+    Ok(Network::from_keys(body)?)
 }
 
-/// What people have said with `--opt`.
+/// The user's `--opt` options.
 pub(super) fn given(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
     request.options.get(GENERIC).and_then(Value::as_object).into_iter().flatten()
 }
 
 /// Whether containers are to have veths on it.
-pub(super) fn has_veths(request: &CreateNetwork) -> Result<bool, String> {
+pub(super) fn has_veths(request: &CreateNetwork) -> Result<bool, OptionError> {
     let port = given(request).find(|(option, _)| *option == PORT);
     match port.map(|(_, port)| port.as_str()) {
         None | Some(Some("tap")) => Ok(false),
         Some(Some("veth")) => Ok(true),
-        Some(_) => Err(format!("the option `{PORT}` is tap or veth")),
+        Some(_) => Err(OptionError::Port),
     }
 }
 
-/// Whether they have said `--internal`.
+/// Whether `--internal` was given.
 pub(super) fn is_internal(request: &CreateNetwork) -> bool {
     request.options.get(INTERNAL) == Some(&Value::Bool(true))
 }
 
-/// What people have said, by keys of `[[network]]`.
+/// Parses options into keys of `[[network]]`.
 pub(super) fn read_all<'o>(
     options: impl Iterator<Item = (&'o String, &'o Value)>,
-) -> Result<Map<String, Value>, String> {
+) -> Result<Keys, OptionError> {
     let read_one = |(key, value): (&'o String, &'o Value)| {
         let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
         let key = if key == MTU { "mtu" } else { key };
@@ -119,27 +137,27 @@ pub(super) fn read_all<'o>(
     options.map(read_one).collect()
 }
 
-/// By which names people want a container to be known on all hosts: the engine does not tell those that it knows itself.
-pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, String> {
-    let mut given = others.iter().filter(|(key, _)| !key.starts_with(ENGINES));
+/// A container's cluster-wide DNS aliases. Docker does not pass on the names that it knows.
+pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
+    let mut given = others.iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX));
     if let Some((key, _)) = given.find(|(key, _)| *key != ALIASES) {
-        return Err(format!("heddle has no option `{key}` for a container; it has {ALIASES}"));
+        return Err(OptionError::UnknownForContainer(key.clone()));
     }
     let names = others.get(ALIASES).and_then(Value::as_str);
     Ok(names.into_iter().flat_map(|names| names.split(',')).map(str::trim).collect())
 }
 
-/// The engine says 0.0.0.0/0 where nobody manages addresses.
+/// Docker sends 0.0.0.0/0 for a network without IPAM.
 fn is_real(subnet: &&Subnet) -> bool {
     subnet.pool.prefix_len() > 0
 }
 
-fn read(key: &str, text: &str) -> Result<Value, String> {
+fn read(key: &str, text: &str) -> Result<Value, OptionError> {
     let Some((_, kind)) = OPTIONS.iter().find(|(known, _)| *known == key) else {
-        let known: Vec<_> = OPTIONS.iter().map(|(key, _)| *key).collect();
-        return Err(format!("heddle has no option `{key}`; it has {}", known.join(", ")));
+        return Err(OptionError::Unknown(key.to_owned()));
     };
-    let wrong = |expected| format!("the option `{key}` is {expected}, not `{text}`");
+    let wrong =
+        |expected| OptionError::Invalid { key: key.to_owned(), expected, found: text.to_owned() };
     match kind {
         Kind::Text => Ok(text.into()),
         Kind::Number => text.parse::<u32>().map(Value::from).map_err(|_| wrong("a number")),
@@ -170,11 +188,12 @@ mod tests {
             }],
             "IPv6Data": [{ "Pool": "fd00:66::/64", "Gateway": "fd00:66::1/64" }],
         });
-        network(&serde_json::from_value(request).unwrap())
+        let network = network(&serde_json::from_value(request).unwrap());
+        network.map(|network| network.keys.into()).map_err(|error| error.to_string())
     }
 
     #[test]
-    fn a_network_is_what_people_have_said() {
+    fn options_become_network_keys() {
         let body =
             asked(&json!({ MTU: "1400", "encrypted": "", "driver": "overlay", "vni": "67" }));
         let expected = json!({
@@ -193,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_beside_a_parent_is_somebody_elses() {
+    fn gateways_are_reserved_with_a_parent() {
         let body = asked(&json!({ "driver": "vlan", "parent": "eth1", "vlan": "10" })).unwrap();
         assert_eq!((&body["gateway"], &body["gateway6"]), (&Value::Null, &Value::Null));
         let reserved =
@@ -202,20 +221,23 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_known_is_named() {
-        let why = asked(&json!({ "colour": "red" })).unwrap_err();
-        assert!(why.contains("`colour`") && why.contains("encrypted"), "{why}");
-        let why = asked(&json!({ "vni": "many" })).unwrap_err();
-        assert!(why.contains("`vni` is a number, not `many`"), "{why}");
+    fn errors_name_the_option() {
+        let error = asked(&json!({ "colour": "red" })).unwrap_err();
+        assert!(error.contains("`colour`") && error.contains("encrypted"), "{error}");
+        let error = asked(&json!({ "vni": "many" })).unwrap_err();
+        assert!(error.contains("`vni` must be a number, not `many`"), "{error}");
     }
 
     #[test]
-    fn a_container_has_names_beside_what_the_engine_says() {
+    fn aliases_are_the_only_container_option() {
         let said = |key: &str| {
-            BTreeMap::from([(key.to_owned(), json!("db, sql")), (format!("{ENGINES}x"), json!([]))])
+            BTreeMap::from([
+                (key.to_owned(), json!("db, sql")),
+                (format!("{DOCKER_PREFIX}x"), json!([])),
+            ])
         };
         assert_eq!(aliases(&said("aliases")), Ok(vec!["db", "sql"]));
         assert_eq!(aliases(&said("com.docker.network.endpoint.sysctls")), Ok(vec![]));
-        assert!(aliases(&said("alias")).unwrap_err().contains("`alias`"));
+        assert!(aliases(&said("alias")).unwrap_err().to_string().contains("`alias`"));
     }
 }

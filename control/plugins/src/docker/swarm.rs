@@ -1,30 +1,30 @@
-//! Networks of swarm mode: the engine of a manager has one allocated for all nodes, and each node that is to run a task on it
-//! hears what was answered there.
+//! Swarm-scoped networks. A swarm manager allocates a network once, and each node that runs a task on it
+//! receives the options that the allocation returned.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hyper::Method;
-use ipnet::IpNet;
-use serde_json::{Value, json};
+use client::objects::Network;
+use serde_json::json;
 
-use super::book::Entry;
-use super::driver::{Driver, called};
-use super::message::{CreateNetwork, OfNetwork};
+use super::driver::{Driver, object_name};
+use super::error::{DriverError, Result};
+use super::message::{CreateNetwork, NetworkRequest};
 use super::options;
-use crate::objects::list;
+use super::reply::AllocatedNetwork;
+use super::state::Entry;
 
-/// Who asks for networks.
+/// The scope of the driver's networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
-    /// An engine for itself.
+    /// One Docker Engine.
     Local,
-    /// A swarm's managers for all of its nodes.
+    /// All nodes of a swarm.
     Swarm,
 }
 
 impl Scope {
-    /// As the engine calls it.
-    pub(super) fn told(self) -> &'static str {
+    /// Docker's name for the scope.
+    pub(super) fn docker_name(self) -> &'static str {
         match self {
             Self::Local => "local",
             Self::Swarm => "global",
@@ -32,107 +32,93 @@ impl Scope {
     }
 }
 
-/// By these, the book knows networks that were allocated here, and those that go as soon as nothing is on them.
+/// Key prefixes in the state file: networks allocated on this host, and those to remove once they
+/// are empty.
 const ALLOCATED: &str = "allocated for ";
 const FREED: &str = "freed by ";
 
 impl Driver {
-    /// Makes a network for all hosts, and answers what each of them is to be told. Whoever leads the swarm next asks with that
-    /// again.
+    /// Creates a network for all hosts, and returns the options for each node. A new swarm leader
+    /// repeats the request with those options.
     pub(super) async fn allocate_network(
         &self,
         mut request: CreateNetwork,
-    ) -> Result<Value, String> {
-        let mut told = std::mem::take(&mut request.options);
-        told.entry("name".to_owned()).or_insert_with(|| called(&request.network).into());
-        told.entry("driver".to_owned()).or_insert_with(|| "overlay".into());
-        request.options = BTreeMap::from([(options::GENERIC.to_owned(), json!(told))]);
-        let body = options::network(&request)?;
-        let name = body["name"].as_str().unwrap_or_default().to_owned();
+    ) -> Result<AllocatedNetwork> {
+        let mut shared = std::mem::take(&mut request.options);
+        shared.entry("name".to_owned()).or_insert_with(|| object_name(&request.network).into());
+        shared.entry("driver".to_owned()).or_insert_with(|| "overlay".into());
+        request.options = BTreeMap::from([(options::GENERIC.to_owned(), json!(shared))]);
+        let requested = options::network(&request)?;
+        let name = requested.name.clone();
         self.remove_freed(|freed| freed == name).await?;
         let key = format!("{ALLOCATED}{}", request.network);
-        // Whoever asks again does so with what was answered, or here.
-        let is_again = name == called(&request.network)
-            || told.contains_key("vni")
-            || self.book.find(&key).is_some();
-        let network = match self.find("networks", &name).await? {
-            Some(there) if is_again && is_same(&there, &body) => there,
-            Some(_) => return Err(format!("heddle has another network `{name}` already")),
-            None => self.ask(Method::POST, "/v1/networks", Some(&body)).await?,
+        // A repeated request carries the returned options, or reaches the same host.
+        let is_repeat = name == object_name(&request.network)
+            || shared.contains_key("vni")
+            || self.state.find(&key).is_some();
+        let network = match self.api().await.network(&name).await? {
+            Some(existing) if is_repeat && is_same(&existing, &requested) => existing,
+            Some(_) => return Err(DriverError::NameConflict(name)),
+            None => self.api().await.create_network(&requested.keys).await?,
         };
         let entry = Entry { name, is_made: true, ..Entry::default() };
-        self.book.write(&key, Some(entry))?;
-        if let Some(vni) = network["vni"].as_u64() {
-            told.insert("vni".to_owned(), vni.to_string().into());
+        self.state.write(&key, Some(entry))?;
+        if let Some(vni) = network.vni {
+            shared.insert("vni".to_owned(), vni.to_string().into());
         }
-        Ok(json!({ "Options": told }))
+        Ok(AllocatedNetwork { options: shared })
     }
 
-    /// Has a network go that was allocated here. Containers may still be about to end on other hosts.
-    pub(super) fn free_network(&self, request: &OfNetwork) -> Result<Value, String> {
+    /// Marks a network allocated on this host for removal. Other hosts may still have containers on
+    /// it.
+    pub(super) fn free_network(&self, request: &NetworkRequest) -> Result<()> {
         let key = format!("{ALLOCATED}{}", request.network);
-        if let Some(entry) = self.book.find(&key) {
-            self.book.write(&format!("{FREED}{}", request.network), Some(entry))?;
-            self.book.write(&key, None)?;
+        if let Some(entry) = self.state.find(&key) {
+            self.state.write(&format!("{FREED}{}", request.network), Some(entry))?;
+            self.state.write(&key, None)?;
         }
-        Ok(json!({}))
+        Ok(())
     }
 
-    /// Removes those freed networks that are meant, by their names.
-    ///
-    /// # Errors
-    ///
-    /// Why one of them stays.
-    pub(super) async fn remove_freed(&self, is_meant: impl Fn(&str) -> bool) -> Result<(), String> {
+    /// Removes the freed networks whose names match. Tries all, and returns the last error.
+    pub(super) async fn remove_freed(&self, matches: impl Fn(&str) -> bool) -> Result<()> {
         let _removing = self.removing.lock().await;
         let mut done = Ok(());
-        for (key, Entry { name, .. }) in self.book.with(FREED) {
-            if is_meant(&name) {
-                match self.remove("networks", &name).await {
-                    Ok(()) => self.book.write(&key, None)?,
-                    Err(why) => done = Err(why),
+        for (key, Entry { name, .. }) in self.state.with_prefix(FREED) {
+            if matches(&name) {
+                match self.api().await.delete_network(&name).await {
+                    Ok(()) => self.state.write(&key, None)?,
+                    Err(error) => done = Err(error.into()),
                 }
             }
         }
         done
     }
 
-    /// Notes which of heddle's networks one of the swarm's is. Hosts that are in no cluster make it themselves.
-    pub(super) async fn enter_network(&self, request: &CreateNetwork) -> Result<Value, String> {
-        let body = options::network(request)?;
-        let name = body["name"].as_str().unwrap_or_default().to_owned();
+    /// Maps a swarm network to heddle's network. A host outside a cluster creates it.
+    pub(super) async fn create_swarm_network(&self, request: &CreateNetwork) -> Result<()> {
+        let requested = options::network(request)?;
+        let name = requested.name.clone();
         let has_veths = options::has_veths(request)?;
-        let entry = |is_made| Some(Entry { name: name.clone(), is_made, has_veths });
-        if let Some(there) = self.find("networks", &name).await? {
-            if body["internal"] == true && there["internal"] != true {
-                return Err(
-                    "say `--opt internal` beside `--internal`, which a swarm does not tell in time"
-                        .to_owned(),
-                );
-            }
-            if self.book.find(&request.network) != entry(true) {
-                self.book.write(&request.network, entry(false))?;
-            }
-        } else {
-            // Beforehand, so that it is known whose the network is.
-            self.book.write(&request.network, entry(true))?;
-            if let Err(why) = self.ask(Method::POST, "/v1/networks", Some(&body)).await {
-                self.book.write(&request.network, None)?;
-                return Err(why);
-            }
+        let entry = |is_made| Entry { name: name.clone(), is_made, has_veths };
+        let Some(existing) = self.api().await.network(&name).await? else {
+            return self.create_owned(&request.network, entry(true), &requested.keys).await;
+        };
+        if requested.internal && !existing.internal {
+            return Err(DriverError::SwarmInternal);
         }
-        Ok(json!({}))
+        if self.state.find(&request.network) != Some(entry(true)) {
+            self.state.write(&request.network, Some(entry(false)))?;
+        }
+        Ok(())
     }
 }
 
-/// Whether a network is what is asked for, or was when another manager asked.
-fn is_same(there: &Value, asked: &Value) -> bool {
-    let subnets =
-        |network: &Value| list::<IpNet>(&network["subnets"]).into_iter().collect::<BTreeSet<_>>();
-    let is_numbered = asked.get("vni").is_none_or(|vni| there["vni"] == *vni);
-    let is_sealed = |network: &Value| network["encrypted"] == true;
-    there["driver"] == asked["driver"]
-        && is_numbered
-        && is_sealed(there) == is_sealed(asked)
-        && subnets(there) == subnets(asked)
+/// Whether an existing network is the requested one, as allocated by a previous swarm leader.
+fn is_same(existing: &Network, requested: &Network) -> bool {
+    let subnets = |network: &Network| network.subnets.iter().copied().collect::<BTreeSet<_>>();
+    existing.driver == requested.driver
+        && requested.vni.is_none_or(|vni| existing.vni == Some(vni))
+        && existing.encrypted == requested.encrypted
+        && subnets(existing) == subnets(requested)
 }

@@ -1,28 +1,29 @@
-//! What a runtime says: variables of the environment, and a configuration.
+//! The input of a CNI command: environment variables and the network configuration.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::env;
 use std::net::IpAddr;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use client::objects::RateLimit;
 use config::units::{BitRate, Size};
 use config::{NETWORK, is_device};
 use serde::Deserialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::attachments;
-use super::refusal::Refusal;
+use super::error::{CniError, Code};
 
-/// Those of the specification that are spoken here, the newest last.
+/// The supported CNI versions, the newest last.
 pub(super) const VERSIONS: [&str; 3] = ["0.4.0", "1.0.0", "1.1.0"];
 
-/// What is asked for.
+/// A parsed CNI request.
 #[derive(Debug)]
-pub(super) struct Call {
-    /// Where heddle is asked.
+pub(super) struct Request {
+    /// The API socket.
     pub(super) api: PathBuf,
-    /// The configuration as it came, for other plug-ins.
+    /// The configuration text, for the IPAM plug-in.
     pub(super) text: String,
     pub(super) config: Config,
 }
@@ -43,8 +44,8 @@ pub(super) struct Config {
     #[serde(default)]
     pub(super) dns: Map<String, Value>,
     #[serde(default)]
-    pub(super) runtime_config: Wishes,
-    /// What plug-ins before this one have done.
+    pub(super) runtime_config: RuntimeConfig,
+    /// The result of the previous plug-ins in the chain. It is passed on with its unknown fields.
     pub(super) prev_result: Option<Map<String, Value>>,
     #[serde(flatten)]
     pub(super) others: Map<String, Value>,
@@ -56,11 +57,11 @@ struct Ipam {
     plugin: String,
 }
 
-/// What is wanted for one container. containerd begins the keys inside of each with a capital, which is all the same to
-/// plug-ins in Go (`go-cni`, `types.go`).
+/// Capability arguments. containerd capitalizes their inner keys, which plug-ins in Go accept (`go-
+/// cni`, `types.go`).
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct Wishes {
+pub(super) struct RuntimeConfig {
     pub(super) port_mappings: Option<Vec<PortMapping>>,
     pub(super) ips: Option<Vec<String>>,
     pub(super) mac: Option<String>,
@@ -98,27 +99,24 @@ pub(super) struct Bandwidth {
     egress_burst: u64,
 }
 
-/// Bursts that somebody has wanted. Kubernetes knows rates alone, and containerd and CRI-O put half a gigabyte or more
-/// beside them.
-const BURSTS: Range<u64> = 1..u32::MAX as u64;
+/// Burst sizes that a user chose. Kubernetes has only rates, and containerd and CRI-O fill in
+/// bursts of half a gigabyte or more.
+const EXPLICIT_BURSTS: Range<u64> = 1..u32::MAX as u64;
 
 impl Bandwidth {
-    /// As the API takes it; `None` without a limit.
-    pub(super) fn limits(&self) -> Option<Value> {
-        let ways = [
+    /// The limits by direction.
+    pub(super) fn limits(&self) -> BTreeMap<&'static str, RateLimit> {
+        let directions = [
             ("ingress", self.ingress_rate, self.ingress_burst),
             ("egress", self.egress_rate, self.egress_burst),
         ];
-        let limited = ways.into_iter().filter(|(_, rate, _)| *rate > 0);
-        let limits = limited.map(|(way, rate, burst)| {
-            let mut limit = json!({ "rate": BitRate(rate).to_string() });
-            if BURSTS.contains(&burst) {
-                limit["burst"] = Size(burst.div_ceil(8)).to_string().into();
-            }
-            (way.to_owned(), limit)
+        let limited = directions.into_iter().filter(|(_, rate, _)| *rate > 0);
+        let limits = limited.map(|(direction, rate, burst)| {
+            let burst =
+                EXPLICIT_BURSTS.contains(&burst).then(|| Size(burst.div_ceil(8)).to_string());
+            (direction, RateLimit { rate: BitRate(rate).to_string(), burst })
         });
-        let limits: Map<_, _> = limits.collect();
-        (!limits.is_empty()).then_some(Value::Object(limits))
+        limits.collect()
     }
 }
 
@@ -141,86 +139,86 @@ struct Attachment {
     device: String,
 }
 
-/// Keys of CNI that say nothing to heddle: it masquerades by `[outside]`.
+/// CNI keys that heddle ignores; `[outside]` configures masquerading.
 const IGNORED: [&str; 4] = ["type", "args", "capabilities", "ipMasq"];
-/// Begins the keys that runtimes put beside those of the configuration.
-const OF_RUNTIMES: &str = "cni.dev/";
-pub(super) const VALID: &str = "cni.dev/valid-attachments";
+/// The prefix of keys that runtimes add to the configuration.
+const RUNTIME_PREFIX: &str = "cni.dev/";
+pub(super) const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
 
-impl Call {
-    /// Reads a configuration; heddle's API is at `api` unless that says otherwise.
-    pub(super) fn read(api: &Path, text: &str) -> Result<Self, Refusal> {
+impl Request {
+    /// Parses a configuration. `api` is the default API socket.
+    pub(super) fn read(api: &Path, text: &str) -> Result<Self, CniError> {
         let decode = |error| {
-            Refusal::new(Refusal::DECODE, format!("the configuration on standard input: {error}"))
+            CniError::new(Code::Decode, format!("invalid configuration on standard input: {error}"))
         };
         let config: Config = serde_json::from_str(text).map_err(decode)?;
         if !VERSIONS.contains(&&*config.cni_version) {
             let (found, known) = (&config.cni_version, VERSIONS.join(", "));
-            let why = format!("cniVersion is `{found}`, and heddle speaks {known}");
-            return Err(Refusal::new(Refusal::VERSION, why));
+            let why = format!("unsupported cniVersion `{found}`; supported: {known}");
+            return Err(CniError::new(Code::IncompatibleVersion, why));
         }
         if !is_identifier(&config.name) {
-            let why = format!("name is `{}`, which no network can be called", config.name);
-            return Err(Refusal::new(Refusal::CONFIG, why));
+            let why = format!("invalid network name `{}`", config.name);
+            return Err(CniError::new(Code::InvalidConfig, why));
         }
         let api = config.api.clone().unwrap_or_else(|| api.to_owned());
         Ok(Self { api, text: text.to_owned(), config })
     }
 
-    /// What heddle does not do it does not pass over in silence.
-    pub(super) fn refuse_unknown(&self) -> Result<(), Refusal> {
+    /// Rejects unknown keys and capabilities.
+    pub(super) fn reject_unknown(&self) -> Result<(), CniError> {
         let network = self.network();
         if let Some((key, value)) = network.iter().find(|(key, _)| !NETWORK.has(key)) {
             let nearest = NETWORK.nearest(key).map(|known| format!("; did you mean `{known}`?"));
             let nearest = nearest.unwrap_or_default();
-            let why = format!("heddle has no key `{key}`, which is {value}{nearest}");
-            return Err(Refusal::new(Refusal::FIELD, why));
+            let why = format!("unknown key `{key}`, which is {value}{nearest}");
+            return Err(CniError::new(Code::UnsupportedField, why));
         }
-        self.refuse_unknown_wishes()
+        self.reject_unknown_capabilities()
     }
 
-    /// Some of what is wanted for a container is another plug-in's to do.
-    fn refuse_unknown_wishes(&self) -> Result<(), Refusal> {
-        let is_anothers = |key: &str| key == "ipRanges" && self.ipam().is_some();
+    /// `ipRanges` is accepted if there is an IPAM plug-in to handle it.
+    fn reject_unknown_capabilities(&self) -> Result<(), CniError> {
+        let is_delegated = |key: &str| key == "ipRanges" && self.ipam().is_some();
         let mut others = self.config.runtime_config.others.iter();
         let Some((key, value)) =
-            others.find(|(key, value)| !value.is_null() && !is_anothers(key.as_str()))
+            others.find(|(key, value)| !value.is_null() && !is_delegated(key.as_str()))
         else {
             return Ok(());
         };
         let known = "portMappings, ips, mac, aliases, dns and bandwidth";
-        let why =
-            format!("heddle has no capability `{key}`, which is to be {value}; it has {known}");
-        Err(Refusal::new(Refusal::FIELD, why))
+        let why = format!("unsupported capability `{key}` with value {value}; supported: {known}");
+        Err(CniError::new(Code::UnsupportedField, why))
     }
 
-    /// The plug-in that gives out addresses, unless heddle does.
+    /// The IPAM plug-in, if one is configured.
     pub(super) fn ipam(&self) -> Option<&str> {
         Some(&*self.config.ipam.plugin).filter(|plugin| !plugin.is_empty())
     }
 
-    /// The endpoints of all containers that the runtime knows on this network; `None` if it says nothing of them.
-    pub(super) fn known(&self) -> Result<Option<BTreeSet<String>>, Refusal> {
-        let Some(valid) = self.config.others.get(VALID) else { return Ok(None) };
-        let wrong = |error| Refusal::new(Refusal::CONFIG, format!("{VALID}: {error}"));
+    /// The endpoints of the runtime's valid attachments; `None` if it sent no list.
+    pub(super) fn known(&self) -> Result<Option<BTreeSet<String>>, CniError> {
+        let Some(valid) = self.config.others.get(VALID_ATTACHMENTS) else { return Ok(None) };
+        let wrong =
+            |error| CniError::new(Code::InvalidConfig, format!("{VALID_ATTACHMENTS}: {error}"));
         let valid: Option<Vec<Attachment>> =
             serde_json::from_value(valid.clone()).map_err(wrong)?;
-        let name = |one: Attachment| attachments::name(OWN, &one.container, &one.device);
+        let name = |one: Attachment| attachments::name(NAME_PREFIX, &one.container, &one.device);
         Ok(Some(valid.into_iter().flatten().map(name).collect()))
     }
 
     /// The network as a body that heddle's API takes.
     pub(super) fn network(&self) -> Map<String, Value> {
         let mut network = self.config.others.clone();
-        network.retain(|key, _| !IGNORED.contains(&&**key) && !key.starts_with(OF_RUNTIMES));
+        network.retain(|key, _| !IGNORED.contains(&&**key) && !key.starts_with(RUNTIME_PREFIX));
         network.insert("name".to_owned(), self.config.name.clone().into());
         network.entry("driver").or_insert_with(|| "bridge".into());
         network
     }
 }
 
-/// Refuses a command without the variables that it needs, or with one that can't be what it says: all of them at once.
-pub(super) fn check_variables(command: &str) -> Result<(), Refusal> {
+/// Checks the variables that a command requires, and reports all that are missing or invalid.
+pub(super) fn check_variables(command: &str) -> Result<(), CniError> {
     let needed: &[&str] = match command {
         "ADD" | "CHECK" => &["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"],
         "DEL" => &["CNI_CONTAINERID", "CNI_IFNAME"],
@@ -239,35 +237,37 @@ pub(super) fn check_variables(command: &str) -> Result<(), Refusal> {
     if wrong.is_empty() {
         return Ok(());
     }
-    Err(Refusal::new(Refusal::ENVIRONMENT, wrong.join(", ")))
+    Err(CniError::new(Code::InvalidEnvironment, wrong.join(", ")))
 }
 
-/// What containers and networks may be called.
+/// Whether `text` is a valid container ID or network name.
 fn is_identifier(text: &str) -> bool {
     let is_good = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
     text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.bytes().all(is_good)
 }
 
-/// What the container's endpoint is called.
-pub(super) fn endpoint() -> Result<String, Refusal> {
+/// The name of the container's endpoint.
+pub(super) fn endpoint() -> Result<String, CniError> {
     let (container, device) = (variable("CNI_CONTAINERID")?, variable("CNI_IFNAME")?);
-    Ok(attachments::name(OWN, &container, &device))
+    Ok(attachments::name(NAME_PREFIX, &container, &device))
 }
 
-/// Begins the names of endpoints that were made for runtimes.
-pub(super) const OWN: &str = "cni";
+/// The prefix of the names of CNI endpoints.
+pub(super) const NAME_PREFIX: &str = "cni";
 
-/// A variable that has to be there.
-pub(super) fn variable(name: &str) -> Result<String, Refusal> {
+/// Reads a required environment variable.
+pub(super) fn variable(name: &str) -> Result<String, CniError> {
     let value = env::var(name).ok().filter(|value| !value.is_empty());
-    value.ok_or_else(|| Refusal::new(Refusal::ENVIRONMENT, format!("{name} is not set")))
+    value.ok_or_else(|| CniError::new(Code::InvalidEnvironment, format!("{name} is not set")))
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
-    fn read(more: Value) -> Result<Call, Refusal> {
+    fn read(more: Value) -> Result<Request, CniError> {
         let mut config = json!({
             "cniVersion": "1.1.0",
             "name": "pods",
@@ -279,54 +279,54 @@ mod tests {
             "vni": 67,
         });
         config.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
-        Call::read(Path::new("/heddle.sock"), &config.to_string())
+        Request::read(Path::new("/heddle.sock"), &config.to_string())
     }
 
     #[test]
-    fn what_is_not_of_cni_is_the_networks() {
-        let call = read(json!({ "api": "/other.sock", "driver": "overlay" })).unwrap();
-        assert_eq!(call.api, Path::new("/other.sock"));
+    fn other_keys_configure_the_network() {
+        let request = read(json!({ "api": "/other.sock", "driver": "overlay" })).unwrap();
+        assert_eq!(request.api, Path::new("/other.sock"));
         let network = json!({ "name": "pods", "driver": "overlay", "vni": 67 });
-        assert_eq!(Value::Object(call.network()), network);
-        assert_eq!(call.known(), Ok(Some(BTreeSet::new())), "not the same as no word of them");
-        assert_eq!(call.refuse_unknown(), Ok(()));
+        assert_eq!(Value::Object(request.network()), network);
+        assert_eq!(request.known(), Ok(Some(BTreeSet::new())), "null differs from a missing key");
+        assert_eq!(request.reject_unknown(), Ok(()));
     }
 
     #[test]
-    fn a_key_that_is_not_known_is_named_with_what_it_says() {
-        let refusal = read(json!({ "subnet": "10.66.0.0/24" })).unwrap().refuse_unknown();
-        let why = "heddle has no key `subnet`, which is \"10.66.0.0/24\"; did you mean `subnets`?";
-        assert_eq!(refusal, Err(Refusal::new(Refusal::FIELD, why)));
-        let refusal = read(json!({ "name": "../pods" })).unwrap_err();
-        assert!(refusal.message().contains("`../pods`"), "{refusal:?}");
+    fn errors_name_the_key_and_value() {
+        let error = read(json!({ "subnet": "10.66.0.0/24" })).unwrap().reject_unknown();
+        let why = "unknown key `subnet`, which is \"10.66.0.0/24\"; did you mean `subnets`?";
+        assert_eq!(error, Err(CniError::new(Code::UnsupportedField, why)));
+        let error = read(json!({ "name": "../pods" })).unwrap_err();
+        assert!(error.message().contains("`../pods`"), "{error:?}");
     }
 
     #[test]
     fn containerd_is_understood() {
-        let wishes = json!({
+        let options = json!({
             "portMappings": [{ "HostPort": 8080, "ContainerPort": 80, "Protocol": "udp", "HostIP": "::" }],
             "bandwidth": { "IngressRate": 1_000_000, "IngressBurst": u32::MAX, "EgressRate": 0, "EgressBurst": 0 },
             "dns": { "Servers": ["10.96.0.10"], "Searches": null, "Options": ["ndots:5"] },
         });
-        let wishes = read(json!({ "runtimeConfig": wishes })).unwrap().config.runtime_config;
-        let port = &wishes.port_mappings.unwrap()[0];
+        let options = read(json!({ "runtimeConfig": options })).unwrap().config.runtime_config;
+        let port = &options.port_mappings.unwrap()[0];
         let port = (port.host_port, port.container_port, &*port.protocol, &*port.host_ip);
         assert_eq!(port, (8080, 80, "udp", "::"));
-        let limits = wishes.bandwidth.unwrap().limits();
-        assert_eq!(limits, Some(json!({ "ingress": { "rate": "1Mbps" } })));
-        let Resolver { servers, options, .. } = wishes.dns.unwrap();
+        let limits = options.bandwidth.unwrap().limits();
+        assert_eq!(json!(limits), json!({ "ingress": { "rate": "1Mbps" } }));
+        let Resolver { servers, options, .. } = options.dns.unwrap();
         assert_eq!(json!([servers, options]), json!([["10.96.0.10"], ["ndots:5"]]));
     }
 
     #[test]
-    fn wishes_that_are_not_heard_are_refused() {
+    fn unsupported_capabilities_are_rejected() {
         let ranges = json!({ "ipRanges": [], "bandwidth": null });
         let own = read(json!({ "runtimeConfig": ranges })).unwrap();
-        let refusal = own.refuse_unknown().unwrap_err();
-        assert!(refusal.message().contains("`ipRanges`"), "{refusal:?}");
+        let error = own.reject_unknown().unwrap_err();
+        assert!(error.message().contains("`ipRanges`"), "{error:?}");
         let delegated = json!({ "runtimeConfig": ranges, "ipam": { "type": "host-local" } });
         let delegated = read(delegated).unwrap();
         assert_eq!(delegated.ipam(), Some("host-local"));
-        assert_eq!(delegated.refuse_unknown(), Ok(()));
+        assert_eq!(delegated.reject_unknown(), Ok(()));
     }
 }

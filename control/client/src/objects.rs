@@ -1,0 +1,306 @@
+//! Request and response bodies of the API, as far as the container plug-ins use them.
+//!
+//! In responses, unknown fields are ignored and missing ones take their defaults, so that a plug-in
+//! works with older and newer daemons.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Map, Value};
+
+/// Keys of a configuration table as the user gave them. The daemon validates them.
+pub type Keys = Map<String, Value>;
+
+/// A network.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Network {
+    /// Its name.
+    pub name: String,
+    /// `bridge`, `vlan` or `overlay`.
+    pub driver: String,
+    /// Its subnets.
+    #[serde(deserialize_with = "prefixes")]
+    pub subnets: Vec<IpNet>,
+    /// The ranges that automatic addresses come from.
+    #[serde(deserialize_with = "prefixes")]
+    pub ip_range: Vec<IpNet>,
+    gateway: Vec<IpAddr>,
+    gateway6: Vec<IpAddr>,
+    /// Addresses that are never allocated, by name.
+    pub reserved: BTreeMap<String, IpAddr>,
+    /// The parent device.
+    pub parent: Option<String>,
+    /// Whether endpoints get no default route.
+    pub internal: bool,
+    /// Whether overlay traffic is encrypted.
+    pub encrypted: bool,
+    /// The VNI of an overlay.
+    pub vni: Option<u32>,
+    /// The names of its endpoints on this host.
+    pub endpoints: Vec<String>,
+    /// All keys, including those above, for comparison with free-form options.
+    #[serde(skip)]
+    pub keys: Keys,
+}
+
+impl Network {
+    /// Decodes a network and keeps its keys.
+    pub fn from_keys(keys: Keys) -> Result<Self, serde_json::Error> {
+        let network = Self::deserialize(&keys)?;
+        Ok(Self { keys, ..network })
+    }
+
+    /// heddle's own addresses in the network.
+    pub fn gateways(&self) -> Vec<IpAddr> {
+        [&self.gateway[..], &self.gateway6].concat()
+    }
+
+    /// Next hops for default routes, in order of preference: the LAN's routers, then the gateways.
+    pub fn next_hops(&self) -> Vec<IpAddr> {
+        let routers = ["router", "router6"].into_iter().filter_map(|key| self.reserved.get(key));
+        routers.copied().chain(self.gateways()).collect()
+    }
+}
+
+/// An entry of the list of networks.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct NetworkSummary {
+    /// Its name.
+    pub name: String,
+    /// The number of its endpoints.
+    pub endpoints: Option<u64>,
+    subnets: Vec<Subnet>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Subnet {
+    prefix: IpNet,
+}
+
+impl NetworkSummary {
+    /// Whether one of its subnets overlaps `other`.
+    pub fn overlaps(&self, other: &IpNet) -> bool {
+        self.subnets.iter().any(|own| own.prefix.contains(other) || other.contains(&own.prefix))
+    }
+}
+
+/// A request to create an endpoint. The daemon chooses what is `None`.
+#[derive(Debug, Default, Serialize)]
+pub struct EndpointSpec<'a> {
+    /// Its name.
+    pub name: &'a str,
+    /// The name of its network.
+    pub network: &'a str,
+    /// The type of its device.
+    pub kind: EndpointKind,
+    /// The name of its device.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub device: Option<&'a str>,
+    /// The path of the device's network namespace.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub netns: Option<&'a str>,
+    /// Static addresses, with or without a prefix length.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub address: Option<Vec<String>>,
+    /// A static MAC address.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mac: Option<&'a str>,
+    /// Additional DNS names.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aliases: Option<Vec<&'a str>>,
+    /// The I/O backend.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub io: Option<&'a str>,
+    /// Rate limits by direction, `ingress` or `egress`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub limits: BTreeMap<&'a str, RateLimit>,
+    /// Whether it may take its static addresses while they are in quarantine.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub reuse: bool,
+}
+
+/// The type of an endpoint's device.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EndpointKind {
+    /// A TAP device.
+    #[default]
+    Tap,
+    /// A device that a container engine moves into the container.
+    Handover,
+    /// No device.
+    Memory,
+    /// Any other type; only in responses.
+    #[serde(other)]
+    Other,
+}
+
+/// A rate limit in one direction.
+#[derive(Debug, Serialize)]
+pub struct RateLimit {
+    /// The rate with its unit, such as `1Mbps`.
+    pub rate: String,
+    /// The burst size with its unit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub burst: Option<String>,
+}
+
+/// An endpoint.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Endpoint {
+    /// Its MAC address.
+    pub mac: Option<String>,
+    /// Its addresses, with the prefix lengths of their subnets.
+    #[serde(deserialize_with = "prefixes")]
+    pub address: Vec<IpNet>,
+}
+
+/// The run-time state of an endpoint.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Port {
+    /// The endpoint's name.
+    pub name: String,
+    /// The name of its network.
+    pub network: String,
+    /// The type of its device.
+    pub kind: EndpointKind,
+    /// Whether the switch forwards its frames.
+    pub state: PortState,
+    /// Why it is not served.
+    pub reason: Option<String>,
+    /// The current name of its device.
+    pub device: Option<String>,
+    /// The device's network namespace.
+    pub netns: Option<String>,
+    /// Its addresses.
+    #[serde(deserialize_with = "prefixes")]
+    pub addresses: Vec<IpNet>,
+}
+
+/// Whether the switch forwards a port's frames.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum PortState {
+    /// It does.
+    Serving,
+    /// It does not.
+    #[default]
+    #[serde(other)]
+    Waiting,
+}
+
+/// A request to create a service.
+#[derive(Debug, Default, Clone, PartialEq, Serialize)]
+pub struct ServiceSpec {
+    /// Its name.
+    pub name: String,
+    /// The name of its network.
+    pub network: String,
+    /// `vip`, the default, or `dnsrr`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub mode: Option<&'static str>,
+    /// Static virtual IP addresses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub vip: Vec<IpAddr>,
+    /// Its ports, unless `options` has them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<HostPort>,
+    /// Its backends.
+    pub backends: Vec<BackendSpec>,
+    /// Further keys of `[[service]]`.
+    #[serde(flatten)]
+    pub options: Keys,
+}
+
+/// A service port that is published only on hosts that have a backend.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(tag = "mode", rename = "host")]
+pub struct HostPort {
+    /// The backend's port.
+    pub target: u16,
+    /// `tcp`, `udp` or `sctp`.
+    pub protocol: String,
+    /// The port on the host's addresses.
+    pub published: Published,
+}
+
+/// The number of a published port.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Published {
+    /// The daemon allocates one.
+    Auto,
+    /// This one.
+    #[serde(untagged)]
+    Port(u16),
+}
+
+/// A backend of a service.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+#[serde(untagged)]
+pub enum BackendSpec {
+    /// An endpoint.
+    Endpoint {
+        /// Its name.
+        endpoint: String,
+    },
+    /// An address in the service's network.
+    Address {
+        /// The address.
+        address: IpAddr,
+        /// `active` or `draining`.
+        state: &'static str,
+    },
+}
+
+/// A service.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub struct Service {
+    origin: String,
+}
+
+impl Service {
+    /// Whether another host of the cluster created it.
+    pub fn is_from_cluster(&self) -> bool {
+        self.origin == "cluster"
+    }
+}
+
+/// The entries of a list that are addresses with a prefix length; others are skipped.
+fn prefixes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<IpNet>, D::Error> {
+    let list = Value::deserialize(deserializer)?;
+    let items = list.as_array().into_iter().flatten();
+    Ok(items.filter_map(|item| item.as_str()?.parse().ok()).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn requests_use_the_keys_of_the_api() {
+        let port = |published| json!(HostPort { target: 80, protocol: "tcp".into(), published });
+        let expected =
+            |at| json!({ "target": 80, "protocol": "tcp", "published": at, "mode": "host" });
+        assert_eq!(port(Published::Auto), expected(json!("auto")));
+        assert_eq!(port(Published::Port(8080)), expected(json!(8080)));
+        let endpoint = EndpointSpec { name: "db", network: "web", ..EndpointSpec::default() };
+        assert_eq!(json!(endpoint), json!({ "name": "db", "network": "web", "kind": "tap" }));
+    }
+
+    #[test]
+    fn unknown_fields_and_values_are_tolerated() {
+        let port = json!({ "name": "db", "kind": "vhost", "state": "paused", "colour": "red" });
+        let port = Port::deserialize(port).unwrap();
+        assert_eq!((port.kind, port.state), (EndpointKind::Other, PortState::Waiting));
+    }
+}

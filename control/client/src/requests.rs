@@ -1,0 +1,134 @@
+//! Typed API requests. A look-up returns `None` for an object that does not exist, and deleting such
+//! an object succeeds.
+
+use std::collections::BTreeSet;
+
+use hyper::Method;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::objects::{
+    Endpoint, EndpointSpec, Keys, Network, NetworkSummary, Port, Service, ServiceSpec,
+};
+use crate::{AsyncClient, Error};
+
+impl AsyncClient {
+    /// Lists the networks.
+    pub async fn networks(&self) -> Result<Vec<NetworkSummary>, Error> {
+        #[derive(Deserialize)]
+        struct List {
+            networks: Vec<NetworkSummary>,
+        }
+        Ok(self.request::<List>(Method::GET, "/v1/networks", None).await?.networks)
+    }
+
+    /// Looks up a network.
+    pub async fn network(&self, name: &str) -> Result<Option<Network>, Error> {
+        let keys = self.find(&format!("/v1/networks/{name}")).await?;
+        Ok(keys.map(Network::from_keys).transpose()?)
+    }
+
+    /// Creates a network from the keys of `[[network]]`.
+    pub async fn create_network(&self, keys: &Keys) -> Result<Network, Error> {
+        let keys = self.request(Method::POST, "/v1/networks", Some(json!(keys))).await?;
+        Ok(Network::from_keys(keys)?)
+    }
+
+    /// Deletes a network.
+    pub async fn delete_network(&self, name: &str) -> Result<(), Error> {
+        self.delete(&format!("/v1/networks/{name}")).await
+    }
+
+    /// Lists the run-time state of all endpoints.
+    pub async fn ports(&self) -> Result<Vec<Port>, Error> {
+        #[derive(Deserialize)]
+        struct List {
+            ports: Vec<Port>,
+        }
+        Ok(self.request::<List>(Method::GET, "/v1/ports", None).await?.ports)
+    }
+
+    /// Looks up an endpoint.
+    pub async fn endpoint(&self, name: &str) -> Result<Option<Endpoint>, Error> {
+        self.find(&format!("/v1/endpoints/{name}")).await
+    }
+
+    /// Creates an endpoint.
+    pub async fn create_endpoint(&self, spec: &EndpointSpec<'_>) -> Result<Endpoint, Error> {
+        self.request(Method::POST, "/v1/endpoints", Some(json!(spec))).await
+    }
+
+    /// Records the network namespace of an endpoint's device.
+    pub async fn set_endpoint_netns(&self, name: &str, netns: &str) -> Result<Endpoint, Error> {
+        let patch = Some(json!({ "netns": netns }));
+        self.request(Method::PATCH, &format!("/v1/endpoints/{name}"), patch).await
+    }
+
+    /// Deletes an endpoint.
+    pub async fn delete_endpoint(&self, name: &str) -> Result<(), Error> {
+        self.delete(&format!("/v1/endpoints/{name}")).await
+    }
+
+    /// Lists the names of the services.
+    pub async fn service_names(&self) -> Result<BTreeSet<String>, Error> {
+        #[derive(Deserialize)]
+        struct List {
+            services: Vec<Listener>,
+        }
+        #[derive(Deserialize)]
+        struct Listener {
+            service: String,
+        }
+        let list: List = self.request(Method::GET, "/v1/services", None).await?;
+        Ok(list.services.into_iter().map(|listener| listener.service).collect())
+    }
+
+    /// Looks up a service.
+    pub async fn service(&self, name: &str) -> Result<Option<Service>, Error> {
+        self.find(&format!("/v1/services/{name}")).await
+    }
+
+    /// Creates a service.
+    pub async fn create_service(&self, spec: &ServiceSpec) -> Result<(), Error> {
+        self.call(Method::POST, "/v1/services", Some(&json!(spec))).await.map(drop)
+    }
+
+    /// Sets `keys` of a service, if it exists, to their values in `spec`; those that `spec` lacks
+    /// are reset.
+    pub async fn update_service(&self, spec: &ServiceSpec, keys: &[&str]) -> Result<(), Error> {
+        let (all, path) = (json!(spec), format!("/v1/services/{}", spec.name));
+        let patch: Value = keys.iter().map(|&key| (key, all[key].clone())).collect();
+        optional(self.call(Method::PATCH, &path, Some(&patch)).await).map(drop)
+    }
+
+    /// Deletes a service.
+    pub async fn delete_service(&self, name: &str) -> Result<(), Error> {
+        self.delete(&format!("/v1/services/{name}")).await
+    }
+
+    async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Error> {
+        optional(self.request(Method::GET, path, None).await)
+    }
+
+    async fn delete(&self, path: &str) -> Result<(), Error> {
+        optional(self.call(Method::DELETE, path, None).await).map(drop)
+    }
+
+    async fn request<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<T, Error> {
+        Ok(serde_json::from_value(self.call(method, path, body.as_ref()).await?)?)
+    }
+}
+
+/// Maps HTTP 404 to `None`.
+fn optional<T>(result: Result<T, Error>) -> Result<Option<T>, Error> {
+    match result {
+        Err(error) if error.is_not_found() => Ok(None),
+        result => result.map(Some),
+    }
+}

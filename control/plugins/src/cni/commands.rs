@@ -1,0 +1,205 @@
+//! The CNI commands: ADD, DEL, CHECK, GC and STATUS.
+
+use client::objects::{EndpointSpec, Keys};
+use dataplane::device::netlink::{self, Link, Netlink};
+use dataplane::device::netns::{self, Netns};
+use ipnet::IpNet;
+use serde_json::Value;
+
+use super::attachments::{self, Attachments};
+use super::error::{CniError, Code};
+use super::ipam::{self, IpamResult, Route};
+use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS, endpoint, variable};
+use super::result::{Attached, Interface, IpConfig, entries};
+use crate::network::security_keys;
+
+/// ADD: attaches a container to a network.
+pub(super) fn add(request: &Request) -> Result<Value, CniError> {
+    request.reject_unknown()?;
+    let sandbox = Sandbox::read()?;
+    if sandbox.addresses()?.is_some() {
+        let why =
+            format!("CNI_IFNAME is `{}`, which already exists in the container", sandbox.device);
+        return Err(CniError::new(Code::InvalidEnvironment, why));
+    }
+    let heddle = Attachments::at(&request.api)?;
+    let allocated = ipam::add(request)?;
+    attach(request, &heddle, &sandbox, &allocated)
+        .inspect_err(|_| _ = ipam::delegate(request, "DEL"))
+}
+
+/// DEL: removes whatever remains of an attachment.
+pub(super) fn delete(request: &Request) -> Result<(), CniError> {
+    Attachments::at(&request.api)?.detach(&endpoint()?)?;
+    ipam::delegate(request, "DEL").map(drop)
+}
+
+/// CHECK: verifies that the container still has what [`add`] configured.
+pub(super) fn check(request: &Request) -> Result<(), CniError> {
+    let sandbox = Sandbox::read()?;
+    let result = request.config.prev_result.as_ref();
+    let result =
+        result.ok_or_else(|| CniError::new(Code::InvalidConfig, "prevResult is missing"))?;
+    Attachments::at(&request.api)?.check(&endpoint()?)?;
+    let device = &sandbox.device;
+    let gone = || CniError::new(Code::Heddle, format!("the container has no device `{device}`"));
+    let addresses = sandbox.addresses()?.ok_or_else(gone)?;
+    if let Some(lost) = sandbox.expected(result).find(|address| !addresses.contains(address)) {
+        return Err(CniError::new(Code::Heddle, format!("`{device}` has lost {lost}")));
+    }
+    // Only destinations are compared: other plug-ins may have changed the next hops.
+    let routes = sandbox.at(|netlink, _| netlink.destinations())?.unwrap_or_default();
+    let is_there = |dst: &IpNet| routes.contains(&(dst.network(), dst.prefix_len()));
+    if let Some(lost) = destinations(result).find(|dst| !is_there(dst)) {
+        let why = format!("the container has lost its route to {lost}");
+        return Err(CniError::new(Code::Heddle, why));
+    }
+    ipam::delegate(request, "CHECK").map(drop)
+}
+
+/// GC: removes the endpoints that are not valid attachments, and continues after errors.
+pub(super) fn collect(request: &Request) -> Result<(), CniError> {
+    let heddle = Attachments::at(&request.api)?;
+    let mut lost = heddle.names(&request.config.name)?;
+    lost.retain(|name| name.starts_with(&format!("{NAME_PREFIX}-")));
+    match request.known()? {
+        Some(known) => lost.retain(|name| !known.contains(name)),
+        // `cnitool gc` sends no list, after deleting all attachments that it knows.
+        None if lost.is_empty() => {}
+        None => {
+            let why = format!(
+                "{VALID_ATTACHMENTS} is missing, but network `{}` has containers",
+                request.config.name
+            );
+            return Err(CniError::new(Code::InvalidConfig, why));
+        }
+    }
+    let lost = lost.into_iter();
+    let done =
+        lost.map(|name| heddle.detach(&name)).chain([ipam::delegate(request, "GC").map(drop)]);
+    let errors: Vec<_> = done.filter_map(Result::err).collect();
+    if errors.is_empty() {
+        return Ok(());
+    }
+    let all: Vec<_> = errors.iter().map(CniError::message).collect();
+    Err(CniError::new(Code::Heddle, all.join("; ")))
+}
+
+/// STATUS: fails if ADD cannot currently succeed.
+pub(super) fn status(request: &Request) -> Result<(), CniError> {
+    Attachments::at(&request.api).map_err(|error| error.with_code(Code::NotAvailable))?;
+    ipam::delegate(request, "STATUS").map(drop)
+}
+
+/// A container's network namespace and device name.
+#[derive(Debug)]
+struct Sandbox {
+    netns: String,
+    device: String,
+}
+
+impl Sandbox {
+    fn read() -> Result<Self, CniError> {
+        Ok(Self { netns: variable("CNI_NETNS")?, device: variable("CNI_IFNAME")? })
+    }
+
+    /// Runs `work` in the namespace, if the device exists.
+    fn at<R: Send>(
+        &self,
+        work: impl FnOnce(&mut Netlink, &Link) -> Result<R, netlink::Error> + Send,
+    ) -> Result<Option<R>, CniError> {
+        let absent = |error: netns::Error| {
+            CniError::new(
+                Code::InvalidEnvironment,
+                format!("CNI_NETNS is `{}`: {error}", self.netns),
+            )
+        };
+        let netns = Netns::open(&self.netns).map_err(absent)?;
+        let done = netns.run(|| {
+            let mut netlink = Netlink::open()?;
+            let link = netlink.link(&self.device)?;
+            link.map(|link| work(&mut netlink, &link)).transpose()
+        });
+        let failed = |error: netlink::Error| CniError::new(Code::Io, error.to_string());
+        done.map_err(absent)?.map_err(failed)
+    }
+
+    fn addresses(&self) -> Result<Option<Vec<IpNet>>, CniError> {
+        let found = self.at(|netlink, link| netlink.addresses(link.index))?;
+        let net = |(address, length)| IpNet::new(address, length).ok();
+        Ok(found.map(|addresses| addresses.into_iter().filter_map(net).collect()))
+    }
+
+    /// The addresses that a result has for the device.
+    fn expected(&self, result: &Keys) -> impl Iterator<Item = IpNet> {
+        let interfaces = entries::<Interface>(result, "interfaces");
+        let is_here = move |ip: &IpConfig| {
+            let interface = interfaces.get(ip.interface).and_then(Option::as_ref);
+            interface.is_some_and(|one| one.name == self.device && one.sandbox == self.netns)
+        };
+        entries(result, "ips").into_iter().flatten().filter(is_here).map(|ip| ip.address)
+    }
+}
+
+fn attach(
+    request: &Request,
+    heddle: &Attachments,
+    sandbox: &Sandbox,
+    allocated: &IpamResult,
+) -> Result<Value, CniError> {
+    let network = heddle.network(
+        &request.config.name,
+        &network(request, allocated),
+        &security_keys(request.network()),
+    )?;
+    let options = &request.config.runtime_config;
+    let mappings = options.port_mappings.iter().flatten();
+    let ports = mappings.map(|port| {
+        let (host, container) = (port.host_port, port.container_port);
+        attachments::published(host, container, &port.protocol, &port.host_ip)
+    });
+    let ports = ports.collect::<Result<Vec<_>, _>>()?;
+    let addresses: Vec<String> = match request.ipam() {
+        Some(_) => allocated.ips.iter().map(|ip| ip.address.to_string()).collect(),
+        None => options.ips.clone().unwrap_or_default(),
+    };
+    let name = endpoint()?;
+    let spec = EndpointSpec {
+        name: &name,
+        network: &request.config.name,
+        netns: Some(&sandbox.netns),
+        device: Some(&sandbox.device),
+        address: Some(addresses),
+        mac: options.mac.as_deref(),
+        aliases: Some(options.aliases.iter().flatten().map(String::as_str).collect()),
+        limits: options.bandwidth.as_ref().map(Bandwidth::limits).unwrap_or_default(),
+        reuse: true,
+        ..EndpointSpec::default()
+    };
+    let endpoint = heddle.attach(&spec, ports)?;
+    let attached = Attached::new(&endpoint, &network, allocated);
+    // heddle sets default routes and no others.
+    let others = attached.routes.iter().filter(|route| route.dst.prefix_len() > 0);
+    let routed = sandbox.at(|netlink, link| {
+        let mut others = others.map(|route| ((route.dst.addr(), route.dst.prefix_len()), route.gw));
+        others
+            .try_for_each(|(destination, via)| netlink.add_route(destination, via, link.index))?;
+        Ok(link.mtu)
+    });
+    let mtu = routed.inspect_err(|_| _ = heddle.detach(&name))?;
+    let (name, netns) = (sandbox.device.clone(), sandbox.netns.clone());
+    Ok(attached
+        .result(request, Interface { name, sandbox: netns, mac: None, mtu: mtu.map(u64::from) }))
+}
+
+/// The destinations of a result's routes.
+fn destinations(result: &Keys) -> impl Iterator<Item = IpNet> {
+    entries::<Route>(result, "routes").into_iter().flatten().map(|route| route.dst)
+}
+
+/// The keys for creating the network. Subnets and gateways default to those of the IPAM result.
+pub(super) fn network(request: &Request, allocated: &IpamResult) -> Keys {
+    let mut network = request.network();
+    attachments::set_subnets(&mut network, &allocated.ips);
+    network
+}

@@ -1,0 +1,172 @@
+//! The endpoint methods of Docker's `NetworkDriver`: create, join, publish ports and delete.
+
+use client::objects::{Endpoint, EndpointKind, EndpointSpec, Port, PortState, Published};
+use ipnet::IpNet;
+
+use super::driver::{Driver, NAME_PREFIX, device_name, object_name};
+use super::error::{DriverError, Result};
+use super::message::{EndpointRequest, Interface, PortBinding};
+use super::options;
+use super::orphans::is_unattached;
+use super::reply::{CreatedEndpoint, CreatedInterface, InterfaceName, Joined};
+use super::state::Entry;
+use crate::publish;
+
+impl Driver {
+    pub(super) async fn create_endpoint(
+        &self,
+        request: &EndpointRequest,
+    ) -> Result<CreatedEndpoint> {
+        let name = object_name(&request.endpoint);
+        let empty = Interface::default();
+        let Interface { address, address_v6, mac_address } =
+            request.interface.as_ref().unwrap_or(&empty);
+        let nets = [address, address_v6].into_iter().filter_map(|text| text.parse().ok());
+        let nets: Vec<IpNet> = nets.collect();
+        let entry = match self.state.find(&request.network) {
+            None => self.recover_network(&request.network, &nets)?,
+            found => found,
+        };
+        let entry = entry.ok_or_else(|| DriverError::UnknownNetwork(request.network.clone()))?;
+        let others = request.options.as_ref().map(|options| &options.others);
+        let aliases = others.map(options::aliases).transpose()?.unwrap_or_default();
+        let endpoint = match self.api().await.endpoint(&name).await? {
+            Some(endpoint) => endpoint,
+            None => {
+                for net in &nets {
+                    self.release_reservation(&entry.name, net.addr()).await?;
+                }
+                let device = device_name(&request.endpoint);
+                let spec = EndpointSpec {
+                    name: &name,
+                    network: &entry.name,
+                    kind: EndpointKind::Handover,
+                    device: Some(&device),
+                    address: Some(nets.iter().map(ToString::to_string).collect()),
+                    aliases: Some(aliases),
+                    mac: Some(mac_address.as_str()).filter(|mac| !mac.is_empty()),
+                    io: entry.has_veths.then_some("auto"),
+                    ..EndpointSpec::default()
+                };
+                self.create_replacing_orphans(&spec, &nets).await?
+            }
+        };
+        // Docker rejects a reply that repeats a value from its request.
+        let mac_address = endpoint.mac.filter(|_| mac_address.is_empty());
+        Ok(CreatedEndpoint { interface: CreatedInterface { mac_address } })
+    }
+
+    /// Creates an endpoint. If that fails, removes Docker endpoints that have one of its addresses
+    /// but no container, and tries again.
+    async fn create_replacing_orphans(
+        &self,
+        spec: &EndpointSpec<'_>,
+        nets: &[IpNet],
+    ) -> Result<Endpoint> {
+        let error = match self.api().await.create_endpoint(spec).await {
+            Ok(endpoint) => return Ok(endpoint),
+            Err(error) => error,
+        };
+        let is_orphan = |port: &Port| {
+            let is_in_use = port.state == PortState::Serving && !is_unattached(port);
+            let conflicts = port.addresses.iter().any(|net| nets.contains(net));
+            port.name.starts_with(NAME_PREFIX)
+                && port.network == spec.network
+                && conflicts
+                && !is_in_use
+        };
+        let mut orphans = self.api().await.ports().await?;
+        orphans.retain(is_orphan);
+        if orphans.is_empty() {
+            return Err(error.into());
+        }
+        for orphan in orphans {
+            self.remove_endpoint(&orphan.name).await?;
+        }
+        Ok(self.api().await.create_endpoint(spec).await?)
+    }
+
+    /// Removes an endpoint with its published ports.
+    pub(super) async fn remove_endpoint(&self, name: &str) -> Result<()> {
+        self.unpublish(name).await?;
+        Ok(self.api().await.delete_endpoint(name).await?)
+    }
+
+    /// Returns the device that Docker moves into the container, and its default gateways.
+    pub(super) async fn join(&self, request: &EndpointRequest) -> Result<Joined> {
+        let Entry { name, .. } = self.entry(request)?;
+        let network = self.api().await.network(&name).await?;
+        let network = network.ok_or(DriverError::NetworkGone(name))?;
+        // The daemon finds the device there after a restart. The namespace may not exist yet.
+        let name = object_name(&request.endpoint);
+        let endpoint = self.api().await.set_endpoint_netns(&name, &request.sandbox).await?;
+        let mut hops = network.next_hops();
+        hops.retain(|hop| {
+            !network.internal && endpoint.address.iter().any(|net| net.contains(hop))
+        });
+        Ok(Joined {
+            interface_name: InterfaceName {
+                src_name: device_name(&request.endpoint),
+                dst_prefix: "eth",
+            },
+            // Otherwise Docker adds its own bridge to containers without a default gateway.
+            disable_gateway_service: true,
+            gateway: hops.iter().find(|hop| hop.is_ipv4()).copied(),
+            gateway_v6: hops.iter().find(|hop| hop.is_ipv6()).copied(),
+        })
+    }
+
+    /// Creates a service for each published port.
+    pub(super) async fn publish(&self, request: &EndpointRequest) -> Result<()> {
+        let bindings = request.options.as_ref().and_then(|options| options.published.as_ref());
+        let (entry, endpoint) = (self.entry(request)?, object_name(&request.endpoint));
+        for (index, binding) in bindings.into_iter().flatten().enumerate() {
+            self.publish_port(&entry.name, &endpoint, index, binding).await?;
+        }
+        Ok(())
+    }
+
+    /// Publishes a port on the first host port of the binding's range that the daemon accepts.
+    async fn publish_port(
+        &self,
+        network: &str,
+        endpoint: &str,
+        index: usize,
+        binding: &PortBinding,
+    ) -> Result<()> {
+        let protocol = match binding.proto {
+            6 => "tcp",
+            17 => "udp",
+            other => return Err(DriverError::Protocol(other)),
+        };
+        let mut result = Ok(());
+        for host_port in binding.host_port..=binding.host_port_end.max(binding.host_port) {
+            let published =
+                if host_port == 0 { Published::Auto } else { Published::Port(host_port) };
+            let port = publish::port(published, binding.port, protocol, &binding.host_ip)?;
+            let service = publish::service(network, endpoint, index, port);
+            result = match self.api().await.service(&service.name).await? {
+                Some(_) => Ok(()),
+                None => self.api().await.create_service(&service).await,
+            };
+            if result.is_ok() {
+                break;
+            }
+        }
+        Ok(result?)
+    }
+
+    /// Removes the services of an endpoint's published ports.
+    pub(super) async fn unpublish(&self, endpoint: &str) -> Result<()> {
+        let services = self.api().await.service_names().await?;
+        for name in services.iter().filter(|name| publish::belongs_to(name, endpoint)) {
+            self.api().await.delete_service(name).await?;
+        }
+        Ok(())
+    }
+
+    fn entry(&self, request: &EndpointRequest) -> Result<Entry> {
+        let entry = self.state.find(&request.network);
+        entry.ok_or_else(|| DriverError::UnknownNetwork(request.network.clone()))
+    }
+}

@@ -1,0 +1,200 @@
+//! Translates swarm services, with their `heddle.*` labels and their tasks, into heddle services.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use client::objects::{BackendSpec, Keys, ServiceSpec};
+use client::service_flags::{FlagError, parse_flags};
+use ipnet::IpNet;
+use thiserror::Error;
+
+use super::engine_objects::{Network, Service, Task};
+
+/// The prefix of labels that are flags of `heddle service create`.
+const LABEL_PREFIX: &str = "heddle.";
+/// The label that selects a service for heddle: its ports, separated by spaces.
+pub(super) const PORT_LABEL: &str = "heddle.port";
+/// The keys of `[[service]]` that come from the swarm.
+pub(super) const SWARM_KEYS: [&str; 4] = ["network", "mode", "vip", "backends"];
+/// The keys of `[[service]]` that come from labels.
+pub(super) const LABEL_KEYS: [&str; 7] =
+    ["ports", "drain", "health", "balance", "affinity", "idle", "masquerade"];
+
+/// The desired services by name.
+pub(super) type Desired = BTreeMap<String, Result<ServiceSpec, SpecError>>;
+
+/// Why a swarm service cannot be translated.
+#[derive(Debug, Error)]
+pub(super) enum SpecError {
+    #[error("Docker does not list the service's network")]
+    UnknownNetwork,
+    #[error(transparent)]
+    Label(#[from] FlagError),
+    #[error("`{0}` comes from the swarm and cannot be set by a label")]
+    SwarmKey(&'static str),
+}
+
+/// Translates the services that are on one of heddle's networks. A service with an unlisted network
+/// is an error instead of being omitted: Docker lists no swarm networks while there is no leader.
+pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]) -> Desired {
+    let name = |network: &Network| network.options.as_ref()?.name.clone();
+    let networks: BTreeMap<_, _> =
+        networks.iter().map(|network| (&network.id, name(network))).collect();
+    let mut by_service = BTreeMap::<_, Vec<_>>::new();
+    for task in tasks {
+        by_service.entry(&task.service).or_default().push(task);
+    }
+    let translate = |service: &Service| {
+        let name = service.spec.name.clone()?;
+        let targets = service.spec.task_template.networks.iter().flatten();
+        let mut targets = targets.filter_map(|target| target.id.as_ref());
+        let found = targets.clone().find_map(|id| Some((id, networks.get(id)?.as_ref()?)));
+        let Some((id, network)) = found else {
+            let is_listed = targets.all(|id| networks.contains_key(id));
+            return (!is_listed).then_some((name, Err(SpecError::UnknownNetwork)));
+        };
+        let tasks = by_service.get(&service.id).into_iter().flatten();
+        let vips = service.endpoint.vips.iter().flatten();
+        let vip = vips.filter(|vip| vip.network == *id).find_map(|vip| address(&vip.addr));
+        let spec = label_keys(service).map(|options| ServiceSpec {
+            name: name.clone(),
+            network: network.clone(),
+            mode: vip.is_none().then_some("dnsrr"),
+            vip: vip.into_iter().collect(),
+            ports: Vec::new(),
+            backends: tasks.filter_map(|task| backend(task, id)).collect(),
+            options,
+        });
+        Some((name, spec))
+    };
+    services.iter().filter_map(translate).collect()
+}
+
+/// The backend for a running task. A task that is shutting down drains.
+fn backend(task: &Task, network: &str) -> Option<BackendSpec> {
+    let mut attachments = task.networks_attachments.iter().flatten();
+    let attachment = attachments.find(|attachment| attachment.network.id == network)?;
+    let address = attachment.addresses.iter().flatten().find_map(|text| address(text))?;
+    let state = if task.desired_state == "running" { "active" } else { "draining" };
+    (task.status.state == "running").then_some(BackendSpec::Address { address, state })
+}
+
+/// Parses a service's labels into keys of `[[service]]`.
+fn label_keys(service: &Service) -> Result<Keys, SpecError> {
+    let labels = service.spec.labels.iter().flatten();
+    let flags = labels
+        .filter_map(|(label, value)| Some((label.strip_prefix(LABEL_PREFIX)?, value.as_str())));
+    let flags = flags.flat_map(|(flag, value)| {
+        let ports = value.split_whitespace().filter(move |_| flag == "port");
+        ports.chain((flag != "port").then_some(value)).map(move |value| (flag, value))
+    });
+    let keys = parse_flags(flags)?;
+    match SWARM_KEYS.into_iter().find(|key| keys.contains_key(*key)) {
+        Some(key) => Err(SpecError::SwarmKey(key)),
+        None => Ok(keys),
+    }
+}
+
+/// The address of `ADDRESS/LENGTH`.
+fn address(text: &str) -> Option<IpAddr> {
+    Some(text.parse::<IpNet>().ok()?.addr())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::docker::engine::decode_each;
+
+    fn wanted(services: &[Value], networks: &[Value], tasks: &[Value]) -> Desired {
+        let (services, networks) = (decode_each(services.to_vec()), decode_each(networks.to_vec()));
+        desired(&services, &networks, &decode_each(tasks.to_vec()))
+    }
+
+    fn service(labels: &Value) -> Value {
+        json!({
+            "ID": "s1",
+            "Spec": {
+                "Name": "app",
+                "Labels": labels,
+                "TaskTemplate": { "Networks": [{ "Target": "other" }, { "Target": "n1" }] },
+            },
+            "Endpoint": { "VirtualIPs": [{ "NetworkID": "n1", "Addr": "10.0.1.2/24" }] },
+        })
+    }
+
+    fn task(service: &str, address: &str, wanted: &str, state: &str) -> Value {
+        json!({
+            "ServiceID": service,
+            "DesiredState": wanted,
+            "Status": { "State": state },
+            "NetworksAttachments": [{ "Network": { "ID": "n1" }, "Addresses": [address] }],
+        })
+    }
+
+    fn one(service: Value) -> Result<Value, String> {
+        let networks =
+            [json!({ "Id": "n1", "Options": { "name": "web" } }), json!({ "Id": "other" })];
+        let tasks = [
+            task("s1", "10.0.1.3/24", "running", "running"),
+            task("s1", "10.0.1.4/24", "shutdown", "running"),
+            task("s1", "10.0.1.5/24", "running", "starting"),
+            task("s1", "10.0.1.6/24", "shutdown", "failed"),
+            task("s2", "10.0.1.7/24", "running", "running"),
+        ];
+        let spec = wanted(&[service], &networks, &tasks).remove("app").unwrap();
+        spec.map(|spec| json!(spec)).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_service_combines_swarm_state_and_labels() {
+        let labels =
+            json!({ "heddle.port": "8080:80 53/udp", "heddle.affinity": "client_ip 3h", "x": "y" });
+        let expected = json!({
+            "name": "app",
+            "network": "web",
+            "vip": ["10.0.1.2"],
+            "ports": [
+                { "target": 80, "protocol": "tcp", "published": 8080 },
+                { "target": 53, "protocol": "udp" },
+            ],
+            "affinity": "client_ip 3h",
+            "backends": [
+                { "address": "10.0.1.3", "state": "active" },
+                { "address": "10.0.1.4", "state": "draining" },
+            ],
+        });
+        assert_eq!(one(service(&labels)), Ok(expected));
+        let mut without = service(&labels);
+        without["Endpoint"] = json!({ "Spec": {} });
+        let without = one(without).unwrap();
+        assert_eq!((&without["mode"], &without["vip"]), (&json!("dnsrr"), &Value::Null));
+    }
+
+    #[test]
+    fn errors_name_the_invalid_label() {
+        for (label, value, named) in [
+            ("heddle.port", "many", "8080:80"),
+            ("heddle.colour", "red", "--colour"),
+            ("heddle.vip", "10.0.1.9", "vip"),
+        ] {
+            let error = one(service(&json!({ (label): value }))).unwrap_err();
+            assert!(error.contains(named), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_service_without_its_network_is_left_alone() {
+        let app = [service(&json!({ "heddle.port": "80" }))];
+        assert!(wanted(&app, &[], &[])["app"].is_err());
+        let others = [json!({ "Id": "n1" }), json!({ "Id": "other" })];
+        assert!(wanted(&app, &others, &[]).is_empty(), "none of heddle's");
+    }
+
+    #[test]
+    fn malformed_objects_are_skipped() {
+        let strange = [json!({}), json!([]), json!({ "Spec": { "Name": 7 } }), Value::Null];
+        assert!(wanted(&strange, &strange, &strange).is_empty());
+    }
+}

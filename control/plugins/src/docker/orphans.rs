@@ -1,0 +1,102 @@
+//! Clean-up of the endpoints and networks that Docker Engine was creating when it was killed. The restarted
+//! engine has no record of them, and creates them again under other IDs.
+
+use std::net::IpAddr;
+
+use client::objects::{EndpointKind, Port, PortState};
+use ipnet::IpNet;
+
+use super::driver::{DEVICE_PREFIX, Driver, NAME_PREFIX};
+use super::error::Result;
+use super::state::Entry;
+
+impl Driver {
+    /// Schedules a clean-up, because the engine has exited or restarted.
+    pub(super) fn engine_changed(&self) {
+        self.engine_is_new.set(true);
+        self.cleanup_needed.notify_one();
+    }
+
+    /// Removes the previous engine's orphans, once for each engine.
+    pub(super) async fn clean_up_once(&self) -> Result<()> {
+        // Other requests wait here, so that their objects are not mistaken for orphans.
+        let _guard = self.cleaning.lock().await;
+        if self.engine_is_new.take() {
+            self.remove_orphans().await.inspect_err(|_| self.engine_is_new.set(true))?;
+        }
+        Ok(())
+    }
+
+    async fn remove_orphans(&self) -> Result<()> {
+        self.pools.reservations.borrow_mut().clear();
+        self.pools.offered.borrow_mut().clear();
+        let ports = self.api().await.ports().await?;
+        // Endpoints on other networks may belong to a second engine on this host.
+        let networks = self.state.names();
+        let is_orphan = |port: &&Port| {
+            port.name.starts_with(NAME_PREFIX)
+                && is_unattached(port)
+                && networks.contains(&port.network)
+        };
+        for Port { name, .. } in ports.iter().filter(is_orphan) {
+            if let Err(error) = self.remove_endpoint(name).await {
+                tracing::warn!(name, %error, "cannot remove an orphaned Docker endpoint");
+            }
+        }
+        for network in self.state.unclaimed() {
+            self.release_network(&network).await?;
+        }
+        Ok(())
+    }
+
+    /// Removes networks of previous engines that overlap the subnets of the network `new`. An
+    /// engine never has overlapping networks, so these are orphans. A network with endpoints stays:
+    /// it must belong to a second engine.
+    pub(super) async fn remove_conflicting_networks(
+        &self,
+        new: &str,
+        subnets: &[IpNet],
+    ) -> Result<()> {
+        for network in self.api().await.networks().await? {
+            let name = network.name.as_str();
+            let is_orphan =
+                network.endpoints == Some(0) && subnets.iter().any(|net| network.overlaps(net));
+            let owner =
+                self.state.owner(name).filter(|id| id != new && self.is_from_previous_engine(id));
+            if let Some(id) = owner.filter(|_| is_orphan)
+                && self.api().await.delete_network(name).await.is_ok()
+            {
+                tracing::info!(
+                    name,
+                    "removed an orphaned Docker network with a conflicting subnet"
+                );
+                self.state.write(&id, None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a previous engine created the network, so that it may be an orphan.
+    pub(super) fn is_from_previous_engine(&self, network: &str) -> bool {
+        !self.created.borrow().contains(network)
+    }
+
+    /// Finds the network for an ID that Docker has not announced since it was killed: the one in
+    /// which these addresses are reserved.
+    pub(super) fn recover_network(&self, id: &str, addresses: &[IpNet]) -> Result<Option<Entry>> {
+        let is_requested = |address: &IpAddr| addresses.iter().any(|own| own.addr() == *address);
+        let reservations = self.pools.reservations.borrow();
+        let mut matches = reservations.keys().filter(|(_, address)| is_requested(address));
+        let (Some((name, _)), None) = (matches.next(), matches.next()) else { return Ok(None) };
+        let entry = Entry { name: name.clone(), ..Entry::default() };
+        self.state.write(id, Some(entry.clone()))?;
+        Ok(Some(entry))
+    }
+}
+
+/// Whether an endpoint is in no container: Docker renames the device while it is in one, and an
+/// endpoint without a device is an address reservation.
+pub(super) fn is_unattached(port: &Port) -> bool {
+    let is_on_host = port.device.as_ref().is_some_and(|device| device.starts_with(DEVICE_PREFIX));
+    port.kind == EndpointKind::Memory || port.state == PortState::Serving && is_on_host
+}

@@ -1,0 +1,117 @@
+//! Network options for all front ends: gateways of a new network, and the check that an existing
+//! network matches the requested options.
+
+use std::net::IpAddr;
+
+use client::objects::{Keys, Network};
+use ipnet::IpNet;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use thiserror::Error;
+
+/// An existing network differs from the requested one, for example by not being encrypted.
+#[derive(Debug, PartialEq, Error)]
+#[error(
+    "network `{name}` already exists and its `{key}` is {actual}, not {requested}; use it as it is, or remove it with `heddle network rm {name}`"
+)]
+pub(crate) struct Mismatch {
+    name: String,
+    key: String,
+    actual: String,
+    requested: String,
+}
+
+/// Sets the gateways of a new network, unless its keys name them. With a parent device, the
+/// addresses belong to the LAN's routers and are reserved instead.
+pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
+    for (key, router, is_v4) in [("gateway", "router", true), ("gateway6", "router6", false)] {
+        let own: Vec<_> = gateways.iter().filter(|gateway| gateway.is_ipv4() == is_v4).collect();
+        let Some(first) = own.first().filter(|_| !network.contains_key(key)) else { continue };
+        if !network.contains_key("parent") {
+            network.insert(key.to_owned(), json!(own));
+        } else if let Value::Object(reserved) = network.entry("reserved").or_insert(json!({})) {
+            reserved.entry(router).or_insert(json!(first));
+        }
+    }
+}
+
+/// The requested keys that containers rely on for security. An existing network may differ in all
+/// others, as it does after `heddle network update`.
+pub(crate) fn security_keys(mut requested: Keys) -> Keys {
+    requested.retain(|key, value| {
+        ["encrypted", "internal", "isolated"].contains(&key.as_str()) && *value != false
+    });
+    requested
+}
+
+/// Checks an existing network against requested keys of `[[network]]`, and reports the first that
+/// differs.
+pub(crate) fn check(network: &Network, requested: &Keys) -> Result<(), Mismatch> {
+    let mut actual = network.keys.clone();
+    actual.retain(|key, _| !["origin", "gateway_mac", "endpoints"].contains(&key.as_str()));
+    let Some((key, value)) = requested.iter().find(|(key, value)| !satisfies(&actual, key, value))
+    else {
+        return Ok(());
+    };
+    Err(Mismatch {
+        name: network.name.clone(),
+        key: key.clone(),
+        actual: actual.get(key).map_or_else(|| "not set".to_owned(), Value::to_string),
+        requested: value.to_string(),
+    })
+}
+
+/// Whether a network has this value for `key`, in any spelling. It may have more subnets and
+/// reserved addresses than are requested.
+fn satisfies(network: &Keys, key: &str, value: &Value) -> bool {
+    let has = network.get(key).unwrap_or(&Value::Bool(false));
+    if has == value || *value == "auto" || *value == json!([]) {
+        return true;
+    }
+    if key == "subnets" && value.is_array() {
+        let [named, own] = [value, has].map(|list| Vec::<IpNet>::deserialize(list).ok());
+        let own = own.unwrap_or_default();
+        return named.is_some_and(|named| named.iter().all(|subnet| own.contains(subnet)));
+    }
+    let mut patched = network.clone();
+    match (patched.get_mut(key), value) {
+        (Some(Value::Object(all)), Value::Object(named)) if key == "reserved" => {
+            all.extend(named.clone());
+        }
+        _ => _ = patched.insert(key.to_owned(), value.clone()),
+    }
+    let [patched, actual] =
+        [patched, network.clone()].map(|body| config::Network::from_json(body.into()).ok());
+    patched.is_some() && patched == actual
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_existing_network_must_match_the_request() {
+        let web = json!({
+            "name": "web", "driver": "overlay", "subnets": ["10.67.0.0/24", "fd00:66::/64"],
+            "reserved": { "router": "10.67.0.9", "printer": "10.67.0.8" },
+        });
+        let mut shown = config::Network::from_json(web).unwrap().to_json();
+        (shown["origin"], shown["mtu"]) = ("api".into(), 1450.into());
+        let shown = Network::from_keys(shown.as_object().unwrap().clone()).unwrap();
+        let compare = |requested: Value| check(&shown, requested.as_object().unwrap());
+        let same = json!({
+            "subnets": ["FD00:66:0::/64"], "gateway6": [], "mtu": "auto", "encrypted": false,
+            "gateway": "10.67.0.1", "reserved": { "router": "10.67.0.9" },
+        });
+        assert_eq!(compare(same), Ok(()));
+        for (requested, why) in [
+            (json!({ "encrypted": true }), "`encrypted` is false, not true"),
+            (json!({ "subnets": ["10.66.0.0/24"] }), "`subnets` is [\"10.67.0.0/24\","),
+            (json!({ "reserved": { "router": "10.67.0.7" } }), "`reserved` is {"),
+            (json!({ "colour": "red" }), "`colour` is not set"),
+        ] {
+            let error = compare(requested).unwrap_err().to_string();
+            assert!(error.contains(why), "{error}");
+        }
+    }
+}
