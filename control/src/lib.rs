@@ -1,7 +1,20 @@
-//! Configuration, model, tables, API and command line of the switch.
+//! The `heddle` executable: the command line and the daemon's event loop, on top of the crates in
+//! the subdirectories of `control/`.
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`cli`] | the argument grammar and one module per command; commands reach a running daemon only through its API |
+//! | [`run`] | `heddle run`: startup, the event loop and shutdown |
+//! | `failure` | the error type of commands, with the exit codes |
+//! | `released` | aliases for the Rust paths of the first release |
+//!
+//! The event loop, the API server and the Docker driver share the control thread, one
+//! current-thread tokio runtime. Workers, the host stack, DNS, key negotiation, the cluster, metrics
+//! and the proxy for published ports have their own threads.
 #![forbid(unsafe_code)]
 
 pub mod cli;
+mod failure;
 pub mod run;
 #[doc(hidden)]
 pub use crate::released::*;

@@ -31,6 +31,7 @@
 
 pub mod aead;
 pub mod alloc;
+pub mod columns;
 pub mod counters;
 pub mod cpu;
 pub mod device;
@@ -43,6 +44,7 @@ pub mod memory;
 pub mod offload;
 pub mod pipeline;
 pub mod port;
+pub mod procfs;
 pub mod publish;
 pub mod shm;
 pub mod sigsys;

@@ -1,14 +1,31 @@
 //! heddle's test and benchmark harness: the namespace lab (`heddle lab`), and the packet generator,
 //! throughput search, benchmarks and reports of `heddle perf`.
+//!
+//! Each module uses only those above it:
+//!
+//! | module | contents |
+//! |---|---|
+//! | [`cancel`], [`machine`], [`spread`] | Ctrl-C, measurement conditions, statistics of repeats |
+//! | [`document`] | reports as JSON, text and HTML, and their comparison |
+//! | [`pipeline`] | benchmarks of the pipeline in memory |
+//! | [`search`] | the throughput search |
+//! | [`generator`] | the packet generator |
+//! | [`lab`] | namespaces, traffic, baselines and the scenarios of `heddle lab` |
+//! | [`compare`] | heddle against its baselines |
 #![forbid(unsafe_code)]
 
-mod aligned;
+pub mod cancel;
 pub mod compare;
 pub mod document;
 pub mod generator;
 mod headers;
 pub mod lab;
-pub mod peers;
+pub mod machine;
 pub mod pipeline;
+mod progress;
 mod released;
 pub mod search;
+pub mod spread;
+
+#[doc(hidden)]
+pub use crate::released::peers;

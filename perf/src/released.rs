@@ -53,8 +53,20 @@ pub(crate) mod lab {
     #[deprecated]
     pub type Standing = crate::lab::RunningScenario;
 
-    pub(crate) mod cancel {
-        pub use crate::lab::cancel::CANCEL_POLL_INTERVAL as LOOK;
+    pub mod cancel {
+        pub use crate::cancel::{CANCEL_POLL_INTERVAL as LOOK, Cancel};
+    }
+
+    pub(crate) mod cpu {
+        pub use crate::machine::load_average;
+    }
+
+    pub(crate) mod process {
+        pub use crate::machine::waited;
+    }
+
+    pub mod spread {
+        pub use crate::spread::{Repeats, Spread};
     }
 
     pub(crate) mod overlay {
@@ -79,11 +91,12 @@ pub(crate) mod lab {
     }
 }
 
-pub(crate) mod peers {
-    pub use crate::peers::{Subject as Peer, Testbed as Site};
+pub mod peers {
+    pub use crate::lab::peers::{Subject as Peer, Testbed as Site, *};
+    pub use crate::machine::Worker;
 
     #[deprecated]
-    pub type Wire = crate::peers::AttachedTester;
+    pub type Wire = crate::lab::peers::AttachedTester;
 }
 
 pub(crate) mod pipeline {

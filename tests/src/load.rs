@@ -3,7 +3,7 @@
 use std::thread::{self, JoinHandle};
 
 use dataplane::device::netns::Netns;
-use perf::lab::cancel::Cancel;
+use perf::cancel::Cancel;
 use perf::lab::traffic::Pair;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 

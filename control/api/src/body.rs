@@ -3,6 +3,7 @@
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::StatusCode;
 use hyper::body::Body;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::CLIENT_TIMEOUT;
@@ -11,7 +12,7 @@ use super::response::ApiResponse;
 /// Maximum size of a request body.
 pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
 
-/// Reads a body whatever its content type says; nothing is an empty object.
+/// Reads a body as JSON, whatever its content type. An empty body is an empty object.
 pub(crate) async fn json<B>(body: B) -> Result<Value, ApiResponse>
 where
     B: Body,
@@ -40,4 +41,10 @@ where
         let message = format!("the body is not JSON: {error}");
         ApiResponse::refusal(StatusCode::BAD_REQUEST, message)
     })
+}
+
+/// Converts a body to the request's type; a mismatch is status 400.
+pub(crate) fn parse<T: DeserializeOwned>(body: Value) -> Result<T, ApiResponse> {
+    serde_json::from_value(body)
+        .map_err(|error| ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()))
 }

@@ -10,8 +10,8 @@ use hyper::{Method, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::Api;
 use super::response::ApiResponse;
+use super::{Api, body};
 
 /// The body of `join`.
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -63,7 +63,7 @@ pub(crate) struct Dismiss {
 
 impl Api {
     /// Does what is asked of the cluster: `action` is the rest of the path.
-    pub async fn cluster(
+    pub(crate) async fn cluster(
         &self,
         method: &Method,
         action: &str,
@@ -112,7 +112,7 @@ impl Api {
         Ok(match (method, action) {
             (&Method::POST, "init") => AdminCommand::Found(own()?),
             (&Method::POST, "join") => {
-                let Join { token, manager } = read(body)?;
+                let Join { token, manager } = body::parse(body)?;
                 let token = token.parse();
                 let bad = |error: cluster::pki::token::BadToken| {
                     ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string())
@@ -125,28 +125,22 @@ impl Api {
                 }
                 AdminCommand::Join(own()?, token.map_err(bad)?, seeds)
             }
-            (&Method::POST, "leave") => AdminCommand::Leave(read::<Leave>(body)?.force),
+            (&Method::POST, "leave") => AdminCommand::Leave(body::parse::<Leave>(body)?.force),
             (&Method::POST, "token") => {
-                let Token { role, rotate } = read(body)?;
+                let Token { role, rotate } = body::parse(body)?;
                 AdminCommand::Token(role, rotate)
             }
             (&Method::POST, "appoint") => {
-                let Appoint { host, role } = read(body)?;
+                let Appoint { host, role } = body::parse(body)?;
                 AdminCommand::Appoint(host, role)
             }
-            (&Method::POST, "dismiss") => AdminCommand::Dismiss(read::<Dismiss>(body)?.host),
+            (&Method::POST, "dismiss") => AdminCommand::Dismiss(body::parse::<Dismiss>(body)?.host),
             (&Method::POST, "rotate-keys") => AdminCommand::RotateKeys,
             (&Method::GET, "pools") => AdminCommand::Usage,
-            (&Method::POST, "pools") => AdminCommand::Configure(read::<Pools>(body)?.pools),
+            (&Method::POST, "pools") => AdminCommand::Configure(body::parse::<Pools>(body)?.pools),
             (method, _) => {
-                let error = format!("method {method} is not allowed for this path");
-                return Err(ApiResponse::refusal(StatusCode::METHOD_NOT_ALLOWED, error));
+                return Err(ApiResponse::method_not_allowed(method));
             }
         })
     }
-}
-
-fn read<T: for<'a> Deserialize<'a>>(body: Value) -> Result<T, ApiResponse> {
-    serde_json::from_value(body)
-        .map_err(|error| ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()))
 }

@@ -6,14 +6,13 @@ use diagnostics::explain::{Error, Question, Simulator};
 use hyper::StatusCode;
 use serde_json::Value;
 
-use super::Api;
 use super::response::ApiResponse;
+use super::{Api, body};
 
 impl Api {
     /// Explains what becomes of a packet that nobody sends.
-    pub async fn explain(&self, body: Value) -> Result<ApiResponse, ApiResponse> {
-        let question: Question = serde_json::from_value(body)
-            .map_err(|error| ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()))?;
+    pub(crate) async fn explain(&self, body: Value) -> Result<ApiResponse, ApiResponse> {
+        let question: Question = body::parse(body)?;
         let scene = Simulator::of(self.daemon.borrow().switch());
         let explained = tokio::task::spawn_blocking(move || scene.explain(&question)).await;
         let failed = |error: String| ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, error);

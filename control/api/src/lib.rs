@@ -1,24 +1,15 @@
-//! The daemon's API server: HTTP/1.1 and JSON on a Unix socket.
+//! The daemon's API server: HTTP/1.1 and JSON on a Unix socket, and the Prometheus exporter.
 //!
-//! | request | what it does |
+//! | module | contents |
 //! |---|---|
-//! | `GET /v1/ports`, `networks`, `fdb`, `neighbors`, `groups`, `peers`, `sas`, `keys`, `cluster`, `services`, `connections`, `duplicates`, `drops`, `counters`, `workers` | what [`show`](show) shows; `fdb`, `neighbors`, `groups` and `connections` take `?limit=N` |
-//! | `POST /v1/networks`, `endpoints`, `peers`, `remotes`, `services` | creates an object with the keys of `[[network]]`, `[[port]]`, `[[peer]]`, `[[remote]]` or `[[service]]`; a remote needs a `name` here |
-//! | `GET`, `PATCH`, `DELETE /v1/networks/NAME`, and so on | shows, changes (RFC 7396) or removes one; a remote moves by its `peer`; `backends` of a service may be a table of those that change, `{"web-1": {"weight": 2}, "web-2": null}` |
-//! | `POST /v1/cluster/init`, `leave` | creates or leaves a cluster; `{"force": true}` leaves without the managers' consent |
-//! | `POST /v1/cluster/token` | returns the join token for a `role`: `worker`, or `manager` (root only); `{"rotate": true}` generates a new one |
-//! | `POST /v1/cluster/join` | joins with a `token`, at the address of a `manager` |
-//! | `POST /v1/cluster/appoint`, `dismiss` | changes the `role` of a `host` (to `manager`: root only); removes a `host` |
-//! | `POST /v1/cluster/rotate-keys` | rotates the gossip keys |
-//! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
-//! | `POST /v1/reload` | reloads the configuration file |
-//! | `POST /v1/stop` | stops the daemon; `{"detach": true}` also removes its devices |
-//! | `POST /v1/upgrade` | hot restart into `binary`, by default the path that the daemon was started from (root only) |
-//! | `GET /v1/trace?filter=WORDS&count=N` | traces packets: one line of JSON each, with its `steps` and their `text` |
-//! | `GET /v1/capture?port=NAME&filter=WORDS&count=N&snaplen=BYTES&buffer=BYTES` | captures frames of a port, or of `all`, as pcapng; one capture at a time |
-//! | `POST /v1/explain` | simulates a `packet` that arrives `from` a port: a `flow` of a `protocol` from `source` to `destination`, or a `frame` in hex |
-//! | `GET /v1/secrets` | returns the keys of all security associations (root only) |
-//! | `DELETE /v1/capture` | ends the running capture; its client gets the queued frames and statistics |
+//! | `route` | the list of routes, their handlers and the roles that they require |
+//! | `body`, [`query`], `response` | request parsing; responses and error statuses |
+//! | `allocation` | gets the addresses and ports that an object needs from the cluster's managers before it is created |
+//! | `cluster`, `upgrade`, [`secrets`] | cluster administration, hot restart, SA keys |
+//! | `trace`, `capture`, `explain` | serve the tools of the `diagnostics` crate |
+//! | [`show`] | the views of `heddle show`, as JSON and as tables |
+//! | [`metrics`] | the exporter; it reads objects with the same code as `show`, and `families` names the metrics |
+//! | `openapi` | the OpenAPI document; a test compares it with `control/contracts/openapi.json` |
 //!
 //! Each request is authorized by the client's peer credentials. An error response has a status and
 //! `{"error": TEXT, "problems": [...]}`, each problem with its `kind`, `key`, `found`, `expected`
@@ -62,7 +53,6 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 pub use openapi::document as openapi;
-
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, Semaphore};
@@ -78,21 +68,21 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Retry interval after a failed accept, as when file descriptors run out.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What requests are answered from.
+/// The API server.
 pub struct Api {
     daemon: Rc<RefCell<Daemon>>,
-    /// For those who may only look, so that they hold up nobody who may do more.
+    /// Limits read-only clients, so that they cannot lock out administrators.
     places: Semaphore,
-    /// Whether somebody follows packets.
+    /// Whether a trace is running.
     followed: Rc<Cell<bool>>,
-    /// Whether somebody captures.
+    /// Whether a capture is running.
     capturing: Rc<Cell<capture::CaptureState>>,
-    /// Who has another heddle take over.
+    /// Passes upgrade requests to the event loop.
     upgrades: Option<UnboundedSender<UpgradeRequest>>,
 }
 
 impl Api {
-    /// Answers from `daemon`.
+    /// A server for `daemon`.
     pub fn new(daemon: Rc<RefCell<Daemon>>) -> Self {
         Self {
             daemon,
@@ -103,13 +93,13 @@ impl Api {
         }
     }
 
-    /// The same, which passes on that another heddle is to take over.
+    /// Enables `/v1/upgrade`, whose requests are sent to `upgrades`.
     pub fn with_upgrades(self, upgrades: UnboundedSender<UpgradeRequest>) -> Self {
         Self { upgrades: Some(upgrades), ..self }
     }
 
-    /// Serves clients until `end` is told; then lets answers that are under way be taken, and gives the socket back. It
-    /// runs in a [`LocalSet`](tokio::task::LocalSet).
+    /// Serves clients until `end` is notified, lets pending responses finish and returns the socket.
+    /// Must run in a [`LocalSet`](tokio::task::LocalSet).
     pub async fn serve(self, socket: Socket, end: Rc<Notify>) -> Socket {
         let this = Rc::new(self);
         let places = Arc::new(Semaphore::new(MAX_CLIENTS));
@@ -121,14 +111,14 @@ impl Api {
             };
             tokio::select! {
                 biased;
-                // First: who comes later is another heddle's client.
+                // Checked first: after a hot restart, later clients belong to the new process.
                 () = end.notified() => break,
                 Some(_) = clients.join_next() => {}
                 (accepted, place) = accepted => match accepted {
                     Ok(stream) => {
                         let this = Rc::clone(&this);
                         clients.spawn_local(async move {
-                            this.converse(stream).await;
+                            this.serve_connection(stream).await;
                             drop(place);
                         });
                     }
@@ -139,15 +129,15 @@ impl Api {
                 },
             }
         }
-        // Its client gets the end of the file.
+        // A running capture ends with a complete file.
         this.capturing.set(this.capturing.get().ending());
-        let farewell = async { while clients.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, farewell).await;
+        let drained = async { while clients.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, drained).await;
         socket
     }
 
-    /// One connection, which carries one request.
-    async fn converse(self: Rc<Self>, stream: UnixStream) {
+    /// Serves one connection, which carries one request.
+    async fn serve_connection(self: Rc<Self>, stream: UnixStream) {
         let role = role(&stream, &self.daemon.borrow().host().viewers);
         let place = (role < Role::Admin).then(|| self.places.try_acquire());
         if let Some(Err(_)) = place {
@@ -174,7 +164,7 @@ impl Api {
                     return;
                 }
                 () = tokio::time::sleep(CLIENT_TIMEOUT) => {
-                    // A stream ends by itself when nobody takes from it.
+                    // A stream has its own timeout for a client that stops reading.
                     if !streaming.get() {
                         return;
                     }

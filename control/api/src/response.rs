@@ -10,33 +10,33 @@ use daemon::Error;
 use http_body_util::{Either, Full};
 use hyper::body::{Body, Bytes, Frame};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::{Response, StatusCode};
+use hyper::{Method, Response, StatusCode};
 use serde::Serialize;
 use serde_json::{Value, json};
 use tokio::sync::mpsc::Receiver;
 
 /// The response to an API request.
-pub struct ApiResponse {
+pub(crate) struct ApiResponse {
     status: StatusCode,
     contents: Contents,
 }
 
 enum Contents {
     Json(Value),
-    /// What comes, and its content type.
+    /// A streamed body and its content type.
     Stream(Stream, &'static str),
 }
 
-/// Pieces that come one after the other, until their sender is gone.
+/// A streamed body, which ends when its sender is dropped.
 pub(crate) struct Stream(pub(crate) Receiver<Bytes>);
 
 impl ApiResponse {
-    /// What was asked for.
+    /// Status 200 with a JSON body.
     pub(crate) fn ok(body: impl Serialize) -> Self {
         Self::with(StatusCode::OK, body)
     }
 
-    /// What was asked for, with a status that says more.
+    /// Any status with a JSON body.
     pub(crate) fn with(status: StatusCode, body: impl Serialize) -> Self {
         match serde_json::to_value(body) {
             Ok(body) => Self { status, contents: Contents::Json(body) },
@@ -47,24 +47,30 @@ impl ApiResponse {
         }
     }
 
-    /// Lines of JSON, as they come.
+    /// A stream of JSON lines.
     pub(crate) fn lines(lines: Receiver<Bytes>) -> Self {
         let contents = Contents::Stream(Stream(lines), "application/x-ndjson");
         Self { status: StatusCode::OK, contents }
     }
 
-    /// A capture, as it comes.
+    /// A pcapng stream.
     pub(crate) fn pcapng(blocks: Receiver<Bytes>) -> Self {
         let contents = Contents::Stream(Stream(blocks), "application/x-pcapng");
         Self { status: StatusCode::OK, contents }
     }
 
-    /// Why not.
+    /// An error status with its message.
     pub(crate) fn refusal(status: StatusCode, error: impl Into<String>) -> Self {
         Self::problems(status, error.into(), &[])
     }
 
-    /// To someone who may not ask for it, with who may.
+    /// Status 405.
+    pub(crate) fn method_not_allowed(method: &Method) -> Self {
+        let error = format!("method {method} is not allowed for this path");
+        Self::refusal(StatusCode::METHOD_NOT_ALLOWED, error)
+    }
+
+    /// Status 403, naming the role that the request requires.
     pub(crate) fn forbidden(needed: Role) -> Self {
         let error = match needed {
             Role::Root => "permission denied: this request requires root",
@@ -83,12 +89,12 @@ impl ApiResponse {
         Self::with(status, json!({ "error": error, "problems": problems }))
     }
 
-    /// Whether it goes on for as long as the client wants.
+    /// Whether the body is streamed.
     pub(crate) fn is_stream(&self) -> bool {
         matches!(self.contents, Contents::Stream(..))
     }
 
-    /// As it is sent.
+    /// The HTTP response.
     pub(crate) fn into_response(self) -> Response<Either<Full<Bytes>, Stream>> {
         let (kind, body) = match self.contents {
             Contents::Json(json) => {

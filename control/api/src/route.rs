@@ -1,4 +1,25 @@
 //! Request routing: maps a method and path to its handler and to the role that it requires.
+//! A new route requires the admin role unless `Target::role` says otherwise.
+//!
+//! | request | what it does |
+//! |---|---|
+//! | `GET /v1/ports`, `networks`, `fdb`, `neighbors`, `groups`, `rules`, `peers`, `sas`, `keys`, `cluster`, `services`, `connections`, `duplicates`, `dns`, `drops`, `counters`, `workers` | returns a topic of `heddle show`; `fdb`, `neighbors`, `groups`, `rules`, `connections` and `dns` take `?limit=N` |
+//! | `POST /v1/networks`, `endpoints`, `peers`, `remotes`, `services` | creates an object with the keys of `[[network]]`, `[[port]]`, `[[peer]]`, `[[remote]]` or `[[service]]`; a remote needs a `name` here |
+//! | `GET`, `PATCH`, `DELETE /v1/networks/NAME`, and so on | shows, changes (RFC 7396) or removes one; a remote moves by its `peer`; `backends` of a service may be a table of those that change, `{"web-1": {"weight": 2}, "web-2": null}` |
+//! | `POST /v1/cluster/init`, `leave` | creates or leaves a cluster; `{"force": true}` leaves without the managers' consent |
+//! | `POST /v1/cluster/token` | returns the join token for a `role`: `worker`, or `manager` (root only); `{"rotate": true}` generates a new one |
+//! | `POST /v1/cluster/join` | joins with a `token`, at the address of a `manager` |
+//! | `POST /v1/cluster/appoint`, `dismiss` | changes the `role` of a `host` (to `manager`: root only); removes a `host` |
+//! | `POST /v1/cluster/rotate-keys` | rotates the gossip keys |
+//! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
+//! | `POST /v1/reload` | reloads the configuration file |
+//! | `POST /v1/stop` | stops the daemon; `{"detach": true}` also removes its devices |
+//! | `POST /v1/upgrade` | hot restart into `binary`, by default the path that the daemon was started from (root only) |
+//! | `GET /v1/trace?filter=WORDS&count=N` | traces packets: one line of JSON each, with its `steps` and their `text` |
+//! | `GET /v1/capture?port=NAME&filter=WORDS&count=N&snaplen=BYTES&buffer=BYTES` | captures frames of a port, or of `all`, as pcapng; one capture at a time |
+//! | `POST /v1/explain` | simulates a `packet` that arrives `from` a port: a `flow` of a `protocol` from `source` to `destination`, or a `frame` in hex |
+//! | `GET /v1/secrets` | returns the keys of all security associations (root only) |
+//! | `DELETE /v1/capture` | ends the running capture; its client gets the queued frames and statistics |
 
 use base::unix_socket::access::Role;
 use daemon::{Daemon, Kind, ShutdownMode};
@@ -40,7 +61,7 @@ pub(crate) struct Stop {
 
 impl Api {
     /// Does what a request asks for, if its client may ask for it.
-    pub async fn answer<B>(&self, request: Request<B>, role: Role) -> ApiResponse
+    pub(crate) async fn answer<B>(&self, request: Request<B>, role: Role) -> ApiResponse
     where
         B: Body,
         B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -129,10 +150,7 @@ impl Api {
                 daemon::reload::reload(daemon).map(ApiResponse::ok).map_err(ApiResponse::from)
             }
             (&Method::POST, Target::Stop) => stop(daemon, body),
-            (method, _) => {
-                let error = format!("method {method} is not allowed for this path");
-                Err(ApiResponse::refusal(StatusCode::METHOD_NOT_ALLOWED, error))
-            }
+            (method, _) => Err(ApiResponse::method_not_allowed(method)),
         }
     }
 }
@@ -235,8 +253,7 @@ fn update(
 }
 
 fn stop(daemon: &Daemon, body: Value) -> Result<ApiResponse, ApiResponse> {
-    let Stop { detach } = serde_json::from_value(body)
-        .map_err(|error| ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()))?;
+    let Stop { detach } = body::parse(body)?;
     daemon.ending().wish(if detach { ShutdownMode::Detach } else { ShutdownMode::Leave });
     Ok(ApiResponse::with(StatusCode::ACCEPTED, json!({ "detach": detach })))
 }

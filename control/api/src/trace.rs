@@ -54,7 +54,7 @@ struct Trace {
 
 impl Api {
     /// Follows the packets that meet `?filter`, at most `?count` of them.
-    pub fn trace(&self, asked: Option<&str>) -> Result<ApiResponse, ApiResponse> {
+    pub(crate) fn trace(&self, asked: Option<&str>) -> Result<ApiResponse, ApiResponse> {
         let refused = |error: String| ApiResponse::refusal(StatusCode::BAD_REQUEST, error);
         let words = query::value(asked, "filter").unwrap_or_default();
         let left = match query::value(asked, "count").map(|count| count.parse()) {

@@ -8,8 +8,8 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use super::Api;
 use super::response::ApiResponse;
+use super::{Api, body};
 
 /// The body of `/v1/upgrade`.
 #[derive(Debug, Default, Deserialize, schemars::JsonSchema)]
@@ -21,13 +21,15 @@ pub(crate) struct Upgrade {
 
 impl Api {
     /// Has it done, and answers when it is, or why this heddle goes on. Whoever chooses the program does what root can.
-    pub async fn upgrade(&self, method: &Method, body: Value) -> Result<ApiResponse, ApiResponse> {
+    pub(crate) async fn upgrade(
+        &self,
+        method: &Method,
+        body: Value,
+    ) -> Result<ApiResponse, ApiResponse> {
         if method != Method::POST {
-            let error = format!("method {method} is not allowed for this path");
-            return Err(ApiResponse::refusal(StatusCode::METHOD_NOT_ALLOWED, error));
+            return Err(ApiResponse::method_not_allowed(method));
         }
-        let Upgrade { binary } = serde_json::from_value(body)
-            .map_err(|error| ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string()))?;
+        let Upgrade { binary } = body::parse(body)?;
         let (answer, outcome) = oneshot::channel();
         // Without anybody who does it, the answer is that nobody will.
         let upgrades = self.upgrades.as_ref();

@@ -1,5 +1,14 @@
-//! Tools that show what the pipeline does with a packet: `heddle trace`, `capture`, `replay` and
-//! `explain`. The API serves them for a running switch; the command line also runs the last two offline.
+//! Tools that show what the pipeline does with a packet.
+//!
+//! | module | contents | run by |
+//! |---|---|---|
+//! | [`trace`] | formats the workers' trace records as text and JSON | the API, while a client reads |
+//! | [`capture`] | collects the workers' frames as pcapng | the API, while a client reads |
+//! | [`replay`] | an offline engine with the real pipeline and host stack, fed from captures | the command line |
+//! | [`explain`] | simulates one packet on that engine, with private copies of the tables | both |
+//!
+//! The recording side, which runs in the workers, is `pipelines::observe`. The advice that `explain`
+//! gives for each drop reason is in `pipelines` too.
 #![forbid(unsafe_code)]
 
 pub mod capture;

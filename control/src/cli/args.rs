@@ -2,8 +2,7 @@
 
 use std::path::PathBuf;
 
-use api::show::Topic;
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand};
 use config::units::{Interval, Size};
 use diagnostics::explain::{End, Protocol};
 use diagnostics::replay::Input;
@@ -12,7 +11,10 @@ use plugins::cni::netavark::Netavark;
 
 use super::cluster::Cluster;
 use super::hosts::{PeerKeys, Remotes};
+use super::network_flags::{EndpointKeys, NetworkKeys};
+use super::objects::Object;
 use super::services::Services;
+use super::show::Show;
 
 /// A userspace virtual switch for containers, with one process per host.
 ///
@@ -314,245 +316,6 @@ pub(super) struct Capture {
     pub(super) buffer: Option<Size>,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct Show {
-    /// What to show.
-    pub(super) topic: TopicName,
-    /// Print the API response, whose keys are stable; with --watch, one line per refresh.
-    #[arg(long)]
-    pub(super) json: bool,
-    /// Refresh until Ctrl-C and show a rate next to each counter. The interval is 1s unless given,
-    /// as in --watch=5s.
-    #[arg(long, value_name = "INTERVAL", num_args = 0..=1, require_equals = true, default_missing_value = "1s")]
-    pub(super) watch: Option<Interval>,
-    /// Maximum number of rows for `fdb`, `neighbors` or `groups`. Default: 10000.
-    #[arg(long, value_name = "N")]
-    pub(super) limit: Option<usize>,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub(super) enum TopicName {
-    /// Ports: device, addresses, state, packets and drops.
-    Ports,
-    /// Networks: subnets, gateways and origin.
-    Networks,
-    /// The forwarding database: configured and learned MAC addresses, and their ports.
-    Fdb,
-    /// IP-to-MAC bindings in overlay networks, local and on peers.
-    Neighbors,
-    /// Multicast group memberships by port.
-    Groups,
-    /// Access rules and their hit counts.
-    Rules,
-    /// Other hosts: addresses, networks, MTU, packets and drops.
-    Peers,
-    /// Security associations (SAs) with peers, and their counters.
-    Sas,
-    /// This host's certificate fingerprint and the state of key negotiation with each peer.
-    Keys,
-    /// Cluster members, their roles and their liveness.
-    Cluster,
-    /// Services: virtual IP addresses, ports and backends.
-    Services,
-    /// Tracked connections (conntrack).
-    Connections,
-    /// MAC addresses seen on more than one port, and the action taken.
-    Duplicates,
-    /// DNS names of all networks, and query counters.
-    Dns,
-    /// Dropped frames by reason and port.
-    Drops,
-    /// All counters.
-    Counters,
-    /// Load of the worker threads.
-    Workers,
-}
-
-impl From<TopicName> for Topic {
-    fn from(name: TopicName) -> Self {
-        match name {
-            TopicName::Ports => Self::Ports,
-            TopicName::Networks => Self::Networks,
-            TopicName::Fdb => Self::Fdb,
-            TopicName::Neighbors => Self::Neighbors,
-            TopicName::Groups => Self::Groups,
-            TopicName::Rules => Self::Rules,
-            TopicName::Peers => Self::Peers,
-            TopicName::Sas => Self::Sas,
-            TopicName::Keys => Self::Keys,
-            TopicName::Cluster => Self::Cluster,
-            TopicName::Services => Self::Services,
-            TopicName::Connections => Self::Connections,
-            TopicName::Duplicates => Self::Duplicates,
-            TopicName::Dns => Self::Dns,
-            TopicName::Drops => Self::Drops,
-            TopicName::Counters => Self::Counters,
-            TopicName::Workers => Self::Workers,
-        }
-    }
-}
-
-#[derive(Debug, Subcommand)]
-pub(super) enum Object<K: Args> {
-    /// Create an object and print it with its defaults filled in.
-    #[command(visible_alias = "add")]
-    Create {
-        /// The object's name, which cannot be changed later.
-        name: String,
-        #[command(flatten)]
-        keys: K,
-    },
-    /// Change the given keys and print the result.
-    Update {
-        /// The object's name.
-        name: String,
-        /// Reset a configuration key, such as `mtu`, to its default.
-        #[arg(long, value_name = "KEY")]
-        unset: Vec<String>,
-        #[command(flatten)]
-        keys: K,
-    },
-    /// Remove objects that were created at run time.
-    #[command(visible_alias = "remove")]
-    Rm {
-        /// The objects' names.
-        #[arg(required = true)]
-        names: Vec<String>,
-    },
-    /// List all objects and their origin.
-    Ls {
-        /// Print JSON.
-        #[arg(long)]
-        json: bool,
-    },
-    /// Print an object as JSON.
-    Inspect {
-        /// The object's name.
-        name: String,
-    },
-}
-
-#[derive(Debug, Args)]
-pub(super) struct NetworkKeys {
-    /// The network driver: bridge (default), vlan or overlay.
-    #[arg(long)]
-    pub(super) driver: Option<String>,
-    /// The parent device. A bridge network uses its untagged frames, a vlan network its VLANs.
-    #[arg(long, value_name = "DEVICE")]
-    pub(super) parent: Option<String>,
-    /// I/O backend for the parent: auto (default), af_xdp or af_packet.
-    #[arg(long)]
-    pub(super) io: Option<String>,
-    /// The network's VLAN on the parent; untagged at the endpoints.
-    #[arg(long, value_name = "ID")]
-    pub(super) vlan: Option<u32>,
-    /// A VLAN on the parent that stays tagged at the endpoints; repeatable.
-    #[arg(long, value_name = "ID")]
-    pub(super) trunk: Vec<u32>,
-    /// The trunk's native VLAN: untagged on the parent and at the endpoints.
-    #[arg(long, value_name = "ID")]
-    pub(super) native: Option<u32>,
-    /// The overlay's VXLAN network identifier, 1 to 16777215. Default: allocated from 4096 upwards.
-    #[arg(long, value_name = "NUMBER")]
-    pub(super) vni: Option<u32>,
-    /// Action for ARP and ND requests for unknown addresses in an overlay: flood (default) or drop.
-    #[arg(long, value_name = "WORD")]
-    pub(super) unknown_neighbor: Option<String>,
-    /// Encrypt all of the overlay's traffic between hosts. Default: false.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub(super) encrypted: Option<bool>,
-    /// A subnet such as 10.0.9.0/24 or fd00:9::/64; repeatable. In a cluster, an overlay without a
-    /// subnet gets one from the cluster's pools.
-    #[arg(long, value_name = "PREFIX")]
-    pub(super) subnet: Vec<String>,
-    /// heddle's gateway address in each IPv4 subnet. Default: the first address, or none if the
-    /// network has a parent.
-    #[arg(long, value_name = "ADDRESS")]
-    pub(super) gateway: Vec<String>,
-    /// heddle's gateway address in each IPv6 subnet, with the same default.
-    #[arg(long, value_name = "ADDRESS")]
-    pub(super) gateway6: Vec<String>,
-    /// The range from which addresses are allocated. Default: the whole subnet.
-    #[arg(long, value_name = "PREFIX")]
-    pub(super) ip_range: Vec<String>,
-    /// A named address that is never allocated; repeatable.
-    #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
-    pub(super) reserved: Vec<(String, String)>,
-    /// No external connectivity: endpoints get no default route.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub(super) internal: Option<bool>,
-    /// Endpoints can reach the gateway but not each other.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub(super) isolated: Option<bool>,
-    /// Allow endpoints to send only from their own addresses. Default: true.
-    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub(super) anti_spoof: Option<bool>,
-    /// The largest layer 3 packet, in bytes. Default: 1500; for an overlay, the underlay MTU minus
-    /// the encapsulation overhead.
-    #[arg(long, value_name = "BYTES")]
-    pub(super) mtu: Option<u32>,
-    /// Ageing time of learned MAC addresses. Default: 300s.
-    #[arg(long, value_name = "DURATION")]
-    pub(super) ageing: Option<String>,
-    /// Maximum number of learned MAC addresses per port. Default: 1024.
-    #[arg(long, value_name = "N")]
-    pub(super) mac_limit: Option<u32>,
-    /// An access rule for all endpoints of the network, such as "deny any from guests"; repeatable.
-    #[arg(long, value_name = "RULE")]
-    pub(super) acl: Vec<String>,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct EndpointKeys {
-    /// The name of the endpoint's network.
-    #[arg(long)]
-    pub(super) network: Option<String>,
-    /// The device type: tap (default), veth, device or memory.
-    #[arg(long)]
-    pub(super) kind: Option<String>,
-    /// I/O backend for a veth or device: auto (default), af_xdp or af_packet.
-    #[arg(long)]
-    pub(super) io: Option<String>,
-    /// The container's network namespace, by name or path. A tap or veth is moved into it.
-    #[arg(long)]
-    pub(super) netns: Option<String>,
-    /// The device name in the namespace. Default for a tap or veth: eth0.
-    #[arg(long)]
-    pub(super) device: Option<String>,
-    /// A static address such as 10.0.9.65/24; repeatable. Default: allocated automatically.
-    #[arg(long)]
-    pub(super) address: Vec<String>,
-    /// The MAC address. Default: derived from the IP address.
-    #[arg(long)]
-    pub(super) mac: Option<String>,
-    /// An additional DNS name; repeatable.
-    #[arg(long, value_name = "NAME")]
-    pub(super) alias: Vec<String>,
-    /// Storm control: limit on the broadcast, multicast and unknown unicast frames that the
-    /// endpoint sends, such as 1000pps.
-    #[arg(long, value_name = "RATE")]
-    pub(super) storm: Option<String>,
-    /// Rate limit for sending and receiving, such as 1Gbps or 100kpps. May be given once in bits
-    /// and once in packets.
-    #[arg(long)]
-    pub(super) rate: Vec<String>,
-    /// Burst size of the rate limit, such as 1MiB.
-    #[arg(long, value_name = "SIZE")]
-    pub(super) burst: Option<String>,
-    /// An access rule such as "deny tcp to any port 25"; repeatable. The first match applies.
-    #[arg(long, value_name = "RULE")]
-    pub(super) acl: Vec<String>,
-    /// DSCP to set on the endpoint's packets: ef, af41, cs1 or a number. The default, trust, leaves
-    /// it unchanged.
-    #[arg(long)]
-    pub(super) dscp: Option<String>,
-}
-
-fn pair(text: &str) -> Result<(String, String), String> {
-    let (name, value) = text.split_once('=').ok_or("expected NAME=ADDRESS")?;
-    Ok((name.to_owned(), value.to_owned()))
-}
-
 #[cfg(test)]
 mod tests {
     use clap::CommandFactory;
@@ -560,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_grammar_is_sound_and_everything_in_it_is_explained() {
+    fn the_grammar_is_valid_and_everything_has_help_text() {
         let mut root = Arguments::command();
         root.build();
         root.clone().debug_assert();
@@ -573,32 +336,5 @@ mod tests {
             let further = command.get_subcommands().filter(|c| c.get_name() != "help");
             commands.extend(further.cloned());
         }
-    }
-
-    #[test]
-    fn flags_become_keys() {
-        let words = "heddle network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false";
-        let Command::Network(Object::Create { name, keys }) =
-            Arguments::parse_from(words.split(' ')).command
-        else {
-            panic!("another command");
-        };
-        assert_eq!((&*name, &*keys.subnet), ("db", &["10.1.0.0/24".to_owned()][..]));
-        assert_eq!((keys.internal, keys.anti_spoof), (Some(true), Some(false)));
-        assert_eq!(keys.isolated, None);
-        let words = "heddle network create all --driver vlan --parent eth1 --trunk 10 --trunk 20";
-        let Command::Network(Object::Create { keys, .. }) =
-            Arguments::parse_from(words.split(' ')).command
-        else {
-            panic!("another command");
-        };
-        assert_eq!((keys.parent.as_deref(), &*keys.trunk), (Some("eth1"), &[10, 20][..]));
-        let words = "heddle network create far --driver overlay --vni 5000 --unknown-neighbor drop";
-        let Command::Network(Object::Create { keys, .. }) =
-            Arguments::parse_from(words.split(' ')).command
-        else {
-            panic!("another command");
-        };
-        assert_eq!((keys.vni, keys.unknown_neighbor.as_deref()), (Some(5000), Some("drop")));
     }
 }

@@ -61,8 +61,7 @@ pub(super) fn run(client: &Client, arguments: &Capture) -> Result<(), Failure> {
 /// Writes the keys that are in use now, for the file's owner alone.
 fn write_keys(client: &Client, path: &Path) -> Result<(), Failure> {
     let secrets = client.fetch("/v1/secrets")?;
-    let other = |error| Failure::failed(format!("daemon version mismatch: {error}"));
-    let secrets: Secrets = serde_json::from_value(secrets).map_err(other)?;
+    let secrets: Secrets = serde_json::from_value(secrets).map_err(Failure::version_mismatch)?;
     // Never into a file that others have open or may read.
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     let mut file = file.map_err(|error| of_file(path, &error))?;
@@ -179,12 +178,11 @@ impl Reader {
         if frame && !sink.is_for_people() {
             return Ok(());
         }
-        let other = |error| Failure::failed(format!("daemon version mismatch: {error}"));
         let Some(parser) = &mut self.parser else {
-            self.parser = Some(PcapNgParser::new(block).map_err(other)?.1);
+            self.parser = Some(PcapNgParser::new(block).map_err(Failure::version_mismatch)?.1);
             return Ok(());
         };
-        match parser.next_block(block).map_err(other)?.1 {
+        match parser.next_block(block).map_err(Failure::version_mismatch)?.1 {
             Block::EnhancedPacket(frame) => print(line(&frame, &port(parser, &frame))),
             Block::InterfaceStatistics(statistics) => {
                 self.whole = true;

@@ -19,8 +19,7 @@ pub(super) fn reload(client: &Client, json: bool) -> Result<(), Failure> {
     if json {
         return print(pretty(&body)?);
     }
-    let reloaded: Reloaded = serde_json::from_value(body)
-        .map_err(|error| Failure::failed(format!("daemon version mismatch: {error}")))?;
+    let reloaded: Reloaded = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
     print(text(&reloaded))
 }
 
@@ -39,8 +38,7 @@ pub(super) fn upgrade(client: &Client, binary: Option<PathBuf>, json: bool) -> R
     if json {
         return print(pretty(&body)?);
     }
-    let report: Report = serde_json::from_value(body)
-        .map_err(|error| Failure::failed(format!("daemon version mismatch: {error}")))?;
+    let report: Report = serde_json::from_value(body).map_err(Failure::version_mismatch)?;
     print(outcome(&report))
 }
 

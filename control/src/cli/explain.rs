@@ -31,8 +31,7 @@ pub(super) fn run(
 
 fn ask(client: &Client, question: &Question) -> Result<Explanation, Failure> {
     let answer = client.call(Method::POST, "/v1/explain", Some(&json!(question)))?;
-    let other = |error| Failure::failed(format!("daemon version mismatch: {error}"));
-    serde_json::from_value(answer).map_err(other)
+    serde_json::from_value(answer).map_err(Failure::version_mismatch)
 }
 
 fn question(arguments: Explain) -> Result<Question, Failure> {

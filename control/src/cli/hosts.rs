@@ -9,8 +9,7 @@ use client::Client;
 use client::service_flags::{given, some_list};
 use serde_json::{Map, Value, json};
 
-use super::args::Object;
-use super::objects::{self, Keys};
+use super::objects::{self, Keys, Object};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Remotes {

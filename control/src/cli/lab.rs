@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 
-use super::Failure;
-use super::print;
+use client::Signals;
 use perf::lab::{self, Cancel, Error, Options, Report};
 
 use super::args::Lab;
+use super::{Failure, print};
 
-/// Runs a scenario with this very binary in each host, and shows what came out.
+/// Runs a scenario with this executable on each host and prints the report.
 pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
     let heddle = own_path()?;
     let cancel = Cancel::new();
@@ -21,7 +21,7 @@ pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
     if report.passed() { Ok(()) } else { Err(Failure::shown()) }
 }
 
-/// This very binary.
+/// The path of this executable.
 pub(super) fn own_path() -> Result<PathBuf, Failure> {
     std::env::current_exe()
         .map_err(|error| Failure::failed(format!("cannot locate the heddle executable: {error}")))
@@ -43,11 +43,8 @@ pub(super) fn cancel_on_signals(cancel: &Cancel) -> Result<(), Failure> {
     let cancel = cancel.clone();
     let listen = move || {
         runtime.block_on(async {
-            use tokio::signal::unix::{SignalKind, signal};
-            let interrupt = signal(SignalKind::interrupt());
-            let terminate = signal(SignalKind::terminate());
-            if let (Ok(mut interrupt), Ok(mut terminate)) = (interrupt, terminate) {
-                tokio::select! { _ = interrupt.recv() => (), _ = terminate.recv() => () }
+            if let Ok(mut signals) = Signals::listen() {
+                signals.next().await;
                 cancel.cancel();
             }
         });

@@ -8,8 +8,7 @@ use client::service_flags::{Backend, ServiceKeys};
 use serde_json::{Map, Value};
 
 use super::Failure;
-use super::args::Object;
-use super::objects::{self, Keys};
+use super::objects::{self, Keys, Object};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Services {

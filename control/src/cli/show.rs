@@ -3,15 +3,93 @@
 use std::io::IsTerminal;
 use std::time::Instant;
 
-use super::Failure;
-use super::print;
 use api::show::{Shown, Table, Topic};
+use clap::{Args, ValueEnum};
 use client::Client;
 use config::units::Interval;
 use ratatui::crossterm::terminal;
 use serde_json::Value;
 
-use super::args::Show;
+use super::{Failure, print};
+
+#[derive(Debug, Args)]
+pub(super) struct Show {
+    /// What to show.
+    topic: TopicName,
+    /// Print the API response, whose keys are stable; with --watch, one line per refresh.
+    #[arg(long)]
+    json: bool,
+    /// Refresh until Ctrl-C and show a rate next to each counter. The interval is 1s unless given,
+    /// as in --watch=5s.
+    #[arg(long, value_name = "INTERVAL", num_args = 0..=1, require_equals = true, default_missing_value = "1s")]
+    watch: Option<Interval>,
+    /// Maximum number of rows for `fdb`, `neighbors`, `groups`, `rules`, `connections` or `dns`.
+    /// Default: 10000.
+    #[arg(long, value_name = "N")]
+    limit: Option<usize>,
+}
+
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(super) enum TopicName {
+    /// Ports: device, addresses, state, packets and drops.
+    Ports,
+    /// Networks: subnets, gateways and origin.
+    Networks,
+    /// The forwarding database: configured and learned MAC addresses, and their ports.
+    Fdb,
+    /// IP-to-MAC bindings in overlay networks, local and on peers.
+    Neighbors,
+    /// Multicast group memberships by port.
+    Groups,
+    /// Access rules and their hit counts.
+    Rules,
+    /// Other hosts: addresses, networks, MTU, packets and drops.
+    Peers,
+    /// Security associations (SAs) with peers, and their counters.
+    Sas,
+    /// This host's certificate fingerprint and the state of key negotiation with each peer.
+    Keys,
+    /// Cluster members, their roles and their liveness.
+    Cluster,
+    /// Services: virtual IP addresses, ports and backends.
+    Services,
+    /// Tracked connections (conntrack).
+    Connections,
+    /// MAC addresses seen on more than one port, and the action taken.
+    Duplicates,
+    /// DNS names of all networks, and query counters.
+    Dns,
+    /// Dropped frames by reason and port.
+    Drops,
+    /// All counters.
+    Counters,
+    /// Load of the worker threads.
+    Workers,
+}
+
+impl From<TopicName> for Topic {
+    fn from(name: TopicName) -> Self {
+        match name {
+            TopicName::Ports => Self::Ports,
+            TopicName::Networks => Self::Networks,
+            TopicName::Fdb => Self::Fdb,
+            TopicName::Neighbors => Self::Neighbors,
+            TopicName::Groups => Self::Groups,
+            TopicName::Rules => Self::Rules,
+            TopicName::Peers => Self::Peers,
+            TopicName::Sas => Self::Sas,
+            TopicName::Keys => Self::Keys,
+            TopicName::Cluster => Self::Cluster,
+            TopicName::Services => Self::Services,
+            TopicName::Connections => Self::Connections,
+            TopicName::Duplicates => Self::Duplicates,
+            TopicName::Dns => Self::Dns,
+            TopicName::Drops => Self::Drops,
+            TopicName::Counters => Self::Counters,
+            TopicName::Workers => Self::Workers,
+        }
+    }
+}
 
 /// ANSI escape that moves the cursor to the top left corner.
 const CURSOR_HOME: &str = "\x1b[H";
@@ -86,7 +164,7 @@ fn page(title: &str, text: &str, (width, height): (usize, usize)) -> String {
 
 /// A body of the API as people see it.
 pub(super) fn shown(topic: Topic, body: Value) -> Result<Shown, Failure> {
-    topic.shown(body).map_err(|error| Failure::failed(format!("daemon version mismatch: {error}")))
+    topic.shown(body).map_err(Failure::version_mismatch)
 }
 
 /// The same as a text.

@@ -10,10 +10,10 @@ use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
 use crate::generator::{Amount, Plan, SendBackend};
 use crate::lab::network::Kind;
+use crate::lab::peers::{Heddle, NETWORK, Testbed};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::ping;
 use crate::lab::{Error, process};
-use crate::peers::{Heddle, NETWORK, Testbed};
 use crate::pipeline::measure::on_core;
 
 /// Frames per second while tables change: one each 10 µs, so that a pause of that length shows.

@@ -19,12 +19,12 @@ use crate::headers::{over_ethernet, over_ipv4, over_udp};
 use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind};
-use crate::lab::spread::Spread;
+use crate::lab::peers::{Heddle, NETWORK, Testbed};
 use crate::lab::traffic::inject::Injector;
 use crate::lab::traffic::ping::until_answered;
 use crate::lab::traffic::tcp::{self, Bulk};
-use crate::peers::{Heddle, NETWORK, Testbed};
 use crate::pipeline::traffic::Random;
+use crate::spread::Spread;
 
 /// The loss that the other containers may have while the flooding one has [`LIMITS`], in percent.
 const BOUND: f64 = 25.0;
@@ -149,10 +149,7 @@ fn resolve(
 ) -> Result<HostAddresses, Error> {
     let within = netlink::TIMEOUT;
     until_answered(container.netns(), address, within, lineup.cancel)?;
-    let read = || std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
-    let (table, text) = (container.netns().run(read)?, address.to_string());
-    let entry = table.lines().find(|line| line.split(' ').next() == Some(&text));
-    let mac = entry.and_then(|line| line.split_whitespace().nth(3)?.parse().ok());
+    let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());
     match (mac, address) {
         (Some(mac), IpAddr::V4(address)) if mac != MacAddr([0; 6]) => Ok((mac, address)),
         _ => Err(Error::Unreachable { host: container.name().to_owned(), address, within }),

@@ -9,8 +9,8 @@ use super::tcp::THROUGHPUT;
 use crate::document::{Better, HEDDLE};
 use crate::lab::Error;
 use crate::lab::network::Kind;
+use crate::lab::peers::{Heddle, Testbed};
 use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
-use crate::peers::{Heddle, Testbed};
 
 /// The kind of the limited port, and its egress and ingress limits in Mbit/s.
 const CASES: [(Kind, Option<[u32; 2]>); 5] = [

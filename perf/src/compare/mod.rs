@@ -14,12 +14,12 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::ProgressBar;
 
 use crate::document::{Better, Document, Figure, Key};
 use crate::lab::host::Lab;
+use crate::lab::peers::{Connection, Subject, Testbed};
 use crate::lab::{Cancel, Error};
-use crate::peers::{Connection, Subject, Testbed};
 use crate::pipeline::{self, measure};
 use crate::search::{Goal, Search};
 use table::Table;
@@ -194,7 +194,7 @@ impl<'a> Comparison<'a> {
             effort: if options.quick { RunLength::QUICK } else { RunLength::FULL },
             cancel: lab.cancel(),
             cores: measure::pair(last)?,
-            bar: progress_bar(),
+            bar: crate::progress::spinner("{spinner} {elapsed} {msg}"),
             sites: AtomicU32::new(0),
         })
     }
@@ -223,16 +223,6 @@ impl<'a> Comparison<'a> {
         let connection = peer.connect(&site)?;
         Ok((site, connection))
     }
-}
-
-/// It draws nothing unless standard error is a terminal.
-fn progress_bar() -> ProgressBar {
-    let bar = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
-    if let Ok(style) = ProgressStyle::with_template("{spinner} {elapsed} {msg}") {
-        bar.set_style(style);
-    }
-    bar.enable_steady_tick(Duration::from_millis(120));
-    bar
 }
 
 #[cfg(test)]

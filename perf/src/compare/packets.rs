@@ -6,7 +6,7 @@ use crate::document::{Better, PERCENTILE, Point};
 use crate::generator::{PERCENTILES, Run, SendBackend, Trials};
 use crate::lab::Error;
 use crate::lab::network::Kind;
-use crate::peers::{
+use crate::lab::peers::{
     AttachedTester, BareForwarder, Connection, Heddle, Interface, LinuxBridge, OpenVSwitch,
     Subject, Testbed,
 };

@@ -6,10 +6,10 @@ use super::{Comparison, RunLength};
 use crate::document::{Better, Cost, PERCENTILE, Point};
 use crate::lab::cpu::{self, Meter};
 use crate::lab::network::Kind;
+use crate::lab::peers::{Heddle, Interface, LinuxBridge, OpenVSwitch, Subject, VirtualIp};
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
 use crate::lab::{Cancel, Error};
-use crate::peers::{Heddle, Interface, LinuxBridge, OpenVSwitch, Subject, VirtualIp};
 
 /// What heddle is to reach beside the Linux bridge.
 const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 0.97), ("TCP v4, 8 streams", 1.15)];

@@ -14,12 +14,12 @@
 
 use std::fmt;
 
+use dataplane::columns;
 use serde::Serialize;
 
 use super::number::spread;
 use super::{Better, Document, Figure, HEDDLE, Key, Pair};
-use crate::aligned;
-use crate::lab::spread::Spread;
+use crate::spread::Spread;
 
 /// The difference of two documents.
 #[derive(Clone, PartialEq, Debug, Serialize)]
@@ -199,7 +199,7 @@ impl fmt::Display for Diff {
         }
         if !self.changes.is_empty() {
             let headings = ["", "table", "workload", "quantity", "old", "new", "unit", "change"];
-            aligned::write(f, headings, self.changes.iter().map(Change::cells))?;
+            columns::write_compact(f, headings, self.changes.iter().map(Change::cells))?;
         }
         if self.other_machine {
             writeln!(

@@ -17,8 +17,8 @@ mod text;
 
 use serde::{Deserialize, Serialize};
 
-use crate::lab::report::Machine;
-use crate::lab::spread::Spread;
+use crate::machine::Machine;
+use crate::spread::Spread;
 
 #[doc(hidden)]
 pub use crate::released::document::*;

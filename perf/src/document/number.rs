@@ -1,6 +1,6 @@
 //! Formats numbers for tables and axis labels.
 
-use crate::lab::spread::Spread;
+use crate::spread::Spread;
 
 /// At least three digits that count.
 pub(super) fn number(value: f64) -> String {

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::{Conditions, MIN_CPU_SHARE, Origin};
-use crate::lab::report::Machine;
+use crate::machine::Machine;
 
 impl Origin {
     /// This machine, now.

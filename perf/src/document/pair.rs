@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::number::{label, number, spread};
 use super::{Better, Conditions, Document, Figure, HEDDLE, Key};
-use crate::lab::spread::Spread;
+use crate::spread::Spread;
 
 /// heddle's figure and a peer's of the same work; at least one of them is there.
 #[derive(Clone, Copy, PartialEq, Debug)]

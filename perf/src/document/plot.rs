@@ -6,7 +6,7 @@ use maud::{Markup, html};
 
 use super::number::{label, spread};
 use super::{Figure, PERCENTILE};
-use crate::lab::spread::Spread;
+use crate::spread::Spread;
 
 /// What one plot shows: figures that differ in subject and place only.
 pub(super) struct Plot<'a> {

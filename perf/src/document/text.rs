@@ -2,9 +2,10 @@
 
 use std::fmt;
 
+use dataplane::columns;
+
 use super::pair::HEADINGS;
 use super::{Document, PERCENTILE, Pair, Unavailable};
-use crate::aligned;
 
 impl fmt::Display for Document {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -13,7 +14,7 @@ impl fmt::Display for Document {
         for table in self.tables() {
             writeln!(f, "\n== {table} ==")?;
             let pairs = self.pairs(table).into_iter().filter(is_shown);
-            aligned::write(f, HEADINGS, pairs.map(Pair::cells))?;
+            columns::write_compact(f, HEADINGS, pairs.map(Pair::cells))?;
             self.notes_of(table).try_for_each(|note| writeln!(f, "{note}"))?;
         }
         if !self.figures.is_empty() {

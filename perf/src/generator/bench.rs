@@ -7,7 +7,7 @@ use thiserror::Error;
 use super::devices::{self, DeviceError, DeviceRef, OpenDevices, SendBackend};
 use super::memory::{self, MemoryWorker};
 use super::tester::{Plan, Run, Source, Tester};
-use crate::lab::cancel::Cancel;
+use crate::cancel::Cancel;
 use crate::pipeline;
 
 /// Why frames can't be sent.

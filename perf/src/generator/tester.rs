@@ -15,8 +15,8 @@ use super::replay::Replay;
 use super::sink::{Arrivals, Sink};
 use super::stamp::Instant;
 use super::stream::Stream;
+use crate::cancel::Cancel;
 use crate::document::Conditions;
-use crate::lab::cancel::Cancel;
 use crate::pipeline::measure::CpuShareMeter;
 #[doc(hidden)]
 pub use crate::released::generator::tester::*;

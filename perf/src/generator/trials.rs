@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::bench::Bench;
 use super::tester::{Amount, Plan, Run};
+use crate::cancel::Cancel;
 use crate::document::Conditions;
-use crate::lab::cancel::Cancel;
-use crate::peers::Worker;
+use crate::machine::Worker;
 use crate::search::{Device, Trial};
 
 /// Who is measured, and by what.

@@ -125,7 +125,7 @@ mod tests {
     use dataplane::device::netns::Netns;
 
     use super::*;
-    use crate::lab::cancel::Cancel;
+    use crate::cancel::Cancel;
     use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
     use crate::lab::traffic::{self, Pair, ping, udp};
 

@@ -1,17 +1,15 @@
 //! Runs and records the checks of a scenario, including interleaved comparisons with a baseline.
 
-use std::time::Duration;
-
-use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use indicatif::ProgressBar;
 
 use super::Error;
-use super::cancel::Cancel;
 use super::cpu::{self, Meter};
 use super::report::{Figure, Row, Unit};
-use super::spread::Spread;
 use super::switch::Switch;
 use super::traffic::tcp::{self, Amount, Bulk, Direction};
 use super::traffic::{Pair, RoundTrips, ping};
+use crate::cancel::Cancel;
+use crate::spread::Spread;
 
 /// The families, in the order of all addresses.
 pub(super) const FAMILIES: [&str; 2] = ["v4", "v6"];
@@ -39,13 +37,7 @@ pub(super) struct Sample {
 
 impl Checks {
     pub(super) fn new(cancel: &Cancel) -> Self {
-        // Draws nothing unless standard error is a terminal.
-        let bar = ProgressBar::new_spinner().with_finish(ProgressFinish::AndClear);
-        let style = ProgressStyle::with_template("{spinner} {elapsed} {pos} checks done: {msg}");
-        if let Ok(style) = style {
-            bar.set_style(style);
-        }
-        bar.enable_steady_tick(Duration::from_millis(120));
+        let bar = crate::progress::spinner("{spinner} {elapsed} {pos} checks done: {msg}");
         Self { cancel: cancel.clone(), rows: Vec::new(), bar }
     }
 

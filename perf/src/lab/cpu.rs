@@ -3,9 +3,11 @@
 use std::fs;
 use std::time::Duration;
 
+use dataplane::procfs;
 use serde::Serialize;
 
-use super::process;
+#[doc(hidden)]
+pub use crate::released::lab::cpu::*;
 
 /// What was spent between two moments, in CPU seconds (all cores together).
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
@@ -29,7 +31,7 @@ pub struct Meter {
 impl Meter {
     /// Starts an account of the machine and, if given, of one process.
     pub fn start(pid: Option<u32>) -> Self {
-        Self { pid, machine: Machine::read(), process: pid.and_then(process::cpu_time) }
+        Self { pid, machine: Machine::read(), process: pid.and_then(procfs::cpu_time) }
     }
 
     /// What was spent since the start. A process that has ended has no account.
@@ -47,11 +49,6 @@ impl Meter {
 /// CPU seconds per gigabit (10^9 bits) of contents moved.
 pub fn per_gigabit(cpu_seconds: f64, bytes: u64) -> f64 {
     cpu_seconds / (bytes as f64 * 8e-9)
-}
-
-/// The load average of the last minute (`/proc/loadavg`), or `None` where it can't be read.
-pub fn load_average() -> Option<f64> {
-    fs::read_to_string("/proc/loadavg").ok()?.split_whitespace().next()?.parse().ok()
 }
 
 /// The first line of `/proc/stat` (proc_stat(5)): time of all cores since the machine's start.
@@ -75,7 +72,7 @@ impl Machine {
         };
         // Guests are counted in user already.
         let busy = user + nice + system + irq + softirq;
-        Self { busy: process::ticks(busy), stolen: process::ticks(steal) }
+        Self { busy: procfs::ticks(busy), stolen: procfs::ticks(steal) }
     }
 }
 

@@ -9,11 +9,11 @@ use super::checks::{Checks, Sample};
 use super::host::Lab;
 use super::network::Kind;
 use super::report::{Row, Unit};
-use super::spread::Spread;
 use super::{Error, RunningScenario};
 use crate::generator::{Run, SendBackend};
-use crate::peers::{AttachedTester, BareForwarder, Connection, Heddle, Subject, Testbed};
+use crate::lab::peers::{AttachedTester, BareForwarder, Connection, Heddle, Subject, Testbed};
 use crate::pipeline::measure;
+use crate::spread::Spread;
 
 const CHECK: &str = "64 B packets, af_xdp to af_xdp, vs. a bare forwarder";
 const REPEATS: usize = 5;

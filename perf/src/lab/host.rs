@@ -16,8 +16,8 @@ use dataplane::device::xdp;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::Error;
-use super::cancel::Cancel;
 use super::process::Identity;
+use crate::cancel::Cancel;
 
 const PREFIX: &str = "hdl";
 
@@ -148,6 +148,14 @@ impl Container {
                 None => std::thread::sleep(Duration::from_millis(2)),
             }
         }
+    }
+
+    /// The MAC address of `address` in the container's ARP table, as the kernel prints it.
+    pub(crate) fn arp_entry(&self, address: std::net::IpAddr) -> Result<Option<String>, Error> {
+        let read = || std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
+        let (table, address) = (self.netns().run(read)?, address.to_string());
+        let entry = table.lines().find(|line| line.split(' ').next() == Some(&address));
+        Ok(entry.and_then(|line| line.split_whitespace().nth(3)).map(str::to_owned))
     }
 }
 

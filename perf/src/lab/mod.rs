@@ -3,10 +3,10 @@
 //!
 //! [`run`] implements `heddle lab`. `heddle perf compare` and the end-to-end tests use the parts:
 //! [`host`] creates and removes containers, [`bridge`] and [`switch`] connect them through the
-//! kernel or heddle, [`traffic`] sends traffic, and [`cpu`] measures its cost.
+//! kernel or heddle, [`traffic`] sends traffic, and [`cpu`] measures its cost. [`peers`] puts
+//! heddle and its baselines behind one interface.
 
 pub mod bridge;
-pub mod cancel;
 mod checks;
 pub mod cpu;
 pub(crate) mod esp;
@@ -16,6 +16,7 @@ pub mod keys;
 pub(crate) mod network;
 pub mod overlay;
 pub mod ovs;
+pub mod peers;
 pub mod process;
 mod query;
 pub mod report;
@@ -25,7 +26,6 @@ pub mod scenario_overlay;
 pub mod scenario_ports;
 pub mod scenario_secure;
 pub mod scenario_services;
-pub mod spread;
 pub mod switch;
 pub mod traffic;
 pub mod tunnelled;
@@ -44,13 +44,13 @@ use dataplane::memory::ArenaError;
 use dataplane::port::af_packet::socket::SocketError;
 pub use thiserror::Error;
 
+pub use crate::cancel::Cancel;
 use crate::generator::BenchError;
 use crate::generator::stream::StreamSpecError;
 use crate::pipeline;
 
 #[doc(hidden)]
 pub use crate::released::lab::*;
-pub use cancel::Cancel;
 pub use report::Report;
 
 /// Why a lab could not be made or did not end. A check that fails is not an error but a row of
@@ -170,6 +170,16 @@ pub enum Error {
     Cancelled,
 }
 
+impl Cancel {
+    /// Ends a sequence of steps early.
+    ///
+    /// # Errors
+    /// [`Error::Cancelled`] once the flag is set.
+    pub fn check(&self) -> Result<(), Error> {
+        if self.is_cancelled() { Err(Error::Cancelled) } else { Ok(()) }
+    }
+}
+
 impl Error {
     pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Self::File { operation, path: path.to_owned(), source }
@@ -262,7 +272,7 @@ pub fn run(
     }
     show(&report);
     while options.keep && !cancel.is_cancelled() {
-        thread::sleep(cancel::CANCEL_POLL_INTERVAL);
+        thread::sleep(crate::cancel::CANCEL_POLL_INTERVAL);
     }
     standing.stop()?;
     Ok(report)

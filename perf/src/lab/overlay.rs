@@ -6,15 +6,13 @@
 //! addresses derive from the index.
 
 mod configuration;
+mod plan;
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use dataplane::device::netlink;
 use dataplane::device::netns::Netns;
-use dataplane::ids::{MacAddr, Vni};
-use ipnet::IpNet;
+use dataplane::ids::Vni;
 
 use super::bridge::{Member, index_of};
 use super::host::{Container, Lab};
@@ -22,7 +20,7 @@ use super::keys::{self, Keys};
 use super::network::{self, Network};
 use super::switch::Switch;
 use super::traffic::Pair;
-use super::underlay::{Fabric, Underlay};
+use super::underlay::Fabric;
 use super::vxlan::{self, Tunnels};
 use super::{Error, RunningScenario, query};
 
@@ -30,149 +28,16 @@ pub use super::network::{DEVICE, Kind};
 pub use super::underlay::Family;
 #[doc(hidden)]
 pub use crate::released::lab::overlay::*;
+pub use plan::{Encryption, HostKind, Plan, Settings};
 
 /// The number of the overlay network.
 pub const VNI: Vni = Vni::new(4097).unwrap();
-
-/// The UDP port that IANA has assigned to VXLAN.
-const PORT: u16 = 4789;
 
 const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::Tap; 2] };
 
 /// The network beside it, if there is one, and its number.
 const OPEN: Network = Network { name: "open", number: 2, kinds: [Kind::Tap; 2] };
 const OPEN_VNI: Vni = Vni::new(4098).unwrap();
-
-/// What is to be built.
-#[derive(Clone, Debug)]
-pub struct Plan {
-    /// Where all names begin, so that a lab can have several.
-    pub name: String,
-    /// What joins the hosts.
-    pub underlay: Underlay,
-    /// Who carries the network on each host.
-    pub hosts: Vec<HostKind>,
-    /// The host of each container.
-    pub places: Vec<usize>,
-    /// What containers are plugged in by where heddle is.
-    pub kind: Kind,
-    /// Hosts that have moved to another address than the underlay's for them.
-    pub renumbered: BTreeMap<usize, IpAddr>,
-    /// The UDP port of VXLAN.
-    pub port: u16,
-    /// By which keys what passes between heddles is encrypted, if it is.
-    pub encryption: Option<Encryption>,
-    /// Whether heddles have a second network, in clear whatever the first is, with a container for each of
-    /// the first: `open-1`, `open-2`.
-    pub has_open: bool,
-    /// Further lines of every heddle's configuration.
-    pub settings: Settings,
-}
-
-/// Lines of the configuration file, each with its end.
-#[derive(Clone, Default, Debug)]
-pub struct Settings {
-    /// Whether heddle is to find its address at the underlay's device.
-    pub finds_address: bool,
-    /// Of `[host]`.
-    pub host: String,
-    /// Of `[underlay]`.
-    pub underlay: String,
-    /// Of the network.
-    pub network: String,
-    /// Whole tables at the end.
-    pub more: String,
-}
-
-/// Where keys come from.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Encryption {
-    /// The hosts know each other by fingerprint, and agree on them.
-    Agreed,
-    /// They are in files in the lab's directory.
-    Given,
-}
-
-/// What implements the overlay on a host.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum HostKind {
-    /// heddle.
-    Heddle,
-    /// The kernel's bridge and VXLAN device, which are told where everything is.
-    Kernel,
-}
-
-impl Plan {
-    /// No hosts yet.
-    pub fn new(name: &str, underlay: Underlay) -> Self {
-        Self {
-            name: name.to_owned(),
-            underlay,
-            hosts: Vec::new(),
-            places: Vec::new(),
-            kind: Kind::Tap,
-            renumbered: BTreeMap::new(),
-            port: PORT,
-            encryption: None,
-            has_open: false,
-            settings: Settings::default(),
-        }
-    }
-
-    /// Two hosts with a container each.
-    pub fn pair(name: &str, underlay: Underlay, hosts: [HostKind; 2]) -> Self {
-        hosts.into_iter().fold(Self::new(name, underlay), |plan, by| plan.host(by, 1))
-    }
-
-    /// Adds a host with containers.
-    #[must_use]
-    pub fn host(mut self, by: HostKind, containers: usize) -> Self {
-        let number = self.hosts.len();
-        self.hosts.push(by);
-        self.places.extend(std::iter::repeat_n(number, containers));
-        self
-    }
-
-    /// The address of a host on the underlay.
-    pub fn host_address(&self, host: usize) -> IpAddr {
-        let moved = self.renumbered.get(&host).copied();
-        moved.unwrap_or_else(|| self.underlay.address(host))
-    }
-
-    /// The addresses of a container, by family.
-    pub fn addresses(&self, member: usize) -> [IpAddr; 2] {
-        WEB.hosts_of(number(member))
-    }
-
-    /// The MAC address of a container's device: heddle's default.
-    pub fn mac(&self, member: usize) -> MacAddr {
-        match self.addresses(member)[0] {
-            IpAddr::V4(address) => {
-                let [a, b, c, d] = address.octets();
-                MacAddr([0x02, 0x42, a, b, c, d])
-            }
-            IpAddr::V6(_) => MacAddr::default(),
-        }
-    }
-
-    fn prefixes(&self, member: usize) -> [IpNet; 2] {
-        WEB.addresses(number(member))
-    }
-
-    /// What a host is called, also by its peers.
-    pub fn host_name(&self, host: usize) -> String {
-        format!("{}host-{}", self.name, host + 1)
-    }
-
-    fn members_of(&self, host: usize) -> impl Iterator<Item = usize> {
-        let places = self.places.iter().enumerate();
-        places.filter(move |(_, place)| **place == host).map(|(member, _)| member)
-    }
-
-    fn others(&self, host: usize) -> impl Iterator<Item = usize> {
-        (0..self.hosts.len()).filter(move |other| *other != host)
-    }
-}
 
 fn number(member: usize) -> u8 {
     u8::try_from(member).unwrap_or(u8::MAX)
@@ -417,9 +282,10 @@ impl TopologyHost {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lab::cancel::Cancel;
+    use crate::cancel::Cancel;
     use crate::lab::traffic::ping::ping;
     use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
+    use crate::lab::underlay::Underlay;
 
     /// Hosts of the kernel only.
     fn kernel(underlay: Underlay, hosts: usize) -> (Topology, Lab) {

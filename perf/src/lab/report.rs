@@ -1,14 +1,12 @@
 //! The report of `heddle lab`: one row per check, as aligned text or JSON.
 
 use std::fmt;
-use std::fs;
-use std::thread;
 
-use serde::{Deserialize, Serialize};
+use dataplane::columns;
+use serde::Serialize;
 
-use super::cpu;
-use super::spread::Spread;
-use crate::aligned;
+pub use crate::machine::Machine;
+use crate::spread::Spread;
 
 /// What heddle is compared with on one host.
 pub(super) const BRIDGE: &str = "a Linux bridge";
@@ -37,18 +35,6 @@ pub struct Kept {
     pub container: String,
     /// The name of its namespace, for `ip netns exec`.
     pub netns: String,
-}
-
-/// The properties of the machine that affect measurements.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
-pub struct Machine {
-    /// The kernel's release.
-    pub kernel: String,
-    /// Cores that this process may use.
-    pub cores: usize,
-    /// The one-minute load average before the run. Other load disturbs measurements.
-    pub load: Option<f64>,
 }
 
 /// One check: whether it passed, and figures if it measured.
@@ -94,18 +80,6 @@ pub enum Unit {
     PerSecond,
     /// Millions of packets per second.
     MegapacketsPerSecond,
-}
-
-impl Machine {
-    /// This machine, now.
-    pub fn current() -> Self {
-        let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-        Self {
-            kernel: kernel.trim().to_owned(),
-            cores: thread::available_parallelism().map_or(1, usize::from),
-            load: cpu::load_average(),
-        }
-    }
 }
 
 impl fmt::Display for Machine {
@@ -189,7 +163,7 @@ const HEADINGS: [&str; COLUMNS] =
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        aligned::write(f, HEADINGS, self.rows.iter().map(Row::cells))?;
+        columns::write_compact(f, HEADINGS, self.rows.iter().map(Row::cells))?;
         let failed = self.rows.iter().filter(|row| !row.passed).count();
         writeln!(
             f,

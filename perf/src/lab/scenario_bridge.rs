@@ -11,11 +11,12 @@ use super::bridge::{self, Member};
 use super::checks::{Checks, FAMILIES, Sample, failed, streams_text};
 use super::host::{Container, Lab};
 use super::network::{self, DEVICE, Kind, Network};
-use super::report::{BRIDGE, Machine, Report, Row, Unit};
+use super::report::{BRIDGE, Report, Row, Unit};
 use super::switch::Switch;
 use super::traffic::tcp::{self, Bulk};
 use super::traffic::{self, Pair, ping, udp};
 use super::{Error, RunningScenario};
+use crate::machine::Machine;
 
 /// Repeats of each measurement, for heddle and for the bridge.
 const REPEATS: usize = 3;
@@ -123,11 +124,8 @@ impl Bridge {
         let [near, far] = &self.topology.web;
         let device = far.netlink(|netlink| netlink.link(DEVICE))?;
         let expected = device.map_or(String::new(), |link| link.mac.to_string());
-        let address = WEB.hosts_of(1)[0].to_string();
-        let table = || std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default();
-        let table = near.netns().run(table)?;
-        let entry = table.lines().find(|line| line.split(' ').next() == Some(&address));
-        let found = entry.and_then(|line| line.split_whitespace().nth(3)).unwrap_or("nothing");
+        let address = WEB.hosts_of(1)[0];
+        let found = near.arp_entry(address)?.unwrap_or_else(|| "nothing".to_owned());
         let note = format!("{address} is at {found}");
         self.note(Row::plain("ARP resolves the neighbour", found == expected, note))
     }

@@ -12,12 +12,13 @@ use serde_json::{Value, json};
 
 use super::checks::Checks;
 use super::host::{Container, Lab};
-use super::report::{Machine, Report, Row};
+use super::report::{Report, Row};
 use super::switch::Switch;
 use super::traffic::http::{Clients, Server};
 use super::traffic::ping::until_answered;
 use super::underlay::{self, Fabric, Underlay};
 use super::{Error, Options, RunningScenario, network, query};
+use crate::machine::Machine;
 
 /// This scenario has no baseline.
 const BASELINE: &str = "none";

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::checks::{Checks, FAMILIES, Sample, failed, streams_text};
 use super::host::Lab;
 use super::overlay::{DEVICE, Family, HostKind, Plan, Topology};
-use super::report::{Machine, Report, Row, Unit};
+use super::report::{Report, Row, Unit};
 use super::traffic::listen::Listener;
 use super::traffic::multicast::{self, GroupMember};
 use super::traffic::tcp::Bulk;
@@ -17,6 +17,7 @@ use super::traffic::udp;
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
 use super::{Error, Options, RunningScenario, query};
+use crate::machine::Machine;
 
 const BASELINE: &str = "two hosts with the kernel's bridge and VXLAN device";
 

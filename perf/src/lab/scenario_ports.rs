@@ -11,11 +11,12 @@ use super::checks::{Checks, FAMILIES, streams_text};
 use super::host::{Container, Lab};
 use super::network::Kind::{Tap, VethByAfXdp, VethByPacketSockets};
 use super::network::{self, DEVICE, Kind, Network};
-use super::report::{self, Machine, Report, Row};
+use super::report::{self, Report, Row};
 use super::switch::Switch;
 use super::traffic::Pair;
 use super::traffic::tcp::Bulk;
 use super::{Error, RunningScenario, forwarding, query};
+use crate::machine::Machine;
 
 const REPEATS: usize = 3;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(400);

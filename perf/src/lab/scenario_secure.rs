@@ -11,13 +11,14 @@ use super::bridge::BRIDGE;
 use super::checks::{Checks, FAMILIES, streams_text};
 use super::host::{Container, Lab};
 use super::overlay::{Encryption, Family, HostKind, Plan, Topology, VNI};
-use super::report::{Machine, Report, Row};
+use super::report::{Report, Row};
 use super::traffic::inject::Injector;
 use super::traffic::listen::Listener;
 use super::traffic::tcp::Bulk;
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
 use super::{Error, Options, RunningScenario, query};
+use crate::machine::Machine;
 
 const BASELINE: &str = "an unencrypted network between the same hosts";
 

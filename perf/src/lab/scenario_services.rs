@@ -10,10 +10,11 @@ use std::time::{Duration, Instant};
 use super::checks::{Checks, FAMILIES, Sample, failed};
 use super::host::Lab;
 use super::overlay::{HostKind, Plan, Topology};
-use super::report::{Machine, Report, Row, Unit};
+use super::report::{Report, Row, Unit};
 use super::traffic::http::{Clients, Outcome, Server};
 use super::underlay::Underlay;
 use super::{Error, Options, RunningScenario};
+use crate::machine::Machine;
 
 const BASELINE: &str = "direct requests to one backend";
 

@@ -12,9 +12,9 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
 use super::Error;
-use super::cancel::CANCEL_POLL_INTERVAL;
 use super::host::{Container, Lab};
 use super::process::Identity;
+use crate::cancel::CANCEL_POLL_INTERVAL;
 
 /// How long heddle may take until it is ready, with hundreds of ports.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -225,7 +225,7 @@ fn listen(path: &Path) -> io::Result<UnixDatagram> {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::lab::cancel::Cancel;
+    use crate::cancel::Cancel;
 
     /// A script that behaves as the first line of its configuration says. It is not written by
     /// the tests: a file that was just written can't be run while another thread forks.

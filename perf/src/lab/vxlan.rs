@@ -61,7 +61,7 @@ pub(super) fn set_up(
 }
 
 /// Disables IPv6 on new devices, so that the bridge itself sends nothing.
-fn disable_ipv6() -> Result<(), Error> {
+pub(super) fn disable_ipv6() -> Result<(), Error> {
     let path = Path::new("/proc/sys/net/ipv6/conf/default/disable_ipv6");
     fs::write(path, "1").map_err(|e| Error::file("write", path, e))
 }

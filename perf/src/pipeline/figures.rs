@@ -8,7 +8,7 @@ use crate::document::{
     Better, Document, Figure, HEDDLE, Key, MIN_CPU_SHARE, Note, Point, Reference, SCHEMA,
     disturbance,
 };
-use crate::lab::spread::Repeats;
+use crate::spread::Repeats;
 
 const PIPELINE_TABLE: &str = "pipeline";
 const INSTRUCTIONS: &str = "instructions";

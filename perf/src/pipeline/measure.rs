@@ -14,9 +14,9 @@ use super::harness::{Harness, Totals};
 use super::report::{Cache, Row};
 use super::workload::{Frames, Workload};
 use crate::document::Conditions;
-use crate::lab::spread::Repeats;
 #[doc(hidden)]
 pub use crate::released::pipeline::measure::*;
+use crate::spread::Repeats;
 
 /// The number of repeats and packets to measure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -2,12 +2,13 @@
 
 use std::fmt;
 
+use dataplane::columns;
+
 use super::curves::Curves;
 use super::instructions::Counted;
 use super::scaling::Scaling;
-use crate::aligned;
 use crate::document::{Conditions, MIN_CPU_SHARE, Origin};
-use crate::lab::spread::Repeats;
+use crate::spread::Repeats;
 
 /// Everything that was measured.
 #[derive(Clone, PartialEq, Debug)]
@@ -112,7 +113,7 @@ impl fmt::Display for Report {
         }
         if !self.instructions.is_empty() {
             let lines = self.instructions.iter().map(Counted::cells);
-            aligned::write(f, Counted::HEADINGS, lines)?;
+            columns::write_compact(f, Counted::HEADINGS, lines)?;
         }
         if let Some(curves) = &self.curves {
             writeln!(f, "{curves}")?;
@@ -146,7 +147,7 @@ const HEADINGS: [&str; 10] = [
 impl Report {
     fn write_rows(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let clocks_per_ns = self.origin.clocks_per_second as f64 / 1e9;
-        aligned::write(f, HEADINGS, self.rows.iter().map(|row| row.cells(clocks_per_ns)))?;
+        columns::write_compact(f, HEADINGS, self.rows.iter().map(|row| row.cells(clocks_per_ns)))?;
         writeln!(
             f,
             "Cycles per packet: median (min-max). \"with I/O\" includes the generator and the sink."

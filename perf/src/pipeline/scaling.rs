@@ -11,7 +11,7 @@ use super::measure::{self, CpuShareMeter};
 use super::workload::Workload;
 use super::{Error, Options};
 use crate::document::{Conditions, MIN_CPU_SHARE};
-use crate::lab::spread::Repeats;
+use crate::spread::Repeats;
 
 /// What a second worker adds.
 #[derive(Clone, PartialEq, Debug)]

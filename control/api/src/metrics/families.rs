@@ -68,8 +68,8 @@ pub(super) fn page(reading: &MetricsSnapshot) -> String {
 
 fn host(page: &mut Page, reading: &MetricsSnapshot) {
     let own = std::process::id();
-    let cpu = perf::lab::process::cpu_time(own).unwrap_or_default().as_secs_f64();
-    let memory = perf::lab::process::own_memory(own).unwrap_or_default();
+    let cpu = dataplane::procfs::cpu_time(own).unwrap_or_default().as_secs_f64();
+    let memory = dataplane::procfs::own_memory(own).unwrap_or_default();
     let version = [([("version", env!("CARGO_PKG_VERSION"))], 1)];
     page.gauges("build_info", "The running version.", version);
     let help = "Start time of the process, in seconds since the Unix epoch.";

@@ -85,10 +85,7 @@ impl View {
                 station.age.map_or("-".to_owned(), |age| format!("{age}s")),
             ]);
         }
-        match self.omitted {
-            0 => table.to_string(),
-            more => format!("{table}and {more} more; raise --limit to show them\n"),
-        }
+        table.text(self.omitted)
     }
 }
 

@@ -86,10 +86,7 @@ impl View {
                 row.why.text().to_owned(),
             ]);
         }
-        match self.omitted {
-            0 => table.to_string(),
-            more => format!("{table}and {more} more; raise --limit to show them\n"),
-        }
+        table.text(self.omitted)
     }
 }
 

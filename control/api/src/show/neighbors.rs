@@ -61,10 +61,7 @@ impl View {
                 if neighbor.remote { "peer" } else { "here" }.to_owned(),
             ]);
         }
-        match self.omitted {
-            0 => table.to_string(),
-            more => format!("{table}and {more} more; raise --limit to show them\n"),
-        }
+        table.text(self.omitted)
     }
 }
 

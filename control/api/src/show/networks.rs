@@ -29,7 +29,7 @@ pub struct Network {
     pub name: String,
     /// `file`, `api` or `cluster`.
     pub origin: String,
-    /// `bridge` or `vlan`.
+    /// `bridge`, `vlan` or `overlay`.
     pub driver: String,
     /// The parent device.
     pub parent: Option<String>,

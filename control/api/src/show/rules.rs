@@ -87,9 +87,6 @@ impl View {
                 row.hits.to_string(),
             ]);
         }
-        match self.omitted {
-            0 => table.to_string(),
-            more => format!("{table}and {more} more; raise --limit to show them\n"),
-        }
+        table.text(self.omitted)
     }
 }

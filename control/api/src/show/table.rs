@@ -1,17 +1,19 @@
-//! Prints aligned text tables, with optional rate columns for `--watch`.
+//! The tables of `heddle show`, with optional rate columns for `--watch`.
 
 use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
-/// Where a column's texts stand.
+use dataplane::columns::{self, Column};
+
+/// The alignment of a column.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Align {
-    /// Words.
+    /// Text.
     Left,
     /// Numbers.
     Right,
-    /// Numbers that only grow.
+    /// Counters: right-aligned, and followed by a rate under `--watch`.
     Count,
 }
 
@@ -25,7 +27,7 @@ pub struct Table {
 }
 
 impl Table {
-    /// A table without rows; `empty` is what it says then.
+    /// A table without rows; `empty` is printed in place of an empty table.
     pub fn new(columns: &[(&'static str, Align)], empty: &'static str) -> Self {
         Self { columns: columns.to_vec(), rows: Vec::new(), empty }
     }
@@ -36,10 +38,18 @@ impl Table {
         self.rows.push(cells.into());
     }
 
-    /// The same with how much of what is counted came each second, since this long ago the table was like that.
+    /// The table as text, with a note if `omitted` rows were beyond the limit.
+    pub(super) fn text(&self, omitted: usize) -> String {
+        match omitted {
+            0 => self.to_string(),
+            more => format!("{self}and {more} more; raise --limit to show them\n"),
+        }
+    }
+
+    /// Adds a rate per second after each counter. `before` is an earlier table and its age.
     pub fn with_rates(&self, before: Option<(Duration, &Self)>) -> Self {
         let counts = |column: &(&str, Align)| column.1 == Align::Count;
-        // What stands before the numbers says whose they are.
+        // The columns before the first counter identify a row.
         let names = self.columns.iter().position(counts).unwrap_or(self.columns.len());
         let (elapsed, old) = before.unzip();
         let old = old.iter().flat_map(|old| &old.rows);
@@ -62,12 +72,6 @@ impl Table {
             empty: self.empty,
         }
     }
-
-    fn width(&self, column: usize) -> usize {
-        let cells = self.rows.iter().filter_map(|row| row.get(column));
-        let widest = cells.map(|cell| cell.chars().count()).max().unwrap_or(0);
-        widest.max(self.columns[column].0.len())
-    }
 }
 
 impl fmt::Display for Table {
@@ -75,22 +79,16 @@ impl fmt::Display for Table {
         if self.rows.is_empty() {
             return writeln!(f, "{}", self.empty);
         }
-        let widths: Vec<usize> = (0..self.columns.len()).map(|column| self.width(column)).collect();
-        let headings: Vec<String> =
-            self.columns.iter().map(|(heading, _)| heading.to_uppercase()).collect();
-        for row in std::iter::once(&headings).chain(&self.rows) {
-            let cells = row.iter().zip(&widths).zip(&self.columns);
-            let cells = cells.map(|((cell, &width), (_, align))| match align {
-                Align::Left => format!("{cell:<width$}"),
-                Align::Right | Align::Count => format!("{cell:>width$}"),
-            });
-            writeln!(f, "{}", cells.collect::<Vec<_>>().join("  ").trim_end())?;
-        }
-        Ok(())
+        let column = |&(heading, align): &(&str, Align)| Column {
+            heading: heading.to_uppercase(),
+            right_aligned: align != Align::Left,
+        };
+        let columns: Vec<Column> = self.columns.iter().map(column).collect();
+        columns::write(f, &columns, columns::GAP, &self.rows)
     }
 }
 
-/// What came each second; nothing of what has begun anew.
+/// The increase per second, or `None` if the counter was reset.
 fn rate(now: &str, before: &str, elapsed: Duration) -> Option<String> {
     let (now, before): (u64, u64) = (now.parse().ok()?, before.parse().ok()?);
     #[expect(clippy::cast_precision_loss, reason = "it is rounded")]
@@ -98,7 +96,7 @@ fn rate(now: &str, before: &str, elapsed: Duration) -> Option<String> {
     Some(if rate == 0.0 || rate >= 9.95 { format!("{rate:.0}") } else { format!("{rate:.1}") })
 }
 
-/// A text, or a dash for one that there is not.
+/// The text, or a dash if it is absent or empty.
 pub(super) fn or_dash(text: Option<&str>) -> String {
     text.filter(|text| !text.is_empty()).unwrap_or("-").to_owned()
 }
@@ -108,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn words_stand_left_and_numbers_right() {
+    fn text_is_left_aligned_and_numbers_right_aligned() {
         let columns = [("name", Align::Left), ("packets", Align::Right), ("note", Align::Left)];
         let mut table = Table::new(&columns, "no ports");
         assert_eq!(table.to_string(), "no ports\n");
@@ -119,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_stand_beside_what_is_counted() {
+    fn each_counter_is_followed_by_its_rate() {
         let columns = [("name", Align::Left), ("packets", Align::Count), ("mtu", Align::Right)];
         let table = |rows: &[(&str, u64)]| {
             let mut table = Table::new(&columns, "none");

@@ -21,7 +21,7 @@ use pipelines::tables::fdb::PortGeneration;
 use pipelines::tables::{Segment, Tables};
 use switch::Switch;
 use switch::plane::sum;
-pub use thiserror::Error;
+use thiserror::Error;
 
 use crate::trace::{explain, parse_filter};
 use pcapng::{Pcapng, Statistics};

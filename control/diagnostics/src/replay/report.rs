@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{self, Write};
 
+use dataplane::columns::{self, Column};
 use dataplane::drops::Reason;
 use dataplane::ids::PortId;
 use dataplane::pipeline::Verdict;
@@ -100,12 +101,14 @@ impl fmt::Display for Summary {
         let (first, last) = self.span.unwrap_or_default();
         let (seconds, nanos) = (last.since(first).0 / SECOND, last.since(first).0 % SECOND);
         writeln!(f, "{seconds}.{nanos:09} s of frames")?;
-        let longest = self.ports.values().map(|port| port.name.len()).max().unwrap_or_default();
-        let width = longest.max("PORT".len());
-        writeln!(f, "{:width$} {:>10} {:>10}", "PORT", "IN", "OUT")?;
-        for PortSummary { name, frames_in, frames_out } in self.ports.values() {
-            writeln!(f, "{name:width$} {frames_in:>10} {frames_out:>10}")?;
-        }
+        // Padded headings give the counters a minimum width.
+        let count = |name: &str| Column { heading: format!("{name:>10}"), right_aligned: true };
+        let port = Column { heading: "PORT".to_owned(), right_aligned: false };
+        let row = |port: &PortSummary| {
+            vec![port.name.clone(), port.frames_in.to_string(), port.frames_out.to_string()]
+        };
+        let rows: Vec<_> = self.ports.values().map(row).collect();
+        columns::write(f, &[port, count("IN"), count("OUT")], " ", &rows)?;
         if self.punted > 0 {
             writeln!(f, "{} punted to the host stack", self.punted)?;
         }

@@ -6,6 +6,7 @@ use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use serde_json::Value;
 
 use super::views::{View, ViewTable};
+use crate::failure::Failure;
 
 /// Maximum number of trace lines kept.
 const MAX_TRACE_LINES: usize = 500;
@@ -86,7 +87,7 @@ impl State {
         let Some((now, before)) = &self.looks else { return Ok(ViewTable::default()) };
         let before = before.as_ref().map(|(before, seconds)| (before, *seconds));
         let sheet = self.view.sheet(now, before);
-        let mut sheet = sheet.map_err(|error| format!("daemon version mismatch: {error}"))?;
+        let mut sheet = sheet.map_err(|error| Failure::version_mismatch(error).to_string())?;
         sheet.filter(&self.filter);
         let (column, is_reversed) = self.sorting();
         sheet.sort(column, is_reversed);

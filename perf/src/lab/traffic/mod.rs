@@ -2,7 +2,7 @@
 //! in the namespace that created it, so only its creation runs there.
 //!
 //! Every operation is bounded: sockets have timeouts, a transfer without progress fails after
-//! [`STALL`], and the lab's [`Cancel`](super::cancel::Cancel) stops it immediately.
+//! [`STALL`], and the lab's [`Cancel`](crate::cancel::Cancel) stops it immediately.
 
 pub mod counters;
 pub mod http;
@@ -25,7 +25,7 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use serde::Serialize;
 pub use thiserror::Error;
 
-use super::cancel::CANCEL_POLL_INTERVAL;
+use crate::cancel::CANCEL_POLL_INTERVAL;
 
 /// How long traffic may make no progress at all before it counts as stalled.
 pub const STALL: Duration = Duration::from_secs(3);

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
 use dataplane::device::netns::Netns;
+use dataplane::wire::checksum::Sum;
 use rustix::io::Errno;
 use rustix::net::{
     AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, connect, ipproto, recv,
@@ -15,7 +16,7 @@ use rustix::net::{
 
 use super::pattern::Pattern;
 use super::{Error, RoundTrips, set_poll_timeouts, socket_error};
-use crate::lab::cancel::{CANCEL_POLL_INTERVAL, Cancel};
+use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 
 /// How long to wait for a reply. The first request also waits for ARP or ND.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
@@ -126,7 +127,7 @@ impl Echo {
         message.extend(sequence.to_be_bytes());
         message.extend(&self.payload);
         if self.is_v4 {
-            let sum = checksum(&message).to_be_bytes();
+            let sum = Sum::of(&message).checksum().to_bytes();
             message[2..4].copy_from_slice(&sum);
         }
         message
@@ -166,13 +167,4 @@ fn is_unreachable(error: Errno) -> bool {
             | Errno::PROTO
             | Errno::MSGSIZE
     )
-}
-
-/// The Internet checksum (RFC 1071).
-fn checksum(message: &[u8]) -> u16 {
-    let word = |pair: &[u8]| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0));
-    let sum: u32 = message.chunks(2).map(word).sum();
-    let folded = (sum & 0xffff) + (sum >> 16);
-    let folded = (folded & 0xffff) + (folded >> 16);
-    !u16::try_from(folded).unwrap_or(u16::MAX)
 }

@@ -13,7 +13,7 @@ use serde::Serialize;
 use super::counters::Counters;
 use super::pattern::Pattern;
 use super::{CONNECT, Error, Pair, STALL, Stop, is_timeout, set_poll_timeouts, socket_error};
-use crate::lab::cancel::Cancel;
+use crate::cancel::Cancel;
 
 /// Bytes per read and write.
 const CHUNK: usize = 128 << 10;

@@ -8,7 +8,7 @@ use std::{io, panic, thread};
 use serde::Serialize;
 
 use super::{Error, Pair, RoundTrips, Stop, is_timeout, set_poll_timeouts, socket_error};
-use crate::lab::cancel::Cancel;
+use crate::cancel::Cancel;
 
 /// How long to wait for a reply, or for the last datagram of a flow.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);

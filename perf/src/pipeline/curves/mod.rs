@@ -9,12 +9,12 @@ pub mod vteps;
 
 use std::fmt;
 
+use dataplane::columns;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::{Error, measure};
-use crate::aligned;
 use crate::document::MIN_CPU_SHARE;
-use crate::lab::spread::Repeats;
+use crate::spread::Repeats;
 
 /// The curves.
 #[derive(Clone, PartialEq, Debug)]
@@ -70,13 +70,17 @@ fn repeated(mut measure: impl FnMut() -> Result<f64, Error>) -> Result<Repeats, 
 
 impl fmt::Display for Curves {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        aligned::write(f, ports::HEADINGS, self.ports.iter().map(ports::Point::cells))?;
+        columns::write_compact(f, ports::HEADINGS, self.ports.iter().map(ports::Point::cells))?;
         writeln!(f, "{}\n", ports::ABOUT)?;
-        aligned::write(f, macs::HEADINGS, self.macs.iter().map(macs::Point::cells))?;
+        columns::write_compact(f, macs::HEADINGS, self.macs.iter().map(macs::Point::cells))?;
         writeln!(f, "{}\n", macs::ABOUT)?;
-        aligned::write(f, changes::HEADINGS, self.changes.iter().map(changes::Point::cells))?;
+        columns::write_compact(
+            f,
+            changes::HEADINGS,
+            self.changes.iter().map(changes::Point::cells),
+        )?;
         writeln!(f, "{}\n", changes::ABOUT)?;
-        aligned::write(f, vteps::HEADINGS, self.vteps.iter().map(vteps::Point::cells))?;
+        columns::write_compact(f, vteps::HEADINGS, self.vteps.iter().map(vteps::Point::cells))?;
         writeln!(f, "{}", vteps::ABOUT)
     }
 }

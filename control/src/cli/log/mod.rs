@@ -1,19 +1,22 @@
 //! Logging setup: one line per event on standard error, filtered by `HEDDLE_LOG`.
 
+mod released;
+
 use std::io::IsTerminal;
 
 use tracing_subscriber::EnvFilter;
 
-/// The variable that says what is logged, such as `debug` or `control::plane=trace`.
+/// The variable with the log filter, such as `debug` or `switch::plane=trace`.
 const VARIABLE: &str = "HEDDLE_LOG";
 
-/// What a library says of its own work is for those who ask for it by name, as in `openraft=debug`.
+/// Libraries log only when the filter names them, as in `openraft=debug`.
 const LIBRARIES: &str = "openraft=off";
 
 /// Starts logging, at `info` unless the environment says otherwise.
 pub(super) fn start() {
     let filter = |wanted: &str| EnvFilter::try_new(format!("{LIBRARIES},{wanted}")).ok();
-    let wanted = std::env::var(VARIABLE).ok().and_then(|wanted| filter(&wanted));
+    let wanted =
+        std::env::var(VARIABLE).ok().and_then(|wanted| filter(&released::translate(&wanted)));
     let filter = wanted.or_else(|| filter("info")).unwrap_or_default();
     let colour = std::io::stderr().is_terminal();
     let log = tracing_subscriber::fmt()
@@ -26,6 +29,6 @@ pub(super) fn start() {
     } else {
         log.try_init()
     };
-    // An error means that a log was started already, which then goes on.
+    // An error means that logging has already been started.
     let _ = result;
 }

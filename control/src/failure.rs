@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use config::Report;
 
-/// Why a command did not do what it was asked.
+/// The reason that a command ended early.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Failure {
     message: String,
@@ -21,27 +21,32 @@ const EXIT_FAILURE: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 
 impl Failure {
-    /// What was tried and did not work: exit code 1.
+    /// A failed operation: exit code 1.
     pub fn failed(message: impl Into<String>) -> Self {
         Self { message: message.into(), code: EXIT_FAILURE }
     }
 
-    /// What is wrong in usage or configuration: exit code 2.
+    /// A usage or configuration error: exit code 2.
     pub fn wrong(message: impl Into<String>) -> Self {
         Self { message: message.into(), code: EXIT_USAGE }
     }
 
-    /// A failure that its output has shown already.
+    /// A failure that the command's output has already reported.
     pub fn shown() -> Self {
         Self::failed("")
     }
 
-    /// No failure, but a reason to end: whoever reads the output has seen enough.
+    /// An early exit with code 0, because the reader closed the output.
     pub fn enough() -> Self {
         Self { message: String::new(), code: EXIT_SUCCESS }
     }
 
-    /// Prints the message and gives the exit code.
+    /// A response that this version cannot parse.
+    pub(crate) fn version_mismatch(error: impl fmt::Display) -> Self {
+        Self::failed(format!("daemon version mismatch: {error}"))
+    }
+
+    /// Prints the message and returns the exit code.
     pub fn report(&self) -> ExitCode {
         if !self.message.is_empty() {
             let colour = std::io::stderr().is_terminal();

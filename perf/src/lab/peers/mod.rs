@@ -12,7 +12,6 @@ mod tester;
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::Duration;
 
 use dataplane::device::netlink;
 use rustix::process::{Pid, Signal, kill_process};
@@ -20,10 +19,9 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::lab::host::{Container, Lab};
 use crate::lab::network::{DEVICE, Kind, Network};
 use crate::lab::traffic::Pair;
-use crate::lab::{Cancel, Error, process};
+use crate::lab::{Cancel, Error};
+use crate::machine::Worker;
 
-#[doc(hidden)]
-pub use crate::released::peers::*;
 pub use bridge::LinuxBridge;
 pub use forwarder::BareForwarder;
 pub use heddle::Heddle;
@@ -66,22 +64,6 @@ pub trait Connection: Send {
     /// That of the step that failed.
     fn rest(&mut self, _rests: bool) -> Result<(), Error> {
         Ok(())
-    }
-}
-
-/// A thread that is watched.
-#[derive(Clone, Debug)]
-pub struct Worker {
-    /// Its process.
-    pub pid: u32,
-    /// What it is called, to its end or up to a number.
-    pub thread: &'static str,
-}
-
-impl Worker {
-    /// For how long it could have run so far, and another thread did.
-    pub fn waited(&self) -> Duration {
-        process::waited(self.pid, self.thread).unwrap_or_default()
     }
 }
 

@@ -1,7 +1,6 @@
 //! Baseline: a bare AF_XDP forwarder without a pipeline, the lower bound on the cost of any AF_XDP
 //! switch.
 
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -15,6 +14,7 @@ use crate::lab::Error;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
 use crate::lab::network::DEVICE;
+use crate::lab::vxlan::disable_ipv6;
 use crate::pipeline::measure;
 
 /// The bare AF_XDP forwarder, on two veths as heddle makes them.
@@ -27,9 +27,6 @@ const NEAR: [&str; 2] = ["near-1", "near-2"];
 /// The forwarder's thread.
 const THREAD: &str = "forwarder";
 
-/// New devices of this namespace do without IPv6, and so have nothing to say for themselves.
-const IPV6_OFF: &str = "/proc/sys/net/ipv6/conf/default/disable_ipv6";
-
 impl Subject for BareForwarder {
     fn name(&self) -> &'static str {
         "bare forwarder"
@@ -37,8 +34,8 @@ impl Subject for BareForwarder {
 
     fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         let host = site.host()?;
-        let quiet = || fs::write(IPV6_OFF, "1");
-        host.netns().run(quiet)?.map_err(|e| Error::file("write", IPV6_OFF.as_ref(), e))?;
+        // Without IPv6, the new devices send nothing of their own.
+        host.netns().run(disable_ipv6)??;
         for ((near, far), member) in NEAR.into_iter().zip(&site.containers).zip(0..) {
             host.netlink(|netlink| {
                 netlink.add_veth(near, DEVICE, 1, Some(far.netns()))?;

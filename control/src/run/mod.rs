@@ -1,41 +1,40 @@
 //! `heddle run`: starts the daemon and runs the control thread's event loop (signals, timers, API,
 //! key negotiation, cluster events, metrics and hot restart).
 
-use std::cell::RefCell;
-use std::os::fd::{AsFd, OwnedFd};
+mod api_server;
+mod docker;
+
+use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
 #[doc(hidden)]
 pub use crate::released::run::*;
-use api::Api;
 use api::metrics::Metrics;
 use base::privileges;
 use base::systemd::tell_systemd;
-use base::unix_socket::access::AllowedClients;
 use base::unix_socket::{Socket, SocketError};
-use config::Host;
 use daemon::hot_restart::{self, OldProcess, TakenOver, UpgradeRequest};
 use daemon::{Daemon, ShutdownMode};
-use plugins::docker::{Plugin, Scope, Watcher};
 use protocols::pmtu::{PathChange, Prober};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use switch::{Switch, SwitchError};
 use thiserror::Error;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::Notify;
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use tokio::task::{JoinHandle, JoinSet, LocalSet, spawn_local};
+use tokio::task::LocalSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at};
 
-use crate::cli::Failure;
+use crate::failure::Failure;
+use api_server::ApiServer;
+use docker::DockerTasks;
 
-/// Why the switch has ended, or never began.
+/// The reason that the daemon failed to start or stopped.
 #[derive(Debug, Error)]
 pub enum RunError {
-    /// It can't be as the configuration and the stored state say.
+    /// The configuration or the stored state cannot be applied.
     #[error(transparent)]
     Daemon(#[from] daemon::Error),
     /// The API can't be served.
@@ -44,7 +43,7 @@ pub enum RunError {
     /// Docker Engine can't be served.
     #[error("Docker Engine: {0}")]
     Docker(Failure),
-    /// Another heddle is the one that runs.
+    /// A hot restart failed; the old process keeps running.
     #[error(transparent)]
     Upgrade(#[from] hot_restart::Error),
     /// The data plane failed.
@@ -53,7 +52,7 @@ pub enum RunError {
     /// The data plane failed on a request.
     #[error("the data plane failed: restart heddle")]
     Failed,
-    /// The system refused something.
+    /// A system call failed.
     #[error("{0}: {1}")]
     System(&'static str, std::io::Error),
 }
@@ -78,11 +77,8 @@ const SNOOPING_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval at which expired entries are removed.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Subdirectory of the state directory that records which services belong to a swarm.
-const SWARM_SERVICES_DIR: &str = "services";
-
-/// Runs the switch with the configuration at `path` until it is told to stop. With the version of the protocol that the
-/// running one speaks, it takes over from that.
+/// Runs the switch with the configuration at `path` until it is stopped. `take_over` is the handoff
+/// protocol version of the old process in a hot restart.
 ///
 /// # Errors
 ///
@@ -102,23 +98,27 @@ pub fn run(path: &Path, take_over: Option<u32>) -> Result<(), RunError> {
 }
 
 async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), RunError> {
-    let mut signals = Signals::listen()?;
+    let listen =
+        |kind| signal(kind).map_err(|error| RunError::System("installing signal handlers", error));
+    let mut terminate = listen(SignalKind::terminate())?;
+    let mut interrupt = listen(SignalKind::interrupt())?;
+    let mut hangup = listen(SignalKind::hangup())?;
     let most_files = raise_open_files();
-    // Containers first: they may be waiting for their traffic to go on.
+    // Forwarding starts first: containers may be waiting for it.
     let takes_over = before.is_some();
     let TakenOver { daemon, api, docker } = match before {
         Some(before) => before.succeed(&path)?,
         None => TakenOver { daemon: Daemon::start(&path)?, api: None, docker: None },
     };
     warn_of_few_files(daemon.switch(), most_files);
-    let mut api = serve(daemon, api)?;
-    let doors = match DockerTasks::open(api.daemon.borrow().host(), docker) {
-        // Nobody else is left who could forward.
+    let mut api = ApiServer::start(daemon, api)?;
+    let drivers = match DockerTasks::open(api.daemon.borrow().host(), docker) {
+        // The old process has exited, so failing here would stop all forwarding.
         Err(error) if takes_over => {
             tracing::error!(%error, "the Docker network driver could not start");
             DockerTasks::default()
         }
-        doors => doors?,
+        drivers => drivers?,
     };
     let metrics = Metrics::start(api.daemon.borrow().host().metrics);
     let mut metrics = metrics.map_err(|error| RunError::System("serving metrics", error))?;
@@ -135,14 +135,14 @@ async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), R
     let examined = daemon.borrow().switch().findings();
     let greetings = daemon.borrow().switch().plane.greetings();
     let end = loop {
-        // Another one after a change of the underlay, which the next tick takes up.
+        // An underlay change replaces the prober; the next iteration picks that up.
         let prober = daemon.borrow().switch().prober().cloned();
         let due = daemon.borrow().next_greeting();
         tokio::select! {
             end = ending.wished() => break end,
-            _ = signals.terminate.recv() => break ShutdownMode::Leave,
-            _ = signals.interrupt.recv() => break ShutdownMode::Leave,
-            _ = signals.hangup.recv() => {
+            _ = terminate.recv() => break ShutdownMode::Leave,
+            _ = interrupt.recv() => break ShutdownMode::Leave,
+            _ = hangup.recv() => {
                 if let Err(error) = daemon::reload::reload(&mut daemon.borrow_mut()) {
                     tracing::error!("reload failed, configuration unchanged: {error}");
                 }
@@ -150,7 +150,7 @@ async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), R
             _ = containers.tick() => daemon.borrow_mut().look_after()?,
             changed = next_path_change(prober) => daemon.borrow_mut().switch_mut().resize(changed)?,
             Some(agreed) = agreements.recv() => {
-                // Of many peers at once, for one change of the tables.
+                // Batched, so that many peers cause one table update.
                 let more = std::iter::from_fn(|| agreements.try_recv().ok());
                 let batches = std::iter::once(agreed).chain(more).collect();
                 daemon.borrow_mut().agree(batches)?;
@@ -162,13 +162,13 @@ async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), R
             Some(wish) = metrics.wish() => metrics.fulfil(wish, &daemon.borrow()),
             Some(UpgradeRequest { binary, answer }) = api.upgrades.recv() => {
                 let daemon = &mut *daemon.borrow_mut();
-                let sockets = (api.socket.as_fd(), doors.docker.as_ref());
+                let sockets = (api.socket.as_fd(), drivers.docker.as_ref());
                 let done = hot_restart::hand_over(daemon, &mut agreements, sockets, binary);
                 let successor = done.as_ref().ok().map(|report| report.pid);
                 if let Err(error) = &done {
                     tracing::error!(%error, "upgrade failed; this process keeps running");
                 }
-                // Who asked may have gone.
+                // The client may have disconnected.
                 let _ = answer.send(done);
                 if let Some(pid) = successor {
                     tell_systemd(&[NotifyState::MainPid(pid)]);
@@ -189,7 +189,7 @@ async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), R
         }
     };
     if end == ShutdownMode::Succeeded {
-        doors.docker.into_iter().for_each(Socket::leave);
+        drivers.docker.into_iter().for_each(Socket::leave);
     } else {
         tell_systemd(&[NotifyState::Stopping]);
     }
@@ -197,7 +197,7 @@ async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), R
     api.close(end).await
 }
 
-/// The next path of which something else is known.
+/// Waits for the next change of a path MTU.
 async fn next_path_change(prober: Option<Rc<Prober>>) -> PathChange {
     match prober {
         Some(prober) => prober.next().await,
@@ -205,7 +205,7 @@ async fn next_path_change(prober: Option<Rc<Prober>>) -> PathChange {
     }
 }
 
-/// The next greeting that comes, or the time to send one.
+/// Waits until a convergence probe arrives or one is due to be sent.
 async fn next_convergence_probe(greetings: &Notify, due: Option<std::time::Instant>) {
     match due {
         Some(due) => _ = timeout_at(due.into(), greetings.notified()).await,
@@ -213,14 +213,14 @@ async fn next_convergence_probe(greetings: &Notify, due: Option<std::time::Insta
     }
 }
 
-/// The next thing that somebody says of multicast groups, not before a moment.
+/// Waits for an IGMP or MLD report, at least until `not_before`.
 async fn next_membership_report(said: &Notify, not_before: Instant) {
     sleep_until(not_before).await;
     said.notified().await;
 }
 
-/// Lets heddle have as many files open as it may be allowed: some are every port's, and the usual
-/// limit is for programs that use select(2). Answers how many; `None` is any number.
+/// Raises the open file limit to the hard limit: every port needs descriptors, and the usual soft
+/// limit only protects programs that use select(2). Returns the limit; `None` is unlimited.
 fn raise_open_files() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
@@ -229,8 +229,8 @@ fn raise_open_files() -> Option<u64> {
     }
 }
 
-/// Says beforehand what would keep ports from being served, if all were driven by AF_XDP, each in a container of
-/// its own: two sockets for each worker, a program's two maps and lock, and two sockets for names.
+/// Warns if the limit is too low for the worst case, in which every port uses AF_XDP in its own
+/// container: two sockets per worker, the XDP program's two maps and lock, and two DNS sockets.
 fn warn_of_few_files(switch: &Switch, most: Option<u64>) {
     let ports = switch.ports.iter().count();
     let wanted = BASE_OPEN_FILES + ports * (5 + 2 * switch.plane.workers().len());
@@ -247,105 +247,4 @@ fn housekeeping(daemon: &mut Daemon) -> Result<(), SwitchError> {
     daemon.fit_in();
     daemon.introduce();
     daemon.switch_mut().tend()
-}
-
-/// The running API server.
-struct ApiServer {
-    daemon: Rc<RefCell<Daemon>>,
-    end: Rc<Notify>,
-    task: JoinHandle<Socket>,
-    /// A copy of its socket.
-    socket: OwnedFd,
-    /// Who wants another heddle to take over.
-    upgrades: UnboundedReceiver<UpgradeRequest>,
-}
-
-/// Serves the API, at the socket of the heddle before if there was one.
-fn serve(daemon: Daemon, before: Option<OwnedFd>) -> Result<ApiServer, RunError> {
-    let (guests, path) = (AllowedClients::of_host(&daemon.host().viewers), &daemon.host().api);
-    let listening = match before {
-        Some(socket) => Socket::taken_over(path, socket)?,
-        None => Socket::bind(path, Some(&guests))?,
-    };
-    let copied = listening.copy();
-    let socket = copied.map_err(|error| RunError::System("duplicating the API socket", error))?;
-    let (daemon, end) = (Rc::new(RefCell::new(daemon)), Rc::new(Notify::new()));
-    let (wishes, upgrades) = unbounded_channel();
-    let api = Api::new(Rc::clone(&daemon)).with_upgrades(wishes);
-    let task = spawn_local(api.serve(listening, Rc::clone(&end)));
-    Ok(ApiServer { daemon, end, task, socket, upgrades })
-}
-
-/// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
-#[derive(Default)]
-struct DockerTasks {
-    /// The engine's socket. Who answers there has a copy, which leaves its name alone.
-    docker: Option<Socket>,
-    tasks: JoinSet<()>,
-}
-
-impl DockerTasks {
-    /// By the socket of the heddle before, if that is where the engine is to find this one.
-    fn open(host: &Host, before: Option<(PathBuf, OwnedFd)>) -> Result<Self, RunError> {
-        let mut doors = Self::default();
-        let before = before.map(|(path, socket)| Socket::taken_over(&path, socket)).transpose()?;
-        if let Some(path) = &host.docker {
-            let socket = before.filter(|socket| socket.is_at(path));
-            let socket = socket.map_or_else(|| Socket::open(path), Ok)?;
-            let copied = socket.copy();
-            let copied =
-                copied.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
-            let answers = Socket::taken_over(Path::new(""), copied)?;
-            let plugin = Plugin::open(&host.api, answers, &host.state, Scope::Local);
-            doors
-                .tasks
-                .spawn_local(plugin.map_err(|error| RunError::Docker(error.into()))?.serve());
-            doors.docker = Some(socket);
-        }
-        if let Some(engine) = &host.swarm {
-            let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));
-            doors
-                .tasks
-                .spawn_local(watcher.map_err(|error| RunError::Docker(error.into()))?.watch());
-        }
-        Ok(doors)
-    }
-}
-
-impl ApiServer {
-    /// Ends the API, and the switch as it was wished.
-    async fn close(self, end: ShutdownMode) -> Result<(), RunError> {
-        if end == ShutdownMode::Detach {
-            self.daemon.borrow_mut().switch_mut().remove_devices()?;
-        }
-        self.end.notify_one();
-        let socket = self.task.await;
-        drop((self.daemon, self.socket));
-        tracing::info!("stopped");
-        match socket {
-            Ok(socket) if end == ShutdownMode::Succeeded => socket.leave(),
-            // Whoever waits for its end may start another one now, with the same state.
-            socket => drop(socket),
-        }
-        if end == ShutdownMode::Failed { Err(RunError::Failed) } else { Ok(()) }
-    }
-}
-
-struct Signals {
-    terminate: Signal,
-    interrupt: Signal,
-    hangup: Signal,
-}
-
-impl Signals {
-    fn listen() -> Result<Self, RunError> {
-        let listen = |kind| {
-            signal(kind).map_err(|error| RunError::System("installing signal handlers", error))
-        };
-        Ok(Self {
-            terminate: listen(SignalKind::terminate())?,
-            interrupt: listen(SignalKind::interrupt())?,
-            hangup: listen(SignalKind::hangup())?,
-        })
-    }
 }

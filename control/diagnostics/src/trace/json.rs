@@ -1,0 +1,117 @@
+//! The JSON form of trace records. Its keys and fixed values are stable.
+
+use std::net::{IpAddr, SocketAddr};
+
+use dataplane::pipeline::Verdict;
+use pipelines::observe::trace::TraceEvent;
+use pipelines::packet::rewrite::Ends;
+use serde_json::{Value, json};
+
+use super::{FrameSummary, TraceLine, explain, outcome, reason, tag, verdict_word, word};
+
+impl TraceLine<'_> {
+    /// The record as an object with a `step` and that step's fields.
+    pub fn to_json(&self) -> Value {
+        let names = self.names;
+        match *self.told {
+            TraceEvent::Entered { at, port, len, layers, ref head } => json!({
+                "step": "entered",
+                "time": at.0,
+                "port": names.port(port),
+                "network": names.network_of(port),
+                "length": len,
+                "frame": FrameSummary { layers, bytes: head }.to_string(),
+            }),
+            TraceEvent::Vlan { vid, segment } => json!({
+                "step": "vlan",
+                "vlan": (vid != 0).then_some(vid),
+                "network": names.network(segment),
+            }),
+            TraceEvent::Opened(tunnel) => json!({ "step": "opened", "peer": names.port(tunnel) }),
+            TraceEvent::Decapsulated { tunnel, vni, segment } => json!({
+                "step": "decapsulated",
+                "peer": names.port(tunnel),
+                "vni": vni.to_u32(),
+                "network": names.network(segment),
+            }),
+            TraceEvent::Admitted => json!({ "step": "admitted" }),
+            TraceEvent::Ruled { number, of_network, allows } => json!({
+                "step": "ruled",
+                "rule": number.map(|number| number + 1),
+                "of": if of_network { "network" } else { "endpoint" },
+                "allows": allows,
+            }),
+            TraceEvent::Followed => json!({ "step": "followed" }),
+            TraceEvent::Learned(learned) => json!({
+                "step": "learned",
+                "outcome": outcome(learned).0,
+                "from": outcome(learned).1.map(|port| names.port(port)),
+            }),
+            TraceEvent::Station(port) => json!({ "step": "station", "port": names.port(port) }),
+            TraceEvent::Heard(port) => json!({ "step": "heard", "port": names.port(port) }),
+            TraceEvent::Unknown(mac) => json!({ "step": "unknown", "mac": mac.to_string() }),
+            TraceEvent::Group { group, known } => {
+                json!({ "step": "group", "group": IpAddr::from(group).to_string(), "known": known })
+            }
+            TraceEvent::Answered(kind) => json!({ "step": "answered", "kind": word(kind) }),
+            TraceEvent::Resolved { kind, mac } => {
+                json!({ "step": "resolved", "kind": word(kind), "mac": mac.to_string() })
+            }
+            TraceEvent::Balanced { service, backend } => {
+                let [service, backend] =
+                    [service, backend].map(|end| SocketAddr::from(end).to_string());
+                json!({ "step": "balanced", "service": service, "backend": backend })
+            }
+            TraceEvent::TooBig { port, mtu } => {
+                json!({ "step": "too_big", "port": names.port(port), "mtu": mtu.bytes() })
+            }
+            TraceEvent::Routed(mac) => json!({ "step": "routed", "mac": mac.to_string() }),
+            TraceEvent::Masqueraded { old, new } => {
+                let text = |ends: Ends| {
+                    let Ends { source, destination } = ends;
+                    let [source, destination] =
+                        [source, destination].map(|end| SocketAddr::from(end).to_string());
+                    json!({ "source": source, "destination": destination })
+                };
+                json!({ "step": "masqueraded", "old": text(old), "new": text(new) })
+            }
+            TraceEvent::Returned(cause) => {
+                json!({ "step": "returned", "reason": reason(cause) })
+            }
+            TraceEvent::Reset => json!({ "step": "reset" }),
+            TraceEvent::Clamped(mss) => json!({ "step": "clamped", "mss": mss }),
+            TraceEvent::Decided(verdict) => self.decided("decided", verdict),
+            TraceEvent::Tagged(tagging) => json!({ "step": "tagged", "vlan": tag(tagging) }),
+            TraceEvent::Encapsulated { vni, source_port } => json!({
+                "step": "encapsulated",
+                "vni": vni.to_u32(),
+                "source_port": source_port,
+            }),
+            TraceEvent::Sealed { spi, number } => {
+                json!({ "step": "sealed", "spi": spi.to_string(), "sequence_number": number })
+            }
+            TraceEvent::Emitted(egress) => {
+                json!({ "step": "emitted", "port": names.port(egress.port) })
+            }
+            TraceEvent::Refused(egress, verdict) => {
+                let mut json = self.decided("refused", verdict);
+                json["port"] = names.port(egress.port).into();
+                json
+            }
+        }
+    }
+
+    fn decided(&self, step: &str, verdict: Verdict) -> Value {
+        let mut json = json!({ "step": step, "verdict": verdict_word(verdict) });
+        match verdict {
+            Verdict::Forward(egress) | Verdict::Reply(egress) => {
+                json["port"] = self.names.port(egress.port).into();
+            }
+            Verdict::Flood(segment, _) => json["network"] = self.names.network(segment).into(),
+            Verdict::Handoff(worker) => json["worker"] = worker.0.into(),
+            Verdict::Drop(reason) => json["reason"] = explain(reason).0.into(),
+            Verdict::Punt(_) => {}
+        }
+        json
+    }
+}

@@ -1,0 +1,229 @@
+//! The flags of `heddle network` and `heddle endpoint`, and their mapping to API requests. The doc
+//! comments of the fields are the `--help` text.
+
+use api::show::Topic;
+use clap::Args;
+use client::service_flags::{given, some_list};
+use serde_json::{Map, Value, json};
+
+use super::objects::Keys;
+
+#[derive(Debug, Args)]
+pub(super) struct NetworkKeys {
+    /// The network driver: bridge (default), vlan or overlay.
+    #[arg(long)]
+    driver: Option<String>,
+    /// The parent device. A bridge network uses its untagged frames, a vlan network its VLANs.
+    #[arg(long, value_name = "DEVICE")]
+    parent: Option<String>,
+    /// I/O backend for the parent: auto (default), af_xdp or af_packet.
+    #[arg(long)]
+    io: Option<String>,
+    /// The network's VLAN on the parent; untagged at the endpoints.
+    #[arg(long, value_name = "ID")]
+    vlan: Option<u32>,
+    /// A VLAN on the parent that stays tagged at the endpoints; repeatable.
+    #[arg(long, value_name = "ID")]
+    trunk: Vec<u32>,
+    /// The trunk's native VLAN: untagged on the parent and at the endpoints.
+    #[arg(long, value_name = "ID")]
+    native: Option<u32>,
+    /// The overlay's VXLAN network identifier, 1 to 16777215. Default: allocated from 4096 upwards.
+    #[arg(long, value_name = "NUMBER")]
+    vni: Option<u32>,
+    /// Action for ARP and ND requests for unknown addresses in an overlay: flood (default) or drop.
+    #[arg(long, value_name = "WORD")]
+    unknown_neighbor: Option<String>,
+    /// Encrypt all of the overlay's traffic between hosts. Default: false.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    encrypted: Option<bool>,
+    /// A subnet such as 10.0.9.0/24 or fd00:9::/64; repeatable. In a cluster, an overlay without a
+    /// subnet gets one from the cluster's pools.
+    #[arg(long, value_name = "PREFIX")]
+    subnet: Vec<String>,
+    /// heddle's gateway address in each IPv4 subnet. Default: the first address, or none if the
+    /// network has a parent.
+    #[arg(long, value_name = "ADDRESS")]
+    gateway: Vec<String>,
+    /// heddle's gateway address in each IPv6 subnet, with the same default.
+    #[arg(long, value_name = "ADDRESS")]
+    gateway6: Vec<String>,
+    /// The range from which addresses are allocated. Default: the whole subnet.
+    #[arg(long, value_name = "PREFIX")]
+    ip_range: Vec<String>,
+    /// A named address that is never allocated; repeatable.
+    #[arg(long, value_name = "NAME=ADDRESS", value_parser = pair)]
+    reserved: Vec<(String, String)>,
+    /// No external connectivity: endpoints get no default route.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    internal: Option<bool>,
+    /// Endpoints can reach the gateway but not each other.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    isolated: Option<bool>,
+    /// Allow endpoints to send only from their own addresses. Default: true.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    anti_spoof: Option<bool>,
+    /// The largest layer 3 packet, in bytes. Default: 1500; for an overlay, the underlay MTU minus
+    /// the encapsulation overhead.
+    #[arg(long, value_name = "BYTES")]
+    mtu: Option<u32>,
+    /// Ageing time of learned MAC addresses. Default: 300s.
+    #[arg(long, value_name = "DURATION")]
+    ageing: Option<String>,
+    /// Maximum number of learned MAC addresses per port. Default: 1024.
+    #[arg(long, value_name = "N")]
+    mac_limit: Option<u32>,
+    /// An access rule for all endpoints of the network, such as "deny any from guests"; repeatable.
+    #[arg(long, value_name = "RULE")]
+    acl: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct EndpointKeys {
+    /// The name of the endpoint's network.
+    #[arg(long)]
+    network: Option<String>,
+    /// The device type: tap (default), veth, device or memory.
+    #[arg(long)]
+    kind: Option<String>,
+    /// I/O backend for a veth or device: auto (default), af_xdp or af_packet.
+    #[arg(long)]
+    io: Option<String>,
+    /// The container's network namespace, by name or path. A tap or veth is moved into it.
+    #[arg(long)]
+    netns: Option<String>,
+    /// The device name in the namespace. Default for a tap or veth: eth0.
+    #[arg(long)]
+    device: Option<String>,
+    /// A static address such as 10.0.9.65/24; repeatable. Default: allocated automatically.
+    #[arg(long)]
+    address: Vec<String>,
+    /// The MAC address. Default: derived from the IP address.
+    #[arg(long)]
+    mac: Option<String>,
+    /// An additional DNS name; repeatable.
+    #[arg(long, value_name = "NAME")]
+    alias: Vec<String>,
+    /// Storm control: limit on the broadcast, multicast and unknown unicast frames that the
+    /// endpoint sends, such as 1000pps.
+    #[arg(long, value_name = "RATE")]
+    storm: Option<String>,
+    /// Rate limit for sending and receiving, such as 1Gbps or 100kpps. May be given once in bits
+    /// and once in packets.
+    #[arg(long)]
+    rate: Vec<String>,
+    /// Burst size of the rate limit, such as 1MiB.
+    #[arg(long, value_name = "SIZE")]
+    burst: Option<String>,
+    /// An access rule such as "deny tcp to any port 25"; repeatable. The first match applies.
+    #[arg(long, value_name = "RULE")]
+    acl: Vec<String>,
+    /// DSCP to set on the endpoint's packets: ef, af41, cs1 or a number. The default, trust, leaves
+    /// it unchanged.
+    #[arg(long)]
+    dscp: Option<String>,
+}
+
+fn pair(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=ADDRESS")?;
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+impl Keys for NetworkKeys {
+    const PATH: &'static str = "networks";
+    const LIST: Topic = Topic::Networks;
+    const USUAL: Option<(&'static str, &'static str)> = Some(("driver", "bridge"));
+
+    fn json(&self) -> Map<String, Value> {
+        let reserved = self.reserved.iter().map(|(name, address)| (name.clone(), json!(address)));
+        let reserved: Map<String, Value> = reserved.collect();
+        given([
+            ("driver", self.driver.as_ref().map(|driver| json!(driver))),
+            ("parent", self.parent.as_ref().map(|parent| json!(parent))),
+            ("io", self.io.as_ref().map(|io| json!(io))),
+            ("vlan", self.vlan.map(|vlan| json!(vlan))),
+            ("trunk", some_list(&self.trunk)),
+            ("native", self.native.map(|native| json!(native))),
+            ("vni", self.vni.map(|vni| json!(vni))),
+            ("unknown_neighbor", self.unknown_neighbor.as_ref().map(|word| json!(word))),
+            ("encrypted", self.encrypted.map(Value::Bool)),
+            ("subnets", some_list(&self.subnet)),
+            ("gateway", some_list(&self.gateway)),
+            ("gateway6", some_list(&self.gateway6)),
+            ("ip_range", some_list(&self.ip_range)),
+            ("reserved", (!reserved.is_empty()).then_some(Value::Object(reserved))),
+            ("internal", self.internal.map(Value::Bool)),
+            ("isolated", self.isolated.map(Value::Bool)),
+            ("anti_spoof", self.anti_spoof.map(Value::Bool)),
+            ("mtu", self.mtu.map(|mtu| json!(mtu))),
+            ("ageing", self.ageing.as_ref().map(|ageing| json!(ageing))),
+            ("mac_limit", self.mac_limit.map(|limit| json!(limit))),
+            ("acl", some_list(&self.acl)),
+        ])
+    }
+}
+
+impl Keys for EndpointKeys {
+    const PATH: &'static str = "endpoints";
+    const LIST: Topic = Topic::Ports;
+    const USUAL: Option<(&'static str, &'static str)> = Some(("kind", "tap"));
+
+    fn json(&self) -> Map<String, Value> {
+        let limits = given([
+            ("storm", self.storm.as_ref().map(|storm| json!(storm))),
+            ("rate", some_list(&self.rate)),
+            ("burst", self.burst.as_ref().map(|burst| json!(burst))),
+        ]);
+        given([
+            ("network", self.network.as_ref().map(|network| json!(network))),
+            ("kind", self.kind.as_ref().map(|kind| json!(kind))),
+            ("io", self.io.as_ref().map(|io| json!(io))),
+            ("netns", self.netns.as_ref().map(|netns| json!(netns))),
+            ("device", self.device.as_ref().map(|device| json!(device))),
+            ("address", some_list(&self.address)),
+            ("mac", self.mac.as_ref().map(|mac| json!(mac))),
+            ("aliases", some_list(&self.alias)),
+            ("limits", (!limits.is_empty()).then_some(Value::Object(limits))),
+            ("acl", some_list(&self.acl)),
+            (
+                "dscp",
+                self.dscp.as_ref().map(|dscp| dscp.parse::<u8>().map_or(json!(dscp), |n| json!(n))),
+            ),
+        ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use crate::cli::args::{Arguments, Command};
+    use crate::cli::objects::Object;
+
+    #[test]
+    fn flags_become_keys() {
+        let words = "heddle network create db --subnet 10.1.0.0/24 --internal --anti-spoof=false";
+        let Command::Network(Object::Create { name, keys }) =
+            Arguments::parse_from(words.split(' ')).command
+        else {
+            panic!("another command");
+        };
+        assert_eq!((&*name, &*keys.subnet), ("db", &["10.1.0.0/24".to_owned()][..]));
+        assert_eq!((keys.internal, keys.anti_spoof), (Some(true), Some(false)));
+        assert_eq!(keys.isolated, None);
+        let words = "heddle network create all --driver vlan --parent eth1 --trunk 10 --trunk 20";
+        let Command::Network(Object::Create { keys, .. }) =
+            Arguments::parse_from(words.split(' ')).command
+        else {
+            panic!("another command");
+        };
+        assert_eq!((keys.parent.as_deref(), &*keys.trunk), (Some("eth1"), &[10, 20][..]));
+        let words = "heddle network create far --driver overlay --vni 5000 --unknown-neighbor drop";
+        let Command::Network(Object::Create { keys, .. }) =
+            Arguments::parse_from(words.split(' ')).command
+        else {
+            panic!("another command");
+        };
+        assert_eq!((keys.vni, keys.unknown_neighbor.as_deref()), (Some(5000), Some("drop")));
+    }
+}

@@ -1,0 +1,63 @@
+//! Starts and stops the API server's task on the control thread.
+
+use std::cell::RefCell;
+use std::os::fd::OwnedFd;
+use std::rc::Rc;
+
+use api::Api;
+use base::unix_socket::Socket;
+use base::unix_socket::access::AllowedClients;
+use daemon::hot_restart::UpgradeRequest;
+use daemon::{Daemon, ShutdownMode};
+use tokio::sync::Notify;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::task::{JoinHandle, spawn_local};
+
+use super::RunError;
+
+/// The running API server.
+pub(super) struct ApiServer {
+    pub(super) daemon: Rc<RefCell<Daemon>>,
+    end: Rc<Notify>,
+    task: JoinHandle<Socket>,
+    /// A duplicate of the listening socket, for a hot restart.
+    pub(super) socket: OwnedFd,
+    /// Requests for a hot restart.
+    pub(super) upgrades: UnboundedReceiver<UpgradeRequest>,
+}
+
+impl ApiServer {
+    /// Serves the API, on the socket `inherited` from the old process if there is one.
+    pub(super) fn start(daemon: Daemon, inherited: Option<OwnedFd>) -> Result<Self, RunError> {
+        let (allowed, path) = (AllowedClients::of_host(&daemon.host().viewers), &daemon.host().api);
+        let listening = match inherited {
+            Some(socket) => Socket::taken_over(path, socket)?,
+            None => Socket::bind(path, Some(&allowed))?,
+        };
+        let copied = listening.copy();
+        let socket =
+            copied.map_err(|error| RunError::System("duplicating the API socket", error))?;
+        let (daemon, end) = (Rc::new(RefCell::new(daemon)), Rc::new(Notify::new()));
+        let (requests, upgrades) = unbounded_channel();
+        let api = Api::new(Rc::clone(&daemon)).with_upgrades(requests);
+        let task = spawn_local(api.serve(listening, Rc::clone(&end)));
+        Ok(Self { daemon, end, task, socket, upgrades })
+    }
+
+    /// Stops the API server and shuts the daemon down in the given mode.
+    pub(super) async fn close(self, end: ShutdownMode) -> Result<(), RunError> {
+        if end == ShutdownMode::Detach {
+            self.daemon.borrow_mut().switch_mut().remove_devices()?;
+        }
+        self.end.notify_one();
+        let socket = self.task.await;
+        drop((self.daemon, self.socket));
+        tracing::info!("stopped");
+        match socket {
+            Ok(socket) if end == ShutdownMode::Succeeded => socket.leave(),
+            // Closed last: a client that waits for this may restart with the same state.
+            socket => drop(socket),
+        }
+        if end == ShutdownMode::Failed { Err(RunError::Failed) } else { Ok(()) }
+    }
+}

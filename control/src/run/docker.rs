@@ -1,0 +1,51 @@
+//! Starts the daemon's built-in Docker Engine driver and swarm watcher on the control thread.
+
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+
+use base::unix_socket::Socket;
+use config::Host;
+use plugins::docker::{Plugin, Scope, Watcher};
+use tokio::task::JoinSet;
+
+use super::RunError;
+
+/// Subdirectory of the state directory that records which services belong to a swarm.
+const SWARM_SERVICES_DIR: &str = "services";
+
+/// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
+#[derive(Default)]
+pub(super) struct DockerTasks {
+    /// The plug-in socket. The driver serves a duplicate, which does not unlink the path.
+    pub(super) docker: Option<Socket>,
+    tasks: JoinSet<()>,
+}
+
+impl DockerTasks {
+    /// Starts the tasks. The old process's socket is reused if it is at the configured path.
+    pub(super) fn open(
+        host: &Host,
+        inherited: Option<(PathBuf, OwnedFd)>,
+    ) -> Result<Self, RunError> {
+        let mut this = Self::default();
+        let inherited =
+            inherited.map(|(path, socket)| Socket::taken_over(&path, socket)).transpose()?;
+        if let Some(path) = &host.docker {
+            let socket = inherited.filter(|socket| socket.is_at(path));
+            let socket = socket.map_or_else(|| Socket::open(path), Ok)?;
+            let copied = socket.copy();
+            let copied =
+                copied.map_err(|e| RunError::System("duplicating the Docker socket", e))?;
+            let duplicate = Socket::taken_over(Path::new(""), copied)?;
+            let plugin = Plugin::open(&host.api, duplicate, &host.state, Scope::Local);
+            this.tasks.spawn_local(plugin.map_err(|error| RunError::Docker(error.into()))?.serve());
+            this.docker = Some(socket);
+        }
+        if let Some(engine) = &host.swarm {
+            let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));
+            this.tasks
+                .spawn_local(watcher.map_err(|error| RunError::Docker(error.into()))?.watch());
+        }
+        Ok(this)
+    }
+}

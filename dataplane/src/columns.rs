@@ -1,0 +1,80 @@
+//! Prints text tables with aligned columns, for `heddle show`, `replay`, `lab` and `perf`. The data
+//! path does not use it; it is here because `perf` and the control plane both depend on this crate.
+
+use std::fmt;
+
+/// A column's heading and alignment. It is as wide as its heading or its widest cell, in characters.
+#[derive(Debug, Clone)]
+pub struct Column {
+    /// The text in the first line.
+    pub heading: String,
+    /// Whether heading and cells are right-aligned, as for numbers.
+    pub right_aligned: bool,
+}
+
+/// The usual space between two columns.
+pub const GAP: &str = "  ";
+
+/// Writes the headings and one line per row, with `gap` between columns and no trailing spaces.
+///
+/// # Errors
+/// That of the formatter.
+pub fn write(
+    f: &mut fmt::Formatter<'_>,
+    columns: &[Column],
+    gap: &str,
+    rows: &[Vec<String>],
+) -> fmt::Result {
+    let headings: Vec<String> = columns.iter().map(|column| column.heading.clone()).collect();
+    let lines = || std::iter::once(&headings).chain(rows);
+    let width = |at: usize| lines().filter_map(|row| Some(row.get(at)?.chars().count())).max();
+    let widths: Vec<usize> = (0..columns.len()).map(|at| width(at).unwrap_or(0)).collect();
+    for row in lines() {
+        let cells = row.iter().zip(&widths).zip(columns).map(|((cell, &width), column)| {
+            if column.right_aligned { format!("{cell:>width$}") } else { format!("{cell:<width$}") }
+        });
+        writeln!(f, "{}", cells.collect::<Vec<_>>().join(gap).trim_end())?;
+    }
+    Ok(())
+}
+
+/// Writes a left-aligned table without the columns that are empty in every row.
+///
+/// # Errors
+/// That of the formatter.
+pub fn write_compact<const N: usize>(
+    f: &mut fmt::Formatter<'_>,
+    headings: [&str; N],
+    rows: impl IntoIterator<Item = [String; N]>,
+) -> fmt::Result {
+    let rows: Vec<[String; N]> = rows.into_iter().collect();
+    let used: Vec<usize> =
+        (0..N).filter(|&at| rows.iter().any(|row| !row[at].is_empty())).collect();
+    let column = |&at: &usize| Column { heading: headings[at].to_owned(), right_aligned: false };
+    let columns: Vec<Column> = used.iter().map(column).collect();
+    let cells = |row: &[String; N]| used.iter().map(|&at| row[at].clone()).collect();
+    write(f, &columns, GAP, &rows.iter().map(cells).collect::<Vec<_>>())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    struct Fruit;
+
+    impl fmt::Display for Fruit {
+        fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+            let row = |cells: [&str; 3]| cells.map(str::to_owned);
+            write_compact(
+                f,
+                ["name", "nothing", "µs"],
+                [row(["a", "", "67"]), row(["longer", "", "5"])],
+            )
+        }
+    }
+
+    #[test]
+    fn columns_are_aligned_and_empty_ones_omitted() {
+        assert_eq!(Fruit.to_string(), "name    µs\na       67\nlonger  5\n");
+    }
+}

@@ -1,0 +1,144 @@
+//! The description of an overlay topology, and the names and addresses that derive from it.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use dataplane::ids::MacAddr;
+use ipnet::IpNet;
+
+use super::{Kind, WEB, number};
+use crate::lab::underlay::Underlay;
+
+/// The UDP port that IANA has assigned to VXLAN.
+const PORT: u16 = 4789;
+
+/// The description of a topology.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The prefix of all names, so that a lab can have several topologies.
+    pub name: String,
+    /// The network between the hosts.
+    pub underlay: Underlay,
+    /// The overlay implementation of each host.
+    pub hosts: Vec<HostKind>,
+    /// The host of each container.
+    pub places: Vec<usize>,
+    /// The port type of containers on heddle hosts.
+    pub kind: Kind,
+    /// Hosts that have moved to another address than the underlay's for them.
+    pub renumbered: BTreeMap<usize, IpAddr>,
+    /// The UDP port of VXLAN.
+    pub port: u16,
+    /// The source of keys, if traffic between heddle hosts is encrypted.
+    pub encryption: Option<Encryption>,
+    /// Whether heddles have a second network, in clear whatever the first is, with a container for each of
+    /// the first: `open-1`, `open-2`.
+    pub has_open: bool,
+    /// Further lines of every heddle's configuration.
+    pub settings: Settings,
+}
+
+/// Lines of the configuration file, each ending in a newline.
+#[derive(Clone, Default, Debug)]
+pub struct Settings {
+    /// Whether heddle is to find its address at the underlay's device.
+    pub finds_address: bool,
+    /// Of `[host]`.
+    pub host: String,
+    /// Of `[underlay]`.
+    pub underlay: String,
+    /// Of the network.
+    pub network: String,
+    /// Whole tables at the end.
+    pub more: String,
+}
+
+/// Where keys come from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Encryption {
+    /// Negotiated between hosts that authenticate by fingerprint.
+    Agreed,
+    /// Static keys in files in the lab's directory.
+    Given,
+}
+
+/// What implements the overlay on a host.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum HostKind {
+    /// heddle.
+    Heddle,
+    /// The kernel's bridge and VXLAN device, with static entries.
+    Kernel,
+}
+
+impl Plan {
+    /// No hosts yet.
+    pub fn new(name: &str, underlay: Underlay) -> Self {
+        Self {
+            name: name.to_owned(),
+            underlay,
+            hosts: Vec::new(),
+            places: Vec::new(),
+            kind: Kind::Tap,
+            renumbered: BTreeMap::new(),
+            port: PORT,
+            encryption: None,
+            has_open: false,
+            settings: Settings::default(),
+        }
+    }
+
+    /// Two hosts with a container each.
+    pub fn pair(name: &str, underlay: Underlay, hosts: [HostKind; 2]) -> Self {
+        hosts.into_iter().fold(Self::new(name, underlay), |plan, by| plan.host(by, 1))
+    }
+
+    /// Adds a host with containers.
+    #[must_use]
+    pub fn host(mut self, by: HostKind, containers: usize) -> Self {
+        let number = self.hosts.len();
+        self.hosts.push(by);
+        self.places.extend(std::iter::repeat_n(number, containers));
+        self
+    }
+
+    /// The address of a host on the underlay.
+    pub fn host_address(&self, host: usize) -> IpAddr {
+        let moved = self.renumbered.get(&host).copied();
+        moved.unwrap_or_else(|| self.underlay.address(host))
+    }
+
+    /// The addresses of a container, by family.
+    pub fn addresses(&self, member: usize) -> [IpAddr; 2] {
+        WEB.hosts_of(number(member))
+    }
+
+    /// The MAC address of a container's device: heddle's default.
+    pub fn mac(&self, member: usize) -> MacAddr {
+        match self.addresses(member)[0] {
+            IpAddr::V4(address) => {
+                let [a, b, c, d] = address.octets();
+                MacAddr([0x02, 0x42, a, b, c, d])
+            }
+            IpAddr::V6(_) => MacAddr::default(),
+        }
+    }
+
+    pub(super) fn prefixes(&self, member: usize) -> [IpNet; 2] {
+        WEB.addresses(number(member))
+    }
+
+    /// A host's name, which is also its peer name.
+    pub fn host_name(&self, host: usize) -> String {
+        format!("{}host-{}", self.name, host + 1)
+    }
+
+    pub(super) fn members_of(&self, host: usize) -> impl Iterator<Item = usize> {
+        let places = self.places.iter().enumerate();
+        places.filter(move |(_, place)| **place == host).map(|(member, _)| member)
+    }
+
+    pub(super) fn others(&self, host: usize) -> impl Iterator<Item = usize> {
+        (0..self.hosts.len()).filter(move |other| *other != host)
+    }
+}

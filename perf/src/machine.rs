@@ -1,0 +1,90 @@
+//! The conditions that affect a measurement: the machine, its load and a thread's scheduling delay.
+
+use std::path::PathBuf;
+use std::time::Duration;
+use std::{fs, thread};
+
+use serde::{Deserialize, Serialize};
+
+/// The properties of the machine that affect measurements.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct Machine {
+    /// The kernel's release.
+    pub kernel: String,
+    /// Cores that this process may use.
+    pub cores: usize,
+    /// The one-minute load average before the run. Other load disturbs measurements.
+    pub load: Option<f64>,
+}
+
+impl Machine {
+    /// This machine, now.
+    pub fn current() -> Self {
+        let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+        Self {
+            kernel: kernel.trim().to_owned(),
+            cores: thread::available_parallelism().map_or(1, usize::from),
+            load: load_average(),
+        }
+    }
+}
+
+/// A forwarding thread whose scheduling delay is measured.
+#[derive(Clone, Debug)]
+pub struct Worker {
+    /// Its process.
+    pub pid: u32,
+    /// Its name.
+    pub thread: &'static str,
+}
+
+impl Worker {
+    /// Its total time on a run queue so far.
+    pub fn waited(&self) -> Duration {
+        waited(self.pid, self.thread).unwrap_or_default()
+    }
+}
+
+/// The load average of the last minute (`/proc/loadavg`), or `None` where it can't be read.
+pub fn load_average() -> Option<f64> {
+    fs::read_to_string("/proc/loadavg").ok()?.split_whitespace().next()?.parse().ok()
+}
+
+/// The time that a process's first thread named `thread` has spent runnable but not running, or
+/// `None` if it does not exist (`/proc/PID/task/TID/schedstat`, the kernel's sched-stats.rst).
+pub fn waited(pid: u32, thread: &str) -> Option<Duration> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
+    let is_called = |path: &PathBuf| {
+        fs::read_to_string(path.join("comm")).is_ok_and(|name| name.trim_end() == thread)
+    };
+    let path = threads.map(|entry| entry.path()).find(is_called)?;
+    let text = fs::read_to_string(path.join("schedstat")).ok()?;
+    text.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+    use super::*;
+    use crate::pipeline::measure::pin;
+
+    #[test]
+    fn a_thread_waits_while_another_has_its_core() {
+        let pid = std::process::id();
+        assert_eq!(waited(pid, "no such thread"), None);
+        let done = Arc::new(AtomicBool::new(false));
+        let other = Arc::clone(&done);
+        let work = move || {
+            pin(0).unwrap();
+            while !other.load(Relaxed) {}
+        };
+        let thread = std::thread::Builder::new().name("worker-67".to_owned()).spawn(work).unwrap();
+        pin(0).unwrap();
+        while waited(pid, "worker-67").is_none_or(|waited| waited < Duration::from_millis(5)) {}
+        done.store(true, Relaxed);
+        thread.join().unwrap();
+    }
+}
