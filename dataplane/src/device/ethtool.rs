@@ -9,7 +9,7 @@ use std::os::fd::OwnedFd;
 
 use rustix::ioctl::{Opcode, Setter, ioctl};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
-pub use thiserror::Error;
+use thiserror::Error;
 
 /// `linux/sockios.h`.
 const SIOCETHTOOL: Opcode = 0x8946;

@@ -14,7 +14,7 @@ use rustix::mount::{
     MountPropagationFlags, UnmountFlags, mount_bind, mount_bind_recursive, mount_change, unmount,
 };
 use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
-pub use thiserror::Error;
+use thiserror::Error;
 
 use super::netlink::{self, Netlink};
 

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
-pub use thiserror::Error;
+use thiserror::Error;
 
 use super::{Document, SCHEMA};
 

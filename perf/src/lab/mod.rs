@@ -42,7 +42,7 @@ use std::{io, thread};
 use dataplane::device::{ethtool, netlink, netns, xdp};
 use dataplane::memory::ArenaError;
 use dataplane::port::af_packet::socket::SocketError;
-pub use thiserror::Error;
+use thiserror::Error;
 
 pub use crate::cancel::Cancel;
 use crate::generator::BenchError;

@@ -27,7 +27,7 @@ use dataplane::publish::SubscribeError;
 use dataplane::shm::SharedError;
 use dataplane::worker::WorkerError;
 use pipelines::tables::fdb::BadSize;
-pub use thiserror::Error;
+use thiserror::Error;
 
 #[doc(hidden)]
 pub use crate::released::pipeline::*;

@@ -25,7 +25,7 @@ mod tests;
 use std::time::Duration;
 
 use serde::Serialize;
-pub use thiserror::Error;
+use thiserror::Error;
 
 pub use goal::Goal;
 

@@ -10,6 +10,7 @@ use hyper::Request;
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -59,7 +60,8 @@ impl Engine {
         path: &str,
         filters: &Value,
     ) -> Result<Vec<T>, EngineError> {
-        let path = format!("{path}?filters={}", percent_encode(&filters.to_string()));
+        let filters = filters.to_string();
+        let path = format!("{path}?filters={}", utf8_percent_encode(&filters, NON_ALPHANUMERIC));
         self.fetch(&path).await.map(decode_each)
     }
 
@@ -100,13 +102,4 @@ impl Engine {
 /// Decodes a list, skipping malformed items.
 pub(super) fn decode_each<T: DeserializeOwned>(items: Vec<Value>) -> Vec<T> {
     items.into_iter().filter_map(|item| serde_json::from_value(item).ok()).collect()
-}
-
-/// Percent-encodes a query value (RFC 3986, 2.1).
-fn percent_encode(text: &str) -> String {
-    let one = |byte: u8| match byte {
-        byte if byte.is_ascii_alphanumeric() => char::from(byte).to_string(),
-        byte => format!("%{byte:02X}"),
-    };
-    text.bytes().map(one).collect()
 }

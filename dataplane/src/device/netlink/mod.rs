@@ -32,7 +32,7 @@ use rustix::io::Errno;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind};
-pub use thiserror::Error;
+use thiserror::Error;
 
 #[doc(hidden)]
 pub use crate::released::device::netlink::*;

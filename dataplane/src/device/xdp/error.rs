@@ -5,7 +5,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
-pub use thiserror::Error;
+use thiserror::Error;
 
 use super::{BadRules, Mode};
 use crate::device::{netlink, netns};

@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::net::xdp::SocketAddrXdpFlags;
-pub use thiserror::Error;
+use thiserror::Error;
 
 use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;

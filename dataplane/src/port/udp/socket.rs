@@ -6,7 +6,7 @@ use std::os::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::net::sockopt::{Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
-pub use thiserror::Error;
+use thiserror::Error;
 
 use super::system;
 use crate::sockopt::{CLOSED, attach_filter};

@@ -23,7 +23,7 @@ use std::time::Duration;
 use dataplane::device::netns::{self, Netns};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use serde::Serialize;
-pub use thiserror::Error;
+use thiserror::Error;
 
 use crate::cancel::CANCEL_POLL_INTERVAL;
 
