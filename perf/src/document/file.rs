@@ -114,7 +114,7 @@ mod tests {
         let other = refused(r#"{"schema": "heddle-perf/67", "figures": {}}"#);
         assert_eq!(
             other,
-            format!("{path}: a report in the form `heddle-perf/67`: this heddle reads `{SCHEMA}`")
+            format!("{path}: unsupported report format `heddle-perf/67`: expected `{SCHEMA}`")
         );
         assert!(refused("{\n\n7}").ends_with("key must be a string at line 3 column 1"));
         assert!(refused("{}").contains("missing field `schema`"));

@@ -409,7 +409,7 @@ fn a_network_of_this_host_is_not_the_clusters_because_of_its_name() {
     world.daemon.follow_cluster([all]);
     let again = json!({ "name": "app", "driver": "bridge" });
     let refused = world.daemon.create(Kind::Network, again).unwrap_err().to_string();
-    assert!(refused.contains("there is network `app` already"), "{refused}");
+    assert!(refused.contains("network `app` is already defined by the cluster"), "{refused}");
 }
 
 #[test]
