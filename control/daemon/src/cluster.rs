@@ -131,7 +131,9 @@ impl Cluster {
     pub(crate) fn note(&mut self, changes: &[Change], begun: Instant) {
         for change in changes {
             match change {
-                // They make no room.
+                // A new local service can displace an excluded one that kept a third from being applied.
+                Change::ServiceAdded(_) if !is_of_others(change) => {}
+                // These free no name, address or port.
                 Change::EndpointAdded(_) | Change::RemoteAdded(_) | Change::ServiceAdded(_) => {
                     continue;
                 }
