@@ -15,7 +15,7 @@ use serde_json::Value;
 use tests::greeter::{carry, connect, greeted, read, serve};
 use tests::{End, PATIENCE, Paced, Sites, eventually};
 
-use crate::way_out::{OFTEN, ask_often};
+use crate::egress_nat::{OFTEN, ask_often};
 
 /// Where clients ask, and where backends listen.
 const PORTS: [u16; 2] = [8080, 8000];

@@ -12,7 +12,7 @@ use perf::lab::underlay::{Family, Underlay};
 use tests::greeter::{carry, connect, greeted, read, serve};
 use tests::{End, PATIENCE, Sites, eventually};
 
-use crate::way_out::ask_often;
+use crate::egress_nat::ask_often;
 
 const PORT: u16 = 6767;
 /// Among those by which endpoints are known outside.
