@@ -248,7 +248,7 @@ fn a_reader_that_does_not_read_harms_nobody_but_itself() {
     println!("figure: TCP of 16 MiB in {without:?}, and {with:?} beside a capture that is stuck");
     capture.signal(Signal::CONT);
     let (said, frames) = capture.finish();
-    let missed = said.split(" and ").nth(1).and_then(|rest| rest.split(' ').next());
+    let missed = said.split(", ").nth(1).and_then(|rest| rest.split(' ').next());
     let missed: u64 = missed.and_then(|word| word.parse().ok()).unwrap_or_else(|| panic!("{said}"));
     assert!(missed > 0);
     let written = format!("{} frames, {missed} missed", frames.len());

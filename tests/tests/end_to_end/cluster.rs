@@ -472,7 +472,7 @@ fn hosts_that_get_other_addresses_stay_in_their_cluster() {
     let token = run(&sites, 0, &["cluster", "token"]);
     let join = ["cluster", "join", token.trim()];
     let refused = sites.command(1, &join).output().unwrap();
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("specify a manager"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("no manager given"), "{refused:?}");
     // The only manager is the last one to move: others find it where the configuration says.
     let others = [8, 7, 6].map(|number| plan.underlay.address(number));
     let seeds = format!("join = [\"{}\", \"{}\"]", plan.host_address(0), others[2]);

@@ -26,7 +26,7 @@ fn what_is_explained_is_what_happens_and_changes_nothing() {
     assert!(text.contains("  learn    source known") || text.contains("refreshed"), "{text}");
     assert!(text.ends_with("result: forwarded to b\n"), "{text}");
     let text = world.call(&["explain", "icmp", "c", &d.to_string()]).unwrap();
-    assert!(text.contains("result: not delivered\n  to pass: Their network "), "{text}");
+    assert!(text.contains("result: not delivered\n  to pass: Turn off `isolated` "), "{text}");
     let json = world.call(&["explain", "--json", "tcp", "c", "d:80"]).unwrap();
     let json: Value = serde_json::from_str(&json).unwrap();
     assert_eq!((&json["passes"], &json["drops"][0]["reason"]), (&false.into(), &"isolated".into()));

@@ -97,7 +97,7 @@ mod tests {
             let bridge = nl.link("br0").unwrap().unwrap().index;
             let host = "192.0.2.12".parse().unwrap();
             let refused = nl.add_remote_station(bridge, None, host).unwrap_err();
-            assert!(refused.to_string().starts_with("cannot add a station behind br0: "));
+            assert!(refused.to_string().starts_with("cannot add an FDB entry to br0: "));
         };
         guard.netns.run(work).unwrap();
     }
