@@ -2,6 +2,7 @@
 //! which new code should use. `tests/released/rust-paths.txt` lists what has to stay.
 #![allow(missing_docs)]
 
+#[cfg(not(loom))]
 pub mod activated {
     pub use crate::socket_activation::listener;
 }
@@ -79,7 +80,9 @@ pub(crate) mod port {
 }
 
 pub mod shared {
-    pub use crate::shm::{Layout, Line, SharedError, SharedLines};
+    #[cfg(not(loom))]
+    pub use crate::shm::SharedError;
+    pub use crate::shm::{Layout, Line, SharedLines};
 }
 
 pub mod trapped {

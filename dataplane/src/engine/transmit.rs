@@ -69,12 +69,16 @@ impl<P: Pipeline> Engine<P> {
     #[cold]
     #[inline(never)]
     pub(super) fn replicate<T: Trace>(&mut self, flood: (SegmentId, List), packet: Packet) {
-        let mut last = None;
+        let (mut last, mut copies) = (None, 0);
         for index in 0..self.pipeline.copies(flood) {
             let Some(egress) = self.pipeline.copy(flood, index, &packet) else { continue };
             if let Some(earlier) = last.replace(egress) {
                 self.send_copy::<T>(earlier, &packet);
+                copies += 1;
             }
+        }
+        if let Some(counters) = self.counters(packet.in_port) {
+            counters.copies.add(copies);
         }
         match last {
             Some(egress) => self.send::<T>(egress, packet),
@@ -83,9 +87,6 @@ impl<P: Pipeline> Engine<P> {
     }
 
     fn send_copy<T: Trace>(&mut self, egress: Egress, packet: &Packet) {
-        if let Some(counters) = self.counters(packet.in_port) {
-            counters.copies.add(1);
-        }
         match self.with_memory(|pool| pool.duplicate(packet)) {
             Ok(copy) => self.send::<T>(egress, copy),
             Err(reason) => {

@@ -25,7 +25,7 @@ impl Daemon {
     ///
     /// # Errors
     ///
-    /// [`hot_restart::Error`]; to be followed by `stay`, too.
+    /// [`enum@hot_restart::Error`]. The caller must then call `stay` as well.
     pub fn bequeath(
         &mut self,
         agreements: &mut UnboundedReceiver<Batch>,
