@@ -139,7 +139,7 @@ pub enum TraceEvent {
     Refused(Egress, Verdict),
 }
 
-/// Bytes of a packet's head in [`Told::Entered`]: Ethernet, a tag, IPv6, TCP.
+/// Bytes of a packet's head in [`TraceEvent::Entered`]: Ethernet, a tag, IPv6, TCP.
 pub const HEAD: usize = 80;
 
 /// Records the trace events of one worker.
