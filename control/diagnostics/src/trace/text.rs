@@ -41,7 +41,9 @@ impl TraceLine<'_> {
 
     fn show_learned(&self, f: &mut fmt::Formatter<'_>, learned: Learned) -> fmt::Result {
         let (outcome, from) = outcome(learned);
-        write!(f, "  learn    source {}", outcome.replace('_', " "))?;
+        let is_eviction = matches!(learned, Learned::Evicted { .. });
+        let outcome = if is_eviction { "new, evicting a MAC address" } else { outcome };
+        write!(f, "  learn    source {outcome}")?;
         from.map_or(Ok(()), |port| write!(f, " from {}", self.names.port(port)))
     }
 }
