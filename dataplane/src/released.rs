@@ -17,7 +17,38 @@ pub(crate) mod device {
     }
 
     pub(crate) mod netlink {
+        use std::net::IpAddr;
+        use std::ops::RangeInclusive;
+
         pub use crate::device::netlink::LinkEvents as News;
+        use crate::device::netlink::nftables::{
+            Action, Chain, ChainKind, Hook, Match, Nftables, Rule, Table,
+        };
+        use crate::device::netlink::{Error, Netlink};
+
+        #[doc(hidden)]
+        impl Netlink {
+            /// Use [`Nftables::replace`].
+            pub fn masquerade(
+                table: &str,
+                sources: &[IpAddr],
+                ports: &RangeInclusive<u16>,
+            ) -> Result<(), Error> {
+                let rule = |source: &IpAddr| {
+                    let source = Match::Source((*source, if source.is_ipv4() { 32 } else { 128 }));
+                    Rule::new([source], Action::Masquerade(Some(ports.clone())))
+                };
+                let (kind, hook) = (ChainKind::Nat, Hook::Postrouting);
+                let rules = sources.iter().map(rule).collect();
+                let chains = vec![Chain { name: "out", kind, hook, priority: 100, rules }];
+                Nftables::open()?.replace(&Table { name: table.into(), port_sets: vec![], chains })
+            }
+
+            /// Use [`Nftables::remove`].
+            pub fn remove_table(table: &str) -> Result<(), Error> {
+                Nftables::open()?.remove(table)
+            }
+        }
 
         pub(crate) mod monitor {
             pub use crate::device::netlink::LinkEvents as News;

@@ -51,7 +51,7 @@ pub use document::values::{is_device, is_name};
 pub use file::{Config, MAX_FILE_BYTES};
 pub use filter::{FilterError, parse_filter};
 pub use host::cluster::Cluster;
-pub use host::outside::{OUTSIDE, Outside};
+pub use host::outside::{Firewall, OUTSIDE, Outside};
 pub use host::seed::{BadSeed, CLUSTER_PORT, Seed, UnresolvedSeeds, resolve_seeds};
 pub use host::{Host, MEMORY_FLOOR, Workers};
 pub use network::acl::{BadRule, Rule, RuleTarget};

@@ -33,7 +33,26 @@ pub struct Outside {
     pub device: String,
     /// The subnets between heddle and the host: one of each IP version that leads outside.
     pub subnets: Vec<IpNet>,
+    /// Which firewall rules heddle manages.
+    pub firewall: Firewall,
+    /// Whether the host may forward other traffic than heddle's, if heddle enabled forwarding.
+    pub forward_other: bool,
 }
+
+/// Which firewall rules heddle manages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Firewall {
+    /// Its own nftables tables, and rules that allow its device in iptables and firewalld.
+    #[default]
+    Auto,
+    /// Only its own nftables tables.
+    Own,
+    /// None. heddle does not enable IP forwarding either.
+    Off,
+}
+
+const FIREWALLS: &[(&str, Firewall)] =
+    &[("auto", Firewall::Auto), ("own", Firewall::Own), ("off", Firewall::Off)];
 
 impl Default for Outside {
     fn default() -> Self {
@@ -42,6 +61,8 @@ impl Default for Outside {
             masquerade: true,
             device: "heddle-out".to_owned(),
             subnets: subnets.iter().filter_map(|subnet| subnet.parse().ok()).collect(),
+            firewall: Firewall::Auto,
+            forward_other: false,
         }
     }
 }
@@ -59,13 +80,20 @@ impl Outside {
                 .unwrap_or(default.masquerade),
             device: fields.optional("device", values::device).unwrap_or(default.device),
             subnets: subnets(&mut fields).unwrap_or(default.subnets),
+            firewall: fields.optional("firewall", values::choice(FIREWALLS)).unwrap_or_default(),
+            forward_other: fields.optional("forward_other", values::boolean).unwrap_or_default(),
         }
     }
 
     /// Whether endpoints of a network reach what is outside of it by this host.
     pub fn serves(network: &Network) -> bool {
+        Self::includes_host(network) && !network.internal
+    }
+
+    /// Whether the host is a member of a network, at the gateway's addresses.
+    pub fn includes_host(network: &Network) -> bool {
         let has_gateway = network.subnets.iter().any(|subnet| subnet.gateway.is_some());
-        has_gateway && !network.internal && network.parent.is_none()
+        has_gateway && network.parent.is_none() && network.name != OUTSIDE
     }
 
     /// The network that leads outside.

@@ -71,7 +71,8 @@ pub(crate) const OUTSIDE: Schema = Schema::new(
         Key::new(
             "masquerade",
             Shape::Boolean,
-            "Let endpoints reach external hosts, with SNAT to this host's address.",
+            "Connect the host to its networks, and let endpoints reach external hosts, with SNAT \
+             to this host's address.",
         )
         .or("true"),
         Key::new(
@@ -88,6 +89,20 @@ pub(crate) const OUTSIDE: Schema = Schema::new(
              has egress.",
         )
         .or("[\"169.254.104.0/30\", \"fd68:6564:646c:65::/126\"]"),
+        Key::new(
+            "firewall",
+            Shape::Words(&["auto", "own", "off"]),
+            "Firewall rules that heddle manages: its own nftables tables and rules that allow its \
+             device in iptables and firewalld (auto), only its own tables (own), or none (off). \
+             With off, heddle does not enable IP forwarding.",
+        )
+        .or("\"auto\""),
+        Key::new(
+            "forward_other",
+            Shape::Boolean,
+            "If heddle enabled IP forwarding, let the host route other traffic as well.",
+        )
+        .or("false"),
     ],
 );
 

@@ -6,6 +6,7 @@ pub(crate) mod health;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::str::FromStr;
 
 use dataplane::wire::protocol;
@@ -77,6 +78,8 @@ pub struct Listener {
     pub protocol: u8,
     /// Where it is reached from outside.
     pub published: Option<Published>,
+    /// The number of consecutive ports, from `port` and from the published port on; at least 1.
+    pub count: u16,
 }
 
 /// A port of hosts' addresses that leads to a service.
@@ -86,6 +89,9 @@ pub struct Published {
     pub port: Option<u16>,
     /// Whether only hosts with a backend have it, and lead to that.
     pub is_local: bool,
+    /// The only host address that has it. `0.0.0.0` and `::` are all addresses of one IP version,
+    /// and `None` is all addresses.
+    pub address: Option<IpAddr>,
 }
 
 /// A backend of a service.
@@ -169,7 +175,12 @@ impl Service {
             let protocol = port.optional("protocol", values::choice(PROTOCOLS));
             let published = Published::read(port, protocol);
             let port = port.required("target", "a port", values::port)?;
-            Some(Listener { port, protocol: protocol.unwrap_or(protocol::TCP), published })
+            Some(Listener {
+                port,
+                protocol: protocol.unwrap_or(protocol::TCP),
+                published,
+                count: 1,
+            })
         });
         if ports.is_empty() && fields.problems() == before {
             fields.missing("ports", "the service's ports, such as [{ target = 80 }]");
@@ -276,7 +287,7 @@ impl Published {
                 format!("below {}: higher ports are reserved for egress NAT", SNAT_PORTS.start());
             port.refuse("published", &format!("= {own}"), &whereto);
         }
-        Some(Self { port: published?, is_local: is_local.unwrap_or(false) })
+        Some(Self { port: published?, is_local: is_local.unwrap_or(false), address: None })
     }
 
     /// As it is written in the configuration.
@@ -286,6 +297,20 @@ impl Published {
 }
 
 impl Listener {
+    /// The service's own ports.
+    pub fn ports(self) -> RangeInclusive<u16> {
+        self.range_from(self.port)
+    }
+
+    /// The published ports, if there are any and they are chosen.
+    pub fn published_ports(self) -> Option<RangeInclusive<u16>> {
+        Some(self.range_from(self.published?.port?))
+    }
+
+    fn range_from(self, first: u16) -> RangeInclusive<u16> {
+        first..=first.saturating_add(self.count.saturating_sub(1))
+    }
+
     /// As a body that the API takes.
     pub fn to_json(self) -> Value {
         let mut json = json!({ "target": self.port, "protocol": protocol_name(self.protocol) });

@@ -30,7 +30,7 @@ fn every_key_of_a_service_is_read() {
     let listeners = [(80, protocol::TCP), (53, protocol::UDP)];
     assert_eq!(
         service.ports,
-        listeners.map(|(port, protocol)| Listener { port, protocol, published: None })
+        listeners.map(|(port, protocol)| Listener { port, protocol, published: None, count: 1 })
     );
     let at = |address: &str, port| BackendTarget::Address(address.parse().unwrap(), port);
     let backends = [
@@ -146,7 +146,10 @@ fn published_ports_lead_out_by_the_underlay_and_are_of_one_service() {
     let port = "target = 80, published = 8080";
     let text = format!("[underlay]\ndevice = \"eth0\"\n{NETWORK}{}", published("a", port));
     let listener = parse(&text).unwrap().services[0].ports[0];
-    assert_eq!(listener.published, Some(Published { port: Some(8080), is_local: false }));
+    assert_eq!(
+        listener.published,
+        Some(Published { port: Some(8080), is_local: false, address: None })
+    );
     let is_refused = |text: &str, expected: &str| {
         let problems = parse(text).unwrap_err();
         assert!(problems.to_string().contains(expected), "{problems}");
@@ -162,7 +165,10 @@ fn published_ports_lead_out_by_the_underlay_and_are_of_one_service() {
     is_refused(&service("ports = [{ target = 80, mode = \"host\" }]"), "`mode`");
     let chosen = text.replace("8080", "\"auto\"");
     let service = &parse(&chosen).unwrap().services[0];
-    assert_eq!(service.ports[0].published, Some(Published { port: None, is_local: false }));
+    assert_eq!(
+        service.ports[0].published,
+        Some(Published { port: None, is_local: false, address: None })
+    );
     assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
     is_refused(&chosen.replace("[underlay]\ndevice = \"eth0\"\n", ""), "[underlay]");
     // Each host would choose another one, which is as good where it leads to that host's backends.

@@ -1,17 +1,20 @@
 //! A blocking rtnetlink client: [`link`], [`qdisc`], [`address`], source routing, [`route`] lookup,
-//! [`neighbor`], [`xdp`] programs, driver features ([`netdev`]), [`vxlan`] devices and one nftables
-//! table. Link events come from [`monitor`], routing events from [`paths`].
+//! [`neighbor`], [`xdp`] programs, driver features ([`netdev`]), [`vxlan`] devices,
+//! [`nftables`] and [`conntrack`]. Link events come from [`monitor`], routing events from [`paths`].
 //!
 //! It is blocking because each use is short and runs on a thread that has entered a namespace;
 //! an asynchronous client would need a runtime per namespace. Every wait is bounded.
 
 pub mod address;
+pub mod conntrack;
+pub mod host_route;
 pub mod link;
 pub mod monitor;
 pub mod neighbor;
 pub mod netdev;
+mod netfilter;
 mod nexthop;
-mod nftables;
+pub mod nftables;
 pub mod paths;
 pub mod qdisc;
 pub mod route;

@@ -1,0 +1,118 @@
+//! Reads the ruleset: its generation, and the chains and rules of every table.
+
+use super::super::netfilter::{ANY_FAMILY, Attributes, INET, Message, text};
+use super::super::{DUMP_ATTEMPTS, Error, Subject};
+use super::{NFTABLES, Nftables};
+
+const GET_CHAIN: u16 = NFTABLES << 8 | 4;
+const GET_RULE: u16 = NFTABLES << 8 | 7;
+const GET_GENERATION: u16 = NFTABLES << 8 | 16;
+const RULESET: Subject<'static> = Subject { operation: "list", device: "the nftables ruleset" };
+
+/// Identifies a chain.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ChainId {
+    /// The table's family (`NFPROTO_*`): 1 for `inet`, 2 for `ip`, 10 for `ip6`.
+    pub family: u8,
+    /// The table's name.
+    pub table: String,
+    /// The chain's name.
+    pub name: String,
+}
+
+/// A chain of the ruleset.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedChain {
+    /// Which it is.
+    pub id: ChainId,
+    /// Of a base chain: the number of its [`Hook`](super::Hook), and its priority.
+    pub hook: Option<(u32, i32)>,
+    /// Whether it is a base chain with the policy `drop`.
+    pub drops: bool,
+}
+
+/// A rule of the ruleset.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ListedRule {
+    /// Its chain.
+    pub chain: ChainId,
+    /// The number that `nft --handle` shows.
+    pub handle: u64,
+    /// Its expressions, in order.
+    pub expressions: Vec<Expression>,
+}
+
+/// One expression of a rule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Expression {
+    /// Its type, such as `cmp` or `masq`.
+    pub name: String,
+    /// Its encoded [`Attributes`].
+    pub data: Vec<u8>,
+}
+
+impl Nftables {
+    /// A number that changes with every transaction.
+    ///
+    /// # Errors
+    /// [`enum@Error`], for example if the kernel has no nftables.
+    pub fn generation(&mut self) -> Result<u32, Error> {
+        let answer = self.0.query(RULESET, Message::new(GET_GENERATION, ANY_FAMILY, vec![]))?;
+        let generation = answer.and_then(|answer| Attributes(&answer.attributes).number(1));
+        generation.ok_or_else(|| RULESET.unreadable("no generation"))
+    }
+
+    /// The chains of all tables.
+    ///
+    /// # Errors
+    /// As [`Nftables::generation`].
+    pub fn chains(&mut self) -> Result<Vec<ListedChain>, Error> {
+        self.list(&Message::new(GET_CHAIN, ANY_FAMILY, vec![]), |family, chain| {
+            let hook = chain.nested(4);
+            Some(ListedChain {
+                id: ChainId { family, table: chain.text(1)?, name: chain.text(3)? },
+                hook: hook.number(1).zip(hook.number(2).map(u32::cast_signed)),
+                drops: chain.number(5) == Some(0),
+            })
+        })
+    }
+
+    /// The rules of one `inet` table, or of all tables; in order within each chain.
+    ///
+    /// # Errors
+    /// As [`Nftables::generation`].
+    pub fn rules(&mut self, table: Option<&str>) -> Result<Vec<ListedRule>, Error> {
+        let (family, filter) = table.map_or((ANY_FAMILY, vec![]), |name| (INET, text(1, name)));
+        let expressions = |rule: Attributes<'_>| -> Vec<Expression> {
+            rule.nested(4).filter_map(|(_, bytes)| read_expression(bytes)).collect()
+        };
+        self.list(&Message::new(GET_RULE, family, filter), |family, rule| {
+            Some(ListedRule {
+                chain: ChainId { family, table: rule.text(1)?, name: rule.text(2)? },
+                handle: u64::from_be_bytes(rule.bytes(3)?.try_into().ok()?),
+                expressions: expressions(rule),
+            })
+        })
+    }
+
+    fn list<T>(
+        &mut self,
+        request: &Message,
+        read: impl Fn(u8, Attributes<'_>) -> Option<T>,
+    ) -> Result<Vec<T>, Error> {
+        for _ in 0..DUMP_ATTEMPTS {
+            let mut found = Vec::new();
+            let mut each =
+                |one: Message| found.extend(read(one.family, Attributes(&one.attributes)));
+            if self.0.each(RULESET, request.clone(), &mut each)? {
+                return Ok(found);
+            }
+        }
+        Err(RULESET.unreadable("the dump was repeatedly interrupted by changes"))
+    }
+}
+
+fn read_expression(bytes: &[u8]) -> Option<Expression> {
+    let expression = Attributes(bytes);
+    Some(Expression { name: expression.text(1)?, data: expression.nested(2).0.to_vec() })
+}

@@ -1,0 +1,101 @@
+//! An nftables client (`linux/netfilter/nf_tables.h`): replaces whole tables atomically, and lists
+//! the chains and rules of all tables.
+
+mod listing;
+mod rule;
+mod table;
+
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkHeader};
+use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
+use rustix::net::SendFlags;
+use rustix::net::sockopt::set_socket_send_buffer_size_force;
+
+pub use super::netfilter::Attributes;
+use super::netfilter::{ANY_FAMILY, INET, Message, text};
+use super::{Error, Netlink, Subject};
+pub use listing::{ChainId, Expression, ListedChain, ListedRule};
+pub use rule::{Action, Match, Rule, state, status};
+pub use table::{Chain, ChainKind, Hook, Table};
+
+const BATCH_BEGIN: u16 = 16;
+const BATCH_END: u16 = 17;
+/// `NFNL_SUBSYS_NFTABLES`, in the upper byte of a message's type.
+const NFTABLES: u16 = 10;
+const NEW_TABLE: u16 = NFTABLES << 8;
+const DELETE_TABLE: u16 = NFTABLES << 8 | 2;
+/// `NLM_F_APPEND`, of a rule.
+const APPEND: u16 = 0x800;
+
+/// A connection to nftables of the namespace in which it was opened. Keep it open between changes:
+/// closing it waits for an RCU grace period if anything was deleted.
+#[derive(Debug)]
+pub struct Nftables(Netlink);
+
+impl Nftables {
+    /// Connects in the calling thread's namespace.
+    ///
+    /// # Errors
+    /// [`Error::Open`].
+    pub fn open() -> Result<Self, Error> {
+        Netlink::open_netfilter().map(Self)
+    }
+
+    /// Creates a table, or replaces the one of its name.
+    ///
+    /// # Errors
+    /// [`enum@Error`]; the table is unchanged then.
+    pub fn replace(&mut self, table: &Table) -> Result<(), Error> {
+        let mut messages = removal(&table.name);
+        messages.push(Message::new(NEW_TABLE, INET, text(1, &table.name)));
+        messages.extend(table.messages());
+        self.commit(Subject { operation: "create nftables table", device: &table.name }, messages)
+    }
+
+    /// Removes a table of the `inet` family, if it exists.
+    ///
+    /// # Errors
+    /// [`enum@Error`] when the kernel refuses.
+    pub fn remove(&mut self, table: &str) -> Result<(), Error> {
+        self.commit(Subject { operation: "remove nftables table", device: table }, removal(table))
+    }
+
+    /// Sends the messages as one transaction, and waits until it is in force.
+    fn commit(&mut self, subject: Subject<'_>, messages: Vec<Message>) -> Result<(), Error> {
+        // All have one sequence number, so an error about any of them answers the batch.
+        self.0.sequence = self.0.sequence.wrapping_add(1);
+        let edge =
+            |kind| (Message { resource: NFTABLES, ..Message::new(kind, ANY_FAMILY, vec![]) }, 0);
+        let count = messages.len();
+        let changes = (1..).zip(messages).map(|(number, message)| {
+            let create = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | APPEND };
+            (message, create | if number == count { NLM_F_ACK } else { 0 })
+        });
+        let mut batch = Vec::new();
+        for (message, flags) in
+            [edge(BATCH_BEGIN)].into_iter().chain(changes).chain([edge(BATCH_END)])
+        {
+            let payload = NetlinkPayload::InnerMessage(message);
+            let mut message = NetlinkMessage::new(NetlinkHeader::default(), payload);
+            message.header.flags = NLM_F_REQUEST | flags;
+            message.header.sequence_number = self.0.sequence;
+            message.finalize();
+            let start = batch.len();
+            batch.resize(start + message.buffer_len(), 0);
+            message.serialize(&mut batch[start..]);
+        }
+        // A transaction is one datagram. If this fails, the send reports a batch that is too long.
+        let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);
+        rustix::net::send(&self.0.socket, &batch, SendFlags::empty())
+            .map_err(|errno| subject.no_answer(errno))?;
+        while !self.0.receive::<Message>(subject, &mut |_| ())?.finished {}
+        Ok(())
+    }
+}
+
+/// Deleting an absent table is an error, so it is created first.
+fn removal(table: &str) -> Vec<Message> {
+    [NEW_TABLE, DELETE_TABLE].map(|kind| Message::new(kind, INET, text(1, table))).into()
+}
+
+#[cfg(test)]
+mod tests;

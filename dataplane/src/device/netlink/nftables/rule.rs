@@ -1,0 +1,242 @@
+//! nftables rules, and their encoding as expressions. Attribute numbers are those of
+//! `linux/netfilter/nf_tables.h`.
+
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use super::super::address::Prefix;
+use super::super::netfilter::{IPV4, IPV6, attribute, nested, number, text};
+
+/// The bits of [`Match::State`].
+pub mod state {
+    /// The packet fits no connection, and starts none.
+    pub const INVALID: u32 = 1;
+    /// Its connection has seen both directions.
+    pub const ESTABLISHED: u32 = 2;
+    /// It is an ICMP error about a connection, or a conntrack helper expects it.
+    pub const RELATED: u32 = 4;
+    /// Conntrack ignores it, as it does neighbour discovery.
+    pub const UNTRACKED: u32 = 64;
+}
+
+/// The bits of [`Match::Status`].
+pub mod status {
+    /// The connection's source is translated.
+    pub const SNAT: u32 = 1 << 4;
+    /// Its destination is translated.
+    pub const DNAT: u32 = 1 << 5;
+}
+
+/// A condition of a rule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Match {
+    /// The name of the input device.
+    Input(String),
+    /// The kind of the input device, such as `bridge`.
+    InputKind(&'static str),
+    /// The name of the output device.
+    Output(String),
+    /// The IP version: IPv4 if true.
+    IsIpv4(bool),
+    /// The transport protocol.
+    Protocol(u8),
+    /// The source address. Packets of the other IP version never match, even if this is negated.
+    Source(Prefix),
+    /// The destination address, likewise.
+    Destination(Prefix),
+    /// The source port. It needs a [`Match::Protocol`] before it.
+    SourcePorts(RangeInclusive<u16>),
+    /// The destination port, likewise.
+    DestinationPorts(RangeInclusive<u16>),
+    /// The destination port is in a set of the table, likewise.
+    DestinationPortIn(String),
+    /// The conntrack state is one of these [`state`] bits.
+    State(u32),
+    /// The connection has one of these [`status`] bits.
+    Status(u32),
+    /// The source address is one of this host's.
+    FromLocal,
+    /// The destination address is one of this host's.
+    ToLocal,
+    /// The destination is one other host.
+    ToUnicast,
+}
+
+/// What a rule does with a packet that matches.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Action {
+    /// Ends this chain. Other chains still see the packet.
+    Accept,
+    /// Counts and drops it.
+    Drop,
+    /// SNAT to the output device's address. The port is kept if it is free and in the range.
+    Masquerade(Option<RangeInclusive<u16>>),
+    /// SNAT to an address.
+    Snat(IpAddr),
+    /// DNAT to an address, at the same port.
+    Dnat(IpAddr),
+}
+
+/// Conditions, each possibly negated, and an action.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rule {
+    conditions: Vec<(Match, bool)>,
+    action: Action,
+}
+
+/// `NFT_REG_1` and `NFT_REG_2`.
+const FIRST: u32 = 1;
+const SECOND: u32 = 2;
+/// `enum nft_payload_bases`.
+const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
+/// `RTN_UNICAST` and `RTN_LOCAL`.
+const UNICAST: u32 = 1;
+const LOCAL: u32 = 2;
+
+impl Rule {
+    /// A rule that applies `action` to packets that meet all `conditions`.
+    pub fn new(conditions: impl IntoIterator<Item = Match>, action: Action) -> Self {
+        Self { conditions: conditions.into_iter().map(|one| (one, true)).collect(), action }
+    }
+
+    /// The same, except for packets that meet `condition`.
+    #[must_use]
+    pub fn unless(mut self, condition: Match) -> Self {
+        self.conditions.push((condition, false));
+        self
+    }
+
+    /// The attribute `NFTA_RULE_EXPRESSIONS`.
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let conditions = self.conditions.iter().flat_map(|(one, holds)| one.encode(*holds));
+        nested(4, &conditions.chain(self.action.encode()).collect::<Vec<_>>())
+    }
+}
+
+impl Match {
+    fn encode(&self, holds: bool) -> Vec<Vec<u8>> {
+        let meta = |key| expression("meta", &[number(1, FIRST), number(2, key)]);
+        let bits = |key, bits: u32| {
+            let load = expression("ct", &[number(1, FIRST), number(2, key)]);
+            vec![load, mask(&bits.to_ne_bytes()), compare(&[0; 4], !holds)]
+        };
+        let address_type = |flag, kind: u32| {
+            let load = expression("fib", &[number(1, FIRST), number(2, 3), number(3, flag)]);
+            vec![load, compare(&kind.to_ne_bytes(), holds)]
+        };
+        match self {
+            Self::Input(name) => vec![meta(6), compare(&device(name), holds)],
+            Self::Output(name) => vec![meta(7), compare(&device(name), holds)],
+            Self::InputKind(kind) => vec![meta(26), compare(&device(kind), holds)],
+            Self::IsIpv4(is_v4) => vec![meta(15), compare(&[family(*is_v4)], holds)],
+            Self::Protocol(protocol) => vec![meta(16), compare(&[*protocol], holds)],
+            Self::Source(prefix) => address(*prefix, [12, 8], holds),
+            Self::Destination(prefix) => address(*prefix, [16, 24], holds),
+            Self::SourcePorts(range) => vec![payload(TRANSPORT_HEADER, 0, 2), ports(range, holds)],
+            Self::DestinationPorts(range) => {
+                vec![payload(TRANSPORT_HEADER, 2, 2), ports(range, holds)]
+            }
+            Self::DestinationPortIn(set) => {
+                let lookup = [text(1, set), number(2, FIRST), number(5, u32::from(!holds))];
+                vec![payload(TRANSPORT_HEADER, 2, 2), expression("lookup", &lookup)]
+            }
+            Self::State(states) => bits(0, *states),
+            Self::Status(status) => bits(2, *status),
+            Self::FromLocal => address_type(1, LOCAL),
+            Self::ToLocal => address_type(2, LOCAL),
+            Self::ToUnicast => address_type(2, UNICAST),
+        }
+    }
+}
+
+impl Action {
+    fn encode(&self) -> Vec<Vec<u8>> {
+        /// `NF_NAT_RANGE_PROTO_SPECIFIED`.
+        const WITH_PORTS: u32 = 2;
+        let load = |register, value: &[u8]| {
+            expression("immediate", &[number(1, register), data(2, value)])
+        };
+        let verdict = |code| {
+            let verdict = nested(2, &[nested(2, &[number(1, code)])]);
+            expression("immediate", &[number(1, 0), verdict])
+        };
+        let nat = |kind, to: &IpAddr| {
+            let nat = [number(1, kind), number(2, family(to.is_ipv4()).into()), number(3, FIRST)];
+            vec![load(FIRST, &octets(*to)), expression("nat", &nat)]
+        };
+        match self {
+            Self::Accept => vec![verdict(1)],
+            Self::Drop => vec![expression("counter", &[]), verdict(0)],
+            Self::Masquerade(None) => vec![expression("masq", &[])],
+            Self::Masquerade(Some(ports)) => vec![
+                load(FIRST, &ports.start().to_be_bytes()),
+                load(SECOND, &ports.end().to_be_bytes()),
+                expression("masq", &[number(1, WITH_PORTS), number(2, FIRST), number(3, SECOND)]),
+            ],
+            Self::Snat(to) => nat(0, to),
+            Self::Dnat(to) => nat(1, to),
+        }
+    }
+}
+
+/// Compares the address at the offset for its IP version with a prefix.
+fn address((address, length): Prefix, [v4, v6]: [u32; 2], holds: bool) -> Vec<Vec<u8>> {
+    let octets = octets(address);
+    let all = u128::MAX.checked_shl(128 - u32::from(length.min(128))).unwrap_or(0).to_be_bytes();
+    let bits = &all[..octets.len()];
+    let network: Vec<u8> = octets.iter().zip(bits).map(|(octet, bits)| octet & bits).collect();
+    let (offset, size) = if address.is_ipv4() { (v4, 4) } else { (v6, 16) };
+    let mut expressions = Match::IsIpv4(address.is_ipv4()).encode(true);
+    expressions.push(payload(NETWORK_HEADER, offset, size));
+    expressions.extend((u32::from(length) < size * 8).then(|| mask(bits)));
+    expressions.push(compare(&network, holds));
+    expressions
+}
+
+fn payload(base: u32, offset: u32, length: u32) -> Vec<u8> {
+    expression(
+        "payload",
+        &[number(1, FIRST), number(2, base), number(3, offset), number(4, length)],
+    )
+}
+
+fn compare(value: &[u8], is_equal: bool) -> Vec<u8> {
+    expression("cmp", &[number(1, FIRST), number(2, u32::from(!is_equal)), data(3, value)])
+}
+
+fn ports(range: &RangeInclusive<u16>, is_inside: bool) -> Vec<u8> {
+    let (first, last) =
+        (data(3, &range.start().to_be_bytes()), data(4, &range.end().to_be_bytes()));
+    expression("range", &[number(1, FIRST), number(2, u32::from(!is_inside)), first, last])
+}
+
+fn mask(bits: &[u8]) -> Vec<u8> {
+    let length = number(3, u32::try_from(bits.len()).unwrap_or_default());
+    let (and, xor) = (data(4, bits), data(5, &vec![0; bits.len()]));
+    expression("bitwise", &[number(1, FIRST), number(2, FIRST), length, and, xor])
+}
+
+fn expression(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {
+    nested(1, &[text(1, name), nested(2, attributes)])
+}
+
+fn data(kind: u16, value: &[u8]) -> Vec<u8> {
+    nested(kind, &[attribute(1, value)])
+}
+
+/// A device's name or kind as the kernel loads it: 16 bytes.
+fn device(name: &str) -> Vec<u8> {
+    name.bytes().chain([0; 16]).take(16).collect()
+}
+
+const fn family(is_v4: bool) -> u8 {
+    if is_v4 { IPV4 } else { IPV6 }
+}
+
+fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
+}

@@ -1,0 +1,122 @@
+//! The description of an nftables table, and the messages that create its contents.
+
+use std::ops::RangeInclusive;
+
+use super::super::netfilter::{INET, Message, attribute, nested, number, text};
+use super::{NFTABLES, Rule};
+
+const NEW_CHAIN: u16 = NFTABLES << 8 | 3;
+const NEW_RULE: u16 = NFTABLES << 8 | 6;
+const NEW_SET: u16 = NFTABLES << 8 | 9;
+const NEW_ELEMENTS: u16 = NFTABLES << 8 | 12;
+/// `NFT_SET_INTERVAL`.
+const INTERVALS: u32 = 4;
+/// `NFT_SET_ELEM_INTERVAL_END`.
+const INTERVAL_END: u32 = 1;
+/// The type `inet_service`, by which `nft` prints the elements as ports.
+const PORT_TYPE: u32 = 13;
+/// Elements per message, whose attributes are limited to 64 KiB.
+const ELEMENTS_PER_MESSAGE: usize = 1024;
+
+/// A table of the `inet` family, which sees IPv4 and IPv6.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Table {
+    /// Its name.
+    pub name: String,
+    /// Named sets of port ranges, which may overlap.
+    pub port_sets: Vec<(String, Vec<RangeInclusive<u16>>)>,
+    /// Its base chains.
+    pub chains: Vec<Chain>,
+}
+
+/// A base chain, with the policy `accept`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Chain {
+    /// Its name.
+    pub name: &'static str,
+    /// Which packets it sees, and what it may do.
+    pub kind: ChainKind,
+    /// Where it sees them.
+    pub hook: Hook,
+    /// Chains of one hook run in ascending order.
+    pub priority: i32,
+    /// Its rules, in order.
+    pub rules: Vec<Rule>,
+}
+
+/// The type of a base chain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChainKind {
+    /// It sees every packet.
+    Filter,
+    /// It sees the first packet of a connection, and may translate it.
+    Nat,
+}
+
+/// A netfilter hook (`enum nf_inet_hooks`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Hook {
+    /// Received packets, before routing.
+    Prerouting = 0,
+    /// Packets for this host.
+    Input = 1,
+    /// Routed packets.
+    Forward = 2,
+    /// Packets of this host.
+    Output = 3,
+    /// All packets that leave, after routing.
+    Postrouting = 4,
+}
+
+impl Table {
+    /// The number of rules in all chains.
+    pub fn rule_count(&self) -> usize {
+        self.chains.iter().map(|chain| chain.rules.len()).sum()
+    }
+
+    pub(super) fn messages(&self) -> Vec<Message> {
+        let message = |kind, attributes: &[Vec<u8>]| {
+            Message::new(kind, INET, [text(1, &self.name), attributes.concat()].concat())
+        };
+        let mut messages = Vec::new();
+        for (id, (name, ranges)) in (1..).zip(&self.port_sets) {
+            let key = [number(4, PORT_TYPE), number(5, 2)].concat();
+            messages.push(message(
+                NEW_SET,
+                &[text(2, name), number(3, INTERVALS), key, number(10, id)],
+            ));
+            for elements in elements(ranges).chunks(ELEMENTS_PER_MESSAGE) {
+                messages.push(message(NEW_ELEMENTS, &[text(2, name), nested(3, elements)]));
+            }
+        }
+        for Chain { name, kind, hook, priority, rules } in &self.chains {
+            let hook = nested(4, &[number(1, *hook as u32), number(2, priority.cast_unsigned())]);
+            let kind = text(7, if *kind == ChainKind::Nat { "nat" } else { "filter" });
+            messages.push(message(NEW_CHAIN, &[text(3, name), hook, kind]));
+            let rule = |rule: &Rule| message(NEW_RULE, &[text(2, name), rule.encode()]);
+            messages.extend(rules.iter().map(rule));
+        }
+        messages
+    }
+}
+
+/// The elements of an interval set: each start, and the port after each end. The kernel rejects
+/// overlapping intervals, so they are merged.
+fn elements(ranges: &[RangeInclusive<u16>]) -> Vec<Vec<u8>> {
+    let mut sorted: Vec<_> = ranges.iter().map(|range| (*range.start(), *range.end())).collect();
+    sorted.sort_unstable();
+    sorted.dedup_by(|next, merged| {
+        let touches = next.0 <= merged.1.saturating_add(1);
+        if touches {
+            merged.1 = merged.1.max(next.1);
+        }
+        touches
+    });
+    let element = |port: u16, flags| {
+        nested(1, &[nested(1, &[attribute(1, &port.to_be_bytes())]), number(3, flags)])
+    };
+    let bounds = |(first, last): (u16, u16)| {
+        [Some(element(first, 0)), last.checked_add(1).map(|end| element(end, INTERVAL_END))]
+    };
+    sorted.into_iter().flat_map(bounds).flatten().collect()
+}

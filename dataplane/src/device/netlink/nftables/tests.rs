@@ -1,0 +1,80 @@
+//! The encoding is checked against `nft`, which decodes it independently.
+
+use std::process::Command;
+
+use super::super::route::tests::host;
+use super::*;
+
+fn table() -> Table {
+    let out = || "out".to_owned();
+    let prefix = |address: &str, length| (address.parse().unwrap(), length);
+    let dnat = [Match::Protocol(6), Match::DestinationPortIn("ports".into()), Match::ToLocal];
+    let prerouting = vec![
+        Rule::new([Match::Source(prefix("fe80::1", 10))], Action::Accept),
+        Rule::new(dnat, Action::Dnat([169, 254, 1, 1].into()))
+            .unless(Match::Destination(prefix("127.0.0.0", 8))),
+    ];
+    let forward = vec![
+        Rule::new([Match::State(state::ESTABLISHED | state::RELATED)], Action::Accept),
+        Rule::new([Match::InputKind("bridge")], Action::Drop).unless(Match::Status(status::DNAT)),
+    ];
+    let high = [Match::Input(out()), Match::Protocol(17), Match::SourcePorts(1024..=2047)];
+    let postrouting = vec![Rule::new(high, Action::Masquerade(Some(1024..=2047)))];
+    let chain = |name, kind, hook, rules| Chain { name, kind, hook, priority: -7, rules };
+    // More elements than one message holds.
+    let many = (0..1500).map(|step| 2 * step + 1..=2 * step + 1).collect();
+    Table {
+        name: "own".to_owned(),
+        port_sets: vec![
+            ("ports".to_owned(), vec![65_000..=65_535, 80..=80, 81..=90, 85..=86]),
+            ("many".to_owned(), many),
+        ],
+        chains: vec![
+            chain("pre", ChainKind::Nat, Hook::Prerouting, prerouting),
+            chain("through", ChainKind::Filter, Hook::Forward, forward),
+            chain("post", ChainKind::Nat, Hook::Postrouting, postrouting),
+        ],
+    }
+}
+
+#[test]
+fn a_table_is_replaced_listed_and_removed() {
+    let (guard, _) = host();
+    let test = || {
+        let mut nftables = Nftables::open().unwrap();
+        let before = nftables.generation().unwrap();
+        for _ in 0..2 {
+            nftables.replace(&table()).unwrap();
+        }
+        assert_ne!(nftables.generation().unwrap(), before);
+        let listed = Command::new("nft").args(["list", "ruleset"]).output().unwrap();
+        let listed = String::from_utf8(listed.stdout).unwrap();
+        for line in [
+            "elements = { 80-90, 65000-65535 }",
+            "2997, 2999 }",
+            "ip6 saddr fe80::/10 accept",
+            "tcp dport @ports fib daddr type local ip daddr != 127.0.0.0/8 dnat ip to 169.254.1.1",
+            "ct state established,related accept",
+            "meta iifkind \"bridge\" ct status ! dnat counter packets 0 bytes 0 drop",
+            "iifname \"out\" udp sport 1024-2047 masquerade to :1024-2047",
+        ] {
+            let words = listed.split_whitespace().collect::<Vec<_>>().join(" ");
+            assert!(words.contains(line), "{line}\n{listed}");
+        }
+        let hooks: Vec<_> = nftables.chains().unwrap().iter().map(|chain| chain.hook).collect();
+        assert_eq!(hooks, [0, 2, 4].map(|hook| Some((hook, -7))));
+        let rules = nftables.rules(Some("own")).unwrap();
+        assert_eq!(rules.len(), table().rule_count());
+        assert_eq!(rules[4].expressions.last().unwrap().name, "masq");
+        // A refused table changes nothing, and the connection stays usable.
+        let mut broken = table();
+        broken.port_sets.clear();
+        assert!(nftables.replace(&broken).is_err());
+        assert_eq!(nftables.rules(None).unwrap(), rules);
+        for _ in 0..2 {
+            nftables.remove("own").unwrap();
+        }
+        assert_eq!(nftables.rules(Some("own")).unwrap(), []);
+    };
+    guard.netns.run(test).unwrap();
+}
