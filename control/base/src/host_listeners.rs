@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use dataplane::wire::protocol;
@@ -16,13 +17,47 @@ const LISTS: [(&str, u8); 4] = [
 ];
 /// A TCP socket that waits for connections, as the lists say it (`include/net/tcp_states.h`).
 const LISTENING: &str = "0A";
+/// The state of a UDP socket that is not connected (`TCP_CLOSE`).
+const UNCONNECTED: &str = "07";
+
+/// A listening TCP socket or an unconnected UDP socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listener {
+    /// The IP protocol number.
+    pub protocol: u8,
+    /// The bound address; an IPv4-mapped address is given as IPv4. The kernel does not list
+    /// `IPV6_V6ONLY`, so a socket at `::` may also accept IPv4.
+    pub address: SocketAddr,
+    /// The socket's inode number.
+    pub inode: u64,
+}
+
+impl Listener {
+    /// The program that has the socket: `nginx (pid 67)`. `None` if this process may not know.
+    /// Reads the descriptors of every process, so call it only to report a conflict.
+    pub fn owner(&self) -> Option<String> {
+        owner_of_inode(self.inode)
+    }
+}
 
 /// A line of a list.
 struct Socket {
     protocol: u8,
+    address: IpAddr,
     port: u16,
     takes_connections: bool,
-    inode: String,
+    inode: u64,
+}
+
+/// A snapshot of the listeners in the calling thread's network namespace.
+pub fn listeners() -> Vec<Listener> {
+    let listening = sockets().into_iter().filter(|socket| socket.takes_connections);
+    let listener = |Socket { protocol, address, port, inode, .. }| Listener {
+        protocol,
+        address: SocketAddr::new(address, port),
+        inode,
+    };
+    listening.map(listener).collect()
 }
 
 /// The ports at which there are sockets, each with its protocol.
@@ -37,8 +72,11 @@ pub fn owner(protocol: u8, port: u16) -> Option<String> {
         (socket.protocol, socket.port) == (protocol, port)
             && (protocol != protocol::TCP || socket.takes_connections)
     };
-    let socket = sockets().into_iter().find(is_it)?;
-    let link = format!("socket:[{}]", socket.inode);
+    owner_of_inode(sockets().into_iter().find(is_it)?.inode)
+}
+
+fn owner_of_inode(inode: u64) -> Option<String> {
+    let link = format!("socket:[{inode}]");
     let is_process = |entry: &fs::DirEntry| {
         entry.file_name().to_str().is_some_and(|id| id.parse::<u32>().is_ok())
     };
@@ -78,9 +116,23 @@ fn sockets() -> Vec<Socket> {
 /// `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345 …`
 fn read(line: &str, protocol: u8) -> Option<Socket> {
     let mut words = line.split_ascii_whitespace();
-    let port = u16::from_str_radix(words.nth(1)?.rsplit_once(':')?.1, 16).ok()?;
-    let takes_connections = words.nth(1)? == LISTENING;
-    Some(Socket { protocol, port, takes_connections, inode: words.nth(5)?.to_owned() })
+    let (address, port) = words.nth(1)?.rsplit_once(':')?;
+    let (address, port) = (read_address(address)?, u16::from_str_radix(port, 16).ok()?);
+    let open = if protocol == protocol::TCP { LISTENING } else { UNCONNECTED };
+    let takes_connections = words.nth(1)? == open;
+    Some(Socket { protocol, address, port, takes_connections, inode: words.nth(5)?.parse().ok()? })
+}
+
+/// The kernel prints an address as 32-bit words in host byte order.
+fn read_address(hex: &str) -> Option<IpAddr> {
+    let word = |index: usize| {
+        u32::from_str_radix(hex.get(index * 8..index * 8 + 8)?, 16).ok().map(u32::to_ne_bytes)
+    };
+    if hex.len() == 8 {
+        return word(0).map(IpAddr::from);
+    }
+    let octets: [u8; 16] = [word(0)?, word(1)?, word(2)?, word(3)?].concat().try_into().ok()?;
+    Some(IpAddr::from(octets).to_canonical())
 }
 
 #[cfg(test)]
@@ -88,6 +140,20 @@ mod tests {
     use std::net::{TcpListener, UdpSocket};
 
     use super::*;
+
+    #[test]
+    fn listeners_have_their_addresses_and_exclude_connected_sockets() {
+        let tcp = TcpListener::bind("127.0.0.67:0").unwrap();
+        let udp = UdpSocket::bind("[::1]:0").unwrap();
+        let connected = UdpSocket::bind("[::1]:0").unwrap();
+        connected.connect(udp.local_addr().unwrap()).unwrap();
+        let all = listeners();
+        let find = |key| all.iter().find(|found| (found.protocol, found.address) == key);
+        let owner = find((protocol::TCP, tcp.local_addr().unwrap())).unwrap().owner().unwrap();
+        assert!(owner.ends_with(&format!("(pid {})", std::process::id())), "{owner}");
+        assert!(find((protocol::UDP, udp.local_addr().unwrap())).is_some());
+        assert_eq!(find((protocol::UDP, connected.local_addr().unwrap())), None);
+    }
 
     #[test]
     fn a_port_is_its_programs() {
