@@ -353,10 +353,10 @@ pub mod names {
 }
 
 pub mod outside {
-    pub use switch::egress_nat::clear;
+    pub use switch::host_network::clear;
 
     #[deprecated]
-    pub type Host = switch::egress_nat::EgressNat;
+    pub type Host = switch::host_network::HostNetwork;
 }
 
 pub mod plane {

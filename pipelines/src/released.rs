@@ -182,7 +182,7 @@ pub mod service {
     }
 
     pub mod programs {
-        pub use crate::nat::local_clients::enter;
+        pub use crate::nat::via_kernel::enter;
     }
 }
 

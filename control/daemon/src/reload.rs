@@ -61,7 +61,9 @@ impl Daemon {
             ..count_changes(&plan.changes)
         };
         let before = std::mem::replace(&mut self.switch.manual, manual);
+        self.switch.host_network.settings = config.outside.clone();
         if let Err(error) = self.carry_out(plan, &[]) {
+            self.switch.host_network.settings = self.config.outside.clone();
             self.switch.manual = before;
             return Err(error);
         }

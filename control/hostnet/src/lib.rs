@@ -1,2 +1,28 @@
 //! The host's own network stack: routes, NAT, IP forwarding and firewalls.
+//!
+//! The switch describes what it needs as a [`Setup`]. A [`Host`] applies that to the kernel, and
+//! restores it when other programs change it. Everything is left in place when heddle exits.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `setup` | the desired state |
+//! | [`routes`] | which subnets the host gets a route to |
+//! | `link` | the addresses and routes of heddle's device |
+//! | `ruleset` | heddle's nftables tables |
+//! | `forwarding` | the sysctls for IP forwarding |
+//! | `stale` | conntrack entries that a change has outdated |
+//! | `record` | what is kept across restarts |
+//! | `host` | applies and maintains all of these |
 #![forbid(unsafe_code)]
+
+mod forwarding;
+mod host;
+mod link;
+mod record;
+pub mod routes;
+mod ruleset;
+mod setup;
+mod stale;
+
+pub use host::{Host, remove_table};
+pub use setup::{Publication, RoutedSubnet, Setup, Transit};

@@ -140,11 +140,11 @@ impl Desired {
         (desired, skipped)
     }
 
-    /// Adds the way out, if a network needs one, or programs of the host for a service that is published.
+    /// Adds the link to the host's kernel, if the host is in a network or a port is published.
     pub fn lead_out(&mut self, outside: &Outside, skipped: &mut Vec<Skipped>) {
-        let leads_out = self.networks.iter().any(|(_, network)| Outside::serves(network));
+        let has_host = self.networks.iter().any(|(_, network)| Outside::includes_host(network));
         let is_published = self.services.iter().any(|(_, service)| service.is_published());
-        if outside.masquerade && (leads_out || is_published) {
+        if outside.masquerade && has_host || is_published {
             let added = self.network(Origin::File, outside.network());
             note(skipped, OUTSIDE, added.and_then(|()| self.port(Origin::File, outside.port())));
         }

@@ -103,8 +103,14 @@ impl Model {
     /// Whether endpoints reach hosts outside as this host.
     pub fn leads_out(&self) -> bool {
         let mut networks = self.networks.values();
+        self.includes_host() && networks.any(|network| Outside::serves(&network.spec))
+    }
+
+    /// Whether the host is a member of its networks. Otherwise its link, if there is one, serves
+    /// published ports only.
+    pub fn includes_host(&self) -> bool {
         self.endpoints.contains_key(OUTSIDE)
-            && networks.any(|network| Outside::serves(&network.spec))
+            && self.networks.get(OUTSIDE).is_some_and(|link| !link.spec.isolated)
     }
 
     /// Whether they are to be known there by the underlay's addresses.

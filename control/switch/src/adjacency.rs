@@ -8,6 +8,7 @@ use std::time::Duration;
 use dataplane::aead::{Cipher, Key};
 use dataplane::ids::{MacAddr, PortId, Spi};
 use dataplane::wire::esp;
+use ipnet::IpNet;
 use keys::{Command, KeyMaterial, PeerId, Sa, Usage};
 use model::Model;
 use pipelines::tables::prefixes::NextHops;
@@ -29,6 +30,8 @@ pub struct PeerPaths {
     beyond: Option<Arc<NextHops>>,
     /// Whether endpoints do.
     pub masquerades: bool,
+    /// The subnets that the host has routes to, with their networks' names.
+    pub host_routes: Arc<BTreeMap<IpNet, String>>,
     /// What the path to a peer was found to carry, in bytes with the outer IP header.
     mtus: BTreeMap<PortId, u16>,
     /// What encrypts and decrypts its packets, by keys that are given.
@@ -97,6 +100,7 @@ impl PeerPaths {
             hops: self.hops.clone(),
             beyond: self.beyond.clone(),
             masquerades: self.masquerades,
+            host_routes: Arc::clone(&self.host_routes),
             mtus: self.mtus.clone(),
             associations: BTreeMap::new(),
             agreed: agreed.collect(),

@@ -9,6 +9,7 @@ use dataplane::worker::WorkerError;
 use model::{Change, Endpoint, Model, Plan, Service};
 
 use crate::SwitchError;
+use crate::host_network::concerns_host;
 use crate::plane::Device;
 use crate::{Switch, backends, compile};
 
@@ -27,12 +28,16 @@ impl Switch {
             services.extend(self.examined.services_elsewhere());
         }
         let named = changes.clone();
+        let concerns_host = concerns_host(&changes, next.model());
+        self.prepare_host(&changes, next.model());
         let (going, coming): (Vec<_>, Vec<_>) = changes.into_iter().partition(Change::is_removal);
         self.remove(&going, next.model())?;
         self.add(&coming, next.model())?;
         self.inventory = next;
+        if concerns_host {
+            self.update_host();
+        }
         self.take_in_published()?;
-        self.attend_way_out();
         self.plane.names().follow(named, self.inventory.model());
         if let Err(error) = self.inventory.release(&retired) {
             tracing::error!(%error, "an identifier was released twice");

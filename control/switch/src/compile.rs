@@ -6,6 +6,7 @@
 
 mod backends;
 mod egress_nat;
+mod host;
 mod overlay;
 mod policy;
 mod services;
@@ -28,6 +29,7 @@ use protocols::host_stack::quota::{DNS_QUERY_LIMIT, HOST_STACK_LIMIT};
 use crate::adjacency::{PeerPaths, Rerouted};
 
 pub use egress_nat::update_direct_egress;
+pub(crate) use host::{dnat_target, slot, update_routes as update_host_routes};
 pub use snooping::apply as listen;
 
 /// The tables of a whole model, whose peers are reached by `ways`. `seed` is to be random: see
@@ -53,6 +55,7 @@ pub fn compile_all(model: &Model, ways: &PeerPaths, seed: u64) -> Tables {
     }
     services::publish(&mut tables, model);
     egress_nat::put(&mut tables, model, ways);
+    host::put(&mut tables, model, ways);
     tables
 }
 
@@ -106,6 +109,9 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, ways: &PeerPath
     services::apply(&mut tables, changes, model, ways);
     policy::follow(&mut tables, changes, model);
     egress_nat::put(&mut tables, model, ways);
+    if changes.iter().any(Change::is_of_sharing) {
+        host::put(&mut tables, model, ways);
+    }
     tables
 }
 
@@ -132,7 +138,10 @@ pub fn compile_dry_run(live: &Tables, model: &Model, ways: &PeerPaths, seed: u64
 pub fn reroute(tables: &Tables, rerouted: &Rerouted, model: &Model, ways: &PeerPaths) -> Tables {
     let mut tables = tables.clone();
     match rerouted {
-        Rerouted::All => overlay::put_underlay(&mut tables, model, ways),
+        Rerouted::All => {
+            overlay::put_underlay(&mut tables, model, ways);
+            host::put(&mut tables, model, ways);
+        }
         Rerouted::Peers(peers) => {
             for peer in model.peers.values().filter(|peer| peers.contains(&peer.id)) {
                 overlay::put_peer(&mut tables, model, ways, peer);

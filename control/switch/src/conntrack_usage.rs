@@ -82,7 +82,7 @@ impl Switch {
             for (protocol, service) in services.all() {
                 let of = |socket| counts.get(&(segment, protocol, socket)).copied();
                 let backends = service.backends().iter();
-                service.load(backends.map(|backend| of(backend.socket).unwrap_or_default()));
+                service.load(backends.map(|backend| service.sockets(backend).filter_map(of).sum()));
             }
         }
     }

@@ -11,7 +11,7 @@
 //! | [`adjacency`], `next_hops`, `path_mtu`, [`sa`], `rerouted` | per-peer state outside the model: next hops, path MTUs, ESP SAs |
 //! | `backends`, `health`, `conntrack_usage` | health and connection counts of service backends |
 //! | `multicast` | IGMP and MLD snooping |
-//! | [`egress_nat`] | IP forwarding and masquerading in the host's kernel |
+//! | [`host_network`] | routes, NAT and published ports in the host's kernel |
 //! | [`duplicates`] | duplicate and flapping MAC addresses |
 //! | `handoff` | state kept across a hot restart |
 #![forbid(unsafe_code)]
@@ -23,10 +23,10 @@ pub mod compile;
 mod conntrack_usage;
 mod cores;
 pub mod duplicates;
-pub mod egress_nat;
 mod error;
 mod handoff;
 mod health;
+pub mod host_network;
 mod multicast;
 mod next_hops;
 mod path_mtu;
@@ -53,6 +53,7 @@ use adjacency::PeerPaths;
 use backends::BackendHealth;
 use conntrack_usage::ConntrackUsage;
 use duplicates::Duplicates;
+use host_network::HostNetwork;
 use next_hops::NextHopTracker;
 use path_mtu::PmtuTracker;
 use plane::{Plane, PlaneHandoff, Ports, Settings};
@@ -69,6 +70,8 @@ pub struct Switch {
     pub ports: Ports,
     /// The security associations that the file names, which count from the next change on.
     pub manual: Vec<StaticSa>,
+    /// The host's own network stack.
+    pub host_network: HostNetwork,
     /// How outer packets get to peers.
     ways: PeerPaths,
     /// What finds that out.
@@ -83,8 +86,6 @@ pub struct Switch {
     duplicates: Duplicates,
     /// Who has how many connections.
     loads: ConntrackUsage,
-    /// What the host does for packets that go outside.
-    way_out: egress_nat::EgressNat,
     /// Whether the underlay was served when it was last looked after.
     is_laid: bool,
     /// Begins the alias of every device that this heddle makes.
@@ -130,7 +131,7 @@ impl Switch {
             examined: BackendHealth::default(),
             duplicates,
             loads,
-            way_out: egress_nat::EgressNat::default(),
+            host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
             is_laid,
             instance,
             cores,
@@ -188,11 +189,12 @@ impl Switch {
     ///
     /// [`SwitchError`] when a worker is gone.
     pub fn remove_devices(&mut self) -> Result<(), SwitchError> {
+        self.host_network.close();
+        self.ports.publish(Vec::new());
         let all: Vec<_> = self.ports.iter().map(|(id, _)| *id).collect();
         for port in all {
             self.ports.detach(&self.plane, port)?;
         }
-        self.way_out.close();
         self.scout.close();
         if let Err(error) = self.plane.backstage_mut().remove() {
             tracing::warn!(%error, "cannot remove heddle's private namespace");

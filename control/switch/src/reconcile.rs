@@ -1,7 +1,6 @@
 //! Periodic maintenance, and reconciliation with changes of devices and routes on the host.
 
 use base::clock::since_epoch;
-use config::OUTSIDE;
 
 use crate::Switch;
 use crate::SwitchError;
@@ -35,8 +34,8 @@ impl Switch {
     /// [`SwitchError`] when a worker is gone or stuck.
     pub fn look_after(&mut self) -> Result<bool, SwitchError> {
         let heard = self.ports.look_after(&self.plane)?;
+        self.maintain_host()?;
         self.ports.open();
-        self.attend_way_out();
         self.sound_anew();
         let model = self.inventory.model();
         let device = model.underlay.as_ref().map(|underlay| &*underlay.spec.device);
@@ -49,20 +48,7 @@ impl Switch {
         Ok(is_another)
     }
 
-    /// Has the host do what the way out needs, as long as its device is there.
-    pub(crate) fn attend_way_out(&mut self) {
-        let model = self.inventory.model();
-        let port = model.endpoints.get(OUTSIDE).and_then(|own| self.ports.port(own.id));
-        let is_there = port.is_some_and(|port| !matches!(port.device, Device::Waiting { .. }));
-        self.way_out.follow(model, is_there);
-    }
-
-    /// Has the host do again what it does for the way out.
-    pub fn renew_way_out(&mut self) {
-        self.way_out.renew();
-    }
-
-    /// Has the underlay be driven as published ports need it, after the tables say by which frames packets leave.
+    /// Has the underlay be driven as direct server return needs it, after the tables say by which frames packets leave.
     pub(crate) fn take_in_published(&mut self) -> Result<(), SwitchError> {
         let model = self.inventory.model();
         let Some(underlay) = &model.underlay else { return Ok(()) };

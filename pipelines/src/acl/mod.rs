@@ -18,6 +18,7 @@ use dataplane::wire::{protocol, tcp};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
+use crate::gateway::host;
 use crate::observe::trace::TraceEvent;
 use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::{Connection, Event, Found, IdleTimeout, Inserted, Lookup, Target};
@@ -35,7 +36,7 @@ pub fn send<T: Trace>(
 ) -> Step {
     let lists = Lists::of(tables, policy, from.segment);
     if let Some(lists) = lists
-        && !is_for_gateway(from, packet)
+        && (!is_for_gateway(from, packet) || host::takes(tables, from, packet))
     {
         judge::<T>(state, lists, (from.id, Direction::Sent), packet)?;
     }

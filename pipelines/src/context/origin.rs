@@ -131,11 +131,6 @@ impl<'t> Origin<'t> {
         }
     }
 
-    /// The same segment behind another port.
-    pub(crate) fn at(&self, id: PortId, port: &'t Port) -> Self {
-        Self { id, port, ..*self }
-    }
-
     /// Whether packets have come from more than one place since it was first looked up.
     pub fn has_turned(&self) -> bool {
         self.turned

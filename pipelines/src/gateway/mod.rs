@@ -1,6 +1,8 @@
 //! A network's gateway address: answers ARP, neighbour discovery and echo in place by rewriting the
-//! request, punts other local traffic to the host stack, and passes the rest to routing.
+//! request, gives other local traffic to the [`host`] or punts it to heddle's host stack, and passes
+//! the rest to routing.
 
+pub mod host;
 pub mod route;
 
 use std::net::IpAddr;
@@ -19,7 +21,7 @@ use crate::bridge::neighbor;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
-use crate::nat::{local_clients, snat};
+use crate::nat::{snat, via_kernel};
 use crate::observe::trace::TraceEvent;
 use crate::packet::headers::{HOP_LIMIT, at, layer3, layer4, turn_around};
 use crate::packet::parse::MacAddresses;
@@ -64,19 +66,25 @@ fn receive<T: Trace>(
         Kind::Arp => layer3::<arp::Packet>(packet).map(|(arp, _)| IpAddr::V4(arp.target())),
         Kind::Other | Kind::Malformed => None,
     };
-    match destination {
-        Some(address) if gateway.owns(address) => {
-            if tables.exit.as_ref().is_some_and(|exit| exit.segment == from.segment) {
-                local_clients::enter::<T>(state, tables, from, packet)?;
-                snat::arrive::<T>(state, tables, (from, SnatAddress::Own), packet)?;
-            }
-            Break(punt(state, from, packet))
+    let Some(address) = destination else { return Break(Verdict::Drop(drops::NO_ROUTE)) };
+    let (is_ip, exit) = (packet.layers.kind != Kind::Arp, tables.exit.as_deref());
+    let is_from_host = exit.is_some_and(|exit| exit.segment == from.segment);
+    if gateway.owns(address) {
+        if is_from_host {
+            snat::arrive::<T>(state, tables, (from, SnatAddress::Own), packet)?;
+        } else if let Some(exit) = exit.filter(|_| host::takes(tables, from, packet)) {
+            host::leave::<T>(state, tables, from, exit, packet)?;
         }
-        Some(address) if packet.layers.kind != Kind::Arp => {
-            route::pass::<T>(state, tables, from, address, packet)
-        }
-        _ => Break(Verdict::Drop(drops::NO_ROUTE)),
+        return Break(punt(state, from, packet));
     }
+    if !is_ip {
+        return Break(Verdict::Drop(drops::NO_ROUTE));
+    }
+    if is_from_host {
+        host::enter::<T>(state, tables, from, address, packet)?;
+        via_kernel::enter::<T>(state, tables, from, packet)?;
+    }
+    route::pass::<T>(state, tables, from, address, packet)
 }
 
 /// Gives the packet to the host stack, within the network's limit.

@@ -1,5 +1,5 @@
 //! IP routing by the gateway (RFC 1812, 5.2; RFC 8200, 3): to another subnet of the same network,
-//! or to an external host by [SNAT](snat).
+//! or to an external host: through the [host](super::host), or by [SNAT](snat).
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::Break;
@@ -9,6 +9,7 @@ use dataplane::memory::{Kind, Packet};
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{ethernet, ipv4, ipv6};
 
+use super::host;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::icmp::{error, too_big};
@@ -49,7 +50,11 @@ pub fn pass<T: Trace>(
     match locate(tables, neighbor) {
         Some(next) => hand_over::<T>(state, tables, from, next, packet),
         None if routes.subnet(destination).is_some() => refuse(state, IcmpCause::NoHost, packet),
-        None => match tables.exit.as_deref().filter(|_| routes.lead_out) {
+        None => match tables.exit.as_deref().filter(|exit| routes.lead_out && exit.has_egress()) {
+            Some(exit) if host::is_routed_back(tables, from, packet) => {
+                snat::leave_if_needed::<T>(state, tables, from, exit, packet)?;
+                host::leave::<T>(state, tables, from, exit, packet)
+            }
             Some(exit) => snat::leave::<T>(state, tables, from, exit, packet),
             None => refuse(state, IcmpCause::NoRoute, packet),
         },

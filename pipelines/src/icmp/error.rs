@@ -10,8 +10,10 @@ use zerocopy::network_endian::U32;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 use crate::context::origin::Origin;
+use crate::packet::address::Address;
 use crate::packet::headers::{HOP_LIMIT, at, layer3, layer4};
 use crate::packet::icmp_error::IcmpCause;
+use crate::tables::published::Frontend;
 use crate::tables::{Identity, Role};
 
 /// Makes the packet an error for its sender, from `source` or else the first address that heddle has there. `None`,
@@ -101,9 +103,10 @@ fn gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
 fn may_be_answered_v4(ip: &ipv4::Header, packet: &Packet) -> bool {
     // Multicast, class E and the broadcast address are all that begins with three ones.
     let one_host = |address: Ipv4Addr| address.octets()[0] < 224;
+    let is_published = || Frontend::slot_of(Address::v4(ip.destination_address)).is_some();
     let sender = ip.source();
     one_host(sender)
-        && one_host(ip.destination())
+        && (one_host(ip.destination()) || is_published())
         && sender.octets()[0] != 0
         && !sender.is_loopback()
         && ip.fragment_offset_bytes() == 0

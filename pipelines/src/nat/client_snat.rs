@@ -73,7 +73,12 @@ fn disguised(
         station: MacAddr::default(),
         idle,
     };
-    match state.connections.insert_outward(&new, SnatAddress::Own, state.tick) {
+    let inserted = if tables.host.routes_to(segment, address) {
+        state.connections.insert_below_ephemeral(&new, state.tick)
+    } else {
+        state.connections.insert_outward(&new, SnatAddress::Own, state.tick)
+    };
+    match inserted {
         Inserted::New(connection) => {
             state.balancing.masqueraded.add(1);
             Continue(connection.service)

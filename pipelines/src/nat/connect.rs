@@ -80,7 +80,7 @@ fn begin(
             client,
             source: client.port,
             service: listener,
-            backend: backend.socket,
+            backend: service.socket(backend, listener.port),
             station,
             idle: settings.idle,
         };

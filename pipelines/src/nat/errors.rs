@@ -50,7 +50,7 @@ pub(crate) fn translate<T: Trace>(
             let client = Neighbor { segment: from.segment, address: connection.client.address };
             let is_himself = ends.destination == error.ends.destination;
             let Some(station) = tables.neighbors.find(client).filter(|_| is_himself) else {
-                return published::send_back(state, tables, from, &connection, packet);
+                return published::send_back(tables, from, &connection, packet);
             };
             // He is in another subnet.
             published::address(packet, [MacAddr::from_u64(from.gateway_mac), station]);
@@ -87,7 +87,10 @@ pub(crate) fn enter<T: Trace>(
     let Ends { source: service, destination: client } = error.quoted;
     let protocol = error.inner.protocol;
     let entrance = Frontend::at(protocol, service);
-    let Some(segment) = published.find(entrance, service.address) else { return Continue(()) };
+    let Some(segment) = published.find(entrance).filter(|_| tables.is_entry(service.address))
+    else {
+        return Continue(());
+    };
     let question = Lookup { segment, protocol, client, way: Target::ToService(service) };
     let found = state.connections.find(&question, state.tick).map(|found| found.connection);
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_ref());
@@ -122,7 +125,7 @@ fn depart(
 ) -> Step<MacAddresses> {
     let Ends { source: client, destination: service } = error.quoted;
     match find(state, from, error, client, Target::ToService(service)) {
-        Some(connection) => published::outside(state, tables, connection.station, packet),
+        Some(connection) => published::outside(tables, connection.station, packet),
         None => Break(Verdict::Drop(drops::NO_BACKEND)),
     }
 }

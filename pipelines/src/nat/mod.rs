@@ -8,12 +8,12 @@
 mod client_snat;
 mod connect;
 mod errors;
-pub mod local_clients;
 mod prefetch;
 pub mod published;
 mod reject;
 pub mod snat;
 mod translate;
+pub mod via_kernel;
 
 pub use prefetch::prefetch;
 pub use translate::translate;

@@ -11,6 +11,8 @@
 //! | request | client → entry, published port | the same | client → backend, its port |
 //! | answer | entry, published port → client | the same | backend, its port → client |
 //!
+//! Clients reach the entry [through its kernel](via_kernel), or by an underlay that AF_XDP drives.
+//!
 //! Where the underlay permits it, the backend's host may reply to the client itself, from the
 //! entry's address (direct server return, [`DirectEgress::returns`]).
 //!
@@ -26,7 +28,7 @@ use dataplane::wire::ethernet;
 use super::connect::{Request, connect};
 use super::reject::refuse;
 use super::translate::{Flow, exchange};
-use super::{client_snat, errors, local_clients};
+use super::{client_snat, errors, via_kernel};
 use crate::bridge::mss;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -40,11 +42,12 @@ use crate::packet::rewrite::{Ends, rewrite};
 use crate::tables::conntrack::{Connection, Event, Target};
 use crate::tables::fdb::Key;
 use crate::tables::fragments::{self, FragmentState};
+use crate::tables::host::is_alias;
 use crate::tables::maps::Neighbor;
 use crate::tables::published::{Frontend, Published};
 use crate::tables::services::Services;
 use crate::tables::snat::KernelEgress;
-use crate::tables::{Role, Tables};
+use crate::tables::{Port, Role, Tables};
 
 /// The source MAC address, the same on all hosts, of packets relayed for external clients.
 pub const RELAY_MAC: MacAddr = MacAddr([0x02, 0x68, 0x65, 0x64, 0x64, 0x6d]);
@@ -65,8 +68,9 @@ pub fn enter<T: Trace>(
     }
 }
 
+/// The same, by whichever port it comes.
 #[inline(never)]
-fn lead<T: Trace>(
+pub(crate) fn lead<T: Trace>(
     state: &mut WorkerState,
     (tables, published): (&Tables, &Published),
     from: &Origin<'_>,
@@ -82,7 +86,8 @@ fn lead<T: Trace>(
     };
     let Ends { source: client, destination } = flow.ends;
     let entrance = Frontend::at(flow.protocol(), destination);
-    let Some(segment) = published.find(entrance, destination.address) else {
+    let Some(segment) = published.find(entrance).filter(|_| tables.is_entry(destination.address))
+    else {
         return Continue(());
     };
     let row = tables.segment(segment);
@@ -115,6 +120,7 @@ fn lead<T: Trace>(
         ends = Ends { source, destination: connection.backend };
         exchange::<T>(state, &connection, (flow, ends), packet);
         self::address(packet, [gateway.mac, station]);
+        clamp::<T>(state, from.port, to, packet);
     }
     if let Some(piece) = piece
         && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
@@ -174,8 +180,7 @@ pub(crate) fn arrive<T: Trace>(
             return Break(Verdict::Drop(drops::NO_BACKEND));
         };
         found.note(Event::of(flow.flags, false), state.tick);
-        let next_hop = found.connection.station;
-        return outside(state, tables, next_hop, packet);
+        return outside(tables, found.connection.station, packet);
     }
     let entrance = Frontend::at(flow.protocol(), destination);
     let question = flow.question(from.segment, source, Target::ToService(destination));
@@ -212,10 +217,19 @@ pub(crate) fn leave<T: Trace>(
         too_big::answer::<T>(state, from, (egress, tables.port(egress.port)), packet)?;
     }
     exchange::<T>(state, connection, (flow, ends), packet);
-    if let Some(port) = tables.peers.find(connection.service.address) {
+    if let Some(port) = tables.peer_at(connection.service.address) {
         mss::clamp::<T>(state, from.port, tables.port(port), packet);
+    } else if let Some((egress, _)) = way {
+        clamp::<T>(state, from.port, tables.port(egress.port), packet);
     }
-    send(state, tables, from, way, packet)
+    send(tables, from, way, packet)
+}
+
+/// Has TCP's segments fit both ports, if they differ.
+fn clamp<T: Trace>(state: &mut WorkerState, from: &Port, to: &Port, packet: &mut Packet) {
+    if from.mtu != to.mtu {
+        mss::limit::<T>(state, from.mtu.min(to.mtu), packet);
+    }
 }
 
 /// By what an answer for a client from outside leaves, and for which station: by this host's own port there, or for the
@@ -227,39 +241,37 @@ fn way_back(
 ) -> Option<(Egress, MacAddr)> {
     let (entry, client) = (connection.service.address, connection.client.address);
     let outside = |port, next_hop| Some((Egress { port, segment: SegmentId::NONE }, next_hop));
-    let own = tables.published.as_ref().filter(|published| published.addresses.contains(&entry));
-    if let Some(own) = own {
+    if tables.is_entry(entry) {
         return match exit(tables, connection.station) {
             Some(KernelEgress { port, segment, next_hop, .. }) => {
                 Some((Egress { port: *port, segment: *segment }, *next_hop))
             }
-            None => outside(own.underlay, connection.station),
+            None => outside(tables.published.as_ref()?.underlay, connection.station),
         };
     }
-    // A program of that host is known only there.
-    let direct = tables.direct.as_ref().filter(|direct| direct.returns && client != entry);
+    // The entry's own programs, and clients that came through its kernel, are known only there.
+    let may_return = client != entry && !is_alias(entry);
+    let direct = tables.direct.as_ref().filter(|direct| direct.returns && may_return);
     if let Some(direct) = direct
         && let Some(next_hop) = direct.next_hop(client)
     {
         return outside(direct.underlay, next_hop);
     }
-    let port = tables.peers.find(entry)?;
+    let port = tables.peer_at(entry)?;
     Some((Egress { port, segment: from.segment }, RELAY_MAC))
 }
 
 /// Sends what is for a client from outside to where he came in.
 pub(crate) fn send_back(
-    state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     connection: &Connection,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
-    send(state, tables, from, way_back(tables, from, connection), packet)
+    send(tables, from, way_back(tables, from, connection), packet)
 }
 
 fn send(
-    state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
     way: Option<(Egress, MacAddr)>,
@@ -268,7 +280,7 @@ fn send(
     match way {
         None => Break(Verdict::Drop(drops::UNKNOWN_PEER)),
         Some((egress, next_hop)) if egress.segment != from.segment => {
-            outside(state, tables, next_hop, packet)
+            outside(tables, next_hop, packet)
         }
         Some((egress, _)) => {
             address(packet, [RELAY_MAC; 2]);
@@ -277,20 +289,19 @@ fn send(
     }
 }
 
-/// The way to the host's own programs, if that is who comes from this station.
+/// The way to the host's kernel, if requests come from there or the underlay cannot send replies.
 fn exit(tables: &Tables, station: MacAddr) -> Option<&KernelEgress> {
-    tables.exit.as_deref().filter(|exit| exit.next_hop == station)
+    tables.exit.as_deref().filter(|exit| exit.next_hop == station || tables.host.takes_all_replies)
 }
 
-/// To the host's own programs, or out of the host like what it sends itself.
+/// Sends a reply to the host's kernel, or out by the underlay.
 pub(crate) fn outside(
-    state: &mut WorkerState,
     tables: &Tables,
     next_hop: MacAddr,
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     if let Some(exit) = exit(tables, next_hop) {
-        return local_clients::leave(state, exit, packet);
+        return Break(via_kernel::leave(tables, exit, packet));
     }
     let Some(published) = &tables.published else {
         return Break(Verdict::Drop(drops::STALE_EGRESS));

@@ -1,5 +1,6 @@
 //! Egress NAT (SNAT, masquerading): packets from endpoints to external hosts leave by one port of
-//! this host, from heddle's address there (RFC 3022, 2.2; RFC 4787; RFC 5508 for ICMP).
+//! this host, from heddle's address there (RFC 3022, 2.2; RFC 4787; RFC 5508 for ICMP). Endpoints
+//! that the host has a route to need it only for direct egress: the kernel masquerades them.
 //!
 //! That port is an endpoint in a network of its own, whose other end is the host's kernel
 //! ([`KernelEgress`]), so endpoints reach what the host reaches, the host's own addresses included.
@@ -167,6 +168,42 @@ pub fn leave<T: Trace>(
             hand_over(&way, packet)
         }
     }
+}
+
+/// The same for an endpoint that the host has a route to, if the packet may leave directly or its
+/// connection began without that route. Everything else goes on.
+#[inline(never)]
+pub(crate) fn leave_if_needed<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    exit: &KernelEgress,
+    packet: &mut Packet,
+) -> Step {
+    let is_direct = |protocol| {
+        matches!(protocol, protocol::TCP | protocol::UDP)
+            && tables.direct.as_ref().is_some_and(|direct| direct.masquerades)
+    };
+    let is_needed = match Part::of(packet) {
+        Part::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
+            let Ends { source: own, destination: remote } = ends;
+            let asked = SnatLookup { segment: from.segment, protocol, own, remote };
+            // `leave` refuses what a peer would take for a tunnel's packet.
+            is_direct(protocol)
+                || is_tunnel(tables, protocol, remote)
+                || find(state, tables, &asked).is_some()
+        }
+        Part::Piece(piece) => {
+            let known = state.fragments.follow(beyond(from.segment), &piece, false, state.now);
+            is_direct(piece.headers.protocol) || known.is_some()
+        }
+        // A first fragment may hide that port behind extension headers.
+        Part::Other => match Fragment::any(packet) {
+            Some(first) => tables.peers.find(first.ends.destination.address).is_some(),
+            None => complaint(state, tables, from, packet).is_some(),
+        },
+    };
+    if is_needed { leave::<T>(state, tables, from, exit, packet) } else { Continue(()) }
 }
 
 /// The connection of a packet for outside, perhaps a new one.

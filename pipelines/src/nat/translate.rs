@@ -342,20 +342,9 @@ pub(crate) fn exchange<T: Trace>(
 ) {
     let Connection { service, backend, .. } = *connection;
     state.tell::<T>(|| TraceEvent::Balanced { service, backend });
-    change(state, &flow.headers, (flow.ends, ends), packet);
-}
-
-/// The same, whatever it is for.
-#[inline(always)]
-pub(crate) fn change(
-    state: &mut WorkerState,
-    headers: &Headers,
-    (old, ends): (Ends, Ends),
-    packet: &mut Packet,
-) {
     let l2 = at::<ethernet::Header>(packet, 0).map(|l2| *l2);
-    rewrite(packet, headers, &old, &ends);
-    state.translated = l2.map(|l2| Translated { headers: *headers, l2, old });
+    rewrite(packet, &flow.headers, &flow.ends, &ends);
+    state.translated = l2.map(|l2| Translated { headers: flow.headers, l2, old: flow.ends });
 }
 
 /// What a packet says of the connection that it belongs to.

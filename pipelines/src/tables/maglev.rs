@@ -2,13 +2,15 @@
 //! load balancer, 2016, 3.4): picks a backend as a pure function of the flow and the backends. All
 //! hosts pick the same one, and adding or removing a backend moves few flows of the others.
 
+use std::sync::Arc;
+
 /// Slots of a ring: a prime, so that every step size visits all of them. With a hundred backends
 /// each one's share is right within 1 %.
 pub const RING_SIZE: usize = 65_537;
 
-/// Places, each of which a backend has, by its number.
+/// Places, each of which a backend has, by its number. Copies share them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ring(Box<[u16]>);
+pub struct Ring(Arc<[u16]>);
 
 /// What a ring is made for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +39,7 @@ impl Ring {
         if heaviest == 0 || walks.len() >= usize::from(NOBODY) {
             return None;
         }
-        let mut places = vec![NOBODY; RING_SIZE].into_boxed_slice();
+        let mut places = vec![NOBODY; RING_SIZE];
         let mut free = RING_SIZE;
         loop {
             for (number, walk) in (0..).zip(&mut walks) {
@@ -53,7 +55,7 @@ impl Ring {
                 places[walk.next] = number;
                 free -= 1;
                 if free == 0 {
-                    return Some(Self(places));
+                    return Some(Self(places.into()));
                 }
             }
         }
@@ -125,7 +127,7 @@ mod tests {
         let all = candidates(100);
         let (before, after) = (Ring::new(&all).unwrap(), Ring::new(&all[..99]).unwrap());
         let kept = |(before, after): &(&u16, &u16)| **before == 99 || before == after;
-        let moved = RING_SIZE - before.0.iter().zip(&after.0).filter(kept).count();
+        let moved = RING_SIZE - before.0.iter().zip(&*after.0).filter(kept).count();
         assert!(moved * 50 < RING_SIZE, "{moved} places");
     }
 

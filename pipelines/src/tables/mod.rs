@@ -11,6 +11,7 @@ pub mod exact;
 pub mod fdb;
 pub mod fragments;
 pub mod groups;
+pub mod host;
 mod locks;
 pub mod maglev;
 pub mod maps;
@@ -41,6 +42,7 @@ use crate::tables::policy::Rules;
 use conntrack::Connection;
 use fdb::{PortGeneration, Row};
 use groups::{Groups, Snooping};
+use host::HostLink;
 use maps::{Neighbor, Neighbors, Peers, Vnis};
 use pages::Pages;
 use policy::Policy;
@@ -66,6 +68,8 @@ pub struct Tables {
     pub neighbors: Neighbors,
     /// Which peer has an address in the underlay.
     pub peers: Peers,
+    /// Which peer has an [alias](host::alias).
+    pub aliases: Peers,
     /// Which segment a VXLAN network is.
     pub vnis: Vnis,
     /// The rules of networks that have some, by segment.
@@ -78,6 +82,8 @@ pub struct Tables {
     pub published: Option<Arc<Published>>,
     /// Where packets for hosts outside leave, if they do.
     pub exit: Option<Arc<KernelEgress>>,
+    /// What the host's kernel exchanges with networks by that port.
+    pub host: Arc<HostLink>,
     /// Where those of them leave for whom the host's kernel is not needed, if there are such.
     pub direct: Option<Arc<DirectEgress>>,
     /// Clients that get no further connections, since they have so many, in order.
@@ -325,12 +331,14 @@ impl Tables {
             stations: StaticFdb::new(seed),
             neighbors: Neighbors::new(seed),
             peers: Peers::new(seed),
+            aliases: Peers::new(seed),
             vnis: Vnis::new(seed),
             rules: Pages::default(),
             groups: Groups::new(seed),
             inbound: sa::Table::new(seed),
             published: None,
             exit: None,
+            host: Arc::default(),
             direct: None,
             crowding: Arc::default(),
             talkative: Arc::default(),
@@ -370,17 +378,28 @@ impl Tables {
         let services = self.segment(segment).and_then(|row| row.services.as_ref());
         let Some(services) = services else { return false };
         if let Some(service) = services.find(Listener { protocol, socket: service }) {
-            let mut backends = service.backends().iter();
-            return backends.any(|one| one.socket == backend && one.station == station);
+            return service.backend_at(backend).is_some_and(|one| one.station == station);
         }
         if self.disguises(connection) {
             return true;
         }
         // A client from outside. The host that he has come to remembers his next hop instead of the backend's station.
-        let is_entry = self.peers.find(service.address).is_none();
+        let is_entry = self.peer_at(service.address).is_none();
         let published = services.published(Frontend::at(protocol, service));
-        let mut backends = published.into_iter().flat_map(|service| service.backends());
-        backends.any(|one| one.socket == backend && (is_entry || one.station == station))
+        let backend = published.and_then(|service| service.backend_at(backend));
+        backend.is_some_and(|one| is_entry || one.station == station)
+    }
+
+    /// The peer that is the entry of a published port at this address.
+    pub fn peer_at(&self, entry: Address) -> Option<PortId> {
+        if host::is_alias(entry) { self.aliases.find(entry) } else { self.peers.find(entry) }
+    }
+
+    /// Whether this host is.
+    pub fn is_entry(&self, entry: Address) -> bool {
+        self.host.entries.iter().any(|own| own.address == entry)
+            || Frontend::slot_of(entry).is_some()
+            || self.published.as_ref().is_some_and(|own| own.addresses.contains(&entry))
     }
 
     /// Whether it is by this connection that a backend takes a client for the gateway.

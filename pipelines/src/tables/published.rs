@@ -1,9 +1,9 @@
 //! The published ports of this host, and the network that each leads to.
 
 use dataplane::ids::{MacAddr, PortId, SegmentId};
-use dataplane::memory::Kind;
 
 use crate::packet::address::{Address, Socket};
+use crate::tables::maglev::mix;
 
 /// A published port: it leads to a service from every host's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -12,43 +12,70 @@ pub struct Frontend {
     pub protocol: u8,
     /// Whether it is one of IPv4 addresses.
     pub is_v4: bool,
+    /// Stands for the host address of a port that is published there alone, and only to local
+    /// backends; see [`Frontend::slot_for`]. Zero for every other port.
+    pub slot: u32,
     /// The published port.
     pub port: u16,
 }
+
+/// The kernel's DNAT targets: 240.0.0.0/4, which is reserved, and fd68:6564:646c:66::/96. The low 20
+/// bits are the slot, and the next eight tell instances of heddle on one host apart.
+const TARGETS_V4: u64 = 0xffff_f000_0000;
+const TARGETS_V6: u64 = 0xfd68_6564_646c_0066;
+const SLOT_BITS: u32 = 20;
+const SLOT_MASK: u64 = (1 << SLOT_BITS) - 1;
 
 impl Frontend {
     /// That at a host's address and port.
     #[inline(always)]
     pub fn at(protocol: u8, socket: Socket) -> Self {
-        Self { protocol, is_v4: socket.address.is_v4(), port: socket.port }
+        let slot = Self::slot_of(socket.address).unwrap_or(0);
+        Self { protocol, is_v4: socket.address.is_v4(), slot, port: socket.port }
+    }
+
+    /// The slot of a host address. Addresses that differ only in their last 16 bits have different
+    /// slots; two others share one with a probability of 2⁻²⁰.
+    pub fn slot_for(address: Address) -> u32 {
+        let [high, low] = address.to_words();
+        let hash = (mix(mix(high) ^ low >> 16) >> 1) + (low & 0xffff);
+        u32::try_from(1 + hash % SLOT_MASK).unwrap_or(1)
+    }
+
+    /// The address to which the kernel DNATs the ports of a slot. `instance` is any address that
+    /// differs between instances of heddle.
+    pub fn target(slot: u32, is_v4: bool, instance: Address) -> Address {
+        let [high, low] = instance.to_words();
+        // Never 255.255.255.255.
+        let bits = (mix(high ^ low) % 255) << SLOT_BITS | u64::from(slot);
+        Address::from_words(if is_v4 { [0, TARGETS_V4 | bits] } else { [TARGETS_V6, bits] })
+    }
+
+    /// The slot of a DNAT target; `None` for other addresses.
+    #[inline(always)]
+    pub fn slot_of(address: Address) -> Option<u32> {
+        let [high, low] = address.to_words();
+        let is_v4 = high == 0 && low >> 28 == TARGETS_V4 >> 28 && low >> SLOT_BITS & 0xff != 0xff;
+        (is_v4 || high == TARGETS_V6).then(|| u32::try_from(low & SLOT_MASK).unwrap_or(0))
     }
 }
 
 /// What this host has published.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Published {
-    /// The underlay's port, by which clients come.
+    /// The underlay's port, by which clients come if AF_XDP drives it; no port's number without one.
     pub underlay: PortId,
     /// The station of its device.
     pub station: MacAddr,
-    /// Its addresses: one, or one of each IP version.
+    /// Its addresses: at most one of each IP version.
     pub addresses: Vec<Address>,
     /// The network that each leads to, in order.
     pub entrances: Vec<(Frontend, SegmentId)>,
 }
 
 impl Published {
-    /// This host's address for packets of this kind.
-    pub(crate) fn own(&self, kind: Kind) -> Option<Address> {
-        let is_v4 = kind == Kind::Ipv4;
-        self.addresses.iter().copied().find(|own| own.is_v4() == is_v4)
-    }
-
-    /// The network that an entrance leads to, if it is one of this host's at `address`.
-    pub(crate) fn find(&self, entrance: Frontend, address: Address) -> Option<SegmentId> {
-        if !self.addresses.contains(&address) {
-            return None;
-        }
+    /// The network that a published port leads to.
+    pub(crate) fn find(&self, entrance: Frontend) -> Option<SegmentId> {
         let place = self.entrances.binary_search_by_key(&entrance, |(own, _)| *own).ok()?;
         Some(self.entrances[place].1)
     }

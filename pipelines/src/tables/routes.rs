@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use crate::packet::address::{bits, prefix};
+use crate::packet::address::{Address, bits, prefix};
 
 /// What the gateway of a network passes on.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -15,7 +15,7 @@ pub struct Routes {
 
 impl Routes {
     pub(crate) fn subnet(&self, address: IpAddr) -> Option<&Subnet> {
-        self.subnets.iter().find(|subnet| subnet.contains(address))
+        self.subnets.iter().find(|subnet| subnet.has(address.into()))
     }
 }
 
@@ -34,7 +34,12 @@ impl Subnet {
         Self { network, mask, gateway }
     }
 
-    fn contains(&self, address: IpAddr) -> bool {
-        bits(address.into()) & self.mask == self.network
+    /// Its lowest address.
+    pub const fn first(&self) -> Address {
+        Address::v6(self.network.to_be_bytes())
+    }
+
+    pub(crate) fn has(&self, address: Address) -> bool {
+        bits(address) & self.mask == self.network
     }
 }

@@ -1,6 +1,7 @@
 //! The services of a network: their VIPs, backends and load-balancing method.
 
 use std::fmt;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -21,6 +22,8 @@ pub struct Services {
     backends: Vec<Listener>,
     /// Their ports, of which there are few: most packets are for others.
     ports: Vec<u16>,
+    /// The backends of port ranges, each with the number of ports after its first.
+    ranges: Vec<(Listener, u16)>,
     /// Whether backends of any see the gateway in place of clients from outside.
     pub(crate) masquerade: bool,
 }
@@ -38,7 +41,11 @@ pub struct Listener {
 pub struct Service {
     backends: Vec<Backend>,
     settings: Settings,
-    /// `None` if none of them takes new connections.
+    /// Of a port range: its first port, and how many follow. Each leads to the port that is as far
+    /// from a backend's own.
+    first: u16,
+    more: u16,
+    /// `None` if at most one of them takes new connections.
     ring: Option<Ring>,
     /// How many connections each has: what control has counted, and those that have begun since.
     loads: Box<[AtomicU32]>,
@@ -86,6 +93,14 @@ pub enum Balance {
     LeastConnections,
 }
 
+impl Listener {
+    /// Whether `other` is this one, or at one of the `more` ports after it.
+    #[inline(always)]
+    fn spans(self, more: u16, other: Self) -> bool {
+        self.protocol == other.protocol && self.socket.spans(more, other.socket)
+    }
+}
+
 impl Services {
     /// These, of which no two listen at the same place, and what is published of them.
     pub fn new(
@@ -107,21 +122,29 @@ impl Services {
         let mut ports: Vec<_> = backends.iter().map(|backend| backend.socket.port).collect();
         ports.sort_unstable();
         ports.dedup();
+        let ranges = listeners.iter().filter(|(_, service)| service.more > 0);
+        let ranges = ranges.flat_map(|(Listener { protocol, .. }, service)| {
+            let first = |one: &Backend| Listener { protocol: *protocol, socket: one.socket };
+            service.backends.iter().map(move |backend| (first(backend), service.more))
+        });
+        let ranges = ranges.collect();
         let masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
-        Self { listeners, published, backends, ports, masquerade }
+        Self { listeners, published, backends, ports, ranges, masquerade }
     }
 
     /// What listens there.
     pub fn find(&self, listener: Listener) -> Option<&Arc<Service>> {
-        let place =
-            self.listeners.binary_search_by_key(&listener, |(listener, _)| *listener).ok()?;
-        Some(&self.listeners[place].1)
+        let after = self.listeners.partition_point(|(own, _)| *own <= listener);
+        let (own, service) = self.listeners[..after].last()?;
+        own.spans(service.more, listener).then_some(service)
     }
 
     /// What a published port leads to.
     pub fn published(&self, entrance: Frontend) -> Option<&Arc<Service>> {
-        let place = self.published.binary_search_by_key(&entrance, |(own, _)| *own).ok()?;
-        Some(&self.published[place].1)
+        let after = self.published.partition_point(|(own, _)| *own <= entrance);
+        let (own, service) = self.published[..after].last()?;
+        let is_same = Frontend { port: own.port, ..entrance } == *own;
+        (is_same && entrance.port - own.port <= service.more).then_some(service)
     }
 
     /// Whether one of the backends is there.
@@ -129,6 +152,7 @@ impl Services {
     pub(crate) fn has_backend(&self, at: Listener) -> bool {
         self.ports.binary_search(&at.socket.port).is_ok()
             && self.backends.binary_search(&at).is_ok()
+            || self.ranges.iter().any(|(first, more)| first.spans(*more, at))
     }
 
     /// Whether these are the same objects at the same places.
@@ -158,13 +182,65 @@ impl Services {
 impl Service {
     /// A service with these backends.
     pub fn new(backends: Vec<Backend>, settings: Settings) -> Self {
+        Self::beside([], backends, settings)
+    }
+
+    /// The same beside the service's other ports. It shares the ring of one that has the same
+    /// backend addresses and weights.
+    pub fn beside<'s>(
+        others: impl IntoIterator<Item = &'s Self>,
+        backends: Vec<Backend>,
+        settings: Settings,
+    ) -> Self {
+        let share = |backend: &Backend| (backend.socket.address, backend.weight);
+        let is_alike =
+            |other: &&Self| other.backends.iter().map(share).eq(backends.iter().map(share));
         let candidate = |backend: &Backend| Candidate {
             identity: backend.socket.identity(),
             weight: backend.weight,
         };
-        let ring = Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>());
+        let ring = match others.into_iter().find(is_alike) {
+            Some(other) => other.ring.clone(),
+            None if backends.iter().filter(|backend| backend.weight > 0).count() < 2 => None,
+            None => Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>()),
+        };
         let loads = backends.iter().map(|_| AtomicU32::new(0)).collect();
-        Self { backends, settings, ring, loads }
+        Self { backends, settings, first: 0, more: 0, ring, loads }
+    }
+
+    /// The same for a range of ports, of which backends' own ports stand for the first.
+    #[must_use]
+    pub fn for_ports(self, ports: &RangeInclusive<u16>) -> Self {
+        Self { first: *ports.start(), more: ports.end().saturating_sub(*ports.start()), ..self }
+    }
+
+    /// Whether it is the service that these would make.
+    pub fn is_made_of(
+        &self,
+        backends: &[Backend],
+        settings: Settings,
+        ports: &RangeInclusive<u16>,
+    ) -> bool {
+        self.backends == backends
+            && self.settings == settings
+            && (self.first..=self.first + self.more) == *ports
+    }
+
+    /// The addresses and ports at which a backend serves it.
+    pub fn sockets(&self, backend: &Backend) -> impl Iterator<Item = Socket> {
+        (self.first..=self.first + self.more).map(|port| self.socket(backend, port))
+    }
+
+    /// The backend that has this address and port.
+    pub fn backend_at(&self, socket: Socket) -> Option<&Backend> {
+        self.backends.get(self.number(socket)?)
+    }
+
+    /// Where a backend serves one of the service's ports.
+    #[inline(always)]
+    pub(crate) fn socket(&self, backend: &Backend, port: u16) -> Socket {
+        let offset = port.wrapping_sub(self.first).min(self.more);
+        Socket { port: backend.socket.port.wrapping_add(offset), ..backend.socket }
     }
 
     /// Who answers.
@@ -194,7 +270,7 @@ impl Service {
     }
 
     fn number(&self, backend: Socket) -> Option<usize> {
-        self.backends.iter().position(|own| own.socket == backend)
+        self.backends.iter().position(|own| own.socket.spans(self.more, backend))
     }
 
     /// The backends for a client's new connection to `own`, the one that it should have first. One that takes no new
@@ -243,7 +319,7 @@ impl Service {
 /// What it was made of is all that counts.
 impl PartialEq for Service {
     fn eq(&self, other: &Self) -> bool {
-        (&self.backends, self.settings) == (&other.backends, other.settings)
+        (&self.backends, self.settings, self.more) == (&other.backends, other.settings, other.more)
     }
 }
 
@@ -251,11 +327,21 @@ impl Eq for Service {}
 
 impl fmt::Debug for Service {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Service").field(&self.backends).field(&self.settings).finish()
+        f.debug_tuple("Service")
+            .field(&self.backends)
+            .field(&self.settings)
+            .field(&self.more)
+            .finish()
     }
 }
 
 impl Socket {
+    /// Whether `other` is this one, or one of the `more` ports after it.
+    #[inline(always)]
+    fn spans(self, more: u16, other: Self) -> bool {
+        self.address == other.address && other.port.wrapping_sub(self.port) <= more
+    }
+
     /// A hash that all hosts agree on.
     #[inline(always)]
     fn identity(self) -> u64 {

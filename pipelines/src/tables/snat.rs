@@ -36,10 +36,9 @@ impl KernelEgress {
         Some(Socket { address: (*address).into(), port: 0 })
     }
 
-    /// The host and heddle, for packets of this kind.
-    pub(crate) fn ends(&self, kind: Kind) -> Option<[Address; 2]> {
-        let host = self.host.iter().find(|own| own.is_ipv4() == (kind == Kind::Ipv4))?;
-        Some([(*host).into(), self.address(kind)?.address])
+    /// Whether endpoints may send to external hosts. Otherwise the port serves published ports only.
+    pub(crate) fn has_egress(&self) -> bool {
+        !self.addresses.is_empty()
     }
 
     /// Whether a connection leads outside this way.

@@ -34,8 +34,12 @@ fn hide(tables: &mut Tables, masquerade: bool) {
     row.gateway = Some(Arc::new(Identity::new(GATEWAY, [V4_GATEWAY.into()])));
     let services = row.services.take().unwrap();
     let published = [protocol::TCP, protocol::UDP].map(|protocol| {
-        let entrance =
-            pipelines::tables::published::Frontend { protocol, is_v4: true, port: PUBLISHED };
+        let entrance = pipelines::tables::published::Frontend {
+            protocol,
+            is_v4: true,
+            slot: 0,
+            port: PUBLISHED,
+        };
         let before = services.published(entrance).unwrap();
         let settings = Settings { masquerade, ..before.settings() };
         (entrance, Arc::new(Service::new(before.backends().to_vec(), settings)))

@@ -40,7 +40,7 @@ pub(crate) fn publish(tables: &mut Tables, here: &str, there: [&str; 2], backend
     let entrances = [protocol::TCP, protocol::UDP].map(|protocol| {
         let service = Service::new(backends.iter().map(backend).collect(), Settings::of(protocol));
         let is_v4 = !here.contains(':');
-        (Frontend { protocol, is_v4, port: PUBLISHED }, Arc::new(service))
+        (Frontend { protocol, is_v4, slot: 0, port: PUBLISHED }, Arc::new(service))
     });
     for endpoint in 0..3 {
         let address = IpAddr::from(v4(endpoint)).into();

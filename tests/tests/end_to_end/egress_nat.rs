@@ -166,12 +166,12 @@ fn internal_networks_have_no_way_out() {
         });
         assert!(ping(world.netns("d"), ip(address), 1, 56, world.cancel()).unwrap().lost() > 0);
     }
-    // Where nobody needs it, there is none.
+    // The device goes with the last network that the host is a member of.
     let device = |world: &World| {
         world.host().netlink(|netlink| netlink.link("heddle-out")).unwrap().is_some()
     };
     assert!(device(&world));
-    world.reload(Plan::new().network("db", "internal = true").port("d", ""));
+    world.reload(Plan::new());
     eventually("the way out goes", PATIENCE, || (!device(&world)).then_some(()));
 }
 
@@ -225,7 +225,7 @@ fn a_second_network_leaves_the_first_its_default_route() {
 /// The table by which a host masquerades, as `nft` shows it; empty if there is none.
 fn table(world: &World) -> String {
     let mut command = Command::new("nft");
-    command.args(["list", "table", "inet", "heddle-out"]);
+    command.args(["--stateless", "list", "table", "inet", "heddle-out"]);
     let output = world.host().netns().run(|| command.output()).unwrap().unwrap();
     String::from_utf8(output.stdout).unwrap()
 }
@@ -236,7 +236,7 @@ fn the_way_out_belongs_to_one_heddle() {
     let (world, _there) = start(Plan::pair(""));
     wait_for(&world, world.container("a"), THERE[0]);
     let before = table(&world);
-    assert!(before.contains("ip saddr 169.254.104.1 "), "{before}");
+    assert!(before.contains("snat ip to 169.254.104.2"), "{before}");
     let lab = Lab::new(Cancel::new()).unwrap();
     let (directory, own) = (lab.directory().to_owned(), lab.container("own").unwrap().own_netns());
     let api = directory.join("api.sock");
@@ -267,7 +267,7 @@ fn the_way_out_belongs_to_one_heddle() {
     let _other = run();
     detach(&world.api());
     eventually("the other one has it", PATIENCE, || {
-        table(&world).contains("ip saddr 169.254.105.1 ").then_some(())
+        table(&world).contains("snat ip to 169.254.105.2").then_some(())
     });
     detach(&api);
     assert_eq!(table(&world), "");

@@ -58,9 +58,23 @@ fn service(name: &str, ports: &[String], backends: &[String]) -> String {
     )
 }
 
+/// How clients reach the workers: through the kernel, and by AF_XDP.
+const PATHS: [&str; 2] = [
+    "",
+    "io = \"af_xdp\"
+",
+];
+
 #[test]
 fn a_published_port_answers_on_every_host_and_backends_see_the_client() {
-    let plan = plan();
+    for path in PATHS {
+        let mut plan = plan();
+        plan.settings.underlay = path.to_owned();
+        answers_on_every_host(&plan);
+    }
+}
+
+fn answers_on_every_host(plan: &Plan) {
     let sites = Sites::start(plan.clone());
     let client = Netns::open(sites.topology().host(OUTSIDE).netns().path()).unwrap();
     for member in [0, 1] {
@@ -96,14 +110,18 @@ fn a_published_port_answers_on_every_host_and_backends_see_the_client() {
     }
 }
 
-/// With the first published port, AF_XDP takes the place of UDP sockets between hosts, and gives it back after the last one. What
+/// With `direct_return` and the first published port, AF_XDP takes the place of UDP sockets between hosts, and gives it back after the last one. What
 /// they say to each other goes on.
 #[test]
 fn the_first_published_port_and_the_last_cost_no_packet() {
     for encryption in [None, Some(Encryption::Agreed)] {
         let hosts = vec![HostKind::Heddle; 3];
-        publish_between(Plan { settings: Settings::default(), encryption, hosts, ..plan() });
+        publish_between(Plan { settings: direct_return(), encryption, hosts, ..plan() });
     }
+}
+
+fn direct_return() -> Settings {
+    Settings { underlay: "direct_return = true\n".to_owned(), ..Settings::default() }
 }
 
 fn publish_between(plan: Plan) {
@@ -144,8 +162,8 @@ fn publish_between(plan: Plan) {
 
 /// Another program has the device for XDP, as those of other switches do.
 #[test]
-fn networks_go_on_where_published_ports_have_to_wait() {
-    let plan = Plan { settings: Settings::default(), ..plan() };
+fn published_ports_answer_while_direct_return_waits_for_af_xdp() {
+    let plan = Plan { settings: direct_return(), ..plan() };
     let port = format!("{{ target = {}, published = {} }}", PORTS[1], PORTS[0]);
     let backend = format!("{{ address = \"{}\" }}", plan.addresses(0)[0]);
     let mut sites = Sites::start(plan.clone());
@@ -162,13 +180,16 @@ fn networks_go_on_where_published_ports_have_to_wait() {
     let other = host.run(attach).unwrap();
     sites.reconfigure(0, |text| text + &service("frontend", &[port], &[backend]));
     let shown = sites.show(0, "ports").to_string();
-    assert!(shown.contains("published ports unavailable: "), "{shown}");
+    assert!(shown.contains("direct return unavailable: "), "{shown}");
     assert_eq!(sites.lost([1, 0], Family::V4, 56), 0);
-    host.run(|| other.detach().unwrap()).unwrap();
     let entry = plan.host_address(0).to_string();
-    let greeting = || connect(&client, (&entry, PORTS[0])).ok().map(|mut one| greeted(&mut one).1);
-    let seen = eventually("it is served", PATIENCE, greeting);
-    assert_eq!(seen, plan.host_address(OUTSIDE), "nobody gets in as a program of the host");
+    let seen = || greeted(&mut connect(&client, (&entry, PORTS[0])).unwrap()).1;
+    assert_eq!(seen(), plan.host_address(OUTSIDE), "through the kernel");
+    host.run(|| other.detach().unwrap()).unwrap();
+    eventually("AF_XDP is used", PATIENCE, || {
+        sites.show(0, "ports").to_string().contains("required for direct return").then_some(())
+    });
+    assert_eq!(seen(), plan.host_address(OUTSIDE));
     assert_eq!(sites.lost([1, 0], Family::V4, 56), 0);
     pins.close().unwrap();
 }
@@ -208,8 +229,10 @@ fn hops(client: &Netns, words: &[&str], entry: IpAddr) -> Vec<String> {
 #[test]
 fn traceroute_ends_at_the_service() {
     let routers = [["192.0.2.129", "198.51.100.1"], ["2001:db8:0:2::1", "2001:db8:0:ffff::1"]];
-    for (family, routers) in Family::BOTH.into_iter().zip(routers) {
-        let plan = outside_of(Underlay { family, routed: true, ..Underlay::default() });
+    let cases = Family::BOTH.into_iter().zip(routers).flat_map(|one| PATHS.map(|path| (one, path)));
+    for ((family, routers), path) in cases {
+        let mut plan = outside_of(Underlay { family, routed: true, ..Underlay::default() });
+        plan.settings.underlay = path.to_owned();
         let sites = Sites::start(plan.clone());
         let client = Netns::open(sites.topology().host(OUTSIDE).netns().path()).unwrap();
         serve(sites.container(1).netns(), PORTS[1], 1);
@@ -220,7 +243,9 @@ fn traceroute_ends_at_the_service() {
         for by in ["-T", "-U"] {
             for port in [&*published, &*nobody] {
                 let hops = hops(&client, &[by, "-p", port], entry);
-                assert_eq!(hops, [routers[0], routers[1], &*text], "{by} to port {port}");
+                // The host's kernel forwards, as it does to a Linux bridge.
+                let host = vec![&*text; if path.is_empty() { 2 } else { 1 }];
+                assert_eq!(hops, [&routers[..], &host].concat(), "{by} to port {port}, {path}");
             }
         }
     }
@@ -346,6 +371,25 @@ fn a_published_port_answers_over_both_ip_versions() {
         let first = plan.host_address(host).to_string();
         greeted(&mut connect(&client, (&first, PORTS[0])).unwrap());
     }
+}
+
+/// The hosts know each other by IPv4 alone, and the entry gets its IPv6 address while heddle runs.
+#[test]
+fn an_ip_version_that_the_underlay_lacks_reaches_a_backend_on_another_host() {
+    let mut plan = plan();
+    let backend = format!("{{ address = \"{}\" }}", plan.addresses(1)[1]);
+    let port = format!("{{ target = {}, published = {OTHER} }}", PORTS[1]);
+    plan.settings.more += &service("six", &[port], &[backend]);
+    let sites = Sites::start(plan);
+    serve(sites.container(1).netns(), PORTS[1], 1);
+    let [entry, own] = ["2001:db8:67::1", "2001:db8:67::3"];
+    for (host, address) in [(0, entry), (OUTSIDE, own)] {
+        sites.run(host, &format!("ip address add {address}/64 dev underlay nodad"));
+    }
+    let client = sites.topology().host(OUTSIDE).netns();
+    let mut stream = eventually("it answers", PATIENCE, || connect(client, (entry, OTHER)).ok());
+    assert_eq!(greeted(&mut stream), (1, own.parse().unwrap()));
+    carry(client, (entry, OTHER));
 }
 
 #[test]

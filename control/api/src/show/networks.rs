@@ -68,6 +68,10 @@ pub struct Subnet {
     pub gateway: Option<String>,
     /// The range from which addresses are allocated.
     pub range: String,
+    /// `yes` if the host has a route to the subnet, or `no:` and the reason. Absent if the host is
+    /// not a member of the network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host_route: Option<String>,
 }
 
 impl View {
@@ -82,7 +86,14 @@ impl View {
         let networks = model.networks.iter().map(|(name, network)| {
             let is_clusters = network.origin == Origin::Api && daemon.definition(name).is_some();
             let origin = if is_clusters { CLUSTER.to_owned() } else { origin(network.origin) };
-            row(&network.spec, origin, count(name))
+            let mut row = row(&network.spec, origin, count(name));
+            let host = &daemon.switch().host_network;
+            for (shown, subnet) in row.subnets.iter_mut().zip(&network.spec.subnets) {
+                let conflict = host.conflict(name, subnet.prefix).map(|why| format!("no: {why}"));
+                let route = host.has_route(name, subnet.prefix).then(|| "yes".to_owned());
+                shown.host_route = route.or(conflict);
+            }
+            row
         });
         let elsewhere = daemon.networks_elsewhere();
         let elsewhere = elsewhere.iter().map(|spec| row(spec, CLUSTER.to_owned(), 0));
@@ -145,7 +156,12 @@ impl Network {
             (self.isolated, "isolated"),
             (!self.anti_spoof, "any source"),
         ];
-        all.iter().filter(|(on, _)| *on).map(|(_, word)| *word).collect::<Vec<_>>().join(", ")
+        let flags = all.iter().filter(|(on, _)| *on).map(|(_, word)| (*word).to_owned());
+        let unrouted = self.subnets.iter().filter_map(|subnet| {
+            let reason = subnet.host_route.as_ref()?.strip_prefix("no: ")?;
+            Some(format!("no host route to {}: {reason}", subnet.prefix))
+        });
+        flags.chain(unrouted).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -165,6 +181,7 @@ fn row(spec: &config::Network, origin: String, endpoints: usize) -> Network {
         prefix: subnet.prefix.to_string(),
         gateway: subnet.gateway.map(|gateway| gateway.to_string()),
         range: subnet.range.to_string(),
+        host_route: None,
     };
     Network {
         name: spec.name.clone(),
@@ -192,6 +209,7 @@ mod tests {
             prefix: prefix.to_owned(),
             gateway: gateway.map(str::to_owned),
             range: prefix.to_owned(),
+            host_route: None,
         };
         let plain = Network {
             name: "plain".to_owned(),

@@ -107,7 +107,8 @@ impl Outside {
             reserved: Vec::new(),
             // The host has a default route already.
             internal: true,
-            isolated: false,
+            // The link then serves published ports only.
+            isolated: !self.masquerade,
             // It forwards what others send.
             anti_spoof: false,
             mtu: Mtu::ETHERNET,

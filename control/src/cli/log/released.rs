@@ -81,7 +81,7 @@ const MODULES: &[(&str, &str)] = &[
     ("model", "model"),
     ("names", "protocols::dns"),
     ("names::homes", "protocols::dns::netns_listeners"),
-    ("outside", "switch::egress_nat"),
+    ("outside", "switch::host_network"),
     ("plane", "switch::plane"),
     ("plane::attend", "switch::plane::reconcile"),
     ("plane::below", "switch::plane::xdp_stats"),

@@ -57,12 +57,13 @@ fn direct(tables: &Tables, model: &Model, ways: &PeerPaths) -> Option<DirectEgre
 
 fn exit(model: &Model) -> Option<KernelEgress> {
     let (network, port) = (model.networks.get(OUTSIDE)?, model.endpoints.get(OUTSIDE)?);
+    let gateways = network.spec.subnets.iter().filter_map(|subnet| subnet.gateway);
     Some(KernelEgress {
         segment: network.id,
         port: port.id,
         next_hop: port.mac,
         station: network.gateway_mac,
-        addresses: network.spec.subnets.iter().filter_map(|subnet| subnet.gateway).collect(),
+        addresses: gateways.filter(|_| model.includes_host()).collect(),
         host: port.addresses.iter().map(IpNet::addr).collect(),
     })
 }
@@ -85,12 +86,12 @@ mod tests {
         "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
 
     #[test]
-    fn there_is_a_way_out_while_a_network_needs_one() {
+    fn the_host_has_a_port_while_it_is_in_a_network() {
         let mut inventory = Inventory::new(Ipam::new(Duration::ZERO));
         let mut tables = compile_all(inventory.model(), &PeerPaths::default(), SEED);
         let internal = format!("{WEB}internal = true\n");
         let off = format!("{WEB}[outside]\nmasquerade = false\n");
-        let steps = [(WEB, true), (&internal, false), (WEB, true), (&off, false), ("", false)];
+        let steps = [(WEB, true), (&internal, true), (WEB, true), (&off, false), ("", false)];
         for (step, (text, leads_out)) in (1..).zip(steps) {
             let config = Config::parse(text, "test").unwrap();
             let (mut desired, mut skipped) = Desired::new(&config, &[]);
@@ -106,7 +107,7 @@ mod tests {
             };
             assert_eq!(routes(&tables), routes(&whole));
             assert!(
-                leads_out || step == 5 || tables.served > served,
+                text == WEB || step == 5 || tables.served > served,
                 "connections may have to end"
             );
         }

@@ -11,6 +11,7 @@ use model::{Endpoint, MacKey, Model, Network, Peer, Remote, Underlay};
 use pipelines::packet::address::Address;
 use pipelines::packet::outer::{Ends, Template};
 use pipelines::tables::fdb::Key;
+use pipelines::tables::host::alias;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::sa::Inbound;
@@ -58,6 +59,7 @@ pub(super) fn put_peer(tables: &mut Tables, model: &Model, ways: &PeerPaths, pee
     relocate(tables, peer.id, &row.role);
     *tables.ports.row_mut(peer.id.index()) = row;
     peer.spec.addresses().for_each(|address| tables.peers.insert(address.into(), peer.id));
+    aliases(peer).for_each(|alias| tables.aliases.insert(alias, peer.id));
     ways.inbound(peer.id).for_each(|association| tables.inbound.insert(Arc::clone(association)));
 }
 
@@ -140,6 +142,15 @@ pub(super) fn forget_address(tables: &mut Tables, peer: &Peer) {
             tables.peers.remove(address);
         }
     }
+    for alias in aliases(peer) {
+        if tables.aliases.find(alias) == Some(peer.id) {
+            tables.aliases.remove(alias);
+        }
+    }
+}
+
+fn aliases(peer: &Peer) -> impl Iterator<Item = Address> {
+    [true, false].into_iter().map(|is_v4| alias(peer.spec.address.into(), is_v4))
 }
 
 /// Another network may have the number by now.

@@ -1,12 +1,14 @@
 //! Compiles services into load-balancing tables: virtual IP addresses, published ports and their
 //! backends.
 
-use std::collections::BTreeSet;
+use std::cell::RefCell;
+use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use config::BalancingPolicy;
 use config::units::Interval;
+use dataplane::ids::PortId;
 use dataplane::wire::protocol;
 use model::{Change, Model, Network};
 use pipelines::packet::address::{Address, Socket};
@@ -16,6 +18,7 @@ use pipelines::tables::services::{Balance, Listener, Service, Services, Settings
 use pipelines::tables::{Identity, Tables};
 
 use super::backends::backends;
+use super::host::slot;
 use super::{overlay, seconds};
 use crate::adjacency::PeerPaths;
 
@@ -50,29 +53,37 @@ pub(super) fn apply(tables: &mut Tables, changes: &[Change], model: &Model, ways
 /// Leads what comes from outside to the networks of services. Answers whether that is anything new.
 pub(super) fn publish(tables: &mut Tables, model: &Model) -> bool {
     let entrances = model.services.values().flat_map(|service| {
-        let ports = service.ports.iter().flat_map(entrances);
-        ports.map(|entrance| (entrance, service.segment))
+        let each = |port: &Listening| {
+            let ports = port.published_ports().into_iter().flatten();
+            entrances(port)
+                .flat_map(move |first| ports.clone().map(move |port| Frontend { port, ..first }))
+        };
+        service.ports.iter().flat_map(each).map(|entrance| (entrance, service.segment))
     });
     let mut entrances: Vec<_> = entrances.collect();
     entrances.sort_unstable();
-    let underlay = model.underlay.as_ref().filter(|_| !entrances.is_empty());
-    let published = underlay.map(|underlay| {
-        let addresses = underlay.addresses().map(Address::from).collect();
-        let (underlay, station) = (underlay.id, underlay.mac);
-        Arc::new(Published { underlay, station, addresses, entrances })
+    let underlay = model.underlay.as_deref();
+    let published = (!entrances.is_empty()).then(|| {
+        Arc::new(Published {
+            underlay: underlay.map_or(PortId(u16::MAX), |underlay| underlay.id),
+            station: underlay.map(|underlay| underlay.mac).unwrap_or_default(),
+            addresses: underlay.iter().flat_map(|one| one.addresses()).map(Address::from).collect(),
+            entrances,
+        })
     });
     let is_new = tables.published != published;
     tables.published = published;
     is_new
 }
 
-/// Where a service is reached from outside, if it is. Clients may have come to another host by an IP version that this
-/// one has no address of.
-fn entrances(listener: &config::service::Listener) -> impl Iterator<Item = Frontend> {
-    let published = listener.published.and_then(|published| published.port);
+/// The first published port of a listener, for each IP version. Clients may have come to another host by a
+/// version that this one has no address of, or through the proxy.
+fn entrances(listener: &Listening) -> impl Iterator<Item = Frontend> + use<> {
     let protocol = listener.protocol;
-    let both = published.into_iter().flat_map(|port| [(true, port), (false, port)]);
-    both.map(move |(is_v4, port)| Frontend { protocol, is_v4, port })
+    let published = listener.published.and_then(|one| Some((slot(one), one.port?)));
+    let both =
+        move |(slot, port)| [true, false].map(|is_v4| Frontend { protocol, is_v4, slot, port });
+    published.into_iter().flat_map(both)
 }
 
 /// The services that a change is of, as they were and are.
@@ -96,9 +107,9 @@ fn network(change: &Change) -> Option<&str> {
 
 /// Puts a network's services in force, of which only some may be others than before. One with the same backends keeps its
 /// ring, and if all do, nothing changes.
-pub(super) fn put(
+pub(super) fn put<'m>(
     tables: &mut Tables,
-    model: &Model,
+    model: &'m Model,
     network: &Network,
     may_differ: impl Fn(&model::Service) -> bool,
 ) {
@@ -109,21 +120,37 @@ pub(super) fn put(
     }
     answer(tables, network, all().flat_map(|service| service.vips.iter().copied()));
     let (had, before) = (before.is_some(), before.unwrap_or_default());
-    let make = |service: &model::Service, port: &Listening, v4: bool, is_local, same: Same| {
-        if let Some(same) = same.filter(|_| !may_differ(service)) {
-            return Arc::clone(same);
-        }
-        let backends = backends(model, service, (v4, port.port), is_local);
-        let settings = settings(&service.spec.sharing, port.protocol);
-        let same = same.filter(|same| same.backends() == backends && same.settings() == settings);
-        same.cloned().unwrap_or_else(|| Arc::new(Service::new(backends, settings)))
-    };
+    // The ports of a service share their Maglev rings.
+    let rings = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
+    let make =
+        |service: &'m model::Service, port: &Listening, (v4, first, is_local), same: Same| {
+            if let Some(same) = same.filter(|_| !may_differ(service)) {
+                return Arc::clone(same);
+            }
+            let backends = backends(model, service, (v4, port.port), is_local);
+            let settings = settings(&service.spec.sharing, port.protocol);
+            let ports = Listening { port: first, ..*port }.ports();
+            let mut rings = rings.borrow_mut();
+            let others = rings.entry(&service.spec.name).or_default();
+            let made = match same.filter(|same| same.is_made_of(&backends, settings, &ports)) {
+                Some(same) => Arc::clone(same),
+                None => {
+                    let made = Service::beside(others.iter().map(|one| &**one), backends, settings);
+                    Arc::new(made.for_ports(&ports))
+                }
+            };
+            others.push(Arc::clone(&made));
+            made
+        };
     let ports = || all().flat_map(|service| service.ports.iter().map(move |p| (service, p)));
     let listeners = ports().flat_map(|(service, port)| {
         service.vips.iter().map(|&vip| {
             let socket = Socket { address: vip.into(), port: port.port };
             let listener = Listener { protocol: port.protocol, socket };
-            (listener, make(service, port, vip.is_ipv4(), false, before.find(listener)))
+            (
+                listener,
+                make(service, port, (vip.is_ipv4(), port.port, false), before.find(listener)),
+            )
         })
     });
     let published = ports().flat_map(|(service, port)| {
@@ -131,7 +158,7 @@ pub(super) fn put(
         let (make, before) = (&make, &before);
         entrances(port).map(move |entrance| {
             let same = before.published(entrance);
-            (entrance, make(service, port, entrance.is_v4, is_local, same))
+            (entrance, make(service, port, (entrance.is_v4, entrance.port, is_local), same))
         })
     });
     let services = Services::new(listeners, published);

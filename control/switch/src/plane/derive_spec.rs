@@ -1,9 +1,8 @@
 //! Derives the [`PortSpec`] of each endpoint, uplink and underlay from the model.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
 
 use config::overlay_mtu;
 use dataplane::device::xdp::{self, MAX_MACS};
@@ -16,7 +15,6 @@ use model::{Endpoint, Model, Network, Underlay, Uplink};
 use super::device::Wanted;
 use super::frame_match::{MacSet, Tunnels};
 use super::port_spec::{Load, PortSpec};
-use super::reserved::PublishedPort;
 
 /// Where the device of an endpoint is to be, if heddle makes one for it.
 pub fn site(instance: &str, endpoint: &Endpoint) -> Option<DeviceLocation> {
@@ -83,34 +81,10 @@ pub(super) fn underlay_spec(underlay: &Underlay, model: &Model) -> PortSpec {
             vnis,
             published: BTreeSet::new(),
             masquerades: false,
+            direct_return: underlay.spec.direct_return,
         },
         load,
     }
-}
-
-/// The ports by which services are reached from outside: some only where one of their backends is. With heddle's own
-/// addresses where the way out begins, by which programs of the host get there: those of IP versions that this host has
-/// an address of, and the service's network a subnet.
-pub(super) fn published(model: &Model) -> BTreeMap<PublishedPort, Vec<IpAddr>> {
-    let subnets = |network: &str| model.networks.get(network).map_or(&[][..], |n| &n.spec.subnets);
-    let doors = |service: &Arc<model::Service>| {
-        let is_here = service.has_backend_here(model);
-        let serves = |own: &IpAddr| {
-            let mut there = subnets(&service.spec.network).iter();
-            let mut here = model.underlay.iter().flat_map(|underlay| underlay.addresses());
-            there.any(|subnet| subnet.is_v4() == own.is_ipv4())
-                && here.any(|address| address.is_ipv4() == own.is_ipv4())
-        };
-        let own = subnets(config::OUTSIDE).iter().filter_map(|subnet| subnet.gateway);
-        let ways: Vec<IpAddr> = own.filter(serves).collect();
-        let ports = service.ports.iter();
-        let doors = ports.filter_map(move |port| {
-            let published = port.published.filter(|published| is_here || !published.is_local)?;
-            Some(((transport(port.protocol), published.port?), ways.clone()))
-        });
-        doors.collect::<Vec<_>>()
-    };
-    model.services.values().flat_map(doors).collect()
 }
 
 pub(super) fn transport(protocol: u8) -> xdp::Transport {

@@ -209,6 +209,10 @@ pub(super) fn prepare(
         netlink.remove_queue(link.index)?;
     }
     netlink.set_queue_length(link.index, QUEUE_LENGTH)?;
+    // `hostnet` manages the addresses of the host's own device.
+    if wanted.alias.strip_prefix(&wanted.instance) == Some(config::OUTSIDE) {
+        return Ok(());
+    }
     for stale in netlink.addresses(link.index)? {
         let wanted = wanted.addresses.iter().any(|net| (net.addr(), net.prefix_len()) == stale);
         if !wanted && !is_link_local(stale.0) {

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, UdpSocket};
+use std::ops::RangeInclusive;
 
 use config::{FIRST_FOREIGN_SPI, Io, Transport};
 use dataplane::device::xdp::{self, PortRange, Rule, SpiPrefix};
@@ -44,10 +45,12 @@ pub(super) struct Tunnels {
     pub(super) sealed: bool,
     /// Whose packets are heddle's; those of other networks may be the kernel's.
     pub(super) vnis: BTreeSet<Vni>,
-    /// The ports that are published.
+    /// The published ports that AF_XDP takes.
     pub(super) published: BTreeSet<(xdp::Transport, u16)>,
     /// Whether endpoints are known outside by its addresses, at ports of their own.
     pub(super) masquerades: bool,
+    /// Whether published ports use direct server return.
+    pub(super) direct_return: bool,
 }
 
 /// Why the tunnels have no local address.
@@ -102,9 +105,9 @@ impl FrameMatch<'_> {
         })
     }
 
-    /// Whether there are published ports, of which sockets get nothing.
+    /// Whether published ports need AF_XDP: conntrack cannot follow direct server return.
     pub(super) fn publishes(&self) -> bool {
-        matches!(self, Self::Tunnels(_, tunnels) if !tunnels.published.is_empty())
+        matches!(self, Self::Tunnels(_, tunnels) if tunnels.direct_return && !tunnels.published.is_empty())
     }
 
     /// What an XDP program is to take of the device called `name`; `None` is everything.
@@ -121,21 +124,32 @@ impl FrameMatch<'_> {
             }
             Self::Tunnels(
                 _,
-                &Tunnels { address, other, port, sealed, ref vnis, ref published, masquerades },
+                &Tunnels {
+                    address,
+                    other,
+                    port,
+                    sealed,
+                    ref vnis,
+                    ref published,
+                    masquerades,
+                    direct_return,
+                },
             ) => {
                 let esp = sealed.then_some(Rule::Esp { address, spis: OUR_SPIS });
                 let clear = vnis.iter().map(|&vni| Rule::Vxlan { address, port, vni });
-                let published = published.iter().map(|&(transport, port)| (transport, port..=port));
-                let outward =
-                    [xdp::Transport::Tcp, xdp::Transport::Udp].map(|one| (one, SNAT_PORTS));
-                let outward = outward.into_iter().filter(|_| masquerades);
-                let ports = published.chain(outward).flat_map(|(transport, ports)| {
+                let rules = |transport, ports: RangeInclusive<u16>, other: Option<IpAddr>| {
                     let ports = PortRange::new(*ports.start(), *ports.end());
-                    let addresses = [address].into_iter().chain(other);
                     let rule =
                         move |address| Some(Rule::Ports { address, transport, ports: ports? });
-                    addresses.filter_map(rule)
-                });
+                    [address].into_iter().chain(other).filter_map(rule)
+                };
+                // The other IP version may need the proxy.
+                let second = other.filter(|_| direct_return);
+                let published =
+                    published.iter().flat_map(|&(one, port)| rules(one, port..=port, second));
+                let outward =
+                    [xdp::Transport::Tcp, xdp::Transport::Udp].into_iter().filter(|_| masquerades);
+                let ports = published.chain(outward.flat_map(|one| rules(one, SNAT_PORTS, other)));
                 Ok(Some(clear.chain(esp).chain(ports).collect()))
             }
         }
@@ -158,6 +172,7 @@ mod tests {
             vnis: BTreeSet::new(),
             published: BTreeSet::new(),
             masquerades: false,
+            direct_return: false,
         };
         let bridge =
             "[[network]]\nname = \"n\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";

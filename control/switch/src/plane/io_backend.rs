@@ -252,6 +252,7 @@ mod tests {
             vnis,
             published: BTreeSet::new(),
             masquerades: false,
+            direct_return: false,
         };
         for (kind, zero_copy, io, chosen) in [
             (None, true, Transport::Auto, (BackendKind::Xdp, BackendReason::Hardware)),

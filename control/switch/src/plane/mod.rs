@@ -81,6 +81,7 @@ pub use derive_spec::site;
 pub use mtu_mismatch::MtuMismatch;
 pub use port::{Device, Owner, Port};
 pub use ports::{Ports, sum};
+pub(crate) use reserved::PublishedPort;
 pub use tap::remove_strays;
 
 use base::descriptors::FdList;

@@ -1,7 +1,7 @@
 //! A port's desired state: the kind of device and its I/O settings.
 //!
-//! The `Debug` output is compared across versions at a hot restart to detect changed ports, so the
-//! variant, struct and field names in it should stay as they are.
+//! The `Debug` output is compared across versions at a hot restart to detect changed ports. If it
+//! differs, the new process configures the device again.
 
 use std::path::PathBuf;
 
@@ -74,14 +74,6 @@ pub(super) struct Load {
 }
 
 impl PortSpec {
-    /// The way to other hosts with another end here; any other wish is as it was.
-    pub(super) fn with(self, tunnels: Tunnels) -> Self {
-        match self {
-            Self::Underlay { name, io, load, .. } => Self::Underlay { name, io, tunnels, load },
-            other => other,
-        }
-    }
-
     /// Where the device of it is, if heddle makes one.
     pub(super) fn site(&self) -> Option<DeviceLocation> {
         match self {
@@ -224,6 +216,7 @@ mod tests {
                 vnis: Vni::new(vni).into_iter().collect(),
                 published: BTreeSet::new(),
                 masquerades: false,
+                direct_return: false,
             },
             load: None,
         };

@@ -1,25 +1,30 @@
 //! The set of all ports (endpoints, uplinks, underlay): adds, changes and removes them for the switch.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Instant;
 
 use base::descriptors::{FdIndex, FdList};
 use base::host_listeners;
 use dataplane::counters::PortCounters;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
+use hostnet::Publication;
 use model::device_location::DeviceLocation;
 use model::{Endpoint, Model, Network, Underlay, Uplink};
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
 
-use super::derive_spec::{endpoint_spec, parent, published, transport, underlay_spec};
-use super::frame_match::Tunnels;
+use super::derive_spec::{endpoint_spec, parent, transport, underlay_spec};
 use super::port::{Owner, Port};
 use super::port_spec::PortSpec;
-use super::reserved::{PortReservations, PublishedPorts, Reservation};
+use super::reserved::{PortReservations, PublishedPort, Reservation};
 use super::{CountersByWorker, Plane, device, engine_device};
+
+/// Masquerading by other programs mostly uses ports from here on. AF_XDP would take its replies.
+const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 /// The ports that there are, by number.
 #[derive(Default)]
@@ -28,6 +33,8 @@ pub struct Ports {
     /// Devices without a port that could not be removed yet.
     orphans: Vec<DeviceLocation>,
     reserved: PortReservations,
+    /// The published ports that AF_XDP takes, where it drives the underlay.
+    bypassed: BTreeSet<PublishedPort>,
     /// Whether the host leaves the ports to endpoints by which they are known outside; `None` while they need none.
     are_free: Option<bool>,
 }
@@ -120,31 +127,64 @@ impl Ports {
         self.alter(plane, Owner::Underlay(Arc::clone(underlay)), wish)
     }
 
-    /// The same with the ports that are to be had: programs of the host keep theirs.
+    /// Adds the ports that AF_XDP takes from the host.
     fn reserve(&mut self, mut wish: PortSpec, model: &Model) -> PortSpec {
         if let PortSpec::Underlay { tunnels, .. } = &mut wish {
             let are_free = || self.are_free.unwrap_or_else(are_free);
-            self.are_free = model.masquerades().then(are_free);
+            let is_published = self.reserved.reaches(*SNAT_PORTS.start());
+            if is_published && self.are_free.is_some() {
+                tracing::warn!("direct SNAT is disabled while a port from 61440 up is published");
+            }
+            self.are_free = (model.masquerades() && !is_published).then(are_free);
             tunnels.masquerades = self.are_free == Some(true);
-            let addresses = [tunnels.address].into_iter().chain(tunnels.other).collect();
-            tunnels.published =
-                self.reserved.hold(PublishedPorts { addresses, ports: published(model) });
+            let port = |&(protocol, port): &PublishedPort| (transport(protocol), port);
+            tunnels.published = self.bypassed.iter().map(port).collect();
         }
         wish
     }
 
-    /// Lets programs of the host in at published ports. The workers' tables have to name the services by now, or who
-    /// gets in finds nobody.
+    /// Reserves the published ports.
+    pub(crate) fn publish(&mut self, publications: Vec<Publication>) {
+        self.reserved.hold(publications);
+    }
+
+    /// Tries again to reserve those that programs had. Returns whether anything has changed.
+    pub(crate) fn retry_published(&mut self, now: Instant) -> bool {
+        self.reserved.retry(now)
+    }
+
+    /// The sockets of local programs at published ports.
+    pub(crate) fn exempt(&self) -> Vec<(u8, SocketAddr)> {
+        self.reserved.exempt()
+    }
+
+    /// The published ports that AF_XDP could take at the underlay's address.
+    pub(crate) fn bypassable(&self, underlay: &Underlay) -> BTreeSet<PublishedPort> {
+        let is_possible = |((_, port), targets): &(PublishedPort, &[IpAddr])| {
+            let has_version = targets.iter().any(|to| to.is_ipv4() == underlay.address.is_ipv4());
+            underlay.spec.direct_return || has_version && *port < FIRST_EPHEMERAL_PORT
+        };
+        self.reserved.held_everywhere().filter(is_possible).map(|(port, _)| port).collect()
+    }
+
+    /// Those that it takes.
+    pub(crate) fn bypassed(&self) -> &BTreeSet<PublishedPort> {
+        &self.bypassed
+    }
+
+    /// Sets them, from the next change of the underlay on.
+    pub(crate) fn bypass(&mut self, ports: BTreeSet<PublishedPort>) {
+        self.bypassed = ports;
+    }
+
+    /// Lets the proxy serve new published ports. The tables and the DNAT rules have to be in place.
     pub fn open(&mut self) {
-        // Until AF_XDP takes what comes from outside, that would get in here as well.
-        if !self.ports.values().any(Port::waits_for_xdp) {
-            self.reserved.open();
-        }
+        self.reserved.open();
     }
 
     /// The program of the host that has a port of this protocol that is published, and keeps it.
     pub fn program_at(&self, protocol: u8, port: u16) -> Option<&str> {
-        self.reserved.owner((transport(protocol), port))
+        self.reserved.owner((protocol, port))
     }
 
     fn add(&mut self, plane: &Plane, owner: Owner, wish: PortSpec) -> Result<(), WorkerError> {
@@ -210,9 +250,6 @@ impl Ports {
     /// [`WorkerError`] when a worker is gone.
     pub fn detach(&mut self, plane: &Plane, port: PortId) -> Result<(), WorkerError> {
         let Some(mut port) = self.ports.remove(&port) else { return Ok(()) };
-        if matches!(port.owner, Owner::Underlay(_)) {
-            self.reserved = PortReservations::default();
-        }
         port.retire(plane)?;
         port.release(plane, "the port was removed");
         if let PortSpec::Handover(taken_to, wanted, _) = &port.wish
@@ -290,15 +327,6 @@ impl Ports {
     /// [`WorkerError`] when a worker is gone.
     pub fn look_after(&mut self, plane: &Plane) -> Result<bool, WorkerError> {
         self.orphans.retain(|site| super::device::remove_at(site).is_err());
-        if let Some(published) = self.reserved.retry() {
-            for port in self.ports.values_mut() {
-                if let PortSpec::Underlay { tunnels, .. } = &port.wish {
-                    let tunnels = Tunnels { published: published.clone(), ..tunnels.clone() };
-                    let wish = port.wish.clone().with(tunnels);
-                    port.change(plane, wish)?;
-                }
-            }
-        }
         let heard = plane.backstage().listen();
         self.ports.values_mut().try_for_each(|port| port.look_after(plane, &heard))?;
         Ok(!heard.host.is_empty())

@@ -1,6 +1,8 @@
-//! Userland TCP and UDP proxy for local processes that connect to a published port. It relays
-//! through the egress device, from where workers deliver to a backend. It has its own thread;
-//! workers do none of the relaying.
+//! Userland TCP and UDP proxy for the clients of published ports that DNAT cannot serve: those at
+//! `::1` or a link-local address, and those of an IP version that the backends lack. It connects to
+//! the DNAT target as a local client would. It has its own thread.
+
+mod datagram;
 
 use std::collections::HashMap;
 use std::io;
@@ -10,17 +12,21 @@ use std::sync::{Arc, mpsc as blocking};
 use std::time::Duration;
 
 use base::privileges::{SandboxProfile, confine};
-use dataplane::device::xdp::Transport;
+use dataplane::wire::protocol;
 use rustix::net::sockopt::{set_socket_keepalive, set_socket_linger, set_tcp_keepidle};
-use tokio::io::copy_bidirectional_with_sizes;
+use tokio::io::{Interest, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
+use datagram::Client;
+
 /// Concurrent clients per socket. Further connections wait; further datagrams are dropped.
 const MAX_CLIENTS: usize = 1024;
+/// Concurrent clients of all sockets, which bounds memory and descriptors. Further ones are dropped.
+const MAX_TOTAL_CLIENTS: usize = 4096;
 /// Timeout for connecting to a backend.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// From one question whether the other end is still there to the next, so that the connection stays known.
@@ -38,6 +44,7 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Proxy {
     runtime: Handle,
+    room: Arc<Semaphore>,
     /// Closing it ends the thread.
     _end: oneshot::Sender<()>,
 }
@@ -69,27 +76,25 @@ impl Proxy {
         };
         std::thread::Builder::new().name("proxy".to_owned()).spawn(work)?;
         let runtime = heard.recv().map_err(io::Error::other)??;
-        Ok(Self { runtime, _end: end })
+        Ok(Self { runtime, room: Arc::new(Semaphore::new(MAX_TOTAL_CLIENTS)), _end: end })
     }
 
     /// Passes on what comes to a bound socket, which listens if it is one of TCP: to the first place of `to`, or if that
     /// takes no connections, to another one.
-    pub(super) fn serve(
-        &self,
-        transport: Transport,
-        socket: OwnedFd,
-        to: Vec<SocketAddr>,
-    ) -> Served {
+    pub(super) fn serve(&self, protocol: u8, socket: Arc<OwnedFd>, to: Vec<SocketAddr>) -> Served {
         let (open, closed) = blocking::channel();
+        let room = Arc::clone(&self.room);
+        // Before the first datagram is queued.
+        let prepared = if protocol == protocol::TCP { Ok(()) } else { datagram::prepare(&socket) };
         let task = self.runtime.spawn(async move {
             // It goes last.
             let _open = open;
-            let served = match transport {
-                Transport::Tcp => pass_streams(socket, &to).await,
-                Transport::Udp => pass_datagrams(socket, to[0]).await,
+            let served = match protocol {
+                protocol::TCP => pass_streams(socket, &to, room).await,
+                _ => pass_datagrams(socket, to[0], room).await,
             };
-            if let Err(error) = served {
-                tracing::error!(%error, ?to, "local processes cannot reach a published port");
+            if let Err(error) = prepared.and(served) {
+                tracing::error!(%error, ?to, "the proxy cannot serve a published port");
             }
         });
         Served { task: task.abort_handle(), closed }
@@ -104,16 +109,26 @@ impl Drop for Served {
     }
 }
 
-async fn pass_streams(socket: OwnedFd, to: &[SocketAddr]) -> io::Result<()> {
-    let listener = TcpListener::from_std(socket.into())?;
+async fn pass_streams(
+    socket: Arc<OwnedFd>,
+    to: &[SocketAddr],
+    room: Arc<Semaphore>,
+) -> io::Result<()> {
+    let listener = TcpListener::from_std(socket.try_clone()?.into())?;
     let mut open = JoinSet::new();
     loop {
         tokio::select! {
             Some(_) = open.join_next() => {}
-            accepted = listener.accept(), if open.len() < MAX_CLIENTS => match accepted {
-                Ok((client, _)) => _ = open.spawn(pass_stream(client, to.to_vec())),
-                Err(_) => sleep(ACCEPT_RETRY_INTERVAL).await,
-            },
+            accepted = listener.accept(), if open.len() < MAX_CLIENTS => {
+                let Ok((client, _)) = accepted else {
+                    sleep(ACCEPT_RETRY_INTERVAL).await;
+                    continue;
+                };
+                if let Ok(permit) = Arc::clone(&room).try_acquire_owned() {
+                    let passed = pass_stream(client, to.to_vec());
+                    open.spawn(async move { (passed.await, permit) });
+                }
+            }
         }
     }
 }
@@ -135,24 +150,27 @@ async fn pass_stream(mut client: TcpStream, to: Vec<SocketAddr>) {
     }
 }
 
-async fn pass_datagrams(socket: OwnedFd, to: SocketAddr) -> io::Result<()> {
-    let socket = Arc::new(UdpSocket::from_std(socket.into())?);
-    let (mut clients, mut open) = (HashMap::<SocketAddr, mpsc::Sender<_>>::new(), JoinSet::new());
+async fn pass_datagrams(
+    socket: Arc<OwnedFd>,
+    to: SocketAddr,
+    room: Arc<Semaphore>,
+) -> io::Result<()> {
+    let readable = UdpSocket::from_std(socket.try_clone()?.into())?;
+    let receive = || read(|bytes| datagram::receive(&socket, bytes));
+    let (mut clients, mut open) = (HashMap::<Client, mpsc::Sender<_>>::new(), JoinSet::new());
     loop {
         tokio::select! {
             Some(_) = open.join_next() => clients.retain(|_, client| !client.is_closed()),
-            ready = socket.readable() => {
-                ready?;
-                let Ok((datagram, client)) = read(|bytes| socket.try_recv_from(bytes)) else {
-                    continue;
-                };
+            received = readable.async_io(Interest::READABLE, receive) => {
+                let Ok((datagram, client)) = received else { continue };
                 let known = clients.get(&client).filter(|client| !client.is_closed()).cloned();
                 let Some(way) = known.or_else(|| {
+                    let permit = Arc::clone(&room).try_acquire_owned().ok();
+                    let permit = permit.filter(|_| open.len() < MAX_CLIENTS)?;
                     let (way, asked) = mpsc::channel(CLIENT_QUEUE_LEN);
-                    (open.len() < MAX_CLIENTS).then(|| {
-                        open.spawn(relay_udp_client(Arc::clone(&socket), client, to, asked));
-                        way
-                    })
+                    let relayed = relay_udp_client(Arc::clone(&socket), client, to, asked);
+                    open.spawn(async move { (relayed.await, permit) });
+                    Some(way)
                 }) else {
                     continue;
                 };
@@ -165,8 +183,8 @@ async fn pass_datagrams(socket: OwnedFd, to: SocketAddr) -> io::Result<()> {
 
 /// Relays a client's datagrams and the replies, until the idle timeout or a socket error.
 async fn relay_udp_client(
-    socket: Arc<UdpSocket>,
-    client: SocketAddr,
+    socket: Arc<OwnedFd>,
+    client: Client,
     to: SocketAddr,
     mut asked: mpsc::Receiver<Vec<u8>>,
 ) -> io::Result<()> {
@@ -182,7 +200,8 @@ async fn relay_udp_client(
             ready = way.readable() => {
                 ready?;
                 match read(|bytes| Ok((way.try_recv(bytes)?, ()))) {
-                    Ok((datagram, ())) => _ = socket.send_to(&datagram, client).await?,
+                    // A reply that finds the socket's buffer full is dropped.
+                    Ok((reply, ())) => _ = datagram::send(&socket, &reply, client),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                     Err(error) => return Err(error),
                 }
@@ -209,13 +228,9 @@ mod tests {
 
     use super::*;
 
-    fn served<S: Into<OwnedFd>>(
-        transport: Transport,
-        socket: S,
-        to: SocketAddr,
-    ) -> (Proxy, Served) {
+    fn served<S: Into<OwnedFd>>(protocol: u8, socket: S, to: SocketAddr) -> (Proxy, Served) {
         let proxy = Proxy::start().unwrap();
-        let served = proxy.serve(transport, socket.into(), vec![to]);
+        let served = proxy.serve(protocol, Arc::new(socket.into()), vec![to]);
         (proxy, served)
     }
 
@@ -225,7 +240,7 @@ mod tests {
         let listener = net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let (to, at) = (backend.local_addr().unwrap(), listener.local_addr().unwrap());
-        let served = served(Transport::Tcp, listener, to);
+        let served = served(protocol::TCP, listener, to);
         let sent: Vec<u8> = (0..=250).cycle().take(1 << 20).collect();
         let expected = sent.clone();
         // It answers only when it has heard the end.
@@ -252,10 +267,12 @@ mod tests {
     #[test]
     fn each_client_gets_its_own_answers() {
         let backend = net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let socket = net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let socket = net::UdpSocket::bind("[::]:0").unwrap();
         socket.set_nonblocking(true).unwrap();
-        let (to, at) = (backend.local_addr().unwrap(), socket.local_addr().unwrap());
-        let _served = served(Transport::Udp, socket, to);
+        // Not the address that the kernel would reply from.
+        let at = SocketAddr::from(([127, 0, 0, 67], socket.local_addr().unwrap().port()));
+        let to = backend.local_addr().unwrap();
+        let _served = served(protocol::UDP, socket, to);
         thread::spawn(move || {
             let mut bytes = [0; 100];
             while let Ok((length, client)) = backend.recv_from(&mut bytes) {

@@ -1,7 +1,7 @@
-//! Switches the underlay between UDP sockets and AF_XDP. Published ports require AF_XDP, so it
-//! replaces UDP sockets from the first published port until the last is removed. Unless AF_XDP was
-//! configured explicitly, the underlay also falls back to UDP sockets while the route to a peer
-//! uses another device.
+//! Switches the underlay between UDP sockets and AF_XDP. Direct server return requires AF_XDP, so
+//! with `direct_return` it replaces UDP sockets from the first published port until the last is
+//! removed. Unless AF_XDP was configured explicitly, the underlay also falls back to UDP sockets
+//! while the route to a peer uses another device.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use super::reconcile::RETRY_INTERVAL;
 /// Longest backoff before AF_XDP is tried again: on some hardware each attempt resets the link.
 const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Why AF_XDP, and with it published ports, is unavailable.
+/// Why AF_XDP, and with it direct server return, is unavailable.
 #[derive(Debug)]
 pub struct XdpUnavailable {
     reason: String,
@@ -29,7 +29,7 @@ pub struct XdpUnavailable {
 /// What `show ports` says of it behind how the device is driven.
 impl fmt::Display for XdpUnavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, ", published ports unavailable: {}", self.reason)
+        write!(f, ", direct return unavailable: {}", self.reason)
     }
 }
 
@@ -136,11 +136,6 @@ impl Port {
         }
     }
 
-    /// Whether published ports wait for that.
-    pub(super) fn waits_for_xdp(&self) -> bool {
-        matches!(self.driven(), Some(IoBackend::Udp { refused: Some(_), .. }))
-    }
-
     /// Notes that it goes on by UDP sockets.
     fn refuse(&mut self, error: &IoBackendError) {
         let Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } = &mut self.device else {
@@ -149,7 +144,7 @@ impl Port {
         let (reason, tried) = (error.to_string(), Instant::now());
         // The same again is no news.
         if refused.as_ref().is_none_or(|before| before.reason != reason) {
-            tracing::warn!(%error, "published ports are unavailable until AF_XDP can be used");
+            tracing::warn!(%error, "direct server return is unavailable until AF_XDP can be used");
         }
         let pause = refused
             .as_ref()

@@ -1,277 +1,321 @@
-//! Binds the host's sockets at published ports, which keeps local processes from binding them and
-//! accepts local clients for the proxy. A port that a process already has is left to it.
+//! Binds a socket at each published port. It keeps local programs from binding the port, and passes
+//! the clients that DNAT cannot serve to the proxy. A program that was there first keeps its traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
-use base::host_listeners;
-use dataplane::device::xdp::Transport;
+use base::host_listeners::{self, Listener};
 use dataplane::sockopt;
 use dataplane::wire::protocol;
+use hostnet::Publication;
 use rustix::io::Errno;
-use rustix::net::sockopt::set_socket_reuseaddr;
+use rustix::net::sockopt::{set_ip_freebind, set_ipv6_v6only, set_socket_reuseaddr};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with};
 use serde::{Deserialize, Serialize};
 
 use super::proxy::{Proxy, Served};
 
 /// A transport protocol and port number.
-pub(super) type PublishedPort = (Transport, u16);
-/// A transport protocol and the address that a socket is bound to.
-type BindAddress = (Transport, SocketAddr);
+pub(crate) type PublishedPort = (u8, u16);
 
-/// Connections of programs that wait until they are taken.
+/// Longer ranges get no sockets, so that their cost does not grow with their length.
+const MAX_RESERVED_RANGE: usize = 128;
+/// Connections that wait until the proxy accepts them.
 const BACKLOG: i32 = 1024;
+/// Interval at which the host's sockets are listed while a program has a published port.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The ports to publish, and the addresses to bind them at.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct PublishedPorts {
-    /// The host's addresses that clients outside come to.
-    pub(super) addresses: Vec<IpAddr>,
-    /// The ports, with the addresses at which workers take what programs of this host send there, if they do.
-    pub(super) ports: BTreeMap<PublishedPort, Vec<IpAddr>>,
-}
-
-/// The sockets held at published ports, and the ports that local processes have instead.
+/// The sockets held at published ports, and those of local programs there.
 #[derive(Debug, Default)]
 pub(super) struct PortReservations {
-    wanted: PublishedPorts,
-    held: BTreeMap<BindAddress, ReservedSocket>,
-    /// The program that is there, as far as that can be known.
-    taken: BTreeMap<BindAddress, String>,
+    wanted: Vec<Publication>,
+    held: BTreeMap<Reservation, ReservedSocket>,
+    /// The sockets that could not be bound, with their proxy targets.
+    missing: BTreeMap<Reservation, Vec<IpAddr>>,
+    conflicts: Vec<Conflict>,
+    scanned: Option<Instant>,
     proxy: Option<Proxy>,
-    /// Sockets of the heddle before this one.
+    /// Sockets of the old process in a hot restart.
     inherited: Vec<(Reservation, OwnedFd)>,
 }
 
-/// A socket at a published port, as a successor knows it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// Identifies a socket at a published port, also in a hot restart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Reservation {
     /// The number of its transport protocol.
     protocol: u8,
     at: SocketAddr,
-    /// Whether programs of the host are let in.
+    /// Whether the proxy serves it.
     is_served: bool,
+    /// Whether a socket at `::` has IPv4 as well.
+    #[serde(default)]
+    is_dual_stack: bool,
 }
 
 /// A socket that reserves a published port until it is dropped.
 #[derive(Debug)]
 struct ReservedSocket {
-    /// Where what it hears goes; nowhere if programs are refused.
-    ways: Vec<IpAddr>,
-    /// The same one, as long as it hears nothing.
-    deaf: Option<OwnedFd>,
-    socket: OwnedFd,
+    targets: Vec<IpAddr>,
+    /// Whether it still has the filter that drops everything.
+    is_closed: bool,
+    socket: Arc<OwnedFd>,
     _served: Option<Served>,
 }
 
-impl PublishedPorts {
-    /// Where programs look for them: at the addresses that everybody comes to, and if they are let in, at those of
-    /// their own host.
-    fn places(&self) -> BTreeMap<BindAddress, &[IpAddr]> {
-        let places = self.ports.iter().flat_map(|(&(transport, port), ways)| {
-            let own = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-            let own = own.into_iter().filter(|_| !ways.is_empty());
-            let addresses = self.addresses.iter().copied().chain(own);
-            addresses.map(move |address| ((transport, SocketAddr::new(address, port)), &**ways))
-        });
-        places.collect()
-    }
+/// A local program's socket at a published port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Conflict {
+    listener: Listener,
+    program: String,
+    /// Whether it has only a loopback address of a port that is published more widely.
+    is_minor: bool,
 }
 
 impl PortReservations {
-    /// Reserves these ports, and gives all others back. Answers which are to be had. Programs are let in by
+    /// Reserves these ports, and releases all others. New sockets accept nothing until
     /// [`PortReservations::open`].
-    pub(super) fn hold(&mut self, wanted: PublishedPorts) -> BTreeSet<PublishedPort> {
-        let places = wanted.places();
-        self.held.retain(|place, held| places.get(place).is_some_and(|ways| *ways == held.ways));
-        let mut before = std::mem::take(&mut self.taken);
-        for (place, ways) in places {
-            if self.held.contains_key(&place) {
-                continue;
-            }
-            match self.reserve(place, ways) {
-                Ok(held) => _ = self.held.insert(place, held),
-                Err(Errno::ADDRINUSE) => {
-                    let known = before.remove(&place);
-                    _ = self.taken.insert(place, known.unwrap_or_else(|| name_of(place)));
-                }
-                // The address is not here, or not yet; until it is, nobody comes to it.
-                Err(_) => {}
-            }
+    pub(super) fn hold(&mut self, wanted: Vec<Publication>) {
+        if wanted == self.wanted {
+            return;
         }
+        let reserved = wanted.iter().filter(|one| one.ports.len() <= MAX_RESERVED_RANGE);
+        let sockets = reserved.flat_map(|one| {
+            one.ports.clone().map(move |port| (Reservation::of(one, port), one.targets.clone()))
+        });
+        self.missing = sockets.collect();
+        self.held.retain(|reservation, held| self.missing.get(reservation) == Some(&held.targets));
+        self.missing.retain(|reservation, _| !self.held.contains_key(reservation));
+        let is_new_range =
+            |one: &Publication| one.ports.len() > MAX_RESERVED_RANGE && !self.wanted.contains(one);
+        let has_new_range = wanted.iter().any(is_new_range);
         self.wanted = wanted;
-        self.free()
+        self.bind_missing();
+        if has_new_range || !self.missing.is_empty() || !self.conflicts.is_empty() {
+            self.scan();
+        }
     }
 
-    /// Lets programs of the host in. Workers have to take what comes from outside by now: of who gets in here, backends
-    /// see the host's address.
+    /// Lets clients in at the new sockets. The DNAT rules have to be in place by now: backends see
+    /// the host's address for a client of the proxy.
     pub(super) fn open(&mut self) {
-        let deaf = self.held.values_mut().filter_map(|held| held.deaf.take());
-        for socket in deaf {
-            if let Err(error) = sockopt::hear(socket) {
-                tracing::error!(%error, "local processes cannot reach a published port");
+        for held in self.held.values_mut().filter(|held| held.is_closed) {
+            held.is_closed = false;
+            if let Err(error) = sockopt::hear(&held.socket) {
+                tracing::error!(%error, "the proxy cannot serve a published port");
             }
         }
     }
 
-    /// Tries again what was not to be had, or not yet. Answers what is, if that is something else than before.
-    pub(super) fn retry(&mut self) -> Option<BTreeSet<PublishedPort>> {
-        let is_missing = |place: &BindAddress| !self.held.contains_key(place);
-        if !self.wanted.places().keys().any(is_missing) {
-            return None;
-        }
-        let before = self.free();
-        let free = self.hold(self.wanted.clone());
-        (free != before).then_some(free)
+    /// Tries the missing sockets again. Returns whether anything has changed.
+    pub(super) fn retry(&mut self, now: Instant) -> bool {
+        let has_bound = self.bind_missing();
+        let is_due = self.scanned.is_none_or(|scanned| now >= scanned + SCAN_INTERVAL);
+        let is_open = !self.conflicts.is_empty() || !self.missing.is_empty();
+        (has_bound || is_due && is_open) && self.scan() || has_bound
     }
 
-    /// The program of the host that has a published port, and keeps it.
-    pub(super) fn owner(&self, door: PublishedPort) -> Option<&str> {
-        let is_outside = |at: &SocketAddr| self.wanted.addresses.contains(&at.ip());
-        let mut there = self.taken.iter();
-        let taken =
-            there.find(|((transport, at), _)| (*transport, at.port()) == door && is_outside(at));
-        taken.map(|(_, program)| &**program)
+    /// The sockets of local programs at published ports.
+    pub(super) fn exempt(&self) -> Vec<(u8, SocketAddr)> {
+        self.conflicts.iter().map(|one| (one.listener.protocol, one.listener.address)).collect()
     }
 
-    /// A copy of each socket, for a successor.
-    pub(super) fn copies(&self) -> impl Iterator<Item = io::Result<(Reservation, OwnedFd)>> {
-        self.held.iter().map(|(&(transport, at), ReservedSocket { ways, socket, .. })| {
-            let reservation =
-                Reservation { protocol: number(transport), at, is_served: !ways.is_empty() };
-            Ok((reservation, socket.try_clone()?))
+    /// The local program that keeps a published port.
+    pub(super) fn owner(&self, port: PublishedPort) -> Option<&str> {
+        let is_at = |one: &&Conflict| (one.listener.protocol, one.listener.address.port()) == port;
+        self.conflicts.iter().filter(is_at).find(|one| !one.is_minor).map(|one| &*one.program)
+    }
+
+    /// The ports that heddle holds at every address, with their DNAT targets.
+    pub(super) fn held_everywhere(&self) -> impl Iterator<Item = (PublishedPort, &[IpAddr])> {
+        let held = self.held.iter().filter(|(reservation, _)| reservation.is_dual_stack);
+        held.map(|(Reservation { protocol, at, .. }, held)| {
+            ((*protocol, at.port()), &*held.targets)
         })
     }
 
-    /// Goes on with sockets of the heddle before this one, as far as they are wanted.
+    /// Whether a port from `first` up is published.
+    pub(super) fn reaches(&self, first: u16) -> bool {
+        self.wanted.iter().any(|one| *one.ports.end() >= first)
+    }
+
+    /// A copy of each socket, for the new process.
+    pub(super) fn copies(&self) -> impl Iterator<Item = io::Result<(Reservation, OwnedFd)>> {
+        self.held.iter().map(|(reservation, held)| Ok((*reservation, held.socket.try_clone()?)))
+    }
+
+    /// Continues with the old process's sockets, as far as they are wanted.
     pub(super) fn inherit(&mut self, sockets: Vec<(Reservation, OwnedFd)>) {
         self.inherited = sockets;
     }
 
-    /// Closes those that nobody has asked for.
+    /// Closes the others, and binds what they were in the way of.
     pub(super) fn settle_in(&mut self) {
         self.inherited.clear();
+        self.bind_missing();
     }
 
-    fn free(&self) -> BTreeSet<PublishedPort> {
-        let is_free = |door: &&PublishedPort| self.owner(**door).is_none();
-        self.wanted.ports.keys().filter(is_free).copied().collect()
+    /// Returns whether any could be bound.
+    fn bind_missing(&mut self) -> bool {
+        let before = self.missing.len();
+        for (reservation, targets) in std::mem::take(&mut self.missing) {
+            match self.reserve(reservation, &targets) {
+                Ok(held) => _ = self.held.insert(reservation, held),
+                Err(_) => _ = self.missing.insert(reservation, targets),
+            }
+        }
+        self.missing.len() < before
+    }
+
+    /// Finds local programs at published ports. Returns whether they are others than before.
+    fn scan(&mut self) -> bool {
+        self.scanned = Some(Instant::now());
+        let own = self.held.values().map(|held| &*held.socket);
+        let own = own.chain(self.inherited.iter().map(|(_, socket)| socket));
+        let own: BTreeSet<_> =
+            own.filter_map(|socket| Some(rustix::fs::fstat(socket).ok()?.st_ino)).collect();
+        let conflict = |listener: Listener| {
+            let publication =
+                self.wanted.iter().find(|one| one.overlaps(listener.protocol, listener.address))?;
+            let at = listener.address.ip();
+            let is_minor = at.is_loopback() && publication.address != Some(at);
+            let known = self.conflicts.iter().find(|known| known.listener == listener);
+            let program = known.map_or_else(|| report(&listener), |known| known.program.clone());
+            Some(Conflict { listener, program, is_minor })
+        };
+        let foreign =
+            host_listeners::listeners().into_iter().filter(|one| !own.contains(&one.inode));
+        let conflicts: Vec<_> = foreign.filter_map(conflict).collect();
+        std::mem::replace(&mut self.conflicts, conflicts) != self.conflicts
     }
 
     fn reserve(
         &mut self,
-        (transport, at): BindAddress,
-        ways: &[IpAddr],
-    ) -> Result<ReservedSocket, Errno> {
-        let is_served = !ways.is_empty();
-        let reservation = Reservation { protocol: number(transport), at, is_served };
+        reservation: Reservation,
+        targets: &[IpAddr],
+    ) -> io::Result<ReservedSocket> {
         let inherited = self.inherited.iter().position(|(other, _)| *other == reservation);
         let inherited = inherited.map(|at| self.inherited.swap_remove(at).1);
-        let is_deaf = is_served && inherited.is_none();
-        let socket = inherited.map_or_else(|| bound((transport, at), is_served), Ok)?;
-        let copy = || socket.try_clone().map_err(errno);
-        let deaf = if is_deaf { Some(copy()?) } else { None };
-        if !is_served {
-            return Ok(ReservedSocket { ways: Vec::new(), deaf, socket, _served: None });
+        let is_closed = reservation.is_served && inherited.is_none();
+        let socket = Arc::new(inherited.map_or_else(|| reservation.bind(), Ok)?);
+        let mut served = None;
+        if reservation.is_served {
+            let Reservation { protocol, at, .. } = reservation;
+            // The same IP version comes first.
+            let mut to: Vec<_> = targets.iter().map(|to| SocketAddr::new(*to, at.port())).collect();
+            to.sort_by_key(|to| to.is_ipv4() != at.is_ipv4());
+            let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
+            served = Some(self.proxy.insert(proxy).serve(protocol, Arc::clone(&socket), to));
         }
-        // The same IP version comes first.
-        let mut to: Vec<_> = ways.iter().map(|way| SocketAddr::new(*way, at.port())).collect();
-        to.sort_by_key(|to| to.is_ipv4() != at.is_ipv4());
-        let proxy = match &self.proxy {
-            Some(proxy) => proxy,
-            None => self.proxy.insert(Proxy::start().map_err(errno)?),
-        };
-        let served = Some(proxy.serve(transport, copy()?, to));
-        Ok(ReservedSocket { ways: ways.to_vec(), deaf, socket, _served: served })
+        Ok(ReservedSocket { targets: targets.to_vec(), is_closed, socket, _served: served })
     }
 }
 
-fn errno(error: io::Error) -> Errno {
-    Errno::from_io_error(&error).unwrap_or(Errno::IO)
+impl Reservation {
+    fn of(publication: &Publication, port: u16) -> Self {
+        let Publication { protocol, address, targets, .. } = publication;
+        let at = SocketAddr::new(address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port);
+        Self {
+            protocol: *protocol,
+            at,
+            is_served: !targets.is_empty(),
+            is_dual_stack: address.is_none(),
+        }
+    }
+
+    /// A socket that is to be served drops everything at first; any other refuses its clients.
+    fn bind(self) -> Result<OwnedFd, Errno> {
+        let is_tcp = self.protocol == protocol::TCP;
+        let kind = if is_tcp { SocketType::STREAM } else { SocketType::DGRAM };
+        let family = if self.at.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
+        let socket =
+            match socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None) {
+                // The kernel has no IPv6.
+                Err(Errno::AFNOSUPPORT) if self.is_dual_stack && self.at.is_ipv6() => {
+                    return Self { at: (Ipv4Addr::UNSPECIFIED, self.at.port()).into(), ..self }
+                        .bind();
+                }
+                socket => socket?,
+            };
+        if self.at.is_ipv6() {
+            set_ipv6_v6only(&socket, !self.is_dual_stack)?;
+        }
+        // The address may be added later.
+        set_ip_freebind(&socket, true)?;
+        if self.is_served {
+            sockopt::deafen(&socket)?;
+        }
+        let listens = self.is_served && is_tcp;
+        // Connections in TIME-WAIT must not keep the port.
+        set_socket_reuseaddr(&socket, listens)?;
+        bind(&socket, &self.at)?;
+        if listens {
+            listen(&socket, BACKLOG)?;
+        }
+        Ok(socket)
+    }
 }
 
-/// The number of a transport protocol.
-fn number(transport: Transport) -> u8 {
-    if transport == Transport::Tcp { protocol::TCP } else { protocol::UDP }
-}
-
-/// What the program at a place is called, and a warning that there is one.
-fn name_of((transport, at): BindAddress) -> String {
-    let program = host_listeners::owner(number(transport), at.port())
-        .unwrap_or_else(|| "another program".to_owned());
-    tracing::warn!(
-        %at,
-        ?transport,
-        program,
-        "published port is already in use by a local process, which keeps it"
-    );
+/// Warns of a program at a published port, and returns its name.
+fn report(listener: &Listener) -> String {
+    let program = listener.owner().unwrap_or_else(|| "another program".to_owned());
+    let (at, protocol) = (listener.address, config::service::protocol_name(listener.protocol));
+    tracing::warn!(%at, protocol, program, "published port is already in use by a local process, which keeps it");
     program
-}
-
-/// Has a port. A socket that is to be served is deaf; without it, who asks on the host itself is refused.
-fn bound((transport, at): BindAddress, is_served: bool) -> Result<OwnedFd, Errno> {
-    let family = if at.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
-    let kind = match transport {
-        Transport::Tcp => SocketType::STREAM,
-        Transport::Udp => SocketType::DGRAM,
-    };
-    let socket = socket_with(family, kind, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
-    if is_served {
-        sockopt::deafen(&socket)?;
-    }
-    let listens = is_served && transport == Transport::Tcp;
-    // Connections that have ended keep nobody from listening again.
-    set_socket_reuseaddr(&socket, listens)?;
-    bind(&socket, &at)?;
-    if listens {
-        listen(&socket, BACKLOG)?;
-    }
-    Ok(socket)
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
-    use std::time::Duration;
+    use std::ops::RangeInclusive;
 
     use super::*;
 
     const OWN: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 67));
+    const TARGET: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
-    fn doors(port: u16, ways: &[IpAddr]) -> PublishedPorts {
-        let doors = [(Transport::Tcp, port), (Transport::Udp, port)];
-        let ports = doors.into_iter().map(|door| (door, ways.to_vec())).collect();
-        PublishedPorts { addresses: vec![OWN], ports }
+    fn published(
+        ports: RangeInclusive<u16>,
+        address: Option<IpAddr>,
+        targets: &[IpAddr],
+    ) -> Vec<Publication> {
+        let publication = |protocol| Publication {
+            protocol,
+            ports: ports.clone(),
+            address,
+            targets: targets.to_vec(),
+        };
+        [protocol::TCP, protocol::UDP].map(publication).into()
     }
 
     #[test]
     fn ports_that_programs_have_are_left_to_them() {
-        for ways in [&[][..], &[IpAddr::from(Ipv4Addr::LOCALHOST)]] {
+        for targets in [&[][..], &[TARGET]] {
             let program = TcpListener::bind((OWN, 0)).unwrap();
-            let port = program.local_addr().unwrap().port();
+            let at = program.local_addr().unwrap();
             let mut reserved = PortReservations::default();
-            let wanted = doors(port, ways);
-            assert_eq!(reserved.hold(wanted.clone()), BTreeSet::from([(Transport::Udp, port)]));
-            let owner = reserved.owner((Transport::Tcp, port)).unwrap();
+            reserved.hold(published(at.port()..=at.port(), Some(OWN), targets));
+            assert_eq!(reserved.exempt(), [(protocol::TCP, at)]);
+            let owner = reserved.owner((protocol::TCP, at.port())).unwrap();
             assert!(owner.contains(&std::process::id().to_string()), "{owner}");
-            assert!(reserved.retry().is_none());
+            assert!(!reserved.retry(Instant::now()));
             drop(program);
-            assert!(reserved.retry().is_some_and(|free| free.iter().eq(wanted.ports.keys())));
-            assert!(TcpListener::bind((OWN, port)).is_err(), "it is heddle's now");
-            reserved.hold(PublishedPorts::default());
-            TcpListener::bind((OWN, port)).unwrap();
+            assert!(reserved.retry(Instant::now()));
+            assert_eq!(reserved.exempt(), []);
+            assert!(TcpListener::bind(at).is_err(), "it is heddle's now");
+            reserved.hold(Vec::new());
+            TcpListener::bind(at).unwrap();
         }
     }
 
     #[test]
-    fn programs_are_let_in_when_workers_take_what_comes_from_outside() {
-        let port = TcpListener::bind((OWN, 0)).unwrap().local_addr().unwrap().port();
-        let at = SocketAddr::new(OWN, port);
+    fn clients_are_let_in_once_the_rules_are_in_place() {
+        let at = TcpListener::bind((OWN, 0)).unwrap().local_addr().unwrap();
         let mut reserved = PortReservations::default();
-        assert_eq!(reserved.hold(doors(port, &[Ipv4Addr::LOCALHOST.into()])).len(), 2);
+        reserved.hold(published(at.port()..=at.port(), Some(OWN), &[TARGET]));
         let early = TcpStream::connect_timeout(&at, Duration::from_millis(100)).unwrap_err();
         assert_eq!(early.kind(), io::ErrorKind::TimedOut, "it is neither let in nor refused");
         reserved.open();
@@ -279,10 +323,22 @@ mod tests {
     }
 
     #[test]
-    fn a_program_at_an_address_of_the_host_alone_is_in_nobodys_way() {
-        let program = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-        let port = program.local_addr().unwrap().port();
-        let wanted = doors(port, &[Ipv4Addr::LOCALHOST.into()]);
-        assert_eq!(PortReservations::default().hold(wanted).len(), 2);
+    fn a_program_at_a_loopback_address_keeps_only_that() {
+        let program = TcpListener::bind((OWN, 0)).unwrap();
+        let at = program.local_addr().unwrap();
+        let mut reserved = PortReservations::default();
+        reserved.hold(published(at.port()..=at.port(), None, &[TARGET]));
+        assert!(reserved.exempt().contains(&(protocol::TCP, at)));
+        assert_eq!(reserved.owner((protocol::TCP, at.port())), None);
+    }
+
+    #[test]
+    fn a_long_range_has_no_sockets_and_still_spares_programs() {
+        let program = TcpListener::bind((OWN, 0)).unwrap();
+        let at = program.local_addr().unwrap();
+        let mut reserved = PortReservations::default();
+        reserved.hold(published(1024..=u16::MAX, Some(OWN), &[TARGET]));
+        assert_eq!(reserved.copies().count(), 0);
+        assert!(reserved.exempt().contains(&(protocol::TCP, at)));
     }
 }

@@ -24,6 +24,8 @@ pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST..=u16::MAX;
 const FIRST: u16 = 0xf000;
 /// Ports below are for who may have them (`net.ipv4.ip_unprivileged_port_start`).
 const UNPRIVILEGED: u16 = 1024;
+/// The first of the ports that Linux gives a host's own connections by default.
+const EPHEMERAL: u16 = 0x8000;
 /// Where ports are few, who finds a place finds a port.
 const _: () = assert!(2 * super::WAYS <= SnatAddress::Shared.choices() as usize);
 
@@ -73,14 +75,15 @@ impl SnatAddress {
     }
 
     /// The ports of a lane for an endpoint's, the best first: its own, and others that few have by themselves.
-    fn ports(self, lane: u16, own: u16) -> impl Iterator<Item = u16> {
+    /// Only the bits of `mask` may be set in them.
+    fn ports(self, lane: u16, own: u16, mask: u16) -> impl Iterator<Item = u16> {
         let choice = move |number: u16| match self {
             Self::Shared => FIRST | number << self.bits() | lane,
             Self::Own => number >> 1 << (self.bits() + 1) | lane << 1 | number & 1,
         };
-        let kept = Some(own).filter(|_| self == Self::Own && self.lane(own) == lane);
+        let kept = Some(own & mask).filter(|_| self == Self::Own && self.lane(own) == lane);
         let others = (2..self.choices()).chain(0..2).map(choice);
-        kept.into_iter().chain(others).filter(move |port| self.has(*port))
+        kept.into_iter().chain(others).filter(move |port| self.has(*port) && port & !mask == 0)
     }
 }
 
@@ -156,13 +159,29 @@ impl Table {
         outside: SnatAddress,
         now: Tick,
     ) -> Inserted {
+        self.insert_masked(connection, (outside, u16::MAX), now)
+    }
+
+    /// The same at an address from which the host's kernel connects too: the port is below its
+    /// ephemeral ports. A client's port maps to the same one each time, if that is free.
+    pub(crate) fn insert_below_ephemeral(&self, connection: &Connection, now: Tick) -> Inserted {
+        self.insert_masked(connection, (SnatAddress::Own, EPHEMERAL - 1), now)
+    }
+
+    fn insert_masked(
+        &self,
+        connection: &Connection,
+        (outside, mask): (SnatAddress, u16),
+        now: Tick,
+    ) -> Inserted {
         let Connection { segment, protocol, client: remote, backend: own, .. } = *connection;
         let packet = SnatLookup { segment, protocol, own, remote };
         let mut inserted = Inserted::Full;
         // Nobody gives way as long as one of the lanes has room.
         for others_stay in [true, false] {
             for lane in self.lanes(&packet, outside) {
-                inserted = self.insert_in((lane, others_stay), &packet, (connection, outside), now);
+                inserted =
+                    self.insert_in((lane, others_stay), &packet, (connection, outside, mask), now);
                 if !matches!(inserted, Inserted::Clash | Inserted::Full) {
                     return inserted;
                 }
@@ -175,7 +194,7 @@ impl Table {
         &self,
         (lane, others_stay): (u16, bool),
         packet: &SnatLookup,
-        (connection, outside): (&Connection, SnatAddress),
+        (connection, outside, mask): (&Connection, SnatAddress, u16),
         now: Tick,
     ) -> Inserted {
         let SnatLookup { protocol, own, remote, .. } = *packet;
@@ -192,7 +211,7 @@ impl Table {
         let Some(state) = self.vacate(place, state, now) else { return Inserted::Busy };
         let who_has =
             |port: u16| self.inward(protocol, remote, (Socket { port, ..service }, outside), now);
-        let mut ports = outside.ports(lane, own.port);
+        let mut ports = outside.ports(lane, own.port, mask);
         let port = if others_stay {
             ports.find(|port| who_has(*port).is_none())
         } else {

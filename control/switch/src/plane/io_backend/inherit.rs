@@ -92,7 +92,12 @@ fn take_over_xdp(
     let zero_copy = sockets.queues.iter().all(|queue| queue.mode() == Mode::ZeroCopy);
     let why = match choose(&task.claim, task.link, || Ok(zero_copy))? {
         (BackendKind::Xdp, why) if is_complete => why,
-        (BackendKind::Sockets, _) if is_complete && task.claim.publishes() => {
+        // If that no longer needs AF_XDP, the underlay switches to sockets later, without a pause.
+        (BackendKind::Sockets, why)
+            if is_complete
+                && why != BackendReason::Asked
+                && matches!(task.claim, FrameMatch::Tunnels(..)) =>
+        {
             BackendReason::Published
         }
         _ => return Ok(None),

@@ -285,7 +285,7 @@ impl fmt::Display for BackendReason {
             Self::Virtual => " (auto: AF_XDP would copy, and segment GSO packets)",
             Self::Copies => return write!(f, " (auto: {COPIES})"),
             Self::NoXdp(reason) => return write!(f, " (auto: {reason})"),
-            Self::Published => " (required for published ports)",
+            Self::Published => " (required for direct return)",
             Self::Stations => " (auto: its networks allow any MAC address, or have too many)",
         })
     }

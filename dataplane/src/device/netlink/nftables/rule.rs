@@ -73,6 +73,13 @@ pub enum Action {
     Masquerade(Option<RangeInclusive<u16>>),
     /// SNAT to an address.
     Snat(IpAddr),
+    /// SNAT of the port alone.
+    SourcePorts {
+        /// The IP version that the rule matches.
+        is_v4: bool,
+        /// The new port is one of these.
+        ports: RangeInclusive<u16>,
+    },
     /// DNAT to an address, at the same port.
     Dnat(IpAddr),
 }
@@ -174,6 +181,14 @@ impl Action {
                 load(SECOND, &ports.end().to_be_bytes()),
                 expression("masq", &[number(1, WITH_PORTS), number(2, FIRST), number(3, SECOND)]),
             ],
+            Self::SourcePorts { is_v4, ports } => {
+                let kind = [number(1, 0), number(2, family(*is_v4).into())].concat();
+                vec![
+                    load(FIRST, &ports.start().to_be_bytes()),
+                    load(SECOND, &ports.end().to_be_bytes()),
+                    expression("nat", &[kind, number(5, FIRST), number(6, SECOND)]),
+                ]
+            }
             Self::Snat(to) => nat(0, to),
             Self::Dnat(to) => nat(1, to),
         }

@@ -1,0 +1,104 @@
+//! The sysctls that enable IP forwarding, and whether other programs depend on them.
+
+use std::collections::BTreeMap;
+use std::{fs, io};
+
+use dataplane::device::netlink::nftables::{Attributes, Expression, Nftables};
+
+/// The sysctls of the calling thread's network namespace.
+const ROOT: &str = "/proc/sys/net";
+
+/// Previous values, by path below [`ROOT`].
+pub(crate) type Previous = BTreeMap<String, String>;
+
+/// The sysctl that enables forwarding of an IP version.
+pub(crate) const fn switch(is_v4: bool) -> &'static str {
+    if is_v4 { "ipv4/ip_forward" } else { "ipv6/conf/all/forwarding" }
+}
+
+/// Whether forwarding is off. It is not for an IP version that the kernel lacks.
+pub(crate) fn is_off(is_v4: bool) -> bool {
+    read(switch(is_v4)).is_ok_and(|value| value == "0")
+}
+
+/// The values that [`enable`] is about to change.
+pub(crate) fn previous(is_v4: bool) -> io::Result<Previous> {
+    let mut previous = Previous::from([(switch(is_v4).to_owned(), "0".to_owned())]);
+    if is_v4 {
+        // The kernel overwrites it whenever `ip_forward` changes.
+        const REDIRECTS: &str = "ipv4/conf/all/accept_redirects";
+        previous.insert(REDIRECTS.to_owned(), read(REDIRECTS)?);
+        return Ok(previous);
+    }
+    for device in fs::read_dir(format!("{ROOT}/ipv6/conf"))? {
+        let path = format!("ipv6/conf/{}/accept_ra", device?.file_name().to_string_lossy());
+        if read(&path).is_ok_and(|value| value == "1") {
+            previous.insert(path, "1".to_owned());
+        }
+    }
+    Ok(previous)
+}
+
+/// Enables forwarding. A router ignores router advertisements unless `accept_ra` is 2, and the host
+/// would lose its own routes.
+pub(crate) fn enable(is_v4: bool, previous: &Previous) -> io::Result<()> {
+    for path in previous.keys().filter(|path| !is_v4 && path.ends_with("/accept_ra")) {
+        set(path, "2")?;
+    }
+    set(switch(is_v4), "1")
+}
+
+/// Undoes [`enable`], and forgets the values of this IP version.
+pub(crate) fn restore(is_v4: bool, previous: &mut Previous) -> io::Result<()> {
+    set(switch(is_v4), "0")?;
+    let prefix = if is_v4 { "ipv4/" } else { "ipv6/" };
+    let own = previous.extract_if(.., |path, _| path.starts_with(prefix));
+    own.map(|(path, value)| set(&path, &value)).fold(Ok(()), Result::and)
+}
+
+/// Lets local programs reach published ports at 127.0.0.1. Workers never send a packet for that
+/// network to the device.
+pub(crate) fn route_loopback(device: &str) -> io::Result<()> {
+    set(&format!("ipv4/conf/{device}/route_localnet"), "1")
+}
+
+/// A table of another program that translates addresses, and so needs forwarding.
+pub(crate) fn other_user(nftables: &mut Nftables, own: &[String], is_v4: bool) -> Option<String> {
+    /// `NFPROTO_INET`, `NFPROTO_IPV4` and `NFPROTO_IPV6`.
+    const FAMILIES: [u8; 3] = [1, 2, 10];
+    let is_nat = |expression: &Expression| match &*expression.name {
+        "masq" | "nat" => true,
+        "target" => Attributes(&expression.data)
+            .text(1)
+            .is_some_and(|target| ["MASQUERADE", "SNAT", "DNAT"].contains(&&*target)),
+        _ => false,
+    };
+    let families = [FAMILIES[0], FAMILIES[if is_v4 { 1 } else { 2 }]];
+    let rules = nftables.rules(None).unwrap_or_default().into_iter();
+    let mut rules = rules
+        .filter(|rule| !own.contains(&rule.chain.table) && families.contains(&rule.chain.family));
+    if let Some(rule) = rules.find(|rule| rule.expressions.iter().any(is_nat)) {
+        return Some(rule.chain.table);
+    }
+    let names =
+        |list| fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
+    let legacy = names(if is_v4 { "ip_tables_names" } else { "ip6_tables_names" });
+    legacy.lines().any(|table| table == "nat").then(|| "nat (iptables-legacy)".to_owned())
+}
+
+fn read(path: &str) -> io::Result<String> {
+    Ok(fs::read_to_string(format!("{ROOT}/{path}"))?.trim().to_owned())
+}
+
+/// Sets a value, unless it is set already or its device is gone.
+fn set(path: &str, to: &str) -> io::Result<()> {
+    match read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        Ok(from) if from == to => Ok(()),
+        from => {
+            fs::write(format!("{ROOT}/{path}"), to)?;
+            tracing::info!(sysctl = format!("net/{path}"), from = from?, to, "sysctl changed");
+            Ok(())
+        }
+    }
+}

@@ -1,0 +1,406 @@
+//! Applies a [`Setup`] to the kernel, and restores it after other programs' changes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use config::Firewall;
+use dataplane::device::netlink::conntrack::{Conntrack, Entry};
+use dataplane::device::netlink::nftables::{Nftables, Table};
+use dataplane::device::netlink::paths::{Monitor, RouteEvents};
+use dataplane::device::netlink::{self, Netlink};
+use ipnet::IpNet;
+
+use crate::record::Record;
+use crate::routes::{self, Candidate, Choice};
+use crate::{Setup, forwarding, link, ruleset, stale};
+
+/// Interval at which the tables and sysctls are checked, and failed steps are repeated.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Listing routes or conntrack entries is slow on some hosts. After each pass of maintenance, the
+/// next waits this many times as long as it took.
+const BACKOFF: u32 = 10;
+const VERSIONS: [bool; 2] = [true, false];
+
+#[derive(Debug, thiserror::Error)]
+enum Error {
+    #[error(transparent)]
+    Netlink(#[from] netlink::Error),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+}
+
+/// The host's kernel, as far as heddle configures it. Failures are logged and retried: networks
+/// keep working without the host.
+#[derive(Debug, Default)]
+pub struct Host {
+    /// Where the record is kept; without one it lasts as long as the process.
+    directory: Option<PathBuf>,
+    record: Record,
+    choice: Choice,
+    /// `None` while heddle does not own the device.
+    setup: Option<Setup>,
+    /// The index of the device.
+    index: Option<u32>,
+    /// The tables as they were installed, by name.
+    tables: BTreeMap<String, Table>,
+    /// The ruleset's generation when they were last found complete.
+    generation: Option<u32>,
+    nftables: Option<Nftables>,
+    monitor: Option<Monitor>,
+    stale: stale::Changes,
+    /// The last error of each step that is failing.
+    failing: BTreeMap<&'static str, String>,
+    next_pass: Option<Instant>,
+    next_check: Option<Instant>,
+}
+
+impl Host {
+    /// Continues from the record in a state directory.
+    pub fn open(directory: &Path) -> Self {
+        Self {
+            directory: Some(directory.into()),
+            record: Record::load(directory),
+            ..Self::default()
+        }
+    }
+
+    /// The subnets with a route, and why the others have none.
+    pub fn choice(&self) -> &Choice {
+        &self.choice
+    }
+
+    /// Chooses the subnets that get a route through `device`. Returns whether those have changed.
+    pub fn choose_routes(
+        &mut self,
+        device: &str,
+        candidates: &[Candidate],
+        peers: &[IpAddr],
+    ) -> bool {
+        // Opened first, so that no change after the listing is missed.
+        self.monitor = self.monitor.take().or_else(|| Monitor::open().ok());
+        let foreign = if candidates.is_empty() { Ok(Vec::new()) } else { routes::foreign(device) };
+        let foreign = self.report("list the host's routes", foreign).unwrap_or_default();
+        let choice = routes::choose(candidates, &self.record.routed, &foreign, peers);
+        for (subnet, conflict) in &choice.conflicts {
+            if self.choice.conflicts.get(subnet) != Some(conflict) {
+                let Candidate { network, prefix } = subnet;
+                tracing::warn!(
+                    network,
+                    "the host has no route to {prefix}: {conflict}; its endpoints still reach external hosts"
+                );
+            }
+        }
+        if self.record.routed != choice.routed {
+            self.record.routed = choice.routed.clone();
+            let saved = self.save();
+            self.report("write host.json", saved);
+        }
+        std::mem::replace(&mut self.choice, choice).routed != self.choice.routed
+    }
+
+    /// Applies a setup, whose device heddle owns.
+    pub fn apply(&mut self, setup: Setup) {
+        if self.setup.as_ref() == Some(&setup) {
+            return;
+        }
+        let targets = |setup: &Setup| -> BTreeSet<IpAddr> {
+            setup.publications.iter().flat_map(|one| one.targets.iter().copied()).collect()
+        };
+        let is_same_link = self.setup.as_ref().is_some_and(|old| {
+            (&old.device, old.mac, &old.transits, &old.subnets, targets(old))
+                == (&setup.device, setup.mac, &setup.transits, &setup.subnets, targets(&setup))
+        });
+        self.stale.targets.extend(self.setup.iter().flat_map(targets).chain(targets(&setup)));
+        self.setup = Some(setup);
+        self.configure_kernel();
+        if !is_same_link {
+            self.configure_link();
+        }
+    }
+
+    /// Leaves everything as it is while heddle has no device: another instance may own it.
+    pub fn suspend(&mut self) {
+        self.setup = None;
+        self.tables.clear();
+    }
+
+    /// Removes the tables, and restores the sysctls unless another program needs forwarding.
+    pub fn release(&mut self) {
+        self.setup = None;
+        if !self.tables.is_empty() || !self.record.previous.is_empty() {
+            self.configure_kernel();
+        }
+    }
+
+    /// Applies the setup again, whatever is believed to be in place.
+    pub fn renew(&mut self) {
+        if self.setup.is_some() {
+            self.tables.values_mut().for_each(|table| table.chains.clear());
+            self.configure_kernel();
+            self.configure_link();
+        }
+    }
+
+    /// Ends the connections of a removed endpoint's address soon, and at the latest when it is
+    /// [reused](Host::reuse_address).
+    pub fn release_address(&mut self, address: IpAddr) {
+        if self
+            .setup
+            .iter()
+            .flat_map(|setup| &setup.subnets)
+            .any(|one| one.prefix.contains(&address))
+        {
+            self.stale.released.insert(address);
+        }
+    }
+
+    /// Prepares for a new endpoint at this address.
+    pub fn reuse_address(&mut self, address: IpAddr) {
+        if self.stale.released.contains(&address) {
+            self.clean_conntrack();
+        }
+    }
+
+    /// Those of `ports` at which the kernel expects replies to connections from this host.
+    pub fn ports_in_use(&mut self, ports: &[(u8, RangeInclusive<u16>)]) -> BTreeSet<(u8, u16)> {
+        let (mut used, mut is_local) = (BTreeSet::new(), stale::local_addresses());
+        let mut note = |entry: &Entry| {
+            let own = entry.reply[1];
+            let is_at = |(protocol, ports): &(u8, RangeInclusive<u16>)| {
+                *protocol == entry.protocol && ports.contains(&own.port())
+            };
+            if ports.iter().any(is_at) && is_local(own.ip()) {
+                used.insert((entry.protocol, own.port()));
+            }
+            true
+        };
+        let listed = Conntrack::open().and_then(|mut conntrack| conntrack.retain(&mut note));
+        self.report("list conntrack entries", listed);
+        used
+    }
+
+    /// Repairs what other programs have changed. Call it several times a second. Returns whether
+    /// the routes have to be chosen again.
+    pub fn maintain(&mut self, now: Instant) -> bool {
+        if self.next_pass.is_some_and(|next| now < next) {
+            return false;
+        }
+        let (link, routes) = self.events();
+        let is_due = self.next_check.is_none_or(|next| now >= next);
+        if is_due {
+            self.next_check = Some(now + CHECK_INTERVAL);
+        }
+        let retry = is_due && !self.failing.is_empty();
+        if self.setup.is_some() && is_due && (!self.is_intact() || retry) {
+            self.configure_kernel();
+        }
+        if link || routes || retry {
+            self.configure_link();
+        }
+        if !self.stale.is_empty() {
+            self.clean_conntrack();
+        }
+        self.next_pass = Some(Instant::now() + now.elapsed() * BACKOFF);
+        routes
+    }
+
+    /// Whether the device has changed, and whether routes that concern heddle may have.
+    fn events(&mut self) -> (bool, bool) {
+        let changes = match self.monitor.as_mut().map(Monitor::take) {
+            Some(RouteEvents::Of(changes)) => changes,
+            lost => return (false, lost.is_some()),
+        };
+        let subnets =
+            || self.choice.routed.keys().chain(self.choice.conflicts.keys().map(|one| &one.prefix));
+        let concerns = |route: IpNet| {
+            subnets().any(|subnet| routes::overlap(*subnet, route))
+                || self.stale.targets.contains(&route.addr())
+        };
+        let mut routes = changes
+            .routes
+            .iter()
+            .filter_map(|(address, length)| IpNet::new(*address, *length).ok());
+        // IPv4 routes go with their device's carrier or address, without an event of their own.
+        let may_be_free = !changes.links.is_empty() && !self.choice.conflicts.is_empty();
+        let link = self.index.is_some_and(|index| changes.links.contains(&index));
+        (link, changes.any_route || may_be_free || routes.any(concerns))
+    }
+
+    /// Whether the tables are complete and forwarding is on. Marks damaged tables for replacement.
+    fn is_intact(&mut self) -> bool {
+        let mut is_intact =
+            VERSIONS.into_iter().all(|is_v4| !self.needs(is_v4) || !forwarding::is_off(is_v4));
+        let Some(nftables) = &mut self.nftables else { return is_intact };
+        let generation = nftables.generation().ok();
+        if std::mem::replace(&mut self.generation, generation) == generation {
+            return is_intact;
+        }
+        for (name, table) in &mut self.tables {
+            if nftables.rules(Some(name)).is_ok_and(|rules| rules.len() != table.rule_count()) {
+                tracing::warn!(table = name, "another program changed heddle's nftables table");
+                table.chains.clear();
+                is_intact = false;
+            }
+        }
+        is_intact
+    }
+
+    /// Whether heddle has to keep forwarding of an IP version on.
+    fn needs(&self, is_v4: bool) -> bool {
+        self.setup
+            .as_ref()
+            .is_some_and(|setup| setup.firewall != Firewall::Off && setup.forwards(is_v4))
+    }
+
+    fn configure_kernel(&mut self) {
+        let done = self.try_configure_kernel();
+        self.report("set up NAT and IP forwarding", done);
+    }
+
+    /// Forwarding is never on without the guard: it is disabled first, and enabled last.
+    fn try_configure_kernel(&mut self) -> Result<(), Error> {
+        let before = self.record.clone();
+        if self.tables.is_empty() {
+            // An earlier process may have installed these.
+            let guard = before.guarded.as_deref().map(ruleset::guard_name);
+            let names =
+                guard.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
+            self.tables.extend(names.map(|name| (name, Table::default())));
+        }
+        let enabling = VERSIONS.map(|is_v4| self.needs(is_v4) && forwarding::is_off(is_v4));
+        for (is_v4, enables) in VERSIONS.into_iter().zip(enabling) {
+            if enables {
+                self.record.previous.extend(forwarding::previous(is_v4)?);
+            } else if self.has_enabled(is_v4) && !self.needs(is_v4) {
+                self.disable(is_v4)?;
+            }
+        }
+        let versions: Vec<_> =
+            VERSIONS.into_iter().filter(|is_v4| self.has_enabled(*is_v4)).collect();
+        let device = match &self.setup {
+            Some(setup) if setup.forward_other => None,
+            Some(setup) => Some(setup.device.clone()),
+            None => before.guarded.clone(),
+        };
+        self.record.guarded = device.filter(|_| !versions.is_empty());
+        if self.record != before {
+            self.save().inspect_err(|_| self.record = before.clone())?;
+        }
+        let nat =
+            self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off).map(ruleset::nat);
+        let guard = self.record.guarded.as_ref().map(|device| ruleset::guard(device, &versions));
+        self.install(guard.into_iter().chain(nat).collect())?;
+        for (is_v4, _) in VERSIONS.into_iter().zip(enabling).filter(|(_, enables)| *enables) {
+            forwarding::enable(is_v4, &self.record.previous)?;
+        }
+        Ok(())
+    }
+
+    fn has_enabled(&self, is_v4: bool) -> bool {
+        self.record.previous.contains_key(forwarding::switch(is_v4))
+    }
+
+    fn disable(&mut self, is_v4: bool) -> Result<(), Error> {
+        let own: Vec<_> = self.tables.keys().cloned().collect();
+        match forwarding::other_user(self.nftables()?, &own, is_v4) {
+            Some(table) if !forwarding::is_off(is_v4) => {
+                let sysctl = forwarding::switch(is_v4);
+                tracing::info!(
+                    sysctl,
+                    table,
+                    "IP forwarding stays on for another program's NAT rules"
+                );
+            }
+            _ => forwarding::restore(is_v4, &mut self.record.previous)?,
+        }
+        Ok(())
+    }
+
+    /// Makes these the only tables of heddle.
+    fn install(&mut self, tables: Vec<Table>) -> Result<(), Error> {
+        let is_wanted = |name: &&String| tables.iter().any(|table| table.name == **name);
+        let unwanted: Vec<_> =
+            self.tables.keys().filter(|name| !is_wanted(name)).cloned().collect();
+        for table in tables {
+            let installed = self.tables.get(&table.name);
+            if installed != Some(&table) {
+                let is_new = installed.is_none_or(|installed| installed.chains.is_empty());
+                self.nftables()?.replace(&table)?;
+                if is_new {
+                    tracing::info!("nftables table `inet {}` installed", table.name);
+                }
+                self.stale.rules = true;
+                self.tables.insert(table.name.clone(), table);
+            }
+        }
+        for name in unwanted {
+            let nftables = self.nftables()?;
+            if nftables.rules(Some(&name)).is_ok_and(|rules| !rules.is_empty()) {
+                nftables.remove(&name)?;
+                tracing::info!("nftables table `inet {name}` removed");
+            }
+            self.tables.remove(&name);
+        }
+        Ok(())
+    }
+
+    fn configure_link(&mut self) {
+        let Some(setup) = &self.setup else { return };
+        let configure = |index: &mut Option<u32>| -> Result<(), Error> {
+            let mut netlink = Netlink::open()?;
+            *index = link::restore(&mut netlink, setup)?;
+            let Some(index) = *index else { return Ok(()) };
+            let loopback = forwarding::route_loopback(&setup.device);
+            let [v4, v6] = VERSIONS.map(|is_v4| link::configure(&mut netlink, index, setup, is_v4));
+            v4.and(v6)?;
+            Ok(loopback?)
+        };
+        let done = configure(&mut self.index);
+        self.report("configure the host's addresses and routes", done);
+    }
+
+    fn clean_conntrack(&mut self) {
+        let changes = std::mem::take(&mut self.stale);
+        let Some(setup) = &self.setup else { return };
+        self.stale.targets =
+            setup.publications.iter().flat_map(|one| one.targets.iter().copied()).collect();
+        let mut is_local = stale::local_addresses();
+        let keep = |entry: &Entry| !changes.outdates(setup, entry, &mut is_local);
+        let cleaned = Conntrack::open().and_then(|mut conntrack| conntrack.retain(keep));
+        self.report("delete outdated conntrack entries", cleaned);
+    }
+
+    fn nftables(&mut self) -> Result<&mut Nftables, netlink::Error> {
+        let open = self.nftables.take().map_or_else(Nftables::open, Ok)?;
+        Ok(self.nftables.insert(open))
+    }
+
+    fn save(&self) -> std::io::Result<()> {
+        self.directory.as_ref().map_or(Ok(()), |directory| self.record.save(directory))
+    }
+
+    /// Logs a step's error, unless it is the same as last time.
+    fn report<T>(&mut self, step: &'static str, done: Result<T, impl ToString>) -> Option<T> {
+        let error = done.as_ref().err().map(ToString::to_string);
+        match error {
+            None => _ = self.failing.remove(step),
+            Some(error) if self.failing.get(step) == Some(&error) => {}
+            Some(error) => {
+                tracing::warn!(error, "cannot {step}; `heddle doctor` checks the host");
+                self.failing.insert(step, error);
+            }
+        }
+        done.ok()
+    }
+}
+
+/// Removes the NAT table that an earlier process has left.
+pub fn remove_table(device: &str) {
+    match Nftables::open().and_then(|mut nftables| nftables.remove(device)) {
+        Ok(()) => tracing::info!("nftables table `inet {device}` removed"),
+        Err(error) => tracing::warn!(%error, "cannot remove the nftables table `inet {device}`"),
+    }
+}

@@ -1,0 +1,70 @@
+//! Gives heddle's device its MAC address, IP addresses and routes, and removes any others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use dataplane::device::netlink::address::Prefix;
+use dataplane::device::netlink::{Error, Netlink};
+use ipnet::IpNet;
+
+use crate::Setup;
+
+/// Restores the MAC address, which udev may replace, and sets the device up. Returns its index.
+pub(crate) fn restore(netlink: &mut Netlink, setup: &Setup) -> Result<Option<u32>, Error> {
+    let Some(link) = netlink.link(&setup.device)? else { return Ok(None) };
+    if link.mac != setup.mac {
+        netlink.set_mac(link.index, setup.mac)?;
+        tracing::info!(device = setup.device, found = %link.mac, "MAC address restored");
+    }
+    if !link.up {
+        netlink.set_up(link.index)?;
+    }
+    Ok(Some(link.index))
+}
+
+/// Applies the addresses and routes of one IP version.
+pub(crate) fn configure(
+    netlink: &mut Netlink,
+    index: u32,
+    setup: &Setup,
+    is_v4: bool,
+) -> Result<(), Error> {
+    let is_ours = |(address, _): &Prefix| match address {
+        IpAddr::V4(_) => is_v4,
+        IpAddr::V6(address) => !is_v4 && !address.is_unicast_link_local(),
+    };
+    let (addresses, routes) = desired(setup, is_v4);
+    let found: BTreeSet<_> = netlink.addresses(index)?.into_iter().filter(is_ours).collect();
+    for address in found.difference(&addresses) {
+        netlink.remove_address(index, *address)?;
+    }
+    for address in addresses.difference(&found) {
+        netlink.add_address(index, *address)?;
+    }
+    // Listed after the addresses changed: a route goes with its source address.
+    let found = netlink.host_routes()?.into_iter();
+    let found = found.filter(|route| route.device == Some(index) && route.has_gateway);
+    let found: BTreeSet<_> = found.map(|route| route.prefix).filter(is_ours).collect();
+    for prefix in found.iter().filter(|prefix| !routes.contains_key(prefix)) {
+        netlink.remove_route(*prefix, index)?;
+    }
+    let Some(transit) = setup.transit(is_v4) else { return Ok(()) };
+    let missing = routes.into_iter().filter(|(prefix, _)| !found.contains(prefix));
+    let added =
+        missing.map(|(to, source)| netlink.add_route_from(to, (transit.heddle, index), source));
+    // One route that is refused does not hold up the others.
+    added.fold(Ok(()), Result::and)
+}
+
+/// The addresses, and the routes with their source addresses.
+fn desired(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Prefix, IpAddr>) {
+    let Some(transit) = setup.transit(is_v4) else { return Default::default() };
+    let prefix = |net: IpNet| (net.addr(), net.prefix_len());
+    let subnets = || setup.subnets.iter().filter(|subnet| subnet.gateway.is_ipv4() == is_v4);
+    let gateways = subnets().map(|subnet| prefix(subnet.gateway.into()));
+    let targets = setup.publications.iter().flat_map(|one| &one.targets);
+    let targets = targets.filter(|target| target.is_ipv4() == is_v4);
+    let targets = targets.map(|target| (prefix((*target).into()), transit.host.addr()));
+    let routes = subnets().map(|subnet| (prefix(subnet.prefix), subnet.gateway)).chain(targets);
+    (gateways.chain([prefix(transit.host)]).collect(), routes.collect())
+}

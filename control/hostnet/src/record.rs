@@ -1,0 +1,42 @@
+//! What heddle has to know of the host after a restart: `host.json` in the state directory. It
+//! describes one network namespace until the next boot, and is ignored in any other.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::{fs, io};
+
+use base::files::write_private;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::forwarding::Previous;
+
+const FILE: &str = "host.json";
+
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Record {
+    /// The boot ID and the network namespace.
+    scope: String,
+    /// The device whose name the guard table has.
+    pub guarded: Option<String>,
+    /// The sysctls that heddle changed.
+    pub previous: Previous,
+    /// The subnets with a route, and their networks.
+    pub routed: BTreeMap<IpNet, String>,
+}
+
+impl Record {
+    pub(crate) fn load(directory: &Path) -> Self {
+        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
+        let netns = fs::read_link("/proc/thread-self/ns/net").unwrap_or_default();
+        let scope = format!("{} {}", boot.trim(), netns.display());
+        let stored = fs::read(directory.join(FILE)).ok();
+        let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        stored.filter(|stored| stored.scope == scope).unwrap_or(Self { scope, ..Self::default() })
+    }
+
+    pub(crate) fn save(&self, directory: &Path) -> io::Result<()> {
+        write_private(directory, FILE, &serde_json::to_string_pretty(self)?)
+    }
+}

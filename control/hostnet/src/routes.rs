@@ -1,0 +1,127 @@
+//! Chooses the subnets that the host gets a route to. A route must be unambiguous, and must not
+//! take traffic from the host's own routes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use dataplane::device::netlink::{self, Netlink};
+use ipnet::IpNet;
+use thiserror::Error;
+
+/// A subnet of a network that would like a route.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Candidate {
+    /// The network's name.
+    pub network: String,
+    /// The subnet.
+    pub prefix: IpNet,
+}
+
+/// Why the host has no route to a subnet.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum Conflict {
+    /// A subnet of another network has the route.
+    #[error("it overlaps {1} of network `{0}`")]
+    Network(String, IpNet),
+    /// The host reaches some of its addresses by another device, or has one of them.
+    #[error("it overlaps the host's route to {0}")]
+    Route(IpNet),
+    /// It contains the underlay address of another host.
+    #[error("it contains the address {0} of a peer")]
+    Peer(IpAddr),
+}
+
+/// The outcome for each candidate.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Choice {
+    /// The subnets with a route, and their networks' names.
+    pub routed: BTreeMap<IpNet, String>,
+    /// The others.
+    pub conflicts: BTreeMap<Candidate, Conflict>,
+}
+
+/// The destinations of the host's routes, except default routes and those through `device`.
+///
+/// # Errors
+///
+/// [`netlink::Error`] when the routes cannot be listed.
+pub fn foreign(device: &str) -> Result<Vec<IpNet>, netlink::Error> {
+    let mut netlink = Netlink::open()?;
+    let own = netlink.link(device)?.map(|link| link.index);
+    let routes = netlink.host_routes()?.into_iter();
+    let routes = routes.filter(|route| own.is_none() || route.device != own);
+    let prefixes = routes.filter_map(|route| IpNet::new(route.prefix.0, route.prefix.1).ok());
+    // VPN clients override the default route with two halves, or with 2000::/3.
+    let is_default =
+        |prefix: &IpNet| prefix.prefix_len() <= if prefix.addr().is_ipv4() { 1 } else { 3 };
+    Ok(prefixes.filter(|prefix| !is_default(prefix)).collect())
+}
+
+/// Chooses among `candidates`. Of two that overlap, the one in `previous` keeps its route, so that
+/// its connections continue; otherwise the first gets it.
+pub fn choose(
+    candidates: &[Candidate],
+    previous: &BTreeMap<IpNet, String>,
+    foreign: &[IpNet],
+    peers: &[IpAddr],
+) -> Choice {
+    let mut ordered: Vec<_> = candidates.iter().collect();
+    ordered.sort_by_key(|one| previous.get(&one.prefix) != Some(&one.network));
+    let mut choice = Choice::default();
+    for candidate in ordered {
+        let prefix = candidate.prefix;
+        let route = foreign.iter().find(|route| overlap(**route, prefix));
+        let peer = || peers.iter().find(|peer| prefix.contains(*peer));
+        let network = || choice.routed.iter().find(|(other, _)| overlap(**other, prefix));
+        let conflict = route
+            .map(|route| Conflict::Route(*route))
+            .or_else(|| Some(Conflict::Peer(*peer()?)))
+            .or_else(|| network().map(|(other, name)| Conflict::Network(name.clone(), *other)));
+        match conflict {
+            Some(conflict) => _ = choice.conflicts.insert(candidate.clone(), conflict),
+            None => _ = choice.routed.insert(prefix, candidate.network.clone()),
+        }
+    }
+    choice
+}
+
+pub(crate) fn overlap(one: IpNet, other: IpNet) -> bool {
+    one.contains(&other) || other.contains(&one)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn net(text: &str) -> IpNet {
+        text.parse().unwrap()
+    }
+
+    fn candidate(network: &str, prefix: &str) -> Candidate {
+        Candidate { network: network.to_owned(), prefix: net(prefix) }
+    }
+
+    #[test]
+    fn the_network_that_has_a_route_keeps_it() {
+        let (old, new) = (candidate("old", "10.0.9.0/24"), candidate("new", "10.0.0.0/16"));
+        let first = choose(std::slice::from_ref(&old), &BTreeMap::new(), &[], &[]);
+        let both = choose(&[new.clone(), old], &first.routed, &[], &[]);
+        assert_eq!(both.routed, first.routed);
+        assert_eq!(both.conflicts[&new], Conflict::Network("old".into(), net("10.0.9.0/24")));
+        let alone = choose(&[new], &both.routed, &[], &[]);
+        assert_eq!(alone.routed, BTreeMap::from([(net("10.0.0.0/16"), "new".to_owned())]));
+    }
+
+    #[test]
+    fn routes_and_peers_of_the_host_come_first() {
+        let all = ["10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd00::/64"]
+            .map(|net| candidate("n", net));
+        let had = choose(&all, &BTreeMap::new(), &[], &[]).routed;
+        let (foreign, peer) = ([net("10.1.0.0/16"), net("10.2.0.7/32")], [10, 3, 0, 9].into());
+        let choice = choose(&all, &had, &foreign, &[peer]);
+        assert_eq!(choice.routed.into_keys().collect::<Vec<_>>(), [net("fd00::/64")]);
+        let expected =
+            [Conflict::Route(foreign[0]), Conflict::Route(foreign[1]), Conflict::Peer(peer)];
+        assert_eq!(choice.conflicts.into_values().collect::<Vec<_>>(), expected);
+    }
+}

@@ -1,0 +1,257 @@
+//! heddle's two nftables tables, as pure functions of the [`Setup`]. `docs/egress-nat.md` explains
+//! them to administrators.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
+
+use dataplane::device::netlink::address::Prefix;
+use dataplane::device::netlink::nftables::{
+    Action, Chain, ChainKind, Hook, Match, Rule, Table, state, status,
+};
+use dataplane::wire::protocol::{TCP, UDP};
+use ipnet::IpNet;
+
+use crate::Setup;
+
+/// `NF_IP_PRI_NAT_DST`, `NF_IP_PRI_FILTER` and `NF_IP_PRI_NAT_SRC`.
+const DNAT: i32 = -100;
+const FILTER: i32 = 0;
+const SNAT: i32 = 100;
+
+const LOOPBACK_V4: Prefix = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
+const LOOPBACK_V6: Prefix = (IpAddr::V6(Ipv6Addr::LOCALHOST), 128);
+const LINK_LOCAL: Prefix = (IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
+
+const KNOWN: Match = Match::State(state::ESTABLISHED | state::RELATED);
+
+/// At a gateway's address, replies to these ports go to heddle's health checks.
+const PROBE_PORTS: RangeInclusive<u16> = 61_440..=u16::MAX;
+const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+const FIRST_UNPRIVILEGED: u16 = 1024;
+/// A smaller range of unprivileged ports is too easily exhausted to masquerade to.
+const MIN_RANGE: usize = 256;
+
+/// The table for NAT, and for what may be forwarded into the device.
+pub(crate) fn nat(setup: &Setup) -> Table {
+    let (port_sets, published) = published(setup);
+    // The kernel cannot forward these. The proxy serves them.
+    let dnat = |loopback| {
+        let unroutable = [Match::Destination(loopback), Match::Source(LINK_LOCAL)];
+        let unroutable = unroutable.map(|condition| Rule::new([condition], Action::Accept));
+        unroutable.into_iter().chain(published.iter().cloned()).collect()
+    };
+    let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
+    let mut chains = vec![
+        chain("forward", ChainKind::Filter, Hook::Forward, FILTER, forward(setup)),
+        chain("postrouting", ChainKind::Nat, Hook::Postrouting, SNAT, snat(setup)),
+    ];
+    if !published.is_empty() {
+        // DNAT precedes the check that drops packets for 127.0.0.1 from a link.
+        chains.push(chain("prerouting", ChainKind::Nat, Hook::Prerouting, DNAT, dnat(LOOPBACK_V4)));
+        chains.push(chain("output", ChainKind::Nat, Hook::Output, DNAT, dnat(LOOPBACK_V6)));
+    }
+    Table { name: setup.device.clone(), port_sets, chains }
+}
+
+/// The name of the [`guard`] table.
+pub(crate) fn guard_name(device: &str) -> String {
+    format!("{device}-guard")
+}
+
+/// The table that keeps the host from routing between its links, for the IP versions whose
+/// forwarding heddle enabled.
+///
+/// Container engines and VPN servers that start later find forwarding on, and add no filter. Their
+/// connections are recognised by NAT, which for SNAT is known only after routing.
+pub(crate) fn guard(device: &str, versions: &[bool]) -> Table {
+    const VIRTUAL: [&str; 2] = ["bridge", "tun"];
+    let allowed = || {
+        let own = [Match::Input(device.to_owned()), Match::Output(device.to_owned())];
+        let all = [KNOWN, Match::Status(status::DNAT)].into_iter().chain(own);
+        all.map(|condition| Rule::new([condition], Action::Accept))
+    };
+    let accept = |condition| Rule::new([condition], Action::Accept);
+    let version = |is_v4: &bool| Match::IsIpv4(*is_v4);
+    let forward = allowed()
+        .chain(VIRTUAL.map(Match::InputKind).map(accept))
+        .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
+    // Some of the host's own packets have an input device here, such as those of tunnels.
+    let exempt = [Match::Status(status::SNAT), Match::State(state::UNTRACKED)];
+    let routed = VIRTUAL.into_iter().flat_map(|kind| {
+        let conditions = move |is_v4| [Match::InputKind(kind), version(is_v4), Match::ToUnicast];
+        let drop = move |is_v4| Rule::new(conditions(is_v4), Action::Drop).unless(Match::FromLocal);
+        versions.iter().map(drop)
+    });
+    let postrouting = allowed().chain(exempt.map(accept)).chain(routed);
+    let kind = ChainKind::Filter;
+    let chains = vec![
+        Chain {
+            name: "forward",
+            kind,
+            hook: Hook::Forward,
+            priority: FILTER,
+            rules: forward.collect(),
+        },
+        Chain {
+            name: "postrouting",
+            kind,
+            hook: Hook::Postrouting,
+            priority: SNAT + 10,
+            rules: postrouting.collect(),
+        },
+    ];
+    Table { name: guard_name(device), port_sets: Vec::new(), chains }
+}
+
+/// Only replies and published ports are forwarded into the device.
+fn forward(setup: &Setup) -> Vec<Rule> {
+    let (input, output) = device(setup);
+    let internal = setup.subnets.iter().filter(|subnet| subnet.is_internal);
+    let internal = internal
+        .map(|subnet| Rule::new([input(), Match::Source(prefix(subnet.prefix))], Action::Drop));
+    let rest = [
+        // NAT does not apply to these, so they would leave with a private address.
+        Rule::new([input(), Match::State(state::INVALID)], Action::Drop),
+        Rule::new([output()], Action::Drop).unless(Match::Status(status::DNAT)),
+    ];
+    [Rule::new([KNOWN], Action::Accept)].into_iter().chain(internal).chain(rest).collect()
+}
+
+fn snat(setup: &Setup) -> Vec<Rule> {
+    let (input, output) = device(setup);
+    let mut rules = Vec::new();
+    for transit in &setup.transits {
+        let (is_v4, host) = (transit.heddle.is_ipv4(), transit.host.addr());
+        let version = Match::IsIpv4(is_v4);
+        let mut as_host = |condition| {
+            rules.push(Rule::new(
+                [output(), version.clone(), condition],
+                Action::Snat(transit.client),
+            ));
+        };
+        // Clients of published ports: endpoints, the proxy, and programs that connect to 127.0.0.1.
+        as_host(input());
+        as_host(Match::Source(prefix(host.into())));
+        if is_v4 {
+            as_host(Match::Source(LOOPBACK_V4));
+        }
+        for protocol in [TCP, UDP] {
+            let ports = [Match::Protocol(protocol), Match::SourcePorts(PROBE_PORTS)];
+            let conditions = [output(), version.clone()].into_iter().chain(ports);
+            let action = Action::SourcePorts { is_v4, ports: EPHEMERAL_PORTS };
+            rules.push(Rule::new(conditions.chain([Match::FromLocal]), action));
+        }
+    }
+    for protocol in [TCP, UDP] {
+        let bypassed = setup.bypassed.iter().filter(|(own, _)| *own == protocol);
+        let ranges = free_ranges(bypassed.map(|(_, ports)| ports.clone()).collect());
+        let masquerade = |condition: Option<Match>, ports: &RangeInclusive<u16>| {
+            let conditions = [input(), Match::Protocol(protocol)].into_iter().chain(condition);
+            Rule::new(conditions, Action::Masquerade(Some(ports.clone())))
+        };
+        rules.extend(
+            ranges.iter().map(|ports| masquerade(Some(Match::SourcePorts(ports.clone())), ports)),
+        );
+        rules.extend(
+            ranges.iter().max_by_key(|ports| ports.len()).map(|ports| masquerade(None, ports)),
+        );
+    }
+    rules.push(Rule::new([input()], Action::Masquerade(None)));
+    rules
+}
+
+/// The ranges between `bypassed` ports; none if there are no such ports. NAT takes one range and no
+/// exceptions, so a connection is masqueraded within the range of its source port.
+fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16>> {
+    bypassed.sort_by_key(|ports| *ports.start());
+    let mut next = bypassed.first().map(|_| 1_u16);
+    let mut gaps = Vec::new();
+    for ports in &bypassed {
+        gaps.extend(next.map(|first| first..=ports.start().saturating_sub(1)));
+        next = next.zip(ports.end().checked_add(1)).map(|(next, after)| next.max(after));
+    }
+    gaps.extend(next.map(|first| first..=u16::MAX));
+    // An unprivileged port must not become a privileged one.
+    let split = |gap: RangeInclusive<u16>| {
+        let (first, last) = gap.into_inner();
+        let (low, high) =
+            (first..=last.min(FIRST_UNPRIVILEGED - 1), first.max(FIRST_UNPRIVILEGED)..=last);
+        [Some(low).filter(|low| !low.is_empty()), Some(high).filter(|high| high.len() >= MIN_RANGE)]
+    };
+    gaps.into_iter().flat_map(split).flatten().collect()
+}
+
+type PortSets = Vec<(String, Vec<RangeInclusive<u16>>)>;
+
+/// The DNAT rules: one for each protocol, host address and target, with the set of its ports.
+fn published(setup: &Setup) -> (PortSets, Vec<Rule>) {
+    let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for one in &setup.publications {
+        let address = one.address.filter(|address| !address.is_unspecified());
+        for target in one.dnat_targets() {
+            groups.entry((one.protocol, address, target)).or_default().push(one.ports.clone());
+        }
+    }
+    let exempt = setup.exempt.iter().filter(|_| !groups.is_empty()).map(|(protocol, socket)| {
+        let address = match socket.ip() {
+            IpAddr::V4(any) if any.is_unspecified() => Some(Match::IsIpv4(true)),
+            IpAddr::V6(any) if any.is_unspecified() => None,
+            address => Some(Match::Destination(prefix(address.into()))),
+        };
+        let port =
+            [Match::Protocol(*protocol), Match::DestinationPorts(socket.port()..=socket.port())];
+        Rule::new(address.into_iter().chain(port), Action::Accept)
+    });
+    let (mut sets, mut rules) = (Vec::new(), exempt.collect::<Vec<_>>());
+    for ((protocol, address, target), ports) in groups {
+        let name = format!("published-{}", sets.len());
+        let address = address.map_or(Match::IsIpv4(target.is_ipv4()), |address| {
+            Match::Destination(prefix(address.into()))
+        });
+        let conditions = [
+            address,
+            Match::Protocol(protocol),
+            Match::DestinationPortIn(name.clone()),
+            Match::ToLocal,
+        ];
+        rules.push(Rule::new(conditions, Action::Dnat(target)));
+        sets.push((name, ports));
+    }
+    (sets, rules)
+}
+
+/// The conditions that a packet comes from heddle's device, and that it goes there.
+fn device(setup: &Setup) -> (impl Fn() -> Match, impl Fn() -> Match) {
+    (|| Match::Input(setup.device.clone()), || Match::Output(setup.device.clone()))
+}
+
+fn prefix(net: IpNet) -> Prefix {
+    (net.addr(), net.prefix_len())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn masquerading_keeps_to_the_ranges_between_bypassed_ports() {
+        assert_eq!(free_ranges(vec![]), []);
+        let free = free_ranges(vec![PROBE_PORTS, 8080..=8080, 80..=80, 8100..=8101]);
+        assert_eq!(free, [1..=79, 81..=1023, 1024..=8079, 8102..=61_439]);
+    }
+
+    proptest! {
+        #[test]
+        fn no_free_range_has_a_bypassed_port(ports in prop::collection::vec((1_u16.., 0..3000_u16), 1..9)) {
+            let bypassed: Vec<_> = ports.iter().map(|&(first, more)| first..=first.saturating_add(more)).collect();
+            for free in free_ranges(bypassed.clone()) {
+                prop_assert_eq!(*free.start() < FIRST_UNPRIVILEGED, *free.end() < FIRST_UNPRIVILEGED);
+                let is_apart = |ports: &RangeInclusive<u16>| ports.end() < free.start() || free.end() < ports.start();
+                prop_assert!(bypassed.iter().all(is_apart), "{free:?}");
+            }
+        }
+    }
+}

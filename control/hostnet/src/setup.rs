@@ -1,0 +1,124 @@
+//! The desired state of the host's network stack.
+
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+
+use config::Firewall;
+use dataplane::ids::MacAddr;
+use ipnet::IpNet;
+
+/// What heddle needs of the host's kernel.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Setup {
+    /// The name of heddle's device, and of its nftables table.
+    pub device: String,
+    /// The MAC address to which heddle sends frames there.
+    pub mac: MacAddr,
+    /// One for each IP version in use.
+    pub transits: Vec<Transit>,
+    /// The subnets that the host has routes to.
+    pub subnets: Vec<RoutedSubnet>,
+    /// The published ports.
+    pub publications: Vec<Publication>,
+    /// Sockets of local programs at published ports, with their protocols. They keep their traffic.
+    pub exempt: Vec<(u8, SocketAddr)>,
+    /// Ports that an XDP program takes before the kernel sees them, with their protocols.
+    /// Masquerading must not use them.
+    pub bypassed: Vec<(u8, RangeInclusive<u16>)>,
+    /// Which rules heddle manages.
+    pub firewall: Firewall,
+    /// Whether the host may forward other traffic than heddle's.
+    pub forward_other: bool,
+}
+
+/// The link between the host and heddle, for one IP version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Transit {
+    /// The host's address.
+    pub host: IpNet,
+    /// heddle's address: the next hop, and the source of packets after heddle's own SNAT.
+    pub heddle: IpAddr,
+    /// The address that backends see for clients on this host whose own address is unusable.
+    pub client: IpAddr,
+    /// Whether endpoints reach external hosts.
+    pub has_egress: bool,
+}
+
+/// A subnet that the host has a route to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RoutedSubnet {
+    /// The subnet.
+    pub prefix: IpNet,
+    /// Its gateway's address, which the host has as well.
+    pub gateway: IpAddr,
+    /// Whether its endpoints may reach only the host itself.
+    pub is_internal: bool,
+}
+
+/// Published ports of one service.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Publication {
+    /// TCP or UDP.
+    pub protocol: u8,
+    /// The ports.
+    pub ports: RangeInclusive<u16>,
+    /// The host address that has them. Unspecified is all of one IP version, and `None` is all.
+    pub address: Option<IpAddr>,
+    /// The DNAT target for each IP version that the backends have.
+    pub targets: Vec<IpAddr>,
+}
+
+impl Setup {
+    /// Whether packets of an IP version have to be forwarded.
+    pub fn forwards(&self, is_v4: bool) -> bool {
+        let is_reachable = |one: &Publication| {
+            one.dnat_targets().any(|target| target.is_ipv4() == is_v4)
+                && !one.address.is_some_and(|address| address.is_loopback())
+        };
+        self.transit(is_v4).is_some_and(|transit| transit.has_egress)
+            || self.publications.iter().any(is_reachable)
+    }
+
+    pub(crate) fn transit(&self, is_v4: bool) -> Option<&Transit> {
+        self.transits.iter().find(|transit| transit.heddle.is_ipv4() == is_v4)
+    }
+
+    /// The DNAT target of a new connection to a local address.
+    pub(crate) fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
+        let is_exempt = |&(own, socket): &(u8, SocketAddr)| {
+            (own, socket.port()) == (protocol, to.port()) && receives(socket.ip(), to.ip())
+        };
+        let at_port =
+            |one: &&Publication| one.protocol == protocol && one.ports.contains(&to.port());
+        let at_address = |one: &&Publication| {
+            one.address.is_none_or(|address| address == to.ip() || address.is_unspecified())
+        };
+        let publications = self.publications.iter().filter(at_port).filter(at_address);
+        let mut targets = publications.flat_map(Publication::dnat_targets);
+        let target = targets.find(|target| target.is_ipv4() == to.is_ipv4());
+        target.filter(|_| !self.exempt.iter().any(is_exempt))
+    }
+}
+
+impl Publication {
+    /// Whether a socket that is bound to `at` would have some of the same traffic.
+    pub fn overlaps(&self, protocol: u8, at: SocketAddr) -> bool {
+        let is_in = |own: IpAddr| own.is_unspecified() && own.is_ipv4() == at.is_ipv4();
+        self.protocol == protocol
+            && self.ports.contains(&at.port())
+            && self.address.is_none_or(|own| is_in(own) || receives(at.ip(), own))
+    }
+
+    /// The targets of the IP versions at which the ports are published. NAT cannot change the version.
+    pub(crate) fn dnat_targets(&self) -> impl Iterator<Item = IpAddr> {
+        let is_published =
+            |target: &IpAddr| self.address.is_none_or(|own| own.is_ipv4() == target.is_ipv4());
+        self.targets.iter().copied().filter(is_published)
+    }
+}
+
+/// Whether a socket that is bound to one address may receive packets for another. One at `::` may
+/// have IPv4 too.
+fn receives(bound: IpAddr, destination: IpAddr) -> bool {
+    bound == destination || bound.is_unspecified() && (bound.is_ipv6() || destination.is_ipv4())
+}

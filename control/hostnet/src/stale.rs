@@ -1,0 +1,126 @@
+//! Finds conntrack entries that a change has outdated. NAT is decided by a connection's first
+//! packet, so a UDP flow that never pauses would otherwise keep the old decision for ever.
+
+use std::collections::{BTreeSet, HashMap};
+use std::net::{IpAddr, UdpSocket};
+
+use dataplane::device::netlink::conntrack::Entry;
+use dataplane::device::netlink::nftables::status;
+use dataplane::wire::protocol;
+
+use crate::Setup;
+
+/// What has changed since the table was last cleaned.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// The NAT rules were replaced.
+    pub rules: bool,
+    /// The DNAT targets of the rules before.
+    pub targets: BTreeSet<IpAddr>,
+    /// Addresses of endpoints that were removed. Their next owners must not get their replies.
+    pub released: BTreeSet<IpAddr>,
+}
+
+impl Changes {
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.rules && self.released.is_empty()
+    }
+
+    /// Whether an entry is outdated. `is_local` tells the host's own addresses.
+    pub(crate) fn outdates(
+        &self,
+        setup: &Setup,
+        entry: &Entry,
+        mut is_local: impl FnMut(IpAddr) -> bool,
+    ) -> bool {
+        let ([source, destination], responder) = (entry.original, entry.reply[0].ip());
+        if self.released.contains(&source.ip()) || self.released.contains(&responder) {
+            return true;
+        }
+        if !self.rules {
+            return false;
+        }
+        let target = || setup.target(entry.protocol, destination);
+        if entry.status & status::DNAT != 0 {
+            return self.targets.contains(&responder) && target() != Some(responder);
+        }
+        if entry.status & status::SNAT != 0 {
+            return false;
+        }
+        // It began while the rules were missing.
+        let is_inside = |address: IpAddr| {
+            setup.transits.iter().any(|transit| transit.heddle == address)
+                || setup.subnets.iter().any(|subnet| subnet.prefix.contains(&address))
+        };
+        if is_inside(source.ip()) && !is_local(source.ip()) && !is_local(destination.ip()) {
+            return true;
+        }
+        // The proxy serves `::1`.
+        let is_proxied = destination.is_ipv6() && destination.ip().is_loopback();
+        entry.protocol == protocol::UDP
+            && !is_proxied
+            && target().is_some()
+            && is_local(destination.ip())
+    }
+}
+
+/// Tells the host's own addresses by binding to them, once for each.
+pub(crate) fn local_addresses() -> impl FnMut(IpAddr) -> bool {
+    let mut known = HashMap::new();
+    move |address| *known.entry(address).or_insert_with(|| UdpSocket::bind((address, 0)).is_ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Publication, RoutedSubnet};
+
+    const TARGET: [u8; 4] = [240, 0, 0, 0];
+
+    fn is_stale(changes: &Changes, protocol: u8, status: u32, [from, to, by]: [&str; 3]) -> bool {
+        let (prefix, gateway) = ("10.0.9.0/24".parse().unwrap(), [10, 0, 9, 1].into());
+        let (ports, targets) = (53..=53, vec![TARGET.into()]);
+        let setup = Setup {
+            subnets: vec![RoutedSubnet { prefix, gateway, is_internal: false }],
+            publications: vec![Publication {
+                protocol: protocol::UDP,
+                ports,
+                address: None,
+                targets,
+            }],
+            ..Setup::default()
+        };
+        let [from, to, by] = [from, to, by].map(|socket| socket.parse().unwrap());
+        let entry = Entry { protocol, original: [from, to], reply: [by, from], status };
+        let local = ["192.0.2.1", "10.0.9.1"].map(|address| address.parse::<IpAddr>().unwrap());
+        changes.outdates(&setup, &entry, |address| local.contains(&address))
+    }
+
+    #[test]
+    fn only_entries_that_new_rules_would_translate_differently_are_stale() {
+        let changes =
+            Changes { rules: true, targets: [TARGET.into()].into(), ..Changes::default() };
+        for (status, sockets, expected) in [
+            (0, ["192.0.2.7:9", "192.0.2.1:53", "192.0.2.1:53"], true),
+            (0, ["192.0.2.1:9", "192.0.2.7:53", "192.0.2.7:53"], false),
+            (status::DNAT, ["192.0.2.7:9", "192.0.2.1:53", "240.0.0.0:53"], false),
+            (status::DNAT, ["192.0.2.7:9", "192.0.2.1:54", "240.0.0.0:54"], true),
+            (status::DNAT, ["192.0.2.7:9", "192.0.2.1:54", "172.17.0.2:54"], false),
+            (0, ["10.0.9.5:9", "192.0.2.7:80", "192.0.2.7:80"], true),
+            (status::SNAT, ["10.0.9.5:9", "192.0.2.7:80", "192.0.2.7:80"], false),
+            (0, ["10.0.9.5:9", "10.0.9.1:80", "10.0.9.1:80"], false),
+            (0, ["10.0.9.1:9", "10.0.9.5:80", "10.0.9.5:80"], false),
+        ] {
+            assert_eq!(is_stale(&changes, protocol::UDP, status, sockets), expected, "{sockets:?}");
+        }
+    }
+
+    #[test]
+    fn connections_of_a_removed_endpoint_are_stale() {
+        let changes = Changes { released: [[10, 0, 9, 5].into()].into(), ..Changes::default() };
+        let egress = |from| {
+            is_stale(&changes, protocol::TCP, status::SNAT, [from, "192.0.2.7:80", "192.0.2.7:80"])
+        };
+        assert!(egress("10.0.9.5:9") && !egress("10.0.9.6:9"));
+    }
+}

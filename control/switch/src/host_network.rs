@@ -1,0 +1,220 @@
+//! Keeps the host's own network stack in step with the model: its routes into networks, NAT, and
+//! published ports. The `hostnet` crate applies it to the kernel.
+
+mod setup;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use config::{OUTSIDE, Outside};
+use dataplane::device::netlink::Netlink;
+use hostnet::routes::{Candidate, Conflict};
+use hostnet::{Host, Setup};
+use ipnet::IpNet;
+use model::device_location::DeviceLocation;
+use model::{Change, Model};
+use pipelines::tables::conntrack::snat::SNAT_PORTS;
+
+use crate::plane::{Device, Port, PublishedPort};
+use crate::{Switch, SwitchError, compile};
+
+/// Interval at which ports that are kept from AF_XDP are checked again.
+const BYPASS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The host's side of egress and of published ports.
+#[derive(Debug, Default)]
+pub struct HostNetwork {
+    /// The `[outside]` table. It counts from the next change on.
+    pub settings: Outside,
+    host: Host,
+    /// Whether the device was heddle's at the last update, and whether AF_XDP drove the underlay.
+    seen: (bool, bool),
+    /// When to look again for published ports that AF_XDP can take.
+    next_bypass: Option<Instant>,
+}
+
+impl HostNetwork {
+    pub(crate) fn open(state: &Path, settings: Outside) -> Self {
+        Self { settings, host: Host::open(state), ..Self::default() }
+    }
+
+    /// Why the host has no route to a subnet of a network, if it should have one.
+    pub fn conflict(&self, network: &str, prefix: IpNet) -> Option<&Conflict> {
+        self.host.choice().conflicts.get(&Candidate { network: network.to_owned(), prefix })
+    }
+
+    /// Whether the host has a route to a subnet of a network.
+    pub fn has_route(&self, network: &str, prefix: IpNet) -> bool {
+        self.host.choice().routed.get(&prefix).is_some_and(|own| own == network)
+    }
+
+    /// Applies what the model needs, if heddle's device `is_there`.
+    pub fn follow(&mut self, model: &Model, is_there: bool) {
+        self.apply(self.setup(model), is_there);
+    }
+
+    /// Applies it again.
+    pub fn renew(&mut self) {
+        self.host.renew();
+    }
+
+    /// Undoes heddle's changes to the host.
+    pub fn close(&mut self) {
+        self.host.release();
+    }
+
+    fn setup(&self, model: &Model) -> Option<Setup> {
+        setup::of(model, &self.settings, &self.host.choice().routed)
+    }
+
+    fn apply(&mut self, setup: Option<Setup>, is_there: bool) {
+        match setup {
+            Some(setup) if is_there => self.host.apply(setup),
+            Some(_) => self.host.suspend(),
+            None => self.host.release(),
+        }
+    }
+}
+
+impl Switch {
+    /// The part of a change that precedes the tables. Routes are chosen first: after a restart, a
+    /// routed connection must not meet heddle's own SNAT.
+    pub(crate) fn prepare_host(&mut self, changes: &[Change], model: &Model) {
+        if changes.iter().any(Change::is_of_sharing) {
+            self.choose_routes(model);
+        }
+        for change in changes {
+            let host = &mut self.host_network.host;
+            match change {
+                Change::EndpointRemoved(old) => {
+                    old.addresses.iter().for_each(|net| host.release_address(net.addr()));
+                }
+                Change::EndpointAdded(new) => {
+                    new.addresses.iter().for_each(|net| host.reuse_address(net.addr()));
+                }
+                _ => {}
+            }
+        }
+        if concerns_host(changes, model) {
+            self.ports.publish(setup::publications(model));
+            self.choose_bypassed(model);
+        }
+    }
+
+    /// Applies the current model to the host's kernel.
+    pub(crate) fn update_host(&mut self) {
+        let model = self.inventory.model();
+        let seen @ (is_there, is_raw) = self.host_devices();
+        let setup = self.host_network.setup(model).map(|mut setup| {
+            setup.exempt = self.ports.exempt();
+            if is_raw {
+                let port = |&(protocol, port): &PublishedPort| (protocol, port..=port);
+                setup.bypassed.extend(self.ports.bypassed().iter().map(port));
+            }
+            if model.masquerades() {
+                setup.bypassed.extend(setup::PROTOCOLS.map(|protocol| (protocol, SNAT_PORTS)));
+            }
+            setup
+        });
+        self.host_network.seen = seen;
+        self.host_network.apply(setup, is_there);
+    }
+
+    /// Follows changes of the host: its routes, its programs' ports, and heddle's devices.
+    pub(crate) fn maintain_host(&mut self) -> Result<(), SwitchError> {
+        let (now, model) = (Instant::now(), self.inventory.model().clone());
+        let is_rerouted = self.host_network.host.maintain(now) && self.choose_routes(&model);
+        if is_rerouted {
+            let tables = compile::update_host_routes(&self.plane.tables(), &model, &self.ways);
+            self.plane.publish(tables)?;
+        }
+        let is_due = self.host_network.next_bypass.is_some_and(|next| now >= next);
+        let has_changed =
+            self.ports.retry_published(now) || self.host_network.seen != self.host_devices();
+        if has_changed || is_due {
+            self.choose_bypassed(&model);
+        }
+        if has_changed || is_due || is_rerouted {
+            self.update_host();
+            if let Some(underlay) = &model.underlay {
+                self.ports.relay(&self.plane, underlay, &model)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the host do again what it does for egress and published ports.
+    pub fn renew_way_out(&mut self) {
+        self.update_host();
+        self.host_network.renew();
+    }
+
+    /// Returns whether other subnets are routed than before.
+    fn choose_routes(&mut self, model: &Model) -> bool {
+        let HostNetwork { host, settings, .. } = &mut self.host_network;
+        let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();
+        let has_changed = host.choose_routes(&settings.device, &setup::candidates(model), &peers);
+        self.ways.host_routes = Arc::new(host.choice().routed.clone());
+        has_changed
+    }
+
+    /// Chooses the published ports that AF_XDP takes. The XDP program cannot tell a client from a
+    /// reply to a connection that has the same port, so a port waits until conntrack has none.
+    fn choose_bypassed(&mut self, model: &Model) {
+        let underlay = model.underlay.as_ref();
+        let port = underlay.and_then(|underlay| self.ports.port(underlay.id));
+        let may_be_raw = underlay.is_some_and(|underlay| underlay.spec.direct_return)
+            || port.is_none_or(Port::is_raw);
+        let wanted =
+            underlay.filter(|_| may_be_raw).map(|underlay| self.ports.bypassable(underlay));
+        let wanted = wanted.unwrap_or_default();
+        let new = wanted.difference(self.ports.bypassed());
+        let new: Vec<_> = new.map(|&(protocol, port)| (protocol, port..=port)).collect();
+        let host = &mut self.host_network.host;
+        let in_use = if new.is_empty() { BTreeSet::new() } else { host.ports_in_use(&new) };
+        self.host_network.next_bypass =
+            (!in_use.is_empty()).then(|| Instant::now() + BYPASS_INTERVAL);
+        self.ports.bypass(&wanted - &in_use);
+    }
+
+    /// Whether heddle has its device, and whether AF_XDP drives the underlay.
+    fn host_devices(&self) -> (bool, bool) {
+        let model = self.inventory.model();
+        let own = model.endpoints.get(OUTSIDE).and_then(|own| self.ports.port(own.id));
+        let underlay = model.underlay.as_ref().and_then(|underlay| self.ports.port(underlay.id));
+        (
+            own.is_some_and(|port| !matches!(port.device, Device::Waiting { .. })),
+            underlay.is_some_and(Port::is_raw),
+        )
+    }
+}
+
+/// Whether a change can alter the host's setup.
+pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
+    let follows_backends = |service: &Arc<model::Service>| {
+        service.spec.ports.iter().any(|port| port.published.is_some_and(|one| one.is_local))
+    };
+    let is_published = |service: &Arc<model::Service>| service.spec.is_published();
+    changes.is_empty()
+        || changes.iter().any(|change| match change {
+            Change::EndpointAdded(one)
+            | Change::EndpointRemoved(one)
+            | Change::EndpointChanged { new: one, .. } => {
+                one.spec.name == OUTSIDE || model.services_of(one.segment).any(follows_backends)
+            }
+            Change::ServiceAdded(one) | Change::ServiceRemoved(one) => is_published(one),
+            Change::ServiceChanged { old, new } => is_published(old) || is_published(new),
+            other => !other.is_of_remote(),
+        })
+}
+
+/// Removes the table that an earlier run has left beside its device, unless another instance has
+/// that device by now.
+pub fn clear(device: &DeviceLocation) {
+    let found = Netlink::open().and_then(|mut netlink| netlink.link(&device.name));
+    if found.is_ok_and(|link| link.is_none_or(|link| link.alias.as_ref() == Some(&device.alias))) {
+        hostnet::remove_table(&device.name);
+    }
+}

@@ -1,0 +1,110 @@
+//! Derives what the host's kernel has to do from the model.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use config::service::BackendTarget;
+use config::{Device, OUTSIDE, Outside};
+use dataplane::wire::protocol;
+use hostnet::routes::Candidate;
+use hostnet::{Publication, RoutedSubnet, Setup, Transit};
+use ipnet::IpNet;
+use model::{Model, Service};
+
+use crate::compile::{dnat_target, slot};
+
+/// The protocols that can be published.
+pub(super) const PROTOCOLS: [u8; 2] = [protocol::TCP, protocol::UDP];
+
+/// The setup, apart from what depends on local programs and on AF_XDP; `None` if the model needs none.
+pub(super) fn of(
+    model: &Model,
+    settings: &Outside,
+    routed: &BTreeMap<IpNet, String>,
+) -> Option<Setup> {
+    let (link, port) = (model.networks.get(OUTSIDE)?, model.endpoints.get(OUTSIDE)?);
+    let Device::Tap { name, .. } = &port.spec.device else { return None };
+    let subnet = |(prefix, network): (&IpNet, &String)| {
+        let network = &model.networks.get(network)?.spec;
+        let gateway = network.subnets.iter().find(|subnet| subnet.prefix == *prefix)?.gateway?;
+        Some(RoutedSubnet { prefix: *prefix, gateway, is_internal: network.internal })
+    };
+    let subnets: Vec<_> = routed.iter().filter_map(subnet).collect();
+    let publications = publications(model);
+    let transit = |host: &IpNet| {
+        let is_v4 = host.addr().is_ipv4();
+        let has_version = |network: &config::Network| {
+            network.subnets.iter().any(|subnet| subnet.is_v4() == is_v4 && subnet.gateway.is_some())
+        };
+        let mut networks = model.networks.values().map(|network| &network.spec);
+        let has_egress =
+            model.leads_out() && networks.any(|one| Outside::serves(one) && has_version(one));
+        let targets = publications.iter().flat_map(|one| one.targets.iter().copied());
+        let mut behind = subnets.iter().map(|subnet| subnet.gateway).chain(targets);
+        let mut underlay = model.underlay.iter().flat_map(|underlay| underlay.addresses());
+        let own = underlay.find(|own| own.is_ipv4() == is_v4 && !own.is_unspecified());
+        let heddle = link.spec.subnet_of(host.addr())?.gateway?;
+        let transit =
+            Transit { host: *host, heddle, client: own.unwrap_or(host.addr()), has_egress };
+        (has_egress || behind.any(|address| address.is_ipv4() == is_v4)).then_some(transit)
+    };
+    Some(Setup {
+        device: name.clone(),
+        mac: port.mac,
+        transits: port.addresses.iter().filter_map(transit).collect(),
+        subnets,
+        publications,
+        firewall: settings.firewall,
+        forward_other: settings.forward_other,
+        ..Setup::default()
+    })
+}
+
+/// The subnets of the networks that the host is a member of.
+pub(super) fn candidates(model: &Model) -> Vec<Candidate> {
+    let members = model.networks.values().map(|network| &network.spec);
+    let members =
+        members.filter(|network| model.includes_host() && Outside::includes_host(network));
+    let subnets =
+        members.flat_map(|network| network.subnets.iter().map(move |subnet| (network, subnet)));
+    subnets
+        .filter(|(_, subnet)| {
+            subnet.gateway.is_some() && dnat_target(model, 0, subnet.is_v4()).is_some()
+        })
+        .map(|(network, subnet)| Candidate { network: network.name.clone(), prefix: subnet.prefix })
+        .collect()
+}
+
+/// The ports that this host publishes.
+pub(super) fn publications(model: &Model) -> Vec<Publication> {
+    let mut publications = Vec::new();
+    for service in model.services.values().filter(|service| service.spec.is_published()) {
+        let versions =
+            [true, false].into_iter().filter(|is_v4| has_version(model, service, *is_v4));
+        for listener in &service.ports {
+            let Some((published, ports)) = listener.published.zip(listener.published_ports())
+            else {
+                continue;
+            };
+            if !published.is_local || service.has_backend_here(model) {
+                let target = |is_v4| dnat_target(model, slot(published), is_v4);
+                let targets: Vec<IpAddr> = versions.clone().filter_map(target).collect();
+                let (protocol, address) = (listener.protocol, published.address);
+                publications.push(Publication { protocol, ports, address, targets });
+            }
+        }
+    }
+    publications
+}
+
+/// Whether a service's backends can have an address of this IP version.
+fn has_version(model: &Model, service: &Service, is_v4: bool) -> bool {
+    let network = model.networks.get(&service.spec.network);
+    let may_have = |backend: &config::service::Backend| match backend.place {
+        BackendTarget::Endpoint(_) => true,
+        BackendTarget::Address(address, _) => address.is_ipv4() == is_v4,
+    };
+    let backends = &service.spec.backends;
+    network.is_some_and(|network| network.spec.subnets.iter().any(|subnet| subnet.is_v4() == is_v4))
+        && (backends.is_empty() || backends.iter().any(may_have))
+}

@@ -1,0 +1,71 @@
+//! UDP on a socket that is bound to all addresses: a reply must come from the address that its
+//! request was sent to (`IP_PKTINFO`, `IPV6_PKTINFO`).
+
+use std::io::{self, IoSlice, IoSliceMut};
+use std::net::SocketAddr;
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use nix::libc::{in_pktinfo, in6_pktinfo};
+use nix::sys::socket::sockopt::{Ipv4PacketInfo, Ipv6RecvPacketInfo};
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
+};
+
+/// A client, and the local address that it sends to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) struct Client {
+    remote: SocketAddr,
+    local: Option<Local>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Local {
+    V4(u32),
+    V6([u8; 16]),
+}
+
+/// Has the socket report the local address of each datagram.
+pub(super) fn prepare(socket: &OwnedFd) -> io::Result<()> {
+    let set = setsockopt(socket, Ipv6RecvPacketInfo, &true);
+    Ok(set.or_else(|_| setsockopt(socket, Ipv4PacketInfo, &true))?)
+}
+
+/// Receives a datagram, and returns its length and sender.
+pub(super) fn receive(socket: &OwnedFd, bytes: &mut [u8]) -> io::Result<(usize, Client)> {
+    let (mut parts, mut control) = ([IoSliceMut::new(bytes)], nix::cmsg_space!(in6_pktinfo));
+    let message = recvmsg::<SockaddrStorage>(
+        socket.as_raw_fd(),
+        &mut parts,
+        Some(&mut control),
+        MsgFlags::empty(),
+    )?;
+    let local = message.cmsgs()?.find_map(|control| match control {
+        ControlMessageOwned::Ipv4PacketInfo(info) => Some(Local::V4(info.ipi_spec_dst.s_addr)),
+        ControlMessageOwned::Ipv6PacketInfo(info) => Some(Local::V6(info.ipi6_addr.s6_addr)),
+        _ => None,
+    });
+    let remote = message.address.and_then(|address| {
+        let v4 = address.as_sockaddr_in().map(|v4| SocketAddr::from(*v4));
+        v4.or_else(|| address.as_sockaddr_in6().map(|v6| SocketAddr::from(*v6)))
+    });
+    Ok((message.bytes, Client { remote: remote.ok_or(io::ErrorKind::InvalidData)?, local }))
+}
+
+/// Sends a reply.
+pub(super) fn send(socket: &OwnedFd, bytes: &[u8], client: Client) -> io::Result<usize> {
+    let (v4, v6);
+    let control = match client.local {
+        Some(Local::V4(s_addr)) => {
+            let address = nix::libc::in_addr { s_addr };
+            v4 = in_pktinfo { ipi_ifindex: 0, ipi_spec_dst: address, ipi_addr: address };
+            Some(ControlMessage::Ipv4PacketInfo(&v4))
+        }
+        Some(Local::V6(s6_addr)) => {
+            v6 = in6_pktinfo { ipi6_addr: nix::libc::in6_addr { s6_addr }, ipi6_ifindex: 0 };
+            Some(ControlMessage::Ipv6PacketInfo(&v6))
+        }
+        None => None,
+    };
+    let (parts, to) = ([IoSlice::new(bytes)], SockaddrStorage::from(client.remote));
+    Ok(sendmsg(socket.as_raw_fd(), &parts, control.as_slice(), MsgFlags::empty(), Some(&to))?)
+}

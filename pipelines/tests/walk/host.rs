@@ -1,0 +1,128 @@
+//! Routing between endpoints and the host's kernel, without NAT.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use dataplane::wire::protocol::{TCP, UDP};
+use pipelines::tables::Tables;
+use pipelines::tables::routes::{Routes, Subnet};
+
+use crate::bench::{Bench, GATEWAY, GUARDED, UNDERLAY, mac};
+use crate::outside::{HOST, OWN, REMOTE, lead_out, port_of};
+use crate::overlay::{HERE, THERE, overlay};
+use crate::routing::{address, ip};
+use crate::service_fragments::cut;
+use crate::services::packet;
+
+const GATEWAYS: [&str; 2] = ["10.0.9.1", "fd00:9::1"];
+
+/// Gives the host routes to the subnets of ports 0 and 1. Port 6 has port 0's addresses in another network.
+pub(crate) fn add_routes(tables: &mut Tables) {
+    let subnets = [("10.0.9.0", 24, GATEWAYS[0]), ("fd00:9::", 64, GATEWAYS[1])];
+    let route = |(at, length, gateway)| (Subnet::new((ip(at), length), Some(ip(gateway))), GUARDED);
+    Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(route).into());
+}
+
+fn bench() -> Bench {
+    Bench::with(|tables| {
+        lead_out(tables);
+        add_routes(tables);
+    })
+}
+
+fn source(frame: &[u8]) -> IpAddr {
+    <[u8; 4]>::try_from(&frame[26..30]).unwrap().into()
+}
+
+#[test]
+fn packets_for_the_host_and_beyond_keep_their_addresses_and_hops() {
+    let mut bench = bench();
+    for (version, to) in
+        (0..2).flat_map(|version| [REMOTE, GATEWAYS].map(|to| (version, ip(to[version]))))
+    {
+        let (own, far) = ((address(0, version == 1), 700), (to, 2049));
+        for protocol in [TCP, UDP] {
+            let sent = packet([mac(0), GATEWAY], [own, far], protocol, b"odd");
+            let expected = packet([GATEWAY, mac(HOST)], [own, far], protocol, b"odd");
+            assert_eq!(bench.send(0, &sent).only(HOST.into()), expected);
+            let reply = packet([mac(HOST), GATEWAY], [far, own], protocol, b"reply");
+            let expected = packet([GATEWAY, mac(0)], [far, own], protocol, b"reply");
+            assert_eq!(bench.send(HOST.into(), &reply).only(0), expected);
+        }
+    }
+}
+
+#[test]
+fn other_protocols_and_fragments_in_any_order_reach_the_kernel() {
+    let mut bench = bench();
+    let ends = [(address(0, false), 67), (ip(REMOTE[0]), 257)];
+    let mut gre = packet([mac(0), GATEWAY], ends, UDP, b"odd");
+    gre[23] = 47;
+    dataplane::wire::ipv4::fill_checksum(&mut gre[14..34]);
+    let pieces = cut(&packet([mac(0), GATEWAY], ends, UDP, &[7; 4001]), 7);
+    for frame in pieces.iter().rev().chain([&gre]) {
+        assert_eq!(bench.send(0, frame).only(HOST.into())[12..], frame[12..]);
+    }
+}
+
+#[test]
+fn a_network_with_the_same_subnet_keeps_snat_and_its_own_replies() {
+    let mut bench = bench();
+    let (own, far) = ((address(0, false), 50_000), (ip(REMOTE[0]), 443));
+    let sent = bench.send(6, &packet([mac(6), GATEWAY], [own, far], UDP, b"?")).only(HOST.into());
+    assert_eq!(source(&sent), ip(OWN[0]));
+    let reply = packet([mac(HOST), GATEWAY], [far, (ip(OWN[0]), port_of(&sent))], UDP, b"!");
+    assert_eq!(bench.send(HOST.into(), &reply).ports(), [6]);
+    // The host's replies would go to the other network.
+    let to_host = packet([mac(6), GATEWAY], [own, (ip(GATEWAYS[0]), 80)], TCP, b"");
+    assert_eq!(bench.send(6, &to_host).ports(), [0_u16; 0]);
+}
+
+#[test]
+fn a_connection_that_began_without_the_route_keeps_snat() {
+    let mut bench = Bench::with(lead_out);
+    let from = |port| {
+        packet([mac(0), GATEWAY], [(address(0, false), port), (ip(REMOTE[0]), 443)], UDP, b"?")
+    };
+    let before = bench.send(0, &from(50_000)).only(HOST.into());
+    bench.change(add_routes);
+    assert_eq!(bench.send(0, &from(50_000)).only(HOST.into()), before);
+    assert_eq!(source(&bench.send(0, &from(50_002)).only(HOST.into())), address(0, false));
+}
+
+#[test]
+fn heddle_keeps_dns_and_an_internal_network_reaches_only_the_gateway() {
+    let mut bench = bench();
+    let to =
+        |to, port| packet([mac(0), GATEWAY], [(address(0, false), 67), (ip(to), port)], UDP, b"?");
+    let query = bench.send(0, &to(GATEWAYS[0], 53));
+    assert_eq!((query.ports(), query.punted), (vec![], 1));
+    bench.change(|tables| {
+        let routes = &mut tables.segments.row_mut(GUARDED.index()).routes;
+        *routes = routes.as_deref().map(|old| Arc::new(Routes { lead_out: false, ..old.clone() }));
+    });
+    assert_eq!(bench.send(0, &to(GATEWAYS[0], 80)).ports(), [HOST.into()]);
+    assert_eq!(bench.send(0, &to(REMOTE[0], 80)).ports(), [0], "an ICMP error");
+}
+
+#[test]
+fn the_host_reaches_no_remote_endpoint_and_endpoints_forge_no_tunnel_packets() {
+    let mut bench = Bench::with(|tables| {
+        overlay(tables, HERE, THERE, false);
+        lead_out(tables);
+        add_routes(tables);
+    });
+    for unreachable in ["10.0.9.80", "10.0.9.99"] {
+        let sent =
+            packet([mac(HOST), GATEWAY], [(ip(GATEWAYS[0]), 67), (ip(unreachable), 80)], TCP, b"");
+        let error = bench.send(HOST.into(), &sent).only(HOST.into());
+        assert_eq!((error[23], error[34], error[35]), (1, 3, 1), "host unreachable");
+    }
+    let to_peer = |port| {
+        packet([mac(0), GATEWAY], [(address(0, false), 67), (ip(THERE[0]), port)], UDP, &[7; 4001])
+    };
+    for (port, expected) in [(4790, vec![u16::from(HOST)]), (4789, vec![])] {
+        let ports = bench.send(0, &cut(&to_peer(port), port)[0]).ports();
+        assert!(ports == expected && !ports.contains(&UNDERLAY.0), "{port}: {ports:?}");
+    }
+}
