@@ -49,6 +49,7 @@ pub use answer::{TTL, answer};
 pub use cache::{Cache, Key};
 pub use forward::{Forwarder, QueryOutcome, QueryTimer, UpstreamOutcome};
 pub use message::{InvalidQuery, QueryTransport, Request, Response};
+pub use resolv::{LineFault, ResolvConf, UnusableLine};
 pub use tcp_framing::{FrameDecoder, framed};
 pub use zone::{NameMatch, SrvTarget, Zones, list};
 

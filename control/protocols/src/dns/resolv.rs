@@ -1,90 +1,212 @@
-//! The host's upstream DNS resolvers, read from `/etc/resolv.conf` and reloaded when it changes.
+//! The host's upstream DNS resolvers: `/etc/resolv.conf`, read as glibc reads it
+//! (`resolv/res_init.c`) and reloaded periodically.
 
-use std::net::{IpAddr, SocketAddr};
+use std::fs::File;
+use std::io::{self, ErrorKind, Read};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use base::privileges::PrivilegedHelper;
+use rustix::io::Errno;
 
-/// Path of the host's resolver configuration.
-const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// Name servers used, as in other resolvers (resolv.conf(5)).
-const MAX_NAMESERVERS: usize = 3;
-/// How often the file is checked for changes.
-const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
-/// Size limit of the file.
-const MAX_FILE_BYTES: u64 = 64 << 10;
+/// The name servers of a `resolv.conf`. Other directives, including `options`, are ignored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ResolvConf {
+    /// At most three servers, in order of preference; 127.0.0.1 if no line has a valid address.
+    pub servers: Vec<SocketAddr>,
+    /// The `nameserver` lines that add no server.
+    pub unusable: Vec<UnusableLine>,
+}
 
-/// The host's upstream resolvers, reloaded when the file changes.
+/// A `nameserver` line that adds no server. `Display` escapes its text.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("line {number}, {text:?}: {fault}")]
+pub struct UnusableLine {
+    /// The line number, from 1.
+    pub number: usize,
+    /// The first 100 characters of the line, not escaped.
+    pub text: String,
+    /// Why the line is unusable.
+    pub fault: LineFault,
+}
+
+/// Why a `nameserver` line is unusable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LineFault {
+    /// White space precedes the keyword.
+    #[error("`nameserver` must be at the start of the line")]
+    Indented,
+    /// The word after the keyword is missing or is not an IP address.
+    #[error("expected an IP address, followed by a space, a tab or the end of the line")]
+    InvalidAddress,
+    /// A link-local address has no zone, or its zone is not an interface. As in glibc, the line
+    /// counts towards the limit of three.
+    #[error("a link-local address needs the name of an existing interface, as in fe80::1%eth0")]
+    InvalidZone,
+    /// Three earlier lines have valid addresses.
+    #[error("only the first three name servers are used")]
+    OverLimit,
+}
+
+impl ResolvConf {
+    /// Path of the host's resolver configuration.
+    pub const PATH: &str = "/etc/resolv.conf";
+
+    /// Parses the text of a `resolv.conf`. Zones are looked up among the interfaces of the calling
+    /// thread's network namespace.
+    pub fn parse(text: &str) -> Self {
+        Self::parse_with(text, interface_index)
+    }
+
+    /// Reads and parses a file. As in glibc, a missing or inaccessible file counts as empty.
+    ///
+    /// # Errors
+    ///
+    /// Other errors of the system, such as a lack of descriptors.
+    pub fn read(path: impl AsRef<Path>) -> io::Result<Self> {
+        let mut bytes = Vec::new();
+        match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
+            Err(error) if !is_persistent(&error) => Err(error),
+            _ => Ok(Self::parse(&String::from_utf8_lossy(&bytes))),
+        }
+    }
+
+    pub(super) fn parse_with(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> Self {
+        let (mut servers, mut unusable, mut valid) = (Vec::new(), Vec::new(), 0);
+        // Not `lines`: glibc takes a carriage return as part of the address.
+        for (number, line) in (1..).zip(text.split('\n')) {
+            let Some(server) = parse_line(line, &index_of) else { continue };
+            valid += usize::from(server.is_ok());
+            let fault = match server {
+                Err(fault) => fault,
+                Ok(_) if valid > MAX_NAMESERVERS => LineFault::OverLimit,
+                Ok(server) if lacks_zone(server) => LineFault::InvalidZone,
+                Ok(server) => {
+                    servers.push(server);
+                    continue;
+                }
+            };
+            let text = line.chars().take(MAX_QUOTED_CHARS).collect();
+            unusable.push(UnusableLine { number, text, fault });
+        }
+        if valid == 0 {
+            servers.push((Ipv4Addr::LOCALHOST, PORT).into());
+        }
+        Self { servers, unusable }
+    }
+}
+
+/// The host's current upstream resolvers.
 #[derive(Debug, Default)]
 pub(super) struct SystemResolvers {
     upstreams: Arc<[SocketAddr]>,
-    written: Option<SystemTime>,
+    /// The lines that have been logged.
+    unusable: Vec<UnusableLine>,
     due: Duration,
 }
 
 impl SystemResolvers {
-    /// The upstreams as the file names them now, or a moment ago.
+    /// The upstreams, at most [`RELOAD_INTERVAL`] old. An unchanged file is parsed again too,
+    /// because the interface of a zone can appear or get another index.
     pub(super) fn upstreams(
         &mut self,
-        porter: &PrivilegedHelper,
+        helper: &PrivilegedHelper,
         now: Duration,
     ) -> Arc<[SocketAddr]> {
         if now >= self.due {
             self.due = now.saturating_add(RELOAD_INTERVAL);
-            let written = self.written;
-            if let Ok(Some(new)) =
-                porter.ask(move || read_if_modified(Path::new(RESOLV_CONF), written))
-            {
-                (self.upstreams, self.written) = new;
+            match helper.ask(|| ResolvConf::read(ResolvConf::PATH)).and_then(|read| read) {
+                Ok(conf) => self.update(conf),
+                Err(error) => tracing::debug!(%error, "cannot read {}", ResolvConf::PATH),
             }
         }
         Arc::clone(&self.upstreams)
     }
-}
 
-/// The file's name servers and modification time, unless that time equals `before`.
-fn read_if_modified(
-    path: &Path,
-    before: Option<SystemTime>,
-) -> Option<(Arc<[SocketAddr]>, Option<SystemTime>)> {
-    let about = std::fs::metadata(path).ok().filter(|about| about.len() <= MAX_FILE_BYTES);
-    let written = about.and_then(|about| about.modified().ok());
-    (written.is_none() || written != before).then(|| {
-        let text = std::fs::read_to_string(path);
-        (text.map_or_else(|_| Arc::default(), |text| upstreams(&text).into()), written)
-    })
-}
-
-/// The name servers of a `resolv.conf`.
-fn upstreams(text: &str) -> Vec<SocketAddr> {
-    let address = |line: &str| {
-        let mut words = line.split_whitespace();
-        let address: IpAddr =
-            words.next().filter(|word| *word == "nameserver").and(words.next())?.parse().ok()?;
-        Some(SocketAddr::new(address, 53))
-    };
-    text.lines().filter_map(address).take(MAX_NAMESERVERS).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn name_servers_are_read_and_read_again() {
-        let text = "search a.example\nnameserver 192.0.2.1 # one\n nameserver\t2001:db8::1\n\
-                    nameserver here\nnameserver 192.0.2.2\nnameserver 192.0.2.3\n";
-        let expected = ["192.0.2.1:53", "[2001:db8::1]:53", "192.0.2.2:53"];
-        assert_eq!(upstreams(text), expected.map(|text| text.parse().unwrap()));
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let (found, written) = read_if_modified(file.path(), None).unwrap();
-        assert!(found.is_empty());
-        std::fs::write(file.path(), text).unwrap();
-        file.as_file().set_modified(SystemTime::UNIX_EPOCH).unwrap();
-        let (found, written) = read_if_modified(file.path(), written).unwrap();
-        assert_eq!(found.len(), 3);
-        assert!(read_if_modified(file.path(), written).is_none(), "it has not changed");
+    fn update(&mut self, ResolvConf { servers, unusable }: ResolvConf) {
+        if unusable != self.unusable {
+            for line in unusable.iter().take(MAX_WARNINGS) {
+                tracing::warn!("ignoring a name server in {}: {line}", ResolvConf::PATH);
+            }
+        }
+        (self.upstreams, self.unusable) = (servers.into(), unusable);
     }
 }
+
+/// The address on a `nameserver` line; `None` for any other line.
+fn parse_line(
+    line: &str,
+    index_of: impl Fn(&str) -> Option<u32>,
+) -> Option<Result<SocketAddr, LineFault>> {
+    let mut words = line.split([' ', '\t']).filter(|word| !word.is_empty());
+    words.next().filter(|word| *word == KEYWORD)?;
+    if !line.starts_with(KEYWORD) {
+        return Some(Err(LineFault::Indented));
+    }
+    let word = words.next().unwrap_or_default();
+    let ipv4 = parse_ipv4(word).map(|address| SocketAddr::from((address, PORT)));
+    Some(ipv4.or_else(|| parse_ipv6(word, index_of)).ok_or(LineFault::InvalidAddress))
+}
+
+/// An address in the notation of inet_aton(3): one to four numbers, of which the last fills the
+/// remaining bytes.
+fn parse_ipv4(word: &str) -> Option<Ipv4Addr> {
+    let numbers: Vec<u32> = word.split('.').map(parse_c_integer).collect::<Option<_>>()?;
+    let (last, leading) = numbers.split_last().filter(|_| numbers.len() <= 4)?;
+    let mut octets = last.to_be_bytes();
+    for (octet, number) in octets.iter_mut().zip(leading) {
+        *octet = u8::try_from(*number).ok().filter(|_| *octet == 0)?;
+    }
+    Some(octets.into())
+}
+
+/// A decimal, octal (`0`) or hexadecimal (`0x`) number without a sign.
+fn parse_c_integer(text: &str) -> Option<u32> {
+    let (digits, radix) = match text.strip_prefix("0x").or_else(|| text.strip_prefix("0X")) {
+        Some(digits) => (digits, 16),
+        None => (text, if text.starts_with('0') { 8 } else { 10 }),
+    };
+    u32::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))
+}
+
+/// An address with an optional zone (RFC 4007, 11), which is an interface's name or index. The
+/// scope is 0 if the zone is invalid or the address needs none.
+fn parse_ipv6(word: &str, index_of: impl Fn(&str) -> Option<u32>) -> Option<SocketAddr> {
+    let (address, zone) = word.split_once('%').unwrap_or((word, ""));
+    let address: Ipv6Addr = address.parse().ok()?;
+    let index = || zone.parse().ok().filter(|_| !zone.starts_with('+'));
+    let scope = address.is_unicast_link_local().then(|| index_of(zone).or_else(index)).flatten();
+    Some(SocketAddrV6::new(address, PORT, 0, scope.unwrap_or(0)).into())
+}
+
+fn lacks_zone(server: SocketAddr) -> bool {
+    matches!(server, SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() && v6.scope_id() == 0)
+}
+
+fn interface_index(name: &str) -> Option<u32> {
+    rustix::net::netdevice::name_to_index(UnixDatagram::unbound().ok()?, name).ok()
+}
+
+/// Whether an error results from the contents of the file system, so that a retry would not help.
+fn is_persistent(error: &io::Error) -> bool {
+    use ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
+    matches!(error.kind(), NotFound | PermissionDenied | IsADirectory | NotADirectory)
+        || Errno::from_io_error(error) == Some(Errno::LOOP)
+}
+
+const KEYWORD: &str = "nameserver";
+const PORT: u16 = 53;
+/// `MAXNS` in glibc's `resolv.h`.
+const MAX_NAMESERVERS: usize = 3;
+/// Shortest time between two reads of the file.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// Bytes read from the file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// Characters kept of an unusable line.
+const MAX_QUOTED_CHARS: usize = 100;
+/// Unusable lines logged per change.
+const MAX_WARNINGS: usize = 16;

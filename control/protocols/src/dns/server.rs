@@ -139,6 +139,8 @@ impl Server {
 
     /// Works until it is told to stop. `own` wakes this thread.
     pub(super) fn run(&mut self, own: &Bell, origin: Instant) {
+        // Logs unusable lines of resolv.conf at the start instead of at the first query.
+        self.system.upstreams(&self.porter, origin.elapsed());
         let mut events = Events::with_capacity(256);
         while self.running {
             let now = origin.elapsed();
