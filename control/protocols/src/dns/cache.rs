@@ -99,7 +99,20 @@ impl Cache {
 
     /// Keeps an answer that came in so many bytes, if it holds for any time.
     pub fn put(&mut self, key: &Key, response: &Response, bytes: usize, now: Duration) {
-        let Some(seconds) = lifetime(response).filter(|seconds| *seconds > 0) else { return };
+        self.put_for_at_most(u32::MAX, key, response, bytes, now);
+    }
+
+    /// As [`Cache::put`], for at most `max_seconds`.
+    pub(super) fn put_for_at_most(
+        &mut self,
+        max_seconds: u32,
+        key: &Key,
+        response: &Response,
+        bytes: usize,
+        now: Duration,
+    ) {
+        let seconds = lifetime(response).map(|seconds| seconds.min(max_seconds));
+        let Some(seconds) = seconds.filter(|seconds| *seconds > 0) else { return };
         let count = response.answers.len() + response.authorities.len();
         if count > MAX_CACHED_RECORDS {
             return;

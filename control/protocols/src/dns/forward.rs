@@ -1,5 +1,10 @@
 //! DNS forwarding to upstream resolvers: in-flight queries, deduplication, retransmission, timeouts
 //! and per-client limits. A state machine without sockets, driven by the DNS thread.
+//!
+//! Upstreams are queried in order, as in glibc (`resolv/res_send.c`), because they may know
+//! different names. The next one is added when the last one fails or after a delay. Unlike glibc,
+//! the delay is short enough to reach all upstreams before the client times out, and a slow upstream
+//! can still answer after the next one has been queried.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
@@ -14,6 +19,12 @@ use super::message::{MAX_UDP_PAYLOAD, Request, Response};
 
 /// Wait for a UDP response before the query is sent again.
 const RETRANSMIT_INTERVAL: Duration = Duration::from_secs(1);
+/// Wait for an upstream before the next one is queried; it covers one retransmission.
+const FAILOVER_DELAY: Duration = Duration::from_millis(1500);
+/// Time within which all upstreams are queried. With more than three, it shortens the delay.
+const FAILOVER_PERIOD: Duration = Duration::from_secs(3);
+/// Cache lifetime, in seconds, of a response that the preferred upstream might contradict.
+const FALLBACK_TTL: u32 = 30;
 /// Longest wait for upstreams: most clients retry after five seconds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 /// In-flight queries allowed per client.
@@ -36,15 +47,17 @@ pub struct Forwarder<C, W> {
     last: u64,
 }
 
-/// One query, sent to all upstreams at once.
+/// One query and its state at each upstream.
 #[derive(Debug)]
 struct InFlightQuery<C, W> {
     key: Key,
     question: Query,
     /// How each upstream is asked; `None` of one that has failed.
     asked: Vec<Option<QueryOptions>>,
+    /// How many upstreams, from the first on, have been queried.
+    started: usize,
     waiting: Vec<(C, W)>,
-    until: Duration,
+    since: Duration,
     due: Duration,
 }
 
@@ -64,7 +77,7 @@ pub enum QueryOutcome<W> {
     Known(W, Response),
     /// It is under way already.
     Waits,
-    /// It is to be sent to all upstreams, under this number.
+    /// A new query with this number; send its [`Forwarder::messages`].
     Begun(u64),
     /// Too much is under way.
     Crowded(W),
@@ -79,7 +92,7 @@ pub enum UpstreamOutcome<W> {
     Truncated,
     /// It does not know EDNS: it is to be asked without.
     Simpler,
-    /// Others may do better.
+    /// The upstream failed and others remain; [`Forwarder::messages`] may include a new one.
     Useless,
     /// These get this answer, and nothing more is to be heard.
     Over(Vec<W>, Response),
@@ -88,7 +101,7 @@ pub enum UpstreamOutcome<W> {
 /// An expired timer of an in-flight query.
 #[derive(Debug, PartialEq, Eq)]
 pub enum QueryTimer<W> {
-    /// The question of this number is to be sent again.
+    /// Send the [`Forwarder::messages`] of this query: retransmissions, or to a new upstream.
     Again(u64),
     /// Nobody answered that of this number.
     Over(u64, Vec<W>),
@@ -137,10 +150,8 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
             return QueryOutcome::Waits;
         }
         self.last += 1;
-        let due = now.saturating_add(RETRANSMIT_INTERVAL);
-        self.agenda.insert((due, self.last));
         self.by_key.insert(key.clone(), self.last);
-        let flight = InFlightQuery {
+        let mut flight = InFlightQuery {
             asked: key
                 .upstreams
                 .iter()
@@ -149,17 +160,20 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
             key,
             question: request.question.clone(),
             waiting: vec![(client, waiter)],
-            until: now.saturating_add(QUERY_TIMEOUT),
-            due,
+            started: 0,
+            since: now,
+            due: now,
         };
+        flight.advance(now);
+        self.agenda.insert((flight.due, self.last));
         self.flights.insert(self.last, flight);
         QueryOutcome::Begun(self.last)
     }
 
-    /// Whom a question is to be sent to, by number, and in which words: those who have not failed yet.
+    /// The index, address and message of each upstream that has been started and has not failed.
     pub fn messages(&self, flight: u64) -> Vec<(usize, SocketAddr, Vec<u8>)> {
         let Some(flight) = self.flights.get(&flight) else { return Vec::new() };
-        let all = flight.key.upstreams.iter().zip(&flight.asked).enumerate();
+        let all = flight.key.upstreams.iter().zip(&flight.asked).enumerate().take(flight.started);
         let open = all.filter_map(|(upstream, (address, manner))| {
             Some((upstream, *address, flight.message((*manner)?).to_vec().ok()?))
         });
@@ -189,12 +203,16 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         if !is_stream && message.edns.is_none() && flight.simplify(upstream, code) {
             return UpstreamOutcome::Simpler;
         }
-        if ![ResponseCode::NoError, ResponseCode::NXDomain].contains(&code) {
+        let has_others = flight.asked.iter().flatten().count() > 1;
+        if ![ResponseCode::NoError, ResponseCode::NXDomain].contains(&code)
+            || (has_others && is_referral(&message))
+        {
             return self.fail(number, upstream);
         }
         let Message { answers, authorities, additionals, .. } = message;
         let response = Response { code, is_own: false, answers, authorities, additionals };
-        self.cache.put(&flight.key, &response, bytes.len(), now);
+        let max_ttl = flight.max_ttl(upstream, &response);
+        self.cache.put_for_at_most(max_ttl, &flight.key, &response, bytes.len(), now);
         UpstreamOutcome::Over(self.end(number), response)
     }
 
@@ -204,6 +222,7 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         if let Some(manner) = flight.asked.get_mut(upstream) {
             *manner = None;
         }
+        flight.skip_failed();
         if flight.asked.iter().any(Option::is_some) {
             return UpstreamOutcome::Useless;
         }
@@ -223,10 +242,10 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
         {
             self.agenda.pop_first();
             let Some(flight) = self.flights.get_mut(&number) else { continue };
-            if now >= flight.until {
+            if now >= flight.deadline() {
                 all.push(QueryTimer::Over(number, self.end(number)));
             } else {
-                flight.due = now.saturating_add(RETRANSMIT_INTERVAL).min(flight.until);
+                flight.advance(now);
                 self.agenda.insert((flight.due, number));
                 all.push(QueryTimer::Again(number));
             }
@@ -252,6 +271,47 @@ impl<C: Clone + Eq + Hash, W> Forwarder<C, W> {
 }
 
 impl<C, W> InFlightQuery<C, W> {
+    fn deadline(&self) -> Duration {
+        self.since.saturating_add(QUERY_TIMEOUT)
+    }
+
+    /// Starts the upstreams that are due, and sets the next timer.
+    fn advance(&mut self, now: Duration) {
+        while self.next_start().is_some_and(|start| start <= now) {
+            self.started += 1;
+        }
+        let due = now.saturating_add(RETRANSMIT_INTERVAL).min(self.deadline());
+        self.due = self.next_start().map_or(due, |start| start.min(due));
+    }
+
+    /// When the next upstream is started if no earlier one fails; `None` if all have been.
+    fn next_start(&self) -> Option<Duration> {
+        let last = u32::try_from(self.asked.len().checked_sub(1)?).ok()?;
+        let next = u32::try_from(self.started).ok().filter(|next| *next <= last)?;
+        let delay = FAILOVER_DELAY.min(FAILOVER_PERIOD / last.max(1));
+        Some(self.since.saturating_add(delay * next))
+    }
+
+    /// Starts the next upstream if the one that was started last has failed.
+    fn skip_failed(&mut self) {
+        while self.started < self.asked.len() && matches!(self.asked[..self.started], [.., None]) {
+            self.started += 1;
+        }
+    }
+
+    /// How many seconds a response may be cached at most. A short outage of the preferred upstream
+    /// must not hide its names for the whole TTL of a fallback's response.
+    fn max_ttl(&self, upstream: usize, response: &Response) -> u32 {
+        let is_earlier_pending = self.asked.iter().take(upstream).any(Option::is_some);
+        let is_negative = response.code != ResponseCode::NoError || response.answers.is_empty();
+        match (is_earlier_pending, is_negative) {
+            (true, true) => 0,
+            (true, false) => FALLBACK_TTL,
+            (false, true) if upstream > 0 => FALLBACK_TTL,
+            (false, _) => u32::MAX,
+        }
+    }
+
     fn message(&self, QueryOptions { id, has_edns }: QueryOptions) -> Message {
         let mut message = Message::new(id, MessageType::Query, OpCode::Query);
         let (signatures, unchecked) = self.key.flags;
@@ -291,4 +351,14 @@ impl<C, W> InFlightQuery<C, W> {
         let is_answer = head.message_type == MessageType::Response && id == Some(head.id);
         is_answer && is_same
     }
+}
+
+/// Whether a response is empty and comes from a server that offers no recursion.
+fn is_referral(message: &Message) -> bool {
+    let head = &message.metadata;
+    head.response_code == ResponseCode::NoError
+        && message.answers.is_empty()
+        && message.additionals.is_empty()
+        && !head.authoritative
+        && !head.recursion_available
 }

@@ -1,8 +1,9 @@
 //! The DNS thread's event loop: reads queries from containers and gateways, answers or forwards
 //! them, and delivers the responses.
 
+mod forwarding;
+
 use std::collections::HashMap;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -15,8 +16,7 @@ use hickory_proto::op::ResponseCode;
 use mio::{Events, Interest, Poll, Token};
 
 use super::answer::{answer, nxdomain};
-use super::cache::Key;
-use super::forward::{Forwarder, QueryOutcome, QueryTimer, UpstreamOutcome};
+use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
 use super::message::{InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Response};
 use super::netns_listeners::{NetnsListener, NetnsListeners};
@@ -352,103 +352,6 @@ impl Server {
         self.forward(upstreams, request, (asker, to), now);
     }
 
-    fn forward(
-        &mut self,
-        upstreams: Arc<[SocketAddr]>,
-        request: Request,
-        (asker, to): (ClientKey, Recipient),
-        now: Duration,
-    ) {
-        if upstreams.is_empty() {
-            self.counters.failed.add(1);
-            return self.reply(to, request.respond(Response::of(ResponseCode::ServFail)));
-        }
-        let key = Key::new(upstreams, &request);
-        let waiter = PendingRequest { request: request.clone(), to };
-        let random = &mut || self.numbers.next();
-        match self.forwarder.ask(key, &request, (asker, waiter), random, now) {
-            QueryOutcome::Known(waiter, response) => {
-                self.counters.cached.add(1);
-                self.settle(vec![waiter], &response);
-            }
-            QueryOutcome::Waits => self.counters.forwarded.add(1),
-            QueryOutcome::Begun(flight) => {
-                self.counters.forwarded.add(1);
-                self.send(flight, None);
-            }
-            QueryOutcome::Crowded(waiter) => {
-                self.counters.crowded.add(1);
-                self.settle(vec![waiter], &Response::of(ResponseCode::ServFail));
-            }
-        }
-    }
-
-    /// Sends a question to all who have not failed yet, or to one of them alone.
-    fn send(&mut self, flight: u64, only: Option<usize>) {
-        let mut all = self.forwarder.messages(flight);
-        all.retain(|(upstream, ..)| only.is_none_or(|only| only == *upstream));
-        for (upstream, address, message) in all {
-            let (registry, last) = (self.poll.registry(), &mut self.last);
-            let token = || {
-                *last += 1;
-                (*last, Kind::Upstream.token(*last))
-            };
-            if self.sockets.send((flight, upstream), address, &message, registry, token).is_err() {
-                let heard = self.forwarder.fail(flight, upstream);
-                self.conclude(flight, heard);
-            }
-        }
-    }
-
-    /// Takes what came from an upstream.
-    fn hear(&mut self, socket: usize, now: Duration) -> bool {
-        let Some(((flight, upstream), messages)) = self.sockets.read(socket) else { return false };
-        let Ok((messages, is_stream)) = messages else {
-            let heard = self.forwarder.fail(flight, upstream);
-            self.conclude(flight, heard);
-            return false;
-        };
-        for message in messages {
-            let heard = self.forwarder.hear(flight, upstream, (&message, is_stream), now);
-            if matches!(heard, UpstreamOutcome::Truncated) {
-                let all = self.forwarder.messages(flight);
-                let Some((_, address, question)) = all.into_iter().find(|one| one.0 == upstream)
-                else {
-                    continue;
-                };
-                let (registry, last) = (self.poll.registry(), &mut self.last);
-                *last += 1;
-                let token = (*last, Kind::Upstream.token(*last));
-                let sent =
-                    self.sockets.connect((flight, upstream), address, &question, registry, token);
-                if sent.is_err() {
-                    let heard = self.forwarder.fail(flight, upstream);
-                    self.conclude(flight, heard);
-                }
-                continue;
-            }
-            if matches!(heard, UpstreamOutcome::Simpler) {
-                self.send(flight, Some(upstream));
-            }
-            self.conclude(flight, heard);
-        }
-        false
-    }
-
-    fn conclude(&mut self, flight: u64, heard: UpstreamOutcome<PendingRequest>) {
-        match heard {
-            UpstreamOutcome::Over(waiting, response) => {
-                self.sockets.close(flight);
-                if response.code == ResponseCode::ServFail {
-                    self.counters.failed.add(1);
-                }
-                self.settle(waiting, &response);
-            }
-            UpstreamOutcome::Strange => self.counters.strange.add(1),
-            UpstreamOutcome::Truncated | UpstreamOutcome::Simpler | UpstreamOutcome::Useless => {}
-        }
-    }
-
     /// Answers those who have waited.
     fn settle(&mut self, waiting: Vec<PendingRequest>, response: &Response) {
         for PendingRequest { request, to } in waiting {
@@ -499,6 +402,3 @@ impl Kind {
         (kind, token.0 >> 2)
     }
 }
-
-/// Messages read from an upstream socket, and whether it is TCP.
-pub(super) type UpstreamRead = io::Result<(Vec<Vec<u8>>, bool)>;

@@ -8,11 +8,13 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use mio::net::{TcpStream, UdpSocket};
 use mio::{Interest, Registry, Token};
 
-use super::server::UpstreamRead;
 use super::tcp_framing::DnsConnection;
 
 /// A query's number and the index of one of its upstreams.
 type UpstreamKey = (u64, usize);
+
+/// Messages read from an upstream socket, and whether it is TCP.
+type UpstreamRead = io::Result<(Vec<Vec<u8>>, bool)>;
 
 /// All sockets, by number.
 #[derive(Default)]
@@ -100,6 +102,12 @@ impl Sockets {
             }
         };
         Some((*place, said))
+    }
+
+    /// Whether a query has been sent to this upstream.
+    pub(super) fn contains(&self, place: UpstreamKey) -> bool {
+        let own = self.flights.get(&place.0).into_iter().flatten();
+        own.filter_map(|number| self.open.get(number)).any(|(at, _)| *at == place)
     }
 
     /// Closes those of a question.

@@ -1,6 +1,7 @@
 //! Helpers for DNS tests, which send queries and read responses in wire format.
 
 mod answers;
+mod failover;
 mod resolv;
 mod upstreams;
 

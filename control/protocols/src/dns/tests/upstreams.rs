@@ -46,6 +46,8 @@ fn the_first_good_answer_wins_and_is_kept() {
     let (mut clients, start) = (Clients::new(67), SECOND);
     assert_eq!(ask(&mut clients, "a.example.", ("c", 1), start), QueryOutcome::Begun(1));
     assert_eq!(ask(&mut clients, "A.Example.", ("d", 2), start), QueryOutcome::Waits);
+    let start = start + 2 * SECOND;
+    assert_eq!(clients.tend(start), [QueryTimer::Again(1)], "the first upstream is slow");
     let [first, second] = &clients.messages(1)[..] else { panic!("two upstreams") };
     assert_eq!((first.0, first.1.port(), second.0), (0, 53, 1));
     let good = answer(&second.2, 60);
@@ -144,6 +146,7 @@ fn old_upstreams_are_asked_without_edns() {
             UpstreamOutcome::Strange,
             "once more"
         );
+        clients.tend(3 * SECOND);
         let [again, other] = &clients.messages(1)[..] else { panic!("two upstreams") };
         let has_edns = |bytes| Message::from_vec(bytes).unwrap().edns.is_some();
         assert_eq!((has_edns(&again.2), has_edns(&other.2)), (false, true));
