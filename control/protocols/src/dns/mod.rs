@@ -19,6 +19,7 @@
 
 mod answer;
 mod cache;
+pub(crate) mod connection_limit;
 mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;

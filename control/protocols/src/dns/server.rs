@@ -1,6 +1,7 @@
 //! The DNS thread's event loop: reads queries from containers and gateways, answers or forwards
 //! them, and delivers the responses.
 
+mod connections;
 mod forwarding;
 
 use std::collections::HashMap;
@@ -15,6 +16,7 @@ use dataplane::sleep::Bell;
 use hickory_proto::op::ResponseCode;
 use mio::{Events, Interest, Poll, Token};
 
+use self::connections::Client;
 use super::answer::{answer, nxdomain};
 use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
@@ -22,17 +24,12 @@ use super::message::{InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Res
 use super::netns_listeners::{NetnsListener, NetnsListeners};
 use super::random::RandomPool;
 use super::resolv::SystemResolvers;
-use super::tcp_framing::DnsConnection;
 use super::upstream::Sockets;
 use super::zone::Zones;
 use super::{Command, Counters, WAKER};
 
 /// Messages taken from one container, or from the gateways, before other sources are polled.
 const POLL_BUDGET: usize = 64;
-/// Limits on TCP connections: in total, and per container.
-const MAX_TCP_CONNECTIONS: (usize, usize) = (512, 32);
-/// Idle timeout of a connection (RFC 7766, 6.2.3 suggests seconds).
-const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on in-flight queries, if the descriptor limit allows as many.
 const MAX_IN_FLIGHT: usize = 4096;
 
@@ -56,22 +53,6 @@ pub(super) struct Server {
     backlog: Vec<Token>,
     last: usize,
     running: bool,
-}
-
-/// A container's connection.
-struct Client {
-    home: usize,
-    line: DnsConnection,
-    /// Questions that wait for answers.
-    asked: usize,
-    until: Duration,
-}
-
-impl Client {
-    /// Whether the container has said all, and heard all: who says no more may still listen.
-    fn is_over(&self) -> bool {
-        self.line.has_ended() && self.asked == 0 && self.line.has_sent_all()
-    }
 }
 
 /// A client, for per-client limits: an address in a network, or a container.
@@ -204,8 +185,7 @@ impl Server {
             for home in self.homes.look(&self.porter, &self.zones, &mut self.served, number, now) {
                 self.serve(home);
             }
-            let served = &self.served;
-            self.lines.retain(|_, line| served.contains_key(&line.home) && now < line.until);
+            self.expire_connections(now);
         }
         self.counters.set(&self.forwarder, self.served.len());
     }
@@ -257,49 +237,6 @@ impl Server {
             self.take(&bytes[..length], carrier, (&scope, ClientKey::Home(number), to), now);
         }
         true
-    }
-
-    fn accept(&mut self, number: usize, now: Duration) -> bool {
-        for _ in 0..POLL_BUDGET {
-            let Some(home) = self.served.get(&number) else { return false };
-            let Ok((mut stream, _)) = home.listener.accept() else { return false };
-            let own = self.lines.values().filter(|line| line.home == number).count();
-            if self.lines.len() >= MAX_TCP_CONNECTIONS.0 || own >= MAX_TCP_CONNECTIONS.1 {
-                continue;
-            }
-            self.last += 1;
-            let interest = Interest::READABLE | Interest::WRITABLE;
-            let token = Kind::Line.token(self.last);
-            if self.poll.registry().register(&mut stream, token, interest).is_ok() {
-                let (line, until) = (DnsConnection::new(stream), now + TCP_IDLE_TIMEOUT);
-                let client = Client { home: number, line, asked: 0, until };
-                self.lines.insert(self.last, client);
-            }
-        }
-        true
-    }
-
-    fn read_line(&mut self, number: usize, now: Duration) -> bool {
-        let Some(client) = self.lines.get_mut(&number) else { return false };
-        let read = client.line.flush().and_then(|()| client.line.read());
-        let (Ok((messages, more)), Some(home)) = (read, self.served.get(&client.home)) else {
-            self.lines.remove(&number);
-            return false;
-        };
-        if !messages.is_empty() {
-            client.until = now + TCP_IDLE_TIMEOUT;
-        }
-        client.asked += messages.len();
-        if client.is_over() {
-            self.lines.remove(&number);
-            return false;
-        }
-        let (scope, asker) = (home.scope.clone(), ClientKey::Home(client.home));
-        for message in messages {
-            let to = Recipient::Line(number);
-            self.take(&message, QueryTransport::Stream, (&scope, asker, to), now);
-        }
-        more
     }
 
     /// Takes a question that came to a gateway.
@@ -369,16 +306,7 @@ impl Server {
                 let home = self.served.get(&home);
                 home.is_some_and(|home| home.datagrams.send_to(&message, client).is_ok())
             }
-            Recipient::Line(line) => {
-                let sent = self.lines.get_mut(&line).map(|client| {
-                    client.asked = client.asked.saturating_sub(1);
-                    (client.line.send(&message).is_ok(), client.is_over())
-                });
-                if let Some((false, _) | (_, true)) = sent {
-                    self.lines.remove(&line);
-                }
-                matches!(sent, Some((true, _)))
-            }
+            Recipient::Line(line) => self.write_line(line, &message),
         };
         if !sent {
             self.counters.lost.add(1);

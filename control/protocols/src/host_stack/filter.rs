@@ -5,7 +5,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use ipnet::IpNet;
 use smoltcp::wire::{
-    ArpPacket, EthernetAddress, EthernetFrame, EthernetProtocol, IpProtocol, Ipv4Packet, Ipv6Packet,
+    ArpPacket, EthernetAddress, EthernetFrame, EthernetProtocol, IpProtocol, Ipv4Packet,
+    Ipv6Packet, TcpPacket,
 };
 
 use super::GatewayConfig;
@@ -23,6 +24,8 @@ pub(super) struct FrameInfo {
     pub(super) class: Class,
     /// The address and port that a datagram or a whole segment is for.
     pub(super) at: Option<SocketAddr>,
+    /// The source port, if the frame is a TCP segment that opens a connection.
+    pub(super) syn_port: Option<u16>,
 }
 
 /// Looks at a frame; `None` if the stack is not to see it.
@@ -39,11 +42,17 @@ pub(super) fn inspect(site: &GatewayConfig, frame: &[u8]) -> Option<FrameInfo> {
         EthernetProtocol::Unknown(_) => return None,
     };
     let answerable = address.is_none_or(|address| is_on_link(site, address));
+    let syn_port = to.filter(|_| class == Class::Tcp).and_then(|(_, segment)| syn_port(segment));
     let (class, at) = match to {
         Some((to, payload)) => destination(class, to, payload),
         None => (class, None),
     };
-    (mac.is_unicast() && answerable).then_some(FrameInfo { mac, address, class, at })
+    (mac.is_unicast() && answerable).then_some(FrameInfo { mac, address, class, at, syn_port })
+}
+
+fn syn_port(segment: &[u8]) -> Option<u16> {
+    let tcp = TcpPacket::new_checked(segment).ok()?;
+    (tcp.syn() && !tcp.ack()).then(|| tcp.src_port())
 }
 
 /// What a packet is for, by the port behind the source's, and whether it asks for a name.

@@ -25,10 +25,11 @@ use super::quota::{Class, Quotas};
 use super::{Counters, GatewayConfig};
 
 mod dns_relay;
+mod dns_streams;
 mod probes;
 
 pub(super) use dns_relay::PORT as NAMES;
-use dns_relay::Streams;
+use dns_streams::Streams;
 pub use probes::HealthWatch;
 use probes::Probes;
 
@@ -141,7 +142,7 @@ impl Network {
             live.deliver(introduction.frame(), &mut phy, now);
         }
         if let Some(own) = asked {
-            streams.listen(own, &mut live.sockets, phy.way, time.into());
+            streams.listen(own, &visitor, &mut live.sockets, phy.way, time.into());
         }
         live.deliver(frame, &mut phy, now);
         live.send(&mut phy, now);

@@ -1,57 +1,27 @@
 //! DNS queries ([`crate::dns`]) to a gateway address. UDP payloads go straight to the DNS thread
-//! and responses return to the sender's MAC address; TCP connections are sockets of the network's
-//! TCP/IP stack.
+//! and responses return to the sender's MAC address; TCP connections are in
+//! [`dns_streams`](super::dns_streams).
 
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
-use dataplane::ids::{MacAddr, PortId};
+use dataplane::ids::MacAddr;
 use dataplane::time::Nanos;
 use dataplane::wire::{ethernet, ipv4, ipv6, udp as udp_header};
-use smoltcp::iface::{SocketHandle, SocketSet};
 use smoltcp::phy::{ChecksumCapabilities, Device, TxToken};
-use smoltcp::socket::tcp;
 use smoltcp::wire::{
-    EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr, IpAddress, IpProtocol,
-    Ipv4Packet, Ipv4Repr, Ipv6Packet, Ipv6Repr, UdpPacket, UdpRepr,
+    EthernetAddress, EthernetFrame, EthernetProtocol, EthernetRepr, IpProtocol, Ipv4Packet,
+    Ipv4Repr, Ipv6Packet, Ipv6Repr, UdpPacket, UdpRepr,
 };
 
 use super::super::filter::FrameInfo as Sender;
 use super::super::phy::{Phy, StackOutput};
 use super::{Network, moment};
 use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
-use crate::dns::{FrameDecoder, framed};
 
 /// Where names are asked for.
 pub(in crate::host_stack) const PORT: u16 = 53;
-/// Connections per network. One more evicts the connection that has been idle longest.
-const MAX_TCP_CONNECTIONS: usize = 32;
-/// Idle timeout of a connection.
-const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time allowed for the TCP handshake.
-const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Bytes that a connection takes in and gives out at a time.
-const BUFFERS: (usize, usize) = (1024, 8192);
-/// Size limit of a query.
-const MAX_QUERY_BYTES: usize = 4096;
 /// The hop limit of answers (RFC 1700).
 const HOP_LIMIT: u8 = 64;
-
-/// Connections by which names are asked for.
-#[derive(Default)]
-pub(super) struct Streams {
-    open: Vec<Stream>,
-}
-
-struct Stream {
-    number: u64,
-    socket: SocketHandle,
-    inbox: FrameDecoder,
-    outbox: Vec<u8>,
-    /// Questions that wait for answers.
-    asked: usize,
-    until: Duration,
-}
 
 impl Network {
     /// The gateway's address that is asked for names, if any is.
@@ -115,10 +85,7 @@ impl Network {
                 }
             }
             ReturnPath::Stream(number) => {
-                let stream = self.streams.open.iter_mut().find(|stream| stream.number == number);
-                if let Some(stream) = stream {
-                    stream.asked = stream.asked.saturating_sub(1);
-                    stream.outbox.extend(framed(&message));
+                if self.streams.respond(number, &message) {
                     self.converse(way, now);
                 }
             }
@@ -134,102 +101,6 @@ impl Network {
         live.send(&mut phy, moment(now));
         self.live = Some(live);
         self.streams = streams;
-    }
-}
-
-impl Streams {
-    /// When a connection has been silent for long enough.
-    pub(super) fn due(&self) -> Option<Duration> {
-        self.open.iter().map(|stream| stream.until).min()
-    }
-
-    /// Whether there are none.
-    pub(super) fn is_empty(&self) -> bool {
-        self.open.is_empty()
-    }
-
-    /// Makes sure that the next connection to this address finds a socket.
-    pub(super) fn listen(
-        &mut self,
-        at: SocketAddr,
-        sockets: &mut SocketSet<'static>,
-        way: &mut StackOutput,
-        now: Duration,
-    ) {
-        let waits = |stream: &Stream| {
-            let socket = sockets.get::<tcp::Socket<'_>>(stream.socket);
-            socket.is_listening() && socket.listen_endpoint().addr == Some(at.ip().into())
-        };
-        if self.open.iter().any(waits) {
-            return;
-        }
-        if self.open.len() >= MAX_TCP_CONNECTIONS {
-            let silent = (0..self.open.len()).min_by_key(|index| self.open[*index].until);
-            silent.map(|index| sockets.remove(self.open.swap_remove(index).socket));
-        }
-        let buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
-        let mut socket = tcp::Socket::new(buffer(BUFFERS.0), buffer(BUFFERS.1));
-        let listens = socket.listen((IpAddress::from(at.ip()), at.port()));
-        debug_assert!(listens.is_ok(), "{listens:?}");
-        let (inbox, outbox, asked) = Default::default();
-        let (number, until) = (way.number(), now.saturating_add(HANDSHAKE_TIMEOUT));
-        let socket = sockets.add(socket);
-        self.open.push(Stream { number, socket, inbox, outbox, asked, until });
-    }
-
-    /// Takes questions, and sends what there is to say.
-    fn look(
-        &mut self,
-        place: (PortId, u64),
-        sockets: &mut SocketSet<'static>,
-        phy: &mut Phy<'_>,
-        now: Duration,
-    ) {
-        self.open.retain_mut(|stream| {
-            let socket = sockets.get_mut::<tcp::Socket<'_>>(stream.socket);
-            let stays = now < stream.until && stream.talk(socket, place, phy, now);
-            if !stays {
-                sockets.remove(stream.socket);
-            }
-            stays
-        });
-    }
-}
-
-/// Response bytes buffered for a client that does not read.
-const MAX_UNSENT_BYTES: usize = 256 << 10;
-
-impl Stream {
-    /// Answers whether the connection goes on.
-    fn talk(
-        &mut self,
-        socket: &mut tcp::Socket<'static>,
-        (host, network): (PortId, u64),
-        phy: &mut Phy<'_>,
-        now: Duration,
-    ) -> bool {
-        let mut piece = [0; BUFFERS.0];
-        while let Ok(length @ 1..) = socket.recv_slice(&mut piece) {
-            self.inbox.take_in(&piece[..length]);
-            self.until = now.saturating_add(TCP_IDLE_TIMEOUT);
-        }
-        while let (Some(message), Some(client)) = (self.inbox.message(), socket.remote_endpoint()) {
-            let client = SocketAddr::new(client.addr.into(), client.port);
-            let visitor =
-                GatewayClient { host, network, client, route: ReturnPath::Stream(self.number) };
-            self.asked +=
-                usize::from(phy.way.ask(GatewayMessage { visitor, message }, phy.counters));
-        }
-        if let Ok(sent @ 1..) = socket.send_slice(&self.outbox) {
-            self.outbox.drain(..sent);
-            self.until = now.saturating_add(TCP_IDLE_TIMEOUT);
-        }
-        if socket.state() == tcp::State::CloseWait && self.asked == 0 && self.outbox.is_empty() {
-            socket.close();
-        }
-        let is_over = [tcp::State::Closed, tcp::State::TimeWait].contains(&socket.state());
-        // Who asks and does not listen is not waited for.
-        !is_over && self.inbox.len() <= MAX_QUERY_BYTES && self.outbox.len() <= MAX_UNSENT_BYTES
     }
 }
 

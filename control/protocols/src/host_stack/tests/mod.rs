@@ -3,6 +3,7 @@
 
 mod answers;
 mod bounds;
+mod dns_streams;
 mod frames;
 mod names;
 mod probes;

@@ -10,7 +10,7 @@ use super::{Command, GATEWAY, Rig, Wiring};
 use crate::dns::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage, ReturnPath, open};
 
 /// A host stack whose questions somebody answers.
-fn rig() -> (Rig, DnsServerEnd) {
+pub(super) fn rig() -> (Rig, DnsServerEnd) {
     let bell = || Wiring::new().unwrap().bell();
     let (desk, office) = open(bell(), bell());
     let mut rig = Rig::new();

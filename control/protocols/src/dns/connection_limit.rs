@@ -1,0 +1,76 @@
+//! Limits on DNS connections over TCP, shared fairly between clients.
+//!
+//! A new connection is always accepted. At a limit it replaces a connection of the client that has
+//! the most, so a client cannot displace one that has fewer (RFC 7766, 6.2.2 and 10).
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How many connections may be open.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ConnectionLimit {
+    pub(crate) total: usize,
+    pub(crate) per_client: usize,
+}
+
+/// An open connection of a client `C`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Usage<C> {
+    pub(crate) client: C,
+    /// Whether a query awaits its response.
+    pub(crate) is_busy: bool,
+    /// When the connection was opened or last carried a message.
+    pub(crate) active_at: Duration,
+}
+
+impl ConnectionLimit {
+    /// The connection to close before `client` opens another, if any. Among the candidates, idle
+    /// connections come first, and then the least recently active.
+    pub(crate) fn victim<K, C: Copy + Ord>(
+        self,
+        client: C,
+        open: impl Iterator<Item = (K, Usage<C>)> + Clone,
+    ) -> Option<K> {
+        let own = open.clone().filter(|(_, usage)| usage.client == client).count();
+        if own < self.per_client && open.clone().count() < self.total {
+            return None;
+        }
+        let mut counts = BTreeMap::from([(client, 1)]);
+        for (_, usage) in open.clone() {
+            *counts.entry(usage.client).or_insert(0_usize) += 1;
+        }
+        let rank =
+            |usage: &Usage<C>| (counts[&usage.client], !usage.is_busy, Reverse(usage.active_at));
+        open.max_by_key(|(_, usage)| rank(usage)).map(|(key, _)| key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `open` has a letter for the client of each connection, oldest first; a capital one is busy.
+    fn victim(client: char, open: &str) -> Option<u64> {
+        let usages = (0..).zip(open.chars()).map(|(index, letter)| {
+            let (client, is_busy) = (letter.to_ascii_lowercase(), letter.is_uppercase());
+            (index, Usage { client, is_busy, active_at: Duration::from_secs(index) })
+        });
+        ConnectionLimit { total: 5, per_client: 3 }.victim(client, usages)
+    }
+
+    #[test]
+    fn the_client_with_the_most_connections_loses_one() {
+        assert_eq!(victim('a', "abbb"), None);
+        assert_eq!(victim('b', "abbb"), Some(1), "at its own limit");
+        assert_eq!(victim('d', "acbbb"), Some(2), "at the total limit");
+        assert_eq!(victim('d', "acBBB"), Some(2), "even if all are busy");
+        assert_eq!(victim('b', "aacbb"), Some(3), "the new connection counts");
+    }
+
+    #[test]
+    fn idle_connections_are_closed_first() {
+        assert_eq!(victim('b', "BbB"), Some(1));
+        assert_eq!(victim('f', "Abcde"), Some(1));
+    }
+}

@@ -1,0 +1,187 @@
+//! DNS connections over TCP to a gateway address, as sockets of the network's TCP/IP stack.
+//!
+//! No socket listens between frames. Each is created for one SYN, so its client is known from the
+//! start and incomplete handshakes count towards that client's limit.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use dataplane::ids::PortId;
+use smoltcp::iface::{SocketHandle, SocketSet};
+use smoltcp::socket::tcp;
+use smoltcp::wire::{EthernetAddress, IpAddress};
+
+use super::super::filter::FrameInfo;
+use super::super::phy::{Phy, StackOutput};
+use crate::dns::connection_limit::{ConnectionLimit, Usage};
+use crate::dns::gateway_channel::{GatewayClient, GatewayMessage, ReturnPath};
+use crate::dns::{FrameDecoder, framed};
+
+/// Connections of a network, and of one MAC address. A client can have many IP addresses.
+const LIMIT: ConnectionLimit = ConnectionLimit { total: 128, per_client: 32 };
+/// Unanswered queries at which a connection is no longer read. All connections of one client
+/// together can then fill only half of the ring to the DNS thread.
+const MAX_PIPELINED: usize = 16;
+/// Time allowed for the next complete query, or for progress in sending a response.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time allowed for the TCP handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Sizes of a socket's receive and send buffers.
+const BUFFERS: (usize, usize) = (1024, 8192);
+/// Size limit of a query.
+const MAX_QUERY_BYTES: usize = 4096;
+/// Response bytes buffered for a client that does not read.
+const MAX_UNSENT_BYTES: usize = 256 << 10;
+
+/// The DNS connections of one network.
+#[derive(Default)]
+pub(super) struct Streams {
+    open: Vec<Stream>,
+}
+
+struct Stream {
+    number: u64,
+    socket: SocketHandle,
+    mac: EthernetAddress,
+    client: SocketAddr,
+    gateway: SocketAddr,
+    inbox: FrameDecoder,
+    outbox: Vec<u8>,
+    /// Queries that await their responses.
+    asked: usize,
+    is_established: bool,
+    active_at: Duration,
+}
+
+impl Streams {
+    /// When the next connection times out.
+    pub(super) fn due(&self) -> Option<Duration> {
+        self.open.iter().map(Stream::deadline).min()
+    }
+
+    /// Whether there are no connections.
+    pub(super) fn is_empty(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Creates a socket if `frame` opens a new connection to `gateway`. The caller delivers the
+    /// frame and then calls [`Streams::look`], which removes evicted and unused sockets.
+    pub(super) fn listen(
+        &mut self,
+        gateway: SocketAddr,
+        frame: &FrameInfo,
+        sockets: &mut SocketSet<'static>,
+        way: &mut StackOutput,
+        now: Duration,
+    ) {
+        let Some(client) = frame.address.zip(frame.syn_port).map(SocketAddr::from) else { return };
+        if self.open.iter().any(|stream| (stream.client, stream.gateway) == (client, gateway)) {
+            return;
+        }
+        let open = self.open.iter().map(|stream| (stream.socket, stream.usage()));
+        if let Some(victim) = LIMIT.victim(frame.mac, open) {
+            sockets.get_mut::<tcp::Socket<'_>>(victim).abort();
+        }
+        self.open.push(Stream {
+            number: way.number(),
+            socket: sockets.add(listening_socket(gateway)),
+            mac: frame.mac,
+            client,
+            gateway,
+            inbox: FrameDecoder::default(),
+            outbox: Vec::new(),
+            asked: 0,
+            is_established: false,
+            active_at: now,
+        });
+    }
+
+    /// Queues a response. Returns whether its connection still exists.
+    pub(super) fn respond(&mut self, number: u64, message: &[u8]) -> bool {
+        let stream = self.open.iter_mut().find(|stream| stream.number == number);
+        let Some(stream) = stream else { return false };
+        stream.asked = stream.asked.saturating_sub(1);
+        stream.outbox.extend(framed(message));
+        true
+    }
+
+    /// Passes queries on, sends responses, and removes connections that have ended or timed out.
+    pub(super) fn look(
+        &mut self,
+        place: (PortId, u64),
+        sockets: &mut SocketSet<'static>,
+        phy: &mut Phy<'_>,
+        now: Duration,
+    ) {
+        self.open.retain_mut(|stream| {
+            let socket = sockets.get_mut::<tcp::Socket<'_>>(stream.socket);
+            let stays = now < stream.deadline() && stream.poll(socket, place, phy, now);
+            if !stays {
+                sockets.remove(stream.socket);
+            }
+            stays
+        });
+    }
+}
+
+impl Stream {
+    fn deadline(&self) -> Duration {
+        let timeout = if self.is_established { IDLE_TIMEOUT } else { HANDSHAKE_TIMEOUT };
+        self.active_at.saturating_add(timeout)
+    }
+
+    fn usage(&self) -> Usage<EthernetAddress> {
+        Usage { client: self.mac, is_busy: self.asked > 0, active_at: self.active_at }
+    }
+
+    /// Returns whether the connection stays open.
+    fn poll(
+        &mut self,
+        socket: &mut tcp::Socket<'static>,
+        (host, network): (PortId, u64),
+        phy: &mut Phy<'_>,
+        now: Duration,
+    ) -> bool {
+        self.is_established |= socket.may_send();
+        let route = ReturnPath::Stream(self.number);
+        let visitor = GatewayClient { host, network, client: self.client, route };
+        while self.asked < MAX_PIPELINED
+            && let Some(message) = self.next_query(socket)
+        {
+            self.active_at = now;
+            self.asked +=
+                usize::from(phy.way.ask(GatewayMessage { visitor, message }, phy.counters));
+        }
+        if let Ok(sent @ 1..) = socket.send_slice(&self.outbox) {
+            self.outbox.drain(..sent);
+            self.active_at = now;
+        }
+        if socket.state() == tcp::State::CloseWait && self.asked == 0 && self.outbox.is_empty() {
+            socket.close();
+        }
+        socket.is_active()
+            && self.inbox.len() <= MAX_QUERY_BYTES
+            && self.outbox.len() <= MAX_UNSENT_BYTES
+    }
+
+    fn next_query(&mut self, socket: &mut tcp::Socket<'static>) -> Option<Vec<u8>> {
+        loop {
+            if let Some(message) = self.inbox.message() {
+                return Some(message);
+            }
+            let take = |bytes: &mut [u8]| {
+                self.inbox.take_in(bytes);
+                (bytes.len(), bytes.len())
+            };
+            socket.recv(take).ok().filter(|length| *length > 0)?;
+        }
+    }
+}
+
+fn listening_socket(at: SocketAddr) -> tcp::Socket<'static> {
+    let buffer = |bytes| tcp::SocketBuffer::new(vec![0; bytes]);
+    let mut socket = tcp::Socket::new(buffer(BUFFERS.0), buffer(BUFFERS.1));
+    let listens = socket.listen((IpAddress::from(at.ip()), at.port()));
+    debug_assert!(listens.is_ok(), "{listens:?}");
+    socket
+}

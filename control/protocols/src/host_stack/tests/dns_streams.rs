@@ -1,0 +1,116 @@
+//! Tests of the limits and timeouts of DNS connections to the gateway.
+
+use dataplane::time::Nanos;
+use etherparse::{PacketBuilder, PacketBuilderStep, PacketHeaders, TcpHeader};
+
+use super::Rig;
+use super::frames::{GATEWAY, GATEWAY_MAC};
+use super::names::rig;
+use crate::dns::gateway_channel::GatewayMessage;
+
+const QUERY: &[u8] = b"\0\x05query";
+
+/// The client's side of a connection. `host` is the last byte of its MAC and IP addresses.
+struct Connection {
+    host: u8,
+    port: u16,
+    sequence: u32,
+    acknowledged: u32,
+}
+
+impl Connection {
+    /// Sends a SYN, a few milliseconds after the previous one to stay within the rate limit.
+    fn open(rig: &mut Rig, host: u8, port: u16) -> Self {
+        rig.now.0 += 2_000_000;
+        let mut connection = Self { host, port, sequence: 100, acknowledged: 0 };
+        let replies = exchange(rig, connection.segment().syn(), &[]);
+        let accepted = replies.iter().find(|tcp| tcp.syn && tcp.destination_port == port).unwrap();
+        connection.acknowledged = accepted.sequence_number.wrapping_add(1);
+        connection.sequence += 1;
+        connection
+    }
+
+    /// Sends data. Returns whether the connection is still open.
+    fn send(&mut self, rig: &mut Rig, data: &[u8]) -> bool {
+        let replies = exchange(rig, self.segment().ack(self.acknowledged), data);
+        self.sequence += u32::try_from(data.len()).unwrap();
+        !replies.iter().any(|tcp| tcp.rst && tcp.destination_port == self.port)
+    }
+
+    fn segment(&self) -> PacketBuilderStep<TcpHeader> {
+        let ethernet = PacketBuilder::ethernet2([2, 0x42, 10, 0, 9, self.host], GATEWAY_MAC);
+        ethernet.ipv4([10, 0, 9, self.host], GATEWAY, 64).tcp(self.port, 53, self.sequence, 65_535)
+    }
+}
+
+fn exchange(rig: &mut Rig, segment: PacketBuilderStep<TcpHeader>, data: &[u8]) -> Vec<TcpHeader> {
+    let mut frame = Vec::new();
+    segment.write(&mut frame, data).unwrap();
+    rig.pool.collect();
+    let tcp = |frame: &Vec<u8>| PacketHeaders::from_ethernet_slice(frame).ok()?.transport?.tcp();
+    rig.ask(&frame).iter().filter_map(tcp).collect()
+}
+
+#[test]
+fn incomplete_queries_do_not_displace_other_clients() {
+    // Within the limit of the network, and beyond it.
+    for hosts in [1, 5] {
+        let (mut rig, mut office) = rig();
+        let mut idle = Connection::open(&mut rig, 2, 1000);
+        assert!(idle.send(&mut rig, &[]));
+        let mut in_handshake = Connection::open(&mut rig, 3, 1001);
+        for (port, host) in (2000..2257).zip((10..10 + hosts).cycle()) {
+            assert!(Connection::open(&mut rig, host, port).send(&mut rig, &QUERY[..3]));
+        }
+        let mut new = Connection::open(&mut rig, 4, 1002);
+        for connection in [&mut idle, &mut in_handshake, &mut new] {
+            assert!(connection.send(&mut rig, QUERY), "host {}", connection.host);
+            assert_eq!(office.questions.pop().unwrap().visitor.client.port(), connection.port);
+        }
+        rig.all_home();
+    }
+}
+
+#[test]
+fn a_client_at_its_limit_loses_its_oldest_connection() {
+    let (mut rig, _office) = rig();
+    let mut all: Vec<_> = (2000..2033).map(|port| Connection::open(&mut rig, 2, port)).collect();
+    let open: Vec<bool> = all.iter_mut().map(|one| one.send(&mut rig, &[0])).collect();
+    assert_eq!(open, [&[false][..], &[true; 32]].concat());
+}
+
+#[test]
+fn a_repeated_syn_opens_no_second_connection() {
+    let (mut rig, _office) = rig();
+    let mut first = Connection::open(&mut rig, 2, 2000);
+    let second = Connection { sequence: 100, ..Connection::open(&mut rig, 2, 2001) };
+    for _ in 0..67 {
+        exchange(&mut rig, second.segment().syn(), &[]);
+    }
+    assert!(first.send(&mut rig, QUERY));
+}
+
+#[test]
+fn only_complete_queries_extend_the_timeout() {
+    let (mut rig, _office) = rig();
+    let [mut slow, mut active] = [2000, 2001].map(|port| Connection::open(&mut rig, 2, port));
+    for second in 0..12 {
+        assert_eq!(slow.send(&mut rig, &[1]), second < 10, "after {second} s");
+        assert!(active.send(&mut rig, QUERY));
+        rig.now.0 += Nanos::SECOND.0;
+        rig.sent();
+    }
+}
+
+#[test]
+fn pipelined_queries_wait_for_earlier_responses() {
+    let (mut rig, mut office) = rig();
+    assert!(Connection::open(&mut rig, 2, 2000).send(&mut rig, &QUERY.repeat(67)));
+    assert_eq!(office.questions.slots(), 16);
+    for _ in 0..67 {
+        let GatewayMessage { visitor, message } = office.questions.pop().unwrap();
+        office.answers.push(GatewayMessage { visitor, message }).unwrap();
+        rig.sent();
+    }
+    assert!(office.questions.is_empty());
+}
