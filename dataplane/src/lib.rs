@@ -18,7 +18,7 @@
 //! | `sockopt.rs` | options of sockets | arguments outlive the call, lengths are those of what they point to |
 //! | `port/af_packet/system.rs` | options, addresses and messages of packet sockets | as above |
 //! | `port/udp/system.rs` | options and messages of UDP sockets | as above |
-//! | `port/steering.rs` | loads the steering program by bpf(2) | attributes outlive the call |
+//! | `bpf.rs` | loads and attaches programs by bpf(2) | attributes outlive the call |
 //! | `device/ethtool.rs` | SIOCETHTOOL | the buffer is as long as the request says |
 //! | `device/netns.rs` | unshare(2) | on a thread of its own |
 //! | `aead/vaes.rs` | AES-GCM by instructions that not all processors have | there is a key only where they are |
@@ -31,6 +31,7 @@
 
 pub mod aead;
 pub mod alloc;
+mod bpf;
 pub mod columns;
 pub mod counters;
 pub mod cpu;

@@ -5,12 +5,14 @@
 //! Without it a TAP sends a flow to the queue that last wrote it, so flows jump between workers.
 //! Fragments are hashed on addresses only, so that one worker sees all of a packet's; what is not
 //! IP, or is behind a tag that lies in the frame, goes to the first queue.
-#![allow(unsafe_code)]
 
-use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
 
+use crate::bpf::{
+    self, Assembler, EXIT, Instruction, JUMP_IF_EQUAL, MOVE, MOVE_CONSTANT, ProgramType, R0, R1,
+};
 use crate::wire::{ethernet, protocol};
 
 /// What the program finds at the first byte of what it is shown.
@@ -28,65 +30,15 @@ pub(super) enum Layer {
 ///
 /// The kernel's, when it refuses the program.
 pub(super) fn load(layer: Layer) -> Result<OwnedFd, Errno> {
-    let program = program(layer);
-    let licence = c"Dual MIT/GPL";
-    let attributes = LoadAttributes {
-        program_type: SOCKET_FILTER,
-        instruction_count: u32::try_from(program.len()).map_err(|_| Errno::INVAL)?,
-        instructions: program.as_ptr().expose_provenance() as u64,
-        licence: licence.as_ptr().expose_provenance() as u64,
-        ..LoadAttributes::default()
-    };
-    // SAFETY: BPF_PROG_LOAD reads the attributes, and through them the instructions and the
-    // licence; all of them outlive the call.
-    let answer = unsafe {
-        libc::syscall(libc::SYS_bpf, BPF_PROG_LOAD, &raw const attributes, size_of_val(&attributes))
-    };
-    let code = i32::try_from(answer).unwrap_or(-1);
-    if code < 0 {
-        let error = std::io::Error::last_os_error().raw_os_error();
-        return Err(error.map_or(Errno::IO, Errno::from_raw_os_error));
-    }
-    // SAFETY: a successful BPF_PROG_LOAD answers a new descriptor that nobody else owns.
-    Ok(unsafe { OwnedFd::from_raw_fd(code) })
-}
-
-/// The head of `union bpf_attr` for BPF_PROG_LOAD (`linux/bpf.h`).
-#[derive(Default)]
-#[repr(C)]
-struct LoadAttributes {
-    program_type: u32,
-    instruction_count: u32,
-    instructions: u64,
-    licence: u64,
-    log_level: u32,
-    log_size: u32,
-    log: u64,
-}
-
-const BPF_PROG_LOAD: libc::c_long = 5;
-const SOCKET_FILTER: u32 = 1;
-
-/// `struct bpf_insn`: code, registers (destination in the low nibble), offset, immediate.
-#[derive(Clone, Copy)]
-#[repr(C)]
-struct Instruction {
-    code: u8,
-    registers: u8,
-    offset: i16,
-    immediate: i32,
+    bpf::load(ProgramType::SocketFilter, "heddle_steer", &program(layer))
 }
 
 // Operations (`linux/bpf.h`, `linux/bpf_common.h`). Packet loads answer in r0, in host order,
 // take the context in r6, and end the program with 0 when they leave the frame.
-/// A word of the context, at the instruction's offset.
-const LOAD_CONTEXT: u8 = 0x61;
 const LOAD_BYTE: u8 = 0x30;
 const LOAD_HALF: u8 = 0x28;
 const LOAD_WORD: u8 = 0x20;
 const LOAD_HALF_INDIRECT: u8 = 0x48;
-const MOVE: u8 = 0xbf;
-const MOVE_CONSTANT: u8 = 0xb7;
 const AND_CONSTANT: u8 = 0x57;
 const SHIFT_LEFT: u8 = 0x67;
 const XOR: u8 = 0xaf;
@@ -94,12 +46,8 @@ const XOR: u8 = 0xaf;
 const MULTIPLY_CONSTANT: u8 = 0x24;
 const SHIFT_RIGHT: u8 = 0x77;
 const JUMP: u8 = 0x05;
-const JUMP_IF_EQUAL: u8 = 0x15;
 const JUMP_IF_SET: u8 = 0x45;
-const EXIT: u8 = 0x95;
 
-const R0: u8 = 0;
-const R1: u8 = 1;
 const CONTEXT: u8 = 6;
 const HASH: u8 = 7;
 const TRANSPORT: u8 = 8;
@@ -113,10 +61,10 @@ const PROTOCOL: i16 = 16;
 /// Builds the program, with labels for its four jump targets.
 fn program(layer: Layer) -> Vec<Instruction> {
     let l3 = if layer == Layer::Ethernet { 14 } else { 0 };
-    let mut code = Assembler::default();
+    let mut code = Assembler::new();
     code.push(MOVE, CONTEXT, R1, 0);
     code.push(MOVE_CONSTANT, HASH, 0, 0);
-    code.load_context(PROTOCOL);
+    code.load_word(CONTEXT, PROTOCOL);
     code.jump(JUMP_IF_EQUAL, i32::from(ethernet::IPV4.to_be()), Label::Ipv4);
     code.jump(JUMP_IF_EQUAL, i32::from(ethernet::IPV6.to_be()), Label::Ipv6);
     code.jump(JUMP, 0, Label::Fold);
@@ -164,52 +112,11 @@ enum Label {
     Fold,
 }
 
-/// Collects instructions and resolves jumps to labels.
-#[derive(Default)]
-struct Assembler {
-    code: Vec<Instruction>,
-    labels: Vec<(Label, usize)>,
-    jumps: Vec<(Label, usize)>,
-}
-
-impl Assembler {
-    fn push(&mut self, code: u8, destination: u8, source: u8, immediate: i32) {
-        let registers = source << 4 | destination;
-        self.code.push(Instruction { code, registers, offset: 0, immediate });
-    }
-
-    /// Loads a word from the context.
-    fn load_context(&mut self, offset: i16) {
-        let registers = CONTEXT << 4 | R0;
-        self.code.push(Instruction { code: LOAD_CONTEXT, registers, offset, immediate: 0 });
-    }
-
+impl Assembler<Label> {
     /// Loads from the packet and folds the value into the hash.
     fn mix(&mut self, load: u8, offset: i32) {
         self.push(load, 0, 0, offset);
         self.push(XOR, HASH, R0, 0);
-    }
-
-    fn jump(&mut self, code: u8, immediate: i32, label: Label) {
-        self.jumps.push((label, self.code.len()));
-        self.push(code, R0, 0, immediate);
-    }
-
-    fn jump_over(&mut self, code: u8, immediate: i32, instructions: i16) {
-        self.code.push(Instruction { code, registers: R0, offset: instructions, immediate });
-    }
-
-    fn here(&mut self, label: Label) {
-        self.labels.push((label, self.code.len()));
-    }
-
-    fn finish(mut self) -> Vec<Instruction> {
-        for (label, at) in self.jumps {
-            let target = self.labels.iter().find(|(name, _)| *name == label);
-            let distance = target.map_or(0, |(_, target)| target - at - 1);
-            self.code[at].offset = i16::try_from(distance).unwrap_or(0);
-        }
-        self.code
     }
 }
 

@@ -1,0 +1,210 @@
+//! An assembler and the bpf(2) commands for small programs that are built at run time. The XDP
+//! programs are compiled from C and loaded with `aya` instead.
+//!
+//! Numbers and layouts are those of `linux/bpf.h` and `linux/bpf_common.h`.
+#![allow(unsafe_code)]
+
+use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
+
+use rustix::io::Errno;
+
+/// `struct bpf_insn`: code, registers (destination in the low nibble), offset, immediate.
+#[derive(Clone, Copy)]
+#[repr(C)]
+pub(crate) struct Instruction {
+    code: u8,
+    registers: u8,
+    offset: i16,
+    immediate: i32,
+}
+
+/// Collects instructions and resolves forward jumps to labels of type `L`.
+pub(crate) struct Assembler<L> {
+    code: Vec<Instruction>,
+    labels: Vec<(L, usize)>,
+    jumps: Vec<(L, usize)>,
+}
+
+impl<L: PartialEq> Assembler<L> {
+    pub(crate) fn new() -> Self {
+        Self { code: Vec::new(), labels: Vec::new(), jumps: Vec::new() }
+    }
+
+    pub(crate) fn push(&mut self, code: u8, destination: u8, source: u8, immediate: i32) {
+        let registers = source << 4 | destination;
+        self.code.push(Instruction { code, registers, offset: 0, immediate });
+    }
+
+    /// Loads the 32-bit word at `offset` from the address in `base` into r0.
+    pub(crate) fn load_word(&mut self, base: u8, offset: i16) {
+        self.code.push(Instruction { code: LOAD, registers: base << 4 | R0, offset, immediate: 0 });
+    }
+
+    /// Stores the lower 32 bits of r0 at `offset` from the address in `base`.
+    pub(crate) fn store_word(&mut self, base: u8, offset: i16) {
+        self.code.push(Instruction {
+            code: STORE,
+            registers: R0 << 4 | base,
+            offset,
+            immediate: 0,
+        });
+    }
+
+    /// Loads the address of a map, which must stay open until the program is loaded.
+    pub(crate) fn load_map(&mut self, destination: u8, map: BorrowedFd<'_>) {
+        self.push(LOAD_WIDE_CONSTANT, destination, PSEUDO_MAP_FD, map.as_raw_fd());
+        self.push(0, 0, 0, 0);
+    }
+
+    /// A jump whose condition compares r0 with `immediate`.
+    pub(crate) fn jump(&mut self, code: u8, immediate: i32, label: L) {
+        self.jumps.push((label, self.code.len()));
+        self.push(code, R0, 0, immediate);
+    }
+
+    pub(crate) fn jump_over(&mut self, code: u8, immediate: i32, instructions: i16) {
+        self.code.push(Instruction { code, registers: R0, offset: instructions, immediate });
+    }
+
+    pub(crate) fn here(&mut self, label: L) {
+        self.labels.push((label, self.code.len()));
+    }
+
+    pub(crate) fn finish(mut self) -> Vec<Instruction> {
+        for (label, at) in self.jumps {
+            let target = self.labels.iter().find(|(name, _)| *name == label);
+            let distance = target.map_or(0, |(_, target)| target - at - 1);
+            self.code[at].offset = i16::try_from(distance).unwrap_or(0);
+        }
+        self.code
+    }
+}
+
+/// Where a program runs.
+#[derive(Clone, Copy)]
+pub(crate) enum ProgramType {
+    SocketFilter,
+    SkLookup,
+}
+
+/// Loads a program. `bpftool` shows the first 15 bytes of `name`.
+pub(crate) fn load(kind: ProgramType, name: &str, code: &[Instruction]) -> Result<OwnedFd, Errno> {
+    let (program_type, attach_type) = match kind {
+        ProgramType::SocketFilter => (PROG_TYPE_SOCKET_FILTER, 0),
+        ProgramType::SkLookup => (PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP),
+    };
+    let mut attributes = LoadAttributes {
+        program_type,
+        instruction_count: u32::try_from(code.len()).map_err(|_| Errno::INVAL)?,
+        instructions: address(code.as_ptr()),
+        licence: address(c"Dual MIT/GPL".as_ptr()),
+        attach_type,
+        ..LoadAttributes::default()
+    };
+    attributes.name[..15].iter_mut().zip(name.bytes()).for_each(|(to, byte)| *to = byte);
+    // SAFETY: the instructions and the licence outlive the call, which returns a new descriptor.
+    unsafe { create(PROG_LOAD, &attributes) }
+}
+
+/// Creates a `BPF_MAP_TYPE_SOCKMAP` with these sockets at these indices. The kernel removes a socket
+/// from the map when it is closed.
+pub(crate) fn socket_map(sockets: &[(u32, BorrowedFd<'_>)]) -> Result<OwnedFd, Errno> {
+    let entries = sockets.iter().map(|(index, _)| index.saturating_add(1)).max().unwrap_or(1);
+    // SAFETY: type, key size, value size and entries hold no address; the call returns a new descriptor.
+    let map = unsafe { create(MAP_CREATE, &[MAP_TYPE_SOCKMAP, 4, 4, entries]) }?;
+    for (index, socket) in sockets {
+        let value = socket.as_raw_fd();
+        let attributes = UpdateAttributes {
+            map: map.as_raw_fd().cast_unsigned(),
+            padding: 0,
+            key: address(index),
+            value: address(&raw const value),
+        };
+        // SAFETY: the key and the value have the map's sizes and outlive the call.
+        unsafe { call(MAP_UPDATE_ELEM, &attributes) }?;
+    }
+    Ok(map)
+}
+
+/// Attaches a [`ProgramType::SkLookup`] program to a network namespace until the result is closed.
+pub(crate) fn link_sk_lookup(
+    program: BorrowedFd<'_>,
+    netns: BorrowedFd<'_>,
+) -> Result<OwnedFd, Errno> {
+    let [program, netns] = [program, netns].map(|fd| fd.as_raw_fd().cast_unsigned());
+    // SAFETY: the attributes hold no address, and the call returns a new descriptor.
+    unsafe { create(LINK_CREATE, &[program, netns, ATTACH_SK_LOOKUP]) }
+}
+
+/// # Safety
+///
+/// As for [`call`], and `command` must return a new descriptor.
+unsafe fn create<T>(command: libc::c_long, attributes: &T) -> Result<OwnedFd, Errno> {
+    // SAFETY: the caller guarantees the attributes, and that nothing else owns the descriptor.
+    unsafe { call(command, attributes).map(|fd| OwnedFd::from_raw_fd(fd)) }
+}
+
+/// # Safety
+///
+/// `attributes` must be the start of `union bpf_attr` for a `command` that only reads it, and the
+/// addresses in it must be valid.
+unsafe fn call<T>(command: libc::c_long, attributes: &T) -> Result<i32, Errno> {
+    // SAFETY: the size is that of the attributes; the caller guarantees their contents.
+    let result =
+        unsafe { libc::syscall(libc::SYS_bpf, command, &raw const *attributes, size_of::<T>()) };
+    let error = || Errno::from_io_error(&std::io::Error::last_os_error()).unwrap_or(Errno::IO);
+    i32::try_from(result).ok().filter(|result| *result >= 0).ok_or_else(error)
+}
+
+fn address<T>(pointer: *const T) -> u64 {
+    pointer.expose_provenance() as u64
+}
+
+/// The start of `union bpf_attr` for `BPF_PROG_LOAD`.
+#[derive(Default)]
+#[repr(C)]
+struct LoadAttributes {
+    program_type: u32,
+    instruction_count: u32,
+    instructions: u64,
+    licence: u64,
+    log_level: u32,
+    log_size: u32,
+    log: u64,
+    kernel_version: u32,
+    flags: u32,
+    name: [u8; 16],
+    interface: u32,
+    attach_type: u32,
+}
+
+/// The start of `union bpf_attr` for `BPF_MAP_UPDATE_ELEM`.
+#[repr(C)]
+struct UpdateAttributes {
+    map: u32,
+    padding: u32,
+    key: u64,
+    value: u64,
+}
+
+pub(crate) const R0: u8 = 0;
+pub(crate) const R1: u8 = 1;
+
+pub(crate) const MOVE: u8 = 0xbf;
+pub(crate) const MOVE_CONSTANT: u8 = 0xb7;
+pub(crate) const JUMP_IF_EQUAL: u8 = 0x15;
+pub(crate) const EXIT: u8 = 0x95;
+const LOAD: u8 = 0x61;
+const STORE: u8 = 0x63;
+/// Takes two instructions.
+const LOAD_WIDE_CONSTANT: u8 = 0x18;
+const PSEUDO_MAP_FD: u8 = 1;
+
+const MAP_CREATE: libc::c_long = 0;
+const MAP_UPDATE_ELEM: libc::c_long = 2;
+const PROG_LOAD: libc::c_long = 5;
+const LINK_CREATE: libc::c_long = 28;
+const MAP_TYPE_SOCKMAP: u32 = 15;
+const PROG_TYPE_SOCKET_FILTER: u32 = 1;
+const PROG_TYPE_SK_LOOKUP: u32 = 30;
+const ATTACH_SK_LOOKUP: u32 = 36;
