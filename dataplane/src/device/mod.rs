@@ -1,5 +1,5 @@
 //! Kernel network devices, for the control plane: namespaces, links, addresses and routes
-//! (rtnetlink), offloads (ethtool), XDP programs, and ICMP probes of the underlay.
+//! (rtnetlink), offloads (ethtool), XDP and socket lookup programs, and ICMP probes of the underlay.
 //!
 //! Every call blocks, with a timeout. Work in another namespace runs on a short-lived thread inside
 //! it, see [`netns::Netns::run`].
@@ -8,5 +8,6 @@ pub mod ethtool;
 pub mod icmp;
 pub mod netlink;
 pub mod netns;
+pub mod sk_lookup;
 pub mod sysfs;
 pub mod xdp;

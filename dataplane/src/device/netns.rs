@@ -50,7 +50,7 @@ pub enum Error {
     /// A name for a new namespace that can't be a file's name.
     #[error("`{0}` is not a valid network namespace name: it must be a plain file name")]
     BadName(String),
-    /// The new namespace's loopback device could not be set up.
+    /// The namespace's loopback device could not be set up.
     #[error("cannot set up lo in network namespace {}: {source}", path.display())]
     Loopback {
         /// The namespace's file.
@@ -127,7 +127,7 @@ impl Netns {
         share_run_dir().map_err(refused("prepare the directory of", &path))?;
         create_file(&path).map_err(refused("create", &path))?;
         let made = bind_new_namespace(&path).and_then(|()| Self::open(&path));
-        let made = made.and_then(|namespace| namespace.with_loopback_up());
+        let made = made.and_then(|namespace| namespace.set_loopback_up().map(|()| namespace));
         if made.is_err() {
             // The first error is what matters; the rest of the way back is a best effort.
             let _ = Self::remove(name);
@@ -183,10 +183,13 @@ impl Netns {
             .map_err(|e| refused("enter", &self.path)(e.into()))
     }
 
-    fn with_loopback_up(self) -> Result<Self, Error> {
+    /// Sets the namespace's `lo` up.
+    ///
+    /// # Errors
+    /// As [`Netns::run`]; [`Error::Loopback`].
+    pub fn set_loopback_up(&self) -> Result<(), Error> {
         self.run(|| Netlink::open()?.set_up(LOOPBACK))?
-            .map_err(|source| Error::Loopback { path: self.path.clone(), source })?;
-        Ok(self)
+            .map_err(|source| Error::Loopback { path: self.path.clone(), source })
     }
 }
 

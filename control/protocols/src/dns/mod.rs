@@ -26,6 +26,7 @@ pub mod fuzz;
 pub mod gateway_channel;
 mod message;
 mod netns_listeners;
+mod netns_sockets;
 mod random;
 mod resolv;
 mod server;

@@ -2,22 +2,16 @@
 //! opens and closes them as containers come and go.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 use base::privileges::PrivilegedHelper;
-use dataplane::device::netns::{self, Identity, Netns, identity_of};
+use dataplane::device::netns::{Identity, Netns, identity_of};
 use dataplane::ids::SegmentId;
-use mio::net::{TcpListener, UdpSocket};
 use model::{Change, Endpoint};
-use rustix::net::{self, AddressFamily, SocketFlags, SocketType, sockopt};
 
+use super::netns_sockets::{NetnsSockets, OpenError};
 use super::zone::Zones;
 
-/// Where Docker's resolver is, too.
-const ADDRESS: (Ipv4Addr, u16) = (Ipv4Addr::new(127, 0, 0, 11), 53);
 /// How often namespaces are scanned.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after a scan is at least this multiple of the scan's duration.
@@ -26,12 +20,6 @@ const SCAN_IDLE_FACTOR: u32 = 100;
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Namespaces entered per scan, so that queries are not starved.
 const MAX_OPENS_PER_SCAN: usize = 32;
-
-/// Connections that may wait until they are taken.
-const BACKLOG: i32 = 1024;
-/// Bytes of questions that may wait in one container, as the kernel counts them.
-/// The kernel's default of 208 KiB loses part of a burst of 200 queries.
-const BUFFER: usize = 1 << 20;
 
 /// The namespaces that should have a DNS listener, and those that have one.
 #[derive(Default)]
@@ -46,10 +34,7 @@ pub(super) struct NetnsListeners {
 
 /// The DNS sockets in one container's namespace.
 pub(super) struct NetnsListener {
-    /// Takes and answers datagrams.
-    pub(super) datagrams: UdpSocket,
-    /// Takes connections.
-    pub(super) listener: TcpListener,
+    pub(super) sockets: NetnsSockets,
     /// The networks whose names are known there.
     pub(super) scope: Vec<SegmentId>,
 }
@@ -186,18 +171,8 @@ impl NetnsListener {
         scope: Vec<SegmentId>,
     ) -> Result<Self, OpenError> {
         let place = place.to_owned();
-        let bind = || -> io::Result<_> {
-            let (datagrams, listener) = (bound(SocketType::DGRAM)?, bound(SocketType::STREAM)?);
-            // The kernel's default holds fewer questions than a busy client sends at once.
-            let _ = sockopt::set_socket_recv_buffer_size_force(&datagrams, BUFFER);
-            net::listen(&listener, BACKLOG)?;
-            Ok((datagrams, listener))
-        };
-        let opened = porter.ask(move || Ok::<_, OpenError>(Netns::open(place)?.run(bind)??))?;
-        let (datagrams, listener) = opened?;
-        let (datagrams, listener) = (datagrams.into(), listener.into());
-        let datagrams = UdpSocket::from_std(datagrams);
-        Ok(Self { datagrams, listener: TcpListener::from_std(listener), scope })
+        let sockets = porter.ask(move || NetnsSockets::open(&Netns::open(place)?))??;
+        Ok(Self { sockets, scope })
     }
 }
 
@@ -205,25 +180,4 @@ impl NetnsListener {
 fn identities(places: &[String]) -> Vec<Option<Identity>> {
     let own = identity_of("/proc/self/ns/net").ok();
     places.iter().map(|place| identity_of(place).ok().filter(|id| Some(*id) != own)).collect()
-}
-
-/// A socket where names are asked for. Another heddle can have one there as well, while it takes over from this one: both
-/// know the answers.
-fn bound(kind: SocketType) -> io::Result<OwnedFd> {
-    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-    let socket = net::socket_with(AddressFamily::INET, kind, flags, None)?;
-    // Connections that have ended keep nobody from listening again.
-    sockopt::set_socket_reuseaddr(&socket, kind == SocketType::STREAM)?;
-    sockopt::set_socket_reuseport(&socket, true)?;
-    net::bind(&socket, &SocketAddr::from(ADDRESS))?;
-    Ok(socket)
-}
-
-/// Why there are no names in a container.
-#[derive(Debug, thiserror::Error)]
-enum OpenError {
-    #[error(transparent)]
-    Netns(#[from] netns::Error),
-    #[error("{0}")]
-    Bind(#[from] io::Error),
 }

@@ -199,9 +199,10 @@ impl Server {
         let Some(home) = self.served.get_mut(&number) else { return };
         let (registry, readable) = (self.poll.registry(), Interest::READABLE);
         let datagrams = Kind::Datagrams.token(number);
-        let registered = registry.register(&mut home.datagrams, datagrams, readable);
+        let registered = registry.register(&mut home.sockets.datagrams, datagrams, readable);
         let listener = Kind::Listener.token(number);
-        let registered = registered.and(registry.register(&mut home.listener, listener, readable));
+        let registered =
+            registered.and(registry.register(&mut home.sockets.listener, listener, readable));
         if let Err(error) = registered {
             tracing::warn!(
                 %error,
@@ -230,7 +231,9 @@ impl Server {
         let mut bytes = [0; 4096];
         for _ in 0..POLL_BUDGET {
             let Some(home) = self.served.get(&number) else { return false };
-            let Ok((length, from)) = home.datagrams.recv_from(&mut bytes) else { return false };
+            let Ok((length, from)) = home.sockets.datagrams.recv_from(&mut bytes) else {
+                return false;
+            };
             let scope = home.scope.clone();
             let to = Recipient::Datagram(number, from);
             let carrier = QueryTransport::Datagram(MAX_UDP_PAYLOAD);
@@ -304,7 +307,7 @@ impl Server {
             }
             Recipient::Datagram(home, client) => {
                 let home = self.served.get(&home);
-                home.is_some_and(|home| home.datagrams.send_to(&message, client).is_ok())
+                home.is_some_and(|home| home.sockets.send_to(&message, client).is_ok())
             }
             Recipient::Line(line) => self.write_line(line, &message),
         };

@@ -1,6 +1,7 @@
 //! DNS over TCP: length-prefixed message framing (RFC 1035, 4.2.2) and a non-blocking connection.
 
 use std::io::{self, ErrorKind, Read, Write};
+use std::time::Duration;
 
 use mio::net::TcpStream;
 
@@ -93,6 +94,11 @@ impl DnsConnection {
     /// Whether it has been sent all that there was for it.
     pub(super) fn has_sent_all(&self) -> bool {
         self.outbox.is_empty()
+    }
+
+    /// Makes closing send a reset. If that cannot be set, the connection closes normally.
+    pub(super) fn reset_on_close(&self) {
+        let _ = rustix::net::sockopt::set_socket_linger(&self.stream, Some(Duration::ZERO));
     }
 
     /// Sends a message, as far as that goes now.

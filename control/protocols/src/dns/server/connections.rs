@@ -35,12 +35,22 @@ impl Client {
     }
 }
 
+impl Drop for Client {
+    /// The end that closes first stays in TIME_WAIT. Here that would keep a server in the container
+    /// from binding port 53 for a minute, unless it sets `SO_REUSEADDR`.
+    fn drop(&mut self) {
+        if !self.line.has_ended() {
+            self.line.reset_on_close();
+        }
+    }
+}
+
 impl Server {
     /// Accepts a container's connections. Returns whether there may be more.
     pub(super) fn accept(&mut self, number: usize, now: Duration) -> bool {
         for _ in 0..POLL_BUDGET {
             let Some(home) = self.served.get(&number) else { return false };
-            let Ok((mut stream, _)) = home.listener.accept() else { return false };
+            let Ok((mut stream, _)) = home.sockets.listener.accept() else { return false };
             let open = self.lines.iter().map(|(line, client)| (*line, client.usage()));
             if let Some(victim) = LIMIT.victim(number, open) {
                 self.lines.remove(&victim);

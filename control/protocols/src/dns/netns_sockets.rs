@@ -1,0 +1,127 @@
+//! The sockets that serve 127.0.0.11:53 in one container's namespace.
+//!
+//! Binding port 53 would keep a DNS server in the container from binding it on all addresses. So the
+//! sockets have ephemeral ports, and a [`Redirect`] delivers the queries to them. All of this exists
+//! only as descriptors: a crash leaves nothing behind, and during a hot restart the redirect of the
+//! new process overrides the sockets of the old one.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Once;
+
+use dataplane::device::netns::{self, Netns};
+use dataplane::device::sk_lookup::Redirect;
+use mio::net::{TcpListener, UdpSocket};
+use rustix::net::{self, AddressFamily, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
+use smoltcp::phy::ChecksumCapabilities;
+use smoltcp::wire::{
+    IPV4_HEADER_LEN, IpProtocol, Ipv4Packet, Ipv4Repr, UDP_HEADER_LEN, UdpPacket, UdpRepr,
+};
+
+/// The address of Docker's embedded resolver.
+const ADDRESS: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 0, 0, 11), 53);
+/// Connections that may wait to be accepted.
+const BACKLOG: i32 = 1024;
+/// Bytes of queries that may wait in one container, as the kernel counts them.
+/// The kernel's default of 208 KiB loses part of a burst of 200 queries.
+const BUFFER: usize = 1 << 20;
+const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
+
+/// The DNS sockets in one namespace.
+pub(super) struct NetnsSockets {
+    /// Receives queries; [`NetnsSockets::send_to`] sends the responses.
+    pub(super) datagrams: UdpSocket,
+    pub(super) listener: TcpListener,
+    /// The redirect, and a send-only raw socket for responses from port 53. `None` if the sockets
+    /// are bound to that port.
+    redirect: Option<(Redirect, OwnedFd)>,
+}
+
+/// Why 127.0.0.11 cannot be served in a namespace.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum OpenError {
+    #[error(transparent)]
+    Netns(#[from] netns::Error),
+    #[error("{0}")]
+    Bind(#[from] io::Error),
+}
+
+impl NetnsSockets {
+    /// Sets the namespace's `lo` up and opens the sockets. Needs the control thread's privileges.
+    pub(super) fn open(netns: &Netns) -> Result<Self, OpenError> {
+        netns.set_loopback_up()?;
+        Ok(netns.run(|| Self::redirected(netns).or_else(|cause| Self::on_port_53(&cause)))??)
+    }
+
+    /// Sends a response from 127.0.0.11:53.
+    pub(super) fn send_to(&self, message: &[u8], client: SocketAddr) -> io::Result<usize> {
+        match (&self.redirect, client) {
+            (Some((_, raw)), SocketAddr::V4(client)) => {
+                Ok(net::sendto(raw, &packet(message, client), SendFlags::empty(), &client)?)
+            }
+            _ => self.datagrams.send_to(message, client),
+        }
+    }
+
+    fn redirected(netns: &Netns) -> io::Result<Self> {
+        let sockets = Self::bind(0)?;
+        let raw =
+            net::socket_with(AddressFamily::INET, SocketType::RAW, FLAGS, Some(ipproto::RAW))?;
+        let (udp, tcp) = (sockets.datagrams.as_fd(), sockets.listener.as_fd());
+        let redirect = Redirect::attach(netns, ADDRESS, udp, tcp)?;
+        Ok(Self { redirect: Some((redirect, raw)), ..sockets })
+    }
+
+    fn on_port_53(cause: &io::Error) -> io::Result<Self> {
+        static WARNING: Once = Once::new();
+        let sockets = Self::bind(ADDRESS.port())?;
+        WARNING.call_once(|| {
+            tracing::warn!(
+                error = %cause,
+                "cannot attach a BPF sk_lookup program, so heddle binds 127.0.0.11:53 in containers; \
+                 a container that runs its own DNS server needs `dns = {{ loopback = false }}`"
+            );
+        });
+        Ok(sockets)
+    }
+
+    fn bind(port: u16) -> io::Result<Self> {
+        let (udp, tcp) = (bound(SocketType::DGRAM, port)?, bound(SocketType::STREAM, port)?);
+        // On failure the default size remains, which only loses bursts.
+        let _ = sockopt::set_socket_recv_buffer_size_force(&udp, BUFFER);
+        net::listen(&tcp, BACKLOG)?;
+        let datagrams = UdpSocket::from_std(udp.into());
+        Ok(Self { datagrams, listener: TcpListener::from_std(tcp.into()), redirect: None })
+    }
+}
+
+fn bound(kind: SocketType, port: u16) -> io::Result<OwnedFd> {
+    let socket = net::socket_with(AddressFamily::INET, kind, FLAGS, None)?;
+    // Accepted connections have port 53 and inherit this, so they do not block a new listener.
+    sockopt::set_socket_reuseaddr(&socket, kind == SocketType::STREAM)?;
+    // During a hot restart both processes bind a fixed port.
+    sockopt::set_socket_reuseport(&socket, port != 0)?;
+    net::bind(&socket, &SocketAddrV4::new(*ADDRESS.ip(), port))?;
+    Ok(socket)
+}
+
+/// The IPv4 packet of a response. `message` is at most the EDNS payload size.
+fn packet(message: &[u8], client: SocketAddrV4) -> Vec<u8> {
+    let (src_addr, dst_addr, checksums) =
+        (*ADDRESS.ip(), *client.ip(), ChecksumCapabilities::default());
+    let payload_len = UDP_HEADER_LEN + message.len();
+    let mut bytes = vec![0; IPV4_HEADER_LEN + payload_len];
+    let mut ip = Ipv4Packet::new_unchecked(&mut bytes[..]);
+    Ipv4Repr { src_addr, dst_addr, next_header: IpProtocol::Udp, payload_len, hop_limit: 64 }
+        .emit(&mut ip, &checksums);
+    UdpRepr { src_port: ADDRESS.port(), dst_port: client.port() }.emit(
+        &mut UdpPacket::new_unchecked(ip.payload_mut()),
+        &src_addr.into(),
+        &dst_addr.into(),
+        message.len(),
+        |payload| payload.copy_from_slice(message),
+        &checksums,
+    );
+    bytes
+}
