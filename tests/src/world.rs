@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
 use std::ops::Sub;
+use std::path::Path;
 use std::process::{Command, Output};
 
 use dataplane::device::netlink::{Link, Netlink};
@@ -365,8 +366,13 @@ impl World {
 
     /// Starts heddle.
     pub fn launch(&mut self) {
+        self.launch_program(&heddle());
+    }
+
+    /// Starts another build of heddle, or a script that executes heddle.
+    pub fn launch_program(&mut self, program: &Path) {
         let text = self.configuration();
-        self.switch = Some(Switch::start(&self.lab, &self.host, &heddle(), &text).unwrap());
+        self.switch = Some(Switch::start(&self.lab, &self.host, program, &text).unwrap());
     }
 }
 

@@ -11,6 +11,7 @@ mod cni_specification;
 mod corpus;
 mod cycles;
 mod devices;
+mod dns;
 mod docker;
 mod docker_killed;
 mod egress_direct;

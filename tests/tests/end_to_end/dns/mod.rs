@@ -1,0 +1,81 @@
+//! DNS alongside other software: the host's resolvers, servers in containers, and other clients.
+
+mod connections;
+mod port_53;
+mod resolv_conf;
+
+use std::io::{self, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::time::Duration;
+
+use dataplane::device::netns::Netns;
+use hickory_proto::op::{Message, Query, ResponseCode};
+use hickory_proto::rr::rdata::A;
+use hickory_proto::rr::{Name, RData, Record, RecordType};
+use protocols::dns::framed;
+use serde_json::json;
+use tests::{PATIENCE, World, eventually};
+
+const LOOPBACK: SocketAddr =
+    SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::new(127, 0, 0, 11)), 53);
+/// Longer than heddle waits for upstreams.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+fn wait_until_served(world: &World, containers: usize) {
+    eventually(&format!("{containers} containers are served"), PATIENCE, || {
+        (world.show("dns")["containers"] == json!(containers)).then_some(())
+    });
+}
+
+fn query(name: &str) -> Vec<u8> {
+    let mut query = Message::query();
+    query.metadata.recursion_desired = true;
+    query.add_query(Query::query(Name::from_ascii(name).unwrap(), RecordType::A));
+    query.to_vec().unwrap()
+}
+
+/// The response to a query, with an address or an error.
+fn response(query: &[u8], result: Result<Ipv4Addr, ResponseCode>) -> Vec<u8> {
+    let mut response = Message::from_vec(query).unwrap().into_response();
+    let Query { name, query_type, .. } = response.queries[0].clone();
+    response.metadata.recursion_available = true;
+    match result {
+        Ok(address) if query_type == RecordType::A => {
+            response.add_answer(Record::from_rdata(name, 0, RData::A(A(address))));
+        }
+        Ok(_) => {}
+        Err(code) => response.metadata.response_code = code,
+    }
+    response.to_vec().unwrap()
+}
+
+/// The first address in a response.
+fn address_in(response: &[u8]) -> Option<String> {
+    Message::from_vec(response).unwrap().answers.first().map(|record| record.data.to_string())
+}
+
+/// Looks a name up with a connected socket, which accepts responses only from `server`.
+fn resolve_udp(netns: &Netns, server: SocketAddr, name: &str) -> io::Result<Option<String>> {
+    let socket = netns.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap()?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.connect(server)?;
+    socket.send(&query(name))?;
+    let mut bytes = [0; 512];
+    let length = socket.recv(&mut bytes)?;
+    Ok(address_in(&bytes[..length]))
+}
+
+fn connect(netns: &Netns, server: SocketAddr) -> TcpStream {
+    let stream = netns.run(|| TcpStream::connect_timeout(&server, TIMEOUT)).unwrap().unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream
+}
+
+fn resolve_tcp(stream: &mut TcpStream, name: &str) -> io::Result<Option<String>> {
+    stream.write_all(&framed(&query(name)))?;
+    let mut length = [0; 2];
+    stream.read_exact(&mut length)?;
+    let mut bytes = vec![0; u16::from_be_bytes(length).into()];
+    stream.read_exact(&mut bytes)?;
+    Ok(address_in(&bytes))
+}

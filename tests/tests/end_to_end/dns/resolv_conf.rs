@@ -1,0 +1,164 @@
+//! A container gets the same answers from the host's `resolv.conf` as glibc on the host.
+
+use std::fs;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::Duration;
+
+use hickory_proto::op::ResponseCode;
+use tests::{PATIENCE, Plan, World, eventually, heddle};
+
+use super::{LOOPBACK, resolve_udp, response, wait_until_served};
+
+const NAME: &str = "git.corp.test.";
+const PRIVATE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
+const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
+
+/// A host whose heddle has a private `/etc/resolv.conf`.
+struct Host {
+    world: World,
+    file: PathBuf,
+}
+
+impl Host {
+    fn start(resolv_conf: &str) -> Self {
+        let mut world = World::prepare(Plan::pair(""));
+        let [file, script] =
+            ["resolv.conf", "heddle.sh"].map(|name| world.lab().directory().join(name));
+        fs::write(&file, resolv_conf).unwrap();
+        let text = format!(
+            "#!/bin/sh\nexec unshare --mount --propagation slave sh -c '{WITH_FILE}' {file:?} {:?} \"$@\"\n",
+            heddle()
+        );
+        fs::write(&script, text).unwrap();
+        fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+        world.launch_program(&script);
+        wait_until_served(&world, 2);
+        Self { world, file }
+    }
+
+    fn run(&self, command: &mut Command) -> String {
+        let output = self.world.host().netns().run(|| command.output()).unwrap().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stderr), "", "{command:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Starts a name server on the host. Returns its count of queries.
+    fn serve(
+        &self,
+        address: &str,
+        delay: Duration,
+        result: Result<Ipv4Addr, ResponseCode>,
+    ) -> Arc<AtomicUsize> {
+        let (socket, queries) = (self.bind(address), Arc::<AtomicUsize>::default());
+        let count = Arc::clone(&queries);
+        thread::spawn(move || {
+            let mut bytes = [0; 512];
+            while let Ok((length, client)) = socket.recv_from(&mut bytes) {
+                count.fetch_add(1, Ordering::Relaxed);
+                thread::sleep(delay);
+                let _ = socket.send_to(&response(&bytes[..length], result), client);
+            }
+        });
+        queries
+    }
+
+    fn bind(&self, address: &str) -> UdpSocket {
+        let bind = || self.world.host().netns().run(|| UdpSocket::bind(address)).unwrap().ok();
+        eventually(&format!("{address} can be bound"), PATIENCE, bind)
+    }
+
+    fn container_result(&self) -> Option<String> {
+        resolve_udp(self.world.netns("a"), LOOPBACK, NAME).unwrap()
+    }
+
+    fn glibc_result(&self) -> Option<String> {
+        let mut getent = Command::new("unshare");
+        getent.args(["--mount", "sh", "-c", WITH_FILE]).arg(&self.file);
+        let output = self.run(getent.args(["getent", "-s", "dns", "hosts", NAME]));
+        output.split_whitespace().next().map(str::to_owned)
+    }
+
+    #[track_caller]
+    fn assert_both_find(&self, expected: Option<Ipv4Addr>) {
+        let expected = expected.map(|address| address.to_string());
+        assert_eq!(self.glibc_result(), expected, "glibc");
+        assert_eq!(self.container_result(), expected, "heddle");
+    }
+}
+
+/// A shell command that mounts `$0` and executes its other arguments.
+const WITH_FILE: &str = r#"mount --bind "$0" /etc/resolv.conf && exec "$@""#;
+
+#[test]
+fn the_first_server_wins_over_a_faster_one() {
+    for result in [Ok(PRIVATE), Err(ResponseCode::NXDomain)] {
+        let host = Host::start("nameserver 127.0.0.2\nnameserver 127.0.0.3\n");
+        host.serve("127.0.0.2:53", Duration::from_millis(67), result);
+        let fallback = host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC));
+        host.assert_both_find(result.ok());
+        assert_eq!(fallback.load(Ordering::Relaxed), 0, "the fallback received a query");
+    }
+}
+
+#[test]
+fn unreachable_and_failing_servers_are_skipped() {
+    // No route, and a closed port.
+    for first in ["192.0.2.53", "127.0.0.2"] {
+        let host =
+            Host::start(&format!("nameserver {first}\nnameserver 127.0.0.3\nnameserver 127.4\n"));
+        host.serve("127.0.0.3:53", Duration::ZERO, Err(ResponseCode::ServFail));
+        host.serve("127.0.0.4:53", Duration::ZERO, Ok(PUBLIC));
+        host.assert_both_find(Some(PUBLIC));
+    }
+}
+
+#[test]
+fn a_silent_server_is_skipped() {
+    let host = Host::start("options timeout:1\nnameserver 127.0.0.2\nnameserver 127.0.0.3\n");
+    let _silent = host.bind("127.0.0.2:53");
+    host.serve("127.0.0.3:53", Duration::ZERO, Ok(PUBLIC));
+    host.assert_both_find(Some(PUBLIC));
+}
+
+#[test]
+fn a_fourth_server_is_not_used() {
+    let host =
+        Host::start(&[2, 3, 4, 5].map(|host| format!("nameserver 127.0.0.{host}\n")).concat());
+    host.serve("127.0.0.5:53", Duration::ZERO, Ok(PUBLIC));
+    host.assert_both_find(None);
+}
+
+#[test]
+fn a_link_local_server_is_used_once_its_interface_exists() {
+    let host = Host::start("nameserver fe80::53%lan0 # the router\n");
+    host.assert_both_find(None);
+    let script = "ip link add lan0 index 67 type veth peer name lan1 && ip link set lan0 up \
+                  && ip link set lan1 up && ip address add fe80::53/64 dev lan0 nodad";
+    host.run(Command::new("sh").args(["-c", script]));
+    host.serve("[fe80::53%67]:53", Duration::ZERO, Ok(PRIVATE));
+    eventually("the zone is found", PATIENCE, || host.container_result());
+    host.assert_both_find(Some(PRIVATE));
+}
+
+#[test]
+fn unusable_lines_are_logged_once_and_the_default_applies() {
+    let unusable = " nameserver 127.0.0.2\nnameserver 127.0.0.2\r\nnameserver 127.0.0.2#one\n";
+    let mut host = Host::start(unusable);
+    host.serve("127.0.0.1:53", Duration::ZERO, Ok(PRIVATE));
+    host.serve("127.0.0.2:53", Duration::ZERO, Ok(PUBLIC));
+    host.assert_both_find(Some(PRIVATE));
+
+    fs::write(&host.file, format!("{unusable}nameserver 127.0.0.2\n")).unwrap();
+    eventually("the file is read again", PATIENCE, || {
+        host.container_result().filter(|address| *address == PUBLIC.to_string())
+    });
+    let log = host.world.switch().log_tail();
+    assert_eq!(log.matches("ignoring a name server").count(), 3, "{log}");
+    assert!(log.contains(r#"line 2, "nameserver 127.0.0.2\r""#), "{log}");
+}
