@@ -19,12 +19,14 @@
 
 mod answer;
 mod cache;
+pub(crate) mod connection_limit;
 mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 pub mod gateway_channel;
 mod message;
 mod netns_listeners;
+mod netns_sockets;
 mod random;
 mod resolv;
 mod server;
@@ -49,6 +51,7 @@ pub use answer::{TTL, answer};
 pub use cache::{Cache, Key};
 pub use forward::{Forwarder, QueryOutcome, QueryTimer, UpstreamOutcome};
 pub use message::{InvalidQuery, QueryTransport, Request, Response};
+pub use resolv::{LineFault, ResolvConf, UnusableLine};
 pub use tcp_framing::{FrameDecoder, framed};
 pub use zone::{NameMatch, SrvTarget, Zones, list};
 

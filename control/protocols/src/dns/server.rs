@@ -1,8 +1,10 @@
 //! The DNS thread's event loop: reads queries from containers and gateways, answers or forwards
 //! them, and delivers the responses.
 
+mod connections;
+mod forwarding;
+
 use std::collections::HashMap;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::mpsc::Receiver;
@@ -14,25 +16,20 @@ use dataplane::sleep::Bell;
 use hickory_proto::op::ResponseCode;
 use mio::{Events, Interest, Poll, Token};
 
+use self::connections::Client;
 use super::answer::{answer, nxdomain};
-use super::cache::Key;
-use super::forward::{Forwarder, QueryOutcome, QueryTimer, UpstreamOutcome};
+use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
 use super::message::{InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Response};
 use super::netns_listeners::{NetnsListener, NetnsListeners};
 use super::random::RandomPool;
 use super::resolv::SystemResolvers;
-use super::tcp_framing::DnsConnection;
 use super::upstream::Sockets;
 use super::zone::Zones;
 use super::{Command, Counters, WAKER};
 
 /// Messages taken from one container, or from the gateways, before other sources are polled.
 const POLL_BUDGET: usize = 64;
-/// Limits on TCP connections: in total, and per container.
-const MAX_TCP_CONNECTIONS: (usize, usize) = (512, 32);
-/// Idle timeout of a connection (RFC 7766, 6.2.3 suggests seconds).
-const TCP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit on in-flight queries, if the descriptor limit allows as many.
 const MAX_IN_FLIGHT: usize = 4096;
 
@@ -56,22 +53,6 @@ pub(super) struct Server {
     backlog: Vec<Token>,
     last: usize,
     running: bool,
-}
-
-/// A container's connection.
-struct Client {
-    home: usize,
-    line: DnsConnection,
-    /// Questions that wait for answers.
-    asked: usize,
-    until: Duration,
-}
-
-impl Client {
-    /// Whether the container has said all, and heard all: who says no more may still listen.
-    fn is_over(&self) -> bool {
-        self.line.has_ended() && self.asked == 0 && self.line.has_sent_all()
-    }
 }
 
 /// A client, for per-client limits: an address in a network, or a container.
@@ -139,6 +120,8 @@ impl Server {
 
     /// Works until it is told to stop. `own` wakes this thread.
     pub(super) fn run(&mut self, own: &Bell, origin: Instant) {
+        // Logs unusable lines of resolv.conf at the start instead of at the first query.
+        self.system.upstreams(&self.porter, origin.elapsed());
         let mut events = Events::with_capacity(256);
         while self.running {
             let now = origin.elapsed();
@@ -202,8 +185,7 @@ impl Server {
             for home in self.homes.look(&self.porter, &self.zones, &mut self.served, number, now) {
                 self.serve(home);
             }
-            let served = &self.served;
-            self.lines.retain(|_, line| served.contains_key(&line.home) && now < line.until);
+            self.expire_connections(now);
         }
         self.counters.set(&self.forwarder, self.served.len());
     }
@@ -217,9 +199,10 @@ impl Server {
         let Some(home) = self.served.get_mut(&number) else { return };
         let (registry, readable) = (self.poll.registry(), Interest::READABLE);
         let datagrams = Kind::Datagrams.token(number);
-        let registered = registry.register(&mut home.datagrams, datagrams, readable);
+        let registered = registry.register(&mut home.sockets.datagrams, datagrams, readable);
         let listener = Kind::Listener.token(number);
-        let registered = registered.and(registry.register(&mut home.listener, listener, readable));
+        let registered =
+            registered.and(registry.register(&mut home.sockets.listener, listener, readable));
         if let Err(error) = registered {
             tracing::warn!(
                 %error,
@@ -248,56 +231,15 @@ impl Server {
         let mut bytes = [0; 4096];
         for _ in 0..POLL_BUDGET {
             let Some(home) = self.served.get(&number) else { return false };
-            let Ok((length, from)) = home.datagrams.recv_from(&mut bytes) else { return false };
+            let Ok((length, from)) = home.sockets.datagrams.recv_from(&mut bytes) else {
+                return false;
+            };
             let scope = home.scope.clone();
             let to = Recipient::Datagram(number, from);
             let carrier = QueryTransport::Datagram(MAX_UDP_PAYLOAD);
             self.take(&bytes[..length], carrier, (&scope, ClientKey::Home(number), to), now);
         }
         true
-    }
-
-    fn accept(&mut self, number: usize, now: Duration) -> bool {
-        for _ in 0..POLL_BUDGET {
-            let Some(home) = self.served.get(&number) else { return false };
-            let Ok((mut stream, _)) = home.listener.accept() else { return false };
-            let own = self.lines.values().filter(|line| line.home == number).count();
-            if self.lines.len() >= MAX_TCP_CONNECTIONS.0 || own >= MAX_TCP_CONNECTIONS.1 {
-                continue;
-            }
-            self.last += 1;
-            let interest = Interest::READABLE | Interest::WRITABLE;
-            let token = Kind::Line.token(self.last);
-            if self.poll.registry().register(&mut stream, token, interest).is_ok() {
-                let (line, until) = (DnsConnection::new(stream), now + TCP_IDLE_TIMEOUT);
-                let client = Client { home: number, line, asked: 0, until };
-                self.lines.insert(self.last, client);
-            }
-        }
-        true
-    }
-
-    fn read_line(&mut self, number: usize, now: Duration) -> bool {
-        let Some(client) = self.lines.get_mut(&number) else { return false };
-        let read = client.line.flush().and_then(|()| client.line.read());
-        let (Ok((messages, more)), Some(home)) = (read, self.served.get(&client.home)) else {
-            self.lines.remove(&number);
-            return false;
-        };
-        if !messages.is_empty() {
-            client.until = now + TCP_IDLE_TIMEOUT;
-        }
-        client.asked += messages.len();
-        if client.is_over() {
-            self.lines.remove(&number);
-            return false;
-        }
-        let (scope, asker) = (home.scope.clone(), ClientKey::Home(client.home));
-        for message in messages {
-            let to = Recipient::Line(number);
-            self.take(&message, QueryTransport::Stream, (&scope, asker, to), now);
-        }
-        more
     }
 
     /// Takes a question that came to a gateway.
@@ -350,103 +292,6 @@ impl Server {
         self.forward(upstreams, request, (asker, to), now);
     }
 
-    fn forward(
-        &mut self,
-        upstreams: Arc<[SocketAddr]>,
-        request: Request,
-        (asker, to): (ClientKey, Recipient),
-        now: Duration,
-    ) {
-        if upstreams.is_empty() {
-            self.counters.failed.add(1);
-            return self.reply(to, request.respond(Response::of(ResponseCode::ServFail)));
-        }
-        let key = Key::new(upstreams, &request);
-        let waiter = PendingRequest { request: request.clone(), to };
-        let random = &mut || self.numbers.next();
-        match self.forwarder.ask(key, &request, (asker, waiter), random, now) {
-            QueryOutcome::Known(waiter, response) => {
-                self.counters.cached.add(1);
-                self.settle(vec![waiter], &response);
-            }
-            QueryOutcome::Waits => self.counters.forwarded.add(1),
-            QueryOutcome::Begun(flight) => {
-                self.counters.forwarded.add(1);
-                self.send(flight, None);
-            }
-            QueryOutcome::Crowded(waiter) => {
-                self.counters.crowded.add(1);
-                self.settle(vec![waiter], &Response::of(ResponseCode::ServFail));
-            }
-        }
-    }
-
-    /// Sends a question to all who have not failed yet, or to one of them alone.
-    fn send(&mut self, flight: u64, only: Option<usize>) {
-        let mut all = self.forwarder.messages(flight);
-        all.retain(|(upstream, ..)| only.is_none_or(|only| only == *upstream));
-        for (upstream, address, message) in all {
-            let (registry, last) = (self.poll.registry(), &mut self.last);
-            let token = || {
-                *last += 1;
-                (*last, Kind::Upstream.token(*last))
-            };
-            if self.sockets.send((flight, upstream), address, &message, registry, token).is_err() {
-                let heard = self.forwarder.fail(flight, upstream);
-                self.conclude(flight, heard);
-            }
-        }
-    }
-
-    /// Takes what came from an upstream.
-    fn hear(&mut self, socket: usize, now: Duration) -> bool {
-        let Some(((flight, upstream), messages)) = self.sockets.read(socket) else { return false };
-        let Ok((messages, is_stream)) = messages else {
-            let heard = self.forwarder.fail(flight, upstream);
-            self.conclude(flight, heard);
-            return false;
-        };
-        for message in messages {
-            let heard = self.forwarder.hear(flight, upstream, (&message, is_stream), now);
-            if matches!(heard, UpstreamOutcome::Truncated) {
-                let all = self.forwarder.messages(flight);
-                let Some((_, address, question)) = all.into_iter().find(|one| one.0 == upstream)
-                else {
-                    continue;
-                };
-                let (registry, last) = (self.poll.registry(), &mut self.last);
-                *last += 1;
-                let token = (*last, Kind::Upstream.token(*last));
-                let sent =
-                    self.sockets.connect((flight, upstream), address, &question, registry, token);
-                if sent.is_err() {
-                    let heard = self.forwarder.fail(flight, upstream);
-                    self.conclude(flight, heard);
-                }
-                continue;
-            }
-            if matches!(heard, UpstreamOutcome::Simpler) {
-                self.send(flight, Some(upstream));
-            }
-            self.conclude(flight, heard);
-        }
-        false
-    }
-
-    fn conclude(&mut self, flight: u64, heard: UpstreamOutcome<PendingRequest>) {
-        match heard {
-            UpstreamOutcome::Over(waiting, response) => {
-                self.sockets.close(flight);
-                if response.code == ResponseCode::ServFail {
-                    self.counters.failed.add(1);
-                }
-                self.settle(waiting, &response);
-            }
-            UpstreamOutcome::Strange => self.counters.strange.add(1),
-            UpstreamOutcome::Truncated | UpstreamOutcome::Simpler | UpstreamOutcome::Useless => {}
-        }
-    }
-
     /// Answers those who have waited.
     fn settle(&mut self, waiting: Vec<PendingRequest>, response: &Response) {
         for PendingRequest { request, to } in waiting {
@@ -462,18 +307,9 @@ impl Server {
             }
             Recipient::Datagram(home, client) => {
                 let home = self.served.get(&home);
-                home.is_some_and(|home| home.datagrams.send_to(&message, client).is_ok())
+                home.is_some_and(|home| home.sockets.send_to(&message, client).is_ok())
             }
-            Recipient::Line(line) => {
-                let sent = self.lines.get_mut(&line).map(|client| {
-                    client.asked = client.asked.saturating_sub(1);
-                    (client.line.send(&message).is_ok(), client.is_over())
-                });
-                if let Some((false, _) | (_, true)) = sent {
-                    self.lines.remove(&line);
-                }
-                matches!(sent, Some((true, _)))
-            }
+            Recipient::Line(line) => self.write_line(line, &message),
         };
         if !sent {
             self.counters.lost.add(1);
@@ -497,6 +333,3 @@ impl Kind {
         (kind, token.0 >> 2)
     }
 }
-
-/// Messages read from an upstream socket, and whether it is TCP.
-pub(super) type UpstreamRead = io::Result<(Vec<Vec<u8>>, bool)>;
