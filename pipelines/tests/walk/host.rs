@@ -122,7 +122,7 @@ fn the_host_reaches_no_remote_endpoint_and_endpoints_forge_no_tunnel_packets() {
         packet([mac(0), GATEWAY], [(address(0, false), 67), (ip(THERE[0]), port)], UDP, &[7; 4001])
     };
     for (port, expected) in [(4790, vec![u16::from(HOST)]), (4789, vec![])] {
-        let ports = bench.send(0, &cut(&to_peer(port), port)[0]).ports();
+        let ports = bench.send(0, &cut(&to_peer(port), port.to_le_bytes()[0])[0]).ports();
         assert!(ports == expected && !ports.contains(&UNDERLAY.0), "{port}: {ports:?}");
     }
 }

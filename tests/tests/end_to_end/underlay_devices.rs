@@ -50,8 +50,8 @@ fn a_bridge_is_served_on_its_port_while_it_has_only_one() {
     check_published(&sites, &plan);
 
     sites.run(0, "ip link add second master br0 type veth");
-    wait_for_mode(&sites, "published ports unavailable: `br0` is a bridge with 2 ports");
-    check_overlay(&sites);
+    wait_for_mode(&sites, "direct return unavailable: `br0` is a bridge with 2 ports");
+    check_published(&sites, &plan);
 
     sites.run(0, "ip link del second");
     wait_for_mode(&sites, &on_port);
@@ -75,13 +75,15 @@ fn a_service_does_not_cut_off_a_peer_behind_another_device() {
     check_published(&sites, &plan);
 
     sites.run(0, &format!("ip route add {route}"));
-    wait_for_mode(&sites, "published ports unavailable: AF_XDP would not reach peer");
+    wait_for_mode(&sites, "direct return unavailable: AF_XDP would not reach peer");
     check_overlay(&sites);
 }
 
 /// heddle with a server in its container, and a kernel peer that is also the client outside.
 fn start() -> (Sites, Plan) {
-    let plan = Plan::pair("", Underlay::default(), [HostKind::Heddle, HostKind::Kernel]);
+    let mut plan = Plan::pair("", Underlay::default(), [HostKind::Heddle, HostKind::Kernel]);
+    // With this, a published port makes `auto` choose AF_XDP.
+    plan.settings.underlay = "direct_return = true\n".to_owned();
     let sites = Sites::start(plan.clone());
     serve(sites.container(0).netns(), TARGET, 0);
     (sites, plan)

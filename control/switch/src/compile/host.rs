@@ -6,7 +6,7 @@ use std::sync::Arc;
 use config::OUTSIDE;
 use config::service::Published;
 use ipnet::IpNet;
-use model::{Model, Origin};
+use model::Model;
 use pipelines::packet::address::Address;
 use pipelines::tables::Tables;
 use pipelines::tables::host::{Entry, HostLink, alias};
@@ -58,9 +58,8 @@ fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let Some(underlay) = &model.underlay else {
         return Some(Entry { target, address: alias(target, is_v4) });
     };
-    // A peer that is configured with one address probably has this host configured likewise.
-    let knows_one =
-        |peer: &Arc<model::Peer>| peer.origin == Origin::File && peer.spec.other.is_none();
+    // A peer that is known by one address probably knows this host by one.
+    let knows_one = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
     let other = underlay.other.filter(|_| !model.peers.values().any(knows_one));
     let mut own = [underlay.address].into_iter().chain(other);
     let own = own.find(|own| own.is_ipv4() == is_v4 && !underlay.spec.direct_return);
