@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use config::service::{BackendTarget, Mode};
+use config::service::{BackendTarget, Listener, Mode};
 use config::{
     Config, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, Report, Rule, Sa, Transport,
     Trunk, UnknownNeighbor, Workers,
@@ -306,7 +306,12 @@ fn show_endpoint(f: &mut fmt::Formatter<'_>, endpoint: &Endpoint) -> fmt::Result
 
 fn show_service(f: &mut fmt::Formatter<'_>, service: &crate::Service) -> fmt::Result {
     let spec = &service.spec;
-    let (ports, backends) = (joined(&spec.ports), counted(spec.backends.len(), "backend"));
+    let port = |port: &Listener| match port.host_ports() {
+        Some(published) => format!("{port} published as {published}"),
+        None => port.to_string(),
+    };
+    let ports: Vec<_> = spec.ports.iter().map(port).collect();
+    let (ports, backends) = (joined(&ports), counted(spec.backends.len(), "backend"));
     let (vips, automatic) =
         (joined(&service.vips), if spec.is_allocated() { " (automatic)" } else { "" });
     let place = match spec.mode {

@@ -15,7 +15,7 @@ pub(crate) const ROOT: Schema = Schema {
             "underlay",
             Shape::Table(&UNDERLAY),
             "The device and address through which other hosts reach this one. Required for overlay \
-             networks and published ports.",
+             networks.",
         ),
         Key::new(
             "outside",

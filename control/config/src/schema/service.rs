@@ -1,7 +1,8 @@
 //! The keys of `[[service]]`.
 
 use super::shape::{
-    ADDRESS, AFFINITY, AUTO, Key, NAME, PORT_NUMBER, SOCKET, Schema, Shape, TIME, URL_PATH,
+    ADDRESS, AFFINITY, AUTO, HOST_PORTS, Key, NAME, PORT_NUMBER, PORT_RANGE, SOCKET, Schema, Shape,
+    TIME, URL_PATH,
 };
 
 /// The keys of `[[service]]`.
@@ -73,17 +74,19 @@ pub(crate) const SERVICE_PORT: Schema = Schema::new(
     &[
         Key::new(
             "target",
-            PORT_NUMBER,
-            "Port of the service, and of each backend that does not specify its own.",
+            Shape::Either(&[PORT_NUMBER, PORT_RANGE]),
+            "Port or port range of the service, and of each backend that does not specify its own \
+             first port.",
         )
         .needed(),
         Key::new("protocol", Shape::Words(&["tcp", "udp", "sctp"]), "The transport protocol.")
             .or("\"tcp\""),
         Key::new(
             "published",
-            Shape::Either(&[AUTO, PORT_NUMBER]),
-            "Port on the hosts' own addresses at which external clients reach the service. Must be \
-             below 61440; with auto, heddle chooses one.",
+            Shape::Either(&[AUTO, PORT_NUMBER, HOST_PORTS]),
+            "Host port at which external clients reach the service, or a range as long as target. \
+             With auto, heddle chooses one port. It is published on all host addresses unless one \
+             precedes it; 0.0.0.0 is all IPv4 addresses and [::] all IPv6 addresses.",
         ),
         Key::new(
             "mode",

@@ -128,6 +128,16 @@ pub(crate) const SOCKET: Shape = Shape::Text(&Text {
     example: "192.0.2.11:53",
     pattern: "^([0-9A-Fa-f.:]+|\\[[0-9A-Fa-f.:%]+\\](:[0-9]+)?)$",
 });
+pub(crate) const PORT_RANGE: Shape = Shape::Text(&Text {
+    title: "a port range",
+    example: "10000-19999",
+    pattern: "^[0-9]+(-[0-9]+)?$",
+});
+pub(crate) const HOST_PORTS: Shape = Shape::Text(&Text {
+    title: "a port, a port range or auto, with an optional host address",
+    example: "127.0.0.1:8080",
+    pattern: "^([0-9.]+:|\\[[0-9A-Fa-f.:]+\\]:)?(auto|[0-9]+(-[0-9]+)?)$",
+});
 pub(crate) const HOST_AND_PORT: Shape = Shape::Text(&Text {
     title: "a host name or IP address with an optional port",
     example: "manager.example:7946",

@@ -2,15 +2,15 @@
 //! its backends through virtual IP addresses or by DNS round robin.
 
 pub(crate) mod balancing;
+mod claims;
 pub(crate) mod health;
+mod listener;
+mod syntax;
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::ops::RangeInclusive;
 use std::str::FromStr;
 
-use dataplane::wire::protocol;
-use pipelines::tables::conntrack::snat::SNAT_PORTS;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use thiserror::Error;
@@ -20,9 +20,12 @@ use self::health::Health;
 use crate::document::fields::Fields;
 use crate::document::report::{Kind, Problem};
 use crate::document::{Node, Path, values};
-use crate::network::acl;
 use crate::units::Interval;
 use crate::{schema, text};
+
+pub use self::claims::{PortClaims, addresses_overlap, unspecified};
+pub use self::listener::{Listener, Published, protocol_name};
+pub use self::syntax::{HostPorts, PortRange, PortSyntaxError, host_address};
 
 /// Maximum number of backends of a service.
 const MAX_BACKENDS: usize = 1000;
@@ -67,31 +70,6 @@ pub enum Mode {
     Vip,
     /// The addresses of all its backends. It has none of its own.
     Dnsrr,
-}
-
-/// What a service listens to at each of its addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listener {
-    /// Its port; a backend's too, unless that has another one.
-    pub port: u16,
-    /// TCP, UDP or SCTP.
-    pub protocol: u8,
-    /// Where it is reached from outside.
-    pub published: Option<Published>,
-    /// The number of consecutive ports, from `port` and from the published port on; at least 1.
-    pub count: u16,
-}
-
-/// A port of hosts' addresses that leads to a service.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Published {
-    /// The port; `None` is for heddle to choose.
-    pub port: Option<u16>,
-    /// Whether only hosts with a backend have it, and lead to that.
-    pub is_local: bool,
-    /// The only host address that has it. `0.0.0.0` and `::` are all addresses of one IP version,
-    /// and `None` is all addresses.
-    pub address: Option<IpAddr>,
 }
 
 /// A backend of a service.
@@ -171,17 +149,7 @@ impl Service {
         if mode == Mode::Dnsrr && fields.has("vip") {
             fields.refuse("vip", "with mode = \"dnsrr\"", "with mode = \"vip\"");
         }
-        let ports = fields.tables("ports", &schema::SERVICE_PORT, |port| {
-            let protocol = port.optional("protocol", values::choice(PROTOCOLS));
-            let published = Published::read(port, protocol);
-            let port = port.required("target", "a port", values::port)?;
-            Some(Listener {
-                port,
-                protocol: protocol.unwrap_or(protocol::TCP),
-                published,
-                count: 1,
-            })
-        });
+        let ports = fields.tables("ports", &schema::SERVICE_PORT, Listener::read);
         if ports.is_empty() && fields.problems() == before {
             fields.missing("ports", "the service's ports, such as [{ target = 80 }]");
         }
@@ -260,71 +228,6 @@ impl State {
             Self::Draining => "draining",
             Self::Down => "down",
         }
-    }
-}
-
-/// The protocols that have ports: TCP, UDP and SCTP.
-const PROTOCOLS: &[(&str, u8)] = acl::PROTOCOLS.split_at(3).0;
-
-/// What a transport protocol is called in the configuration.
-pub fn protocol_name(protocol: u8) -> &'static str {
-    PROTOCOLS.iter().find(|(_, own)| *own == protocol).map_or("?", |(name, _)| name)
-}
-
-impl Published {
-    fn read(port: &mut Fields<'_>, protocol: Option<u8>) -> Option<Self> {
-        let modes = &[("ingress", false), ("host", true)];
-        let is_local = port.optional("mode", values::choice(modes));
-        let published = port.optional("published", values::auto(values::port));
-        if published.is_none() && is_local.is_some() {
-            port.refuse("mode", "without `published`", "with `published`");
-        }
-        if published.is_some() && protocol == Some(protocol::SCTP) {
-            port.refuse("published", "with protocol = \"sctp\"", "with tcp and udp");
-        }
-        if let Some(own) = published.flatten().filter(|own| SNAT_PORTS.contains(own)) {
-            let whereto =
-                format!("below {}: higher ports are reserved for egress NAT", SNAT_PORTS.start());
-            port.refuse("published", &format!("= {own}"), &whereto);
-        }
-        Some(Self { port: published?, is_local: is_local.unwrap_or(false), address: None })
-    }
-
-    /// As it is written in the configuration.
-    pub const fn mode(self) -> &'static str {
-        if self.is_local { "host" } else { "ingress" }
-    }
-}
-
-impl Listener {
-    /// The service's own ports.
-    pub fn ports(self) -> RangeInclusive<u16> {
-        self.range_from(self.port)
-    }
-
-    /// The published ports, if there are any and they are chosen.
-    pub fn published_ports(self) -> Option<RangeInclusive<u16>> {
-        Some(self.range_from(self.published?.port?))
-    }
-
-    fn range_from(self, first: u16) -> RangeInclusive<u16> {
-        first..=first.saturating_add(self.count.saturating_sub(1))
-    }
-
-    /// As a body that the API takes.
-    pub fn to_json(self) -> Value {
-        let mut json = json!({ "target": self.port, "protocol": protocol_name(self.protocol) });
-        if let Some(published) = self.published {
-            json["published"] = published.port.map_or_else(|| "auto".into(), Value::from);
-            json["mode"] = published.mode().into();
-        }
-        json
-    }
-}
-
-impl fmt::Display for Listener {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", protocol_name(self.protocol), self.port)
     }
 }
 

@@ -4,6 +4,7 @@ mod cluster;
 mod dns;
 mod egress;
 mod encryption;
+mod listener;
 mod overlay;
 mod parent_devices;
 mod refused;

@@ -138,7 +138,7 @@ fn health_has_defaults_and_limits() {
 }
 
 #[test]
-fn published_ports_lead_out_by_the_underlay_and_are_of_one_service() {
+fn published_ports_need_no_underlay_and_belong_to_one_service() {
     let published = |name: &str, port: &str| {
         let keys = format!("name = \"{name}\"\nnetwork = \"web\"\nports = [{{ {port} }}]");
         format!("[[service]]\n{keys}\n")
@@ -154,8 +154,8 @@ fn published_ports_lead_out_by_the_underlay_and_are_of_one_service() {
         let problems = parse(text).unwrap_err();
         assert!(problems.to_string().contains(expected), "{problems}");
     };
-    is_refused(&text.replace("[underlay]\ndevice = \"eth0\"\n", ""), "[underlay]");
-    is_refused(&text.replace("\"eth0\"", "\"eth0\"\nio = \"udp\""), "af_xdp");
+    parse(&text.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
+    parse(&text.replace("\"eth0\"", "\"eth0\"\nio = \"udp\"")).unwrap();
     is_refused(&format!("{text}{}", published("b", port)), "not used by service `a`");
     let other =
         published("b", "target = 80, published = 8080, protocol = \"udp\", mode = \"host\"");
@@ -170,7 +170,7 @@ fn published_ports_lead_out_by_the_underlay_and_are_of_one_service() {
         Some(Published { port: None, is_local: false, address: None })
     );
     assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
-    is_refused(&chosen.replace("[underlay]\ndevice = \"eth0\"\n", ""), "[underlay]");
+    parse(&chosen.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();
     // Each host would choose another one, which is as good where it leads to that host's backends.
     let overlay =
         chosen.replace("bridge", "overlay").replace("\nports", "\nvip = \"10.0.9.2\"\nports");

@@ -29,7 +29,7 @@ use crate::network::driver::Driver;
 use crate::network::parent::Parent;
 use crate::port::remote::Remote;
 use crate::port::{Address, Port};
-use crate::service::{Service, protocol_name};
+use crate::service::{PortClaims, Service, protocol_name};
 use crate::underlay::Underlay;
 use crate::underlay::peer::Peer;
 use crate::underlay::sa::Sa;
@@ -47,8 +47,8 @@ pub struct ObjectValidator {
     networks: BTreeMap<String, Option<Network>>,
     ports: HashSet<String>,
     services: HashSet<String>,
-    /// The service of each published port, by protocol, as messages call it.
-    published: HashMap<(u8, u16), String>,
+    /// The service of each published port, as messages call it.
+    published: PortClaims,
     parents: Parents,
     tunnels: Tunnels,
     remotes: usize,
@@ -329,35 +329,31 @@ impl ObjectValidator {
     fn count_service(&mut self, service: &Service) {
         self.services.insert(service.name.clone());
         let owner = service.title();
-        self.published.extend(published_ports(service).map(|entrance| (entrance, owner.clone())));
+        service.ports.iter().for_each(|port| self.published.insert(*port, &owner));
         self.addresses.take(&service.network, &vips(service), None, owner);
     }
 
     fn forget_service(&mut self, service: &Service) {
         self.services.remove(&service.name);
-        published_ports(service).for_each(|entrance| _ = self.published.remove(&entrance));
+        service.ports.iter().for_each(|port| self.published.remove(*port));
         self.addresses.release(&service.network, &vips(service), None);
     }
 
     /// What keeps a service's ports from being published.
     fn clash_of_published(&self, service: &Service) -> Option<Problem> {
-        let clash = published_ports(service).find_map(|entrance| {
-            let owner = self.published.get(&entrance)?;
-            Some((entrance, format!("a published port not used by {owner}")))
-        });
-        let mut seen = HashSet::new();
-        let again = published_ports(service).find(|entrance| !seen.insert(*entrance));
-        let again = again.map(|entrance| (entrance, "each published port once".to_owned()));
-        if let Some(((protocol, port), expected)) = clash.or(again) {
-            return Some(name_conflict(
-                "ports",
-                &format!("{} {port}", protocol_name(protocol)),
-                expected,
-            ));
-        }
-        let published = service.ports.iter().find(|port| port.published.is_some())?;
-        let expected = self.tunnels.publishes().err()?;
-        Some(name_conflict("ports", &format!("{published}, published"), expected))
+        let mut own = PortClaims::default();
+        service.ports.iter().find_map(|&listener| {
+            let (port, expected) = if let Some((port, owner)) = self.published.conflict(listener) {
+                (port, format!("a published port not used by {owner}"))
+            } else if let Some((port, _)) = own.conflict(listener) {
+                (port, "each published port once".to_owned())
+            } else {
+                own.insert(listener, "");
+                return None;
+            };
+            let found = format!("{} {port}", protocol_name(listener.protocol));
+            Some(name_conflict("ports", &found, expected))
+        })
     }
 
     fn station(&self, remote: &Remote) -> Option<MacAddr> {
@@ -412,11 +408,6 @@ impl ObjectValidator {
         let path = Path::default().key("device");
         problems.push(Problem::new(Kind::Conflict, path, format!("`{name}`"), expected, ""));
     }
-}
-
-/// The protocol and number of each published port that a service asks for.
-fn published_ports(service: &Service) -> impl Iterator<Item = (u8, u16)> {
-    service.ports.iter().filter_map(|port| Some((port.protocol, port.published?.port?)))
 }
 
 /// The addresses that a service asks for.

@@ -13,12 +13,10 @@ impl Service {
         let conflict =
             |key: &str, found: String, expected: &str| conflict(key, found, expected, "");
         let mut problems = Vec::new();
-        let same = |a: &Listener, b: &Listener| (a.port, a.protocol) == (b.port, b.protocol);
-        let twice =
-            |index: usize| self.ports[..index].iter().any(|other| same(other, &self.ports[index]));
-        if let Some(index) = (0..self.ports.len()).find(|&index| twice(index)) {
-            problems.push(conflict("ports", self.ports[index].to_string(), "each port once"));
+        if let Some(listener) = self.repeated_listener() {
+            problems.push(conflict("ports", listener.to_string(), "each port once"));
         }
+        problems.extend(self.backend_port_overflow());
         let place = |index: usize| &self.backends[index].place;
         let twice = |index: usize| (0..index).any(|other| place(other) == place(index));
         if let Some(index) = (0..self.backends.len()).find(|&index| twice(index)) {
@@ -62,5 +60,27 @@ impl Service {
             }
         }
         problems
+    }
+
+    /// A listener that has one of its own ports in common with another.
+    fn repeated_listener(&self) -> Option<Listener> {
+        let mut sorted = self.ports.clone();
+        sorted.sort_by_key(|listener| (listener.protocol, listener.port));
+        let overlap = |pair: &&[Listener]| {
+            pair[0].protocol == pair[1].protocol && pair[0].ports().contains(&pair[1].port)
+        };
+        sorted.windows(2).find(overlap).map(|pair| pair[1])
+    }
+
+    /// A backend's own port is the first of each range, so the longest range must fit above it.
+    fn backend_port_overflow(&self) -> Option<Problem> {
+        let count = self.ports.iter().map(|listener| listener.count).max()?;
+        let highest = u16::MAX - count.saturating_sub(1);
+        let mut places = self.backends.iter().map(|backend| &backend.place);
+        let place = places.find(
+            |place| matches!(place, BackendTarget::Address(_, Some(own)) if *own > highest),
+        )?;
+        let expected = format!("a port of at most {highest}, so that {count} ports end by 65535");
+        Some(conflict("backends", place.to_string(), expected, ""))
     }
 }

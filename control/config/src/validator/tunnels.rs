@@ -46,21 +46,6 @@ impl Tunnels {
         self.underlay.iter().flatten().any(|underlay| underlay.device == device)
     }
 
-    /// Whether ports can be published; else what is missing.
-    pub(crate) fn publishes(&self) -> Result<(), String> {
-        match &self.underlay {
-            None => {
-                Err("no published port without an [underlay], whose address clients connect to"
-                    .to_owned())
-            }
-            Some(Some(underlay)) if underlay.io == Transport::Udp => {
-                Err("no published port with underlay.io = \"udp\": published ports need \"af_xdp\""
-                    .to_owned())
-            }
-            Some(_) => Ok(()),
-        }
-    }
-
     pub(crate) fn is_peer(&self, name: &str) -> bool {
         self.peers.contains_key(name)
     }

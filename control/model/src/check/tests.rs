@@ -82,3 +82,15 @@ fn a_check_says_what_is_done_on_the_host() {
     assert!(!said("internal = true\n").contains("nftables"));
     assert!(!said("[outside]\nmasquerade = false\n").contains("nftables"));
 }
+
+#[test]
+fn a_published_range_is_one_entry_with_its_address() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("heddle.toml");
+    let text = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n\
+                [[service]]\nname = \"a\"\nnetwork = \"web\"\n\
+                ports = [{ target = \"80-90\", published = \"[::1]:8080-8090\" }, { target = 91 }]\n";
+    std::fs::write(&path, text).unwrap();
+    let words = check(&path).unwrap().to_string();
+    assert!(words.contains("tcp 80-90 published as [::1]:8080-8090, tcp 91,"), "{words}");
+}

@@ -1,12 +1,12 @@
 //! Automatic allocation of published ports. A service keeps its port for as long as it requests
 //! one.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::ops::RangeInclusive;
 
 use base::cow_map::Map;
 use base::hash::fnv1a;
-use config::service::{Listener, Published};
+use config::service::{Listener, PortClaims, Published};
 
 use super::planner::Planner;
 use crate::{Desired, PlanError};
@@ -31,8 +31,10 @@ pub struct PublishedRecord {
 
 /// Whether what a service publishes can be in the way of ports that are chosen, or is one.
 pub(crate) fn is_among_chosen(spec: &config::Service) -> bool {
-    let mut published = spec.ports.iter().filter_map(|port| port.published);
-    published.any(|published| published.port.is_none_or(|port| RANGE.contains(&port)))
+    let overlaps =
+        |ports: RangeInclusive<u16>| ports.start() <= RANGE.end() && RANGE.start() <= ports.end();
+    let mut published = spec.ports.iter().filter(|port| port.published.is_some());
+    published.any(|port| port.published_ports().is_none_or(overlaps))
 }
 
 /// What a service listens to, with the ports that were chosen for it.
@@ -56,33 +58,36 @@ impl Planner<'_> {
     pub(crate) fn choose_published(&mut self, desired: &Desired) {
         let services = || desired.services.iter().map(|(_, spec)| &**spec);
         let all = || services().flat_map(|spec| spec.ports.iter().map(move |port| (spec, port)));
-        let asked = all().filter_map(|(spec, port)| {
-            Some(((port.protocol, port.published?.port?), spec.name.as_str()))
-        });
-        let asked: HashMap<(u8, u16), &str> = asked.collect();
+        let mut asked = PortClaims::default();
+        all().for_each(|(spec, port)| asked.insert(*port, &spec.name));
         let wanted: Vec<_> = all()
             .filter(|(_, port)| port.published.is_some_and(|published| published.port.is_none()))
-            .map(|(spec, port)| listening(spec, port))
+            .map(|(spec, port)| (listening(spec, port), *port))
             .collect();
         let old = std::mem::take(&mut self.next.published);
-        let kept = wanted.iter().filter_map(|one| Some((one.clone(), *old.get(one)?)));
-        let mut chosen: AllocatedPorts = kept.collect();
-        let mut taken: HashSet<(u8, u16)> = asked.keys().copied().collect();
-        for ((owner, protocol, _), port) in chosen.iter() {
-            if let Some(service) = asked.get(&(*protocol, *port)) {
-                let (service, owner) = ((*service).to_owned(), owner.clone());
-                self.errors.push(PlanError::Published { service, port: *port, owner });
+        let (mut chosen, mut taken) = (AllocatedPorts::default(), HashSet::new());
+        for (one, listener) in &wanted {
+            let Some(&port) = old.get(one) else { continue };
+            let published = listener.published.map(|own| Published { port: Some(port), ..own });
+            if let Some((_, service)) = asked.conflict(Listener { published, ..*listener }) {
+                let (service, owner) = (service.to_owned(), one.0.clone());
+                self.errors.push(PlanError::Published { service, port, owner });
             }
-            taken.insert((*protocol, *port));
+            taken.insert((listener.protocol, port));
+            chosen.insert(one.clone(), port);
         }
-        for one in wanted {
+        for (one, listener) in wanted {
             if chosen.contains_key(&one) {
                 continue;
             }
-            let protocol = one.1;
-            let is_free = |port: &u16| {
-                let door = (protocol, *port);
-                !taken.contains(&door) && !desired.occupied.contains(&door)
+            let protocol = listener.protocol;
+            // A new port is free on all addresses, so it stays valid if the address changes.
+            let is_free = |&port: &u16| {
+                let published =
+                    Some(Published { port: Some(port), is_local: false, address: None });
+                !taken.contains(&(protocol, port))
+                    && !desired.occupied.contains(&(protocol, port))
+                    && asked.conflict(Listener { published, ..listener }).is_none()
             };
             let free = candidates(&one).find(is_free);
             let Some(port) = free else {
@@ -165,6 +170,26 @@ mod tests {
         let record =
             |protocol| PublishedRecord { listening: ("a".to_owned(), protocol, 53), port: None };
         assert_eq!(gone.published, [protocol::TCP, protocol::UDP].map(record));
+    }
+
+    #[test]
+    fn chosen_ports_and_ranges_exclude_each_other() {
+        let with_range = |range: &str| {
+            let text = format!(
+                "{NETWORK}[[service]]\nname = \"a\"\nnetwork = \"web\"\n\
+                 ports = [{{ target = 80, published = \"127.0.0.1:auto\" }}]\n\
+                 [[service]]\nname = \"b\"\nnetwork = \"web\"\n\
+                 ports = [{{ target = \"{range}\", published = \"{range}\" }}]\n"
+            );
+            Desired::new(&Config::parse(&text, "test").unwrap(), &[]).0
+        };
+        let plan = Inventory::default().plan(&with_range("20000-32766"), Duration::ZERO).unwrap();
+        let services = &plan.next.model().services;
+        assert_eq!(services["a"].ports[0].host_ports().unwrap().to_string(), "127.0.0.1:32767");
+        assert!(is_among_chosen(&services["b"].spec));
+        let errors = plan.next.plan(&with_range("20000-40000"), Duration::ZERO).unwrap_err();
+        let (service, owner) = ("b".to_owned(), "a".to_owned());
+        assert_eq!(errors, [PlanError::Published { service, port: 32_767, owner }]);
     }
 
     #[test]

@@ -263,20 +263,19 @@ impl NameMatch<'_> {
 
     /// Where what listens to a port of a service is to be had.
     pub fn servers(&self, port: u16, protocol: u8) -> Vec<SrvTarget> {
-        let listens = |service: &&Service| {
-            service.spec.ports.iter().any(|own| (own.port, own.protocol) == (port, protocol))
+        let Some(service) = self.service() else { return Vec::new() };
+        let mut listeners = service.spec.ports.iter().filter(|own| own.protocol == protocol);
+        let Some(listener) = listeners.find(|own| own.ports().contains(&port)) else {
+            return Vec::new();
         };
-        match self.service().filter(listens) {
-            Some(service) if self.is_virtual(service) => {
-                let addresses = service.vips.clone();
-                vec![SrvTarget { target: None, addresses, port, weight: 0 }]
-            }
-            Some(service) => {
-                let all = backends(self.model, service, port);
-                all.filter(|server| server.target.is_some()).collect()
-            }
-            None => Vec::new(),
+        if self.is_virtual(service) {
+            let addresses = service.vips.clone();
+            return vec![SrvTarget { target: None, addresses, port, weight: 0 }];
         }
+        // A backend's own port is the first of the range.
+        let offset = port - listener.port;
+        let named = backends(self.model, service, listener.port).filter(|one| one.target.is_some());
+        named.map(|one| SrvTarget { port: one.port.saturating_add(offset), ..one }).collect()
     }
 
     fn service(&self) -> Option<&Service> {

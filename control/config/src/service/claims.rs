@@ -1,0 +1,81 @@
+//! An index of published port ranges that finds conflicts in time independent of their lengths.
+//!
+//! Two listeners may share a protocol and port only if both have `mode = "host"` and an address,
+//! and the addresses do not overlap.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use super::listener::Listener;
+
+/// The address to which a claim is confined; `None` is an exclusive claim.
+type Scope = Option<IpAddr>;
+
+/// Disjoint ranges by their first port, each with its last port and its owner.
+type Ranges = BTreeMap<u16, (u16, String)>;
+
+/// The published ports of listeners, with the names of their owners. Listeners without a fixed
+/// published port are ignored.
+#[derive(Debug, Clone, Default)]
+pub struct PortClaims {
+    scopes: BTreeMap<(u8, Scope), Ranges>,
+}
+
+impl PortClaims {
+    /// A published port of `listener` that is already claimed, and its owner.
+    pub fn conflict(&self, listener: Listener) -> Option<(u16, &str)> {
+        let ((protocol, scope), first, last) = claim(listener)?;
+        let overlap = |ranges| overlap(ranges, first, last);
+        if let Some(address) = scope.filter(|address| !address.is_unspecified()) {
+            let scopes = [None, Some(unspecified(address.is_ipv4())), scope].into_iter();
+            return scopes.filter_map(|one| self.scopes.get(&(protocol, one))).find_map(overlap);
+        }
+        let rivals = self.scopes.iter().filter(|((other_protocol, other), _)| {
+            *other_protocol == protocol && addresses_overlap(scope, *other)
+        });
+        rivals.map(|(_, ranges)| ranges).find_map(overlap)
+    }
+
+    /// Claims the published ports of a listener that has no [conflict](Self::conflict).
+    pub fn insert(&mut self, listener: Listener, owner: &str) {
+        if let Some((key, first, last)) = claim(listener) {
+            self.scopes.entry(key).or_default().insert(first, (last, owner.to_owned()));
+        }
+    }
+
+    /// Releases the published ports of a listener that was inserted.
+    pub fn remove(&mut self, listener: Listener) {
+        let Some((key, first, _)) = claim(listener) else { return };
+        let Some(ranges) = self.scopes.get_mut(&key) else { return };
+        ranges.remove(&first);
+        if ranges.is_empty() {
+            self.scopes.remove(&key);
+        }
+    }
+}
+
+/// Whether two host addresses have an address in common. `None` is all addresses, and an
+/// unspecified address is all addresses of its IP version.
+pub fn addresses_overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
+    one.zip(other).is_none_or(|(one, other)| {
+        one.is_ipv4() == other.is_ipv4()
+            && (one == other || one.is_unspecified() || other.is_unspecified())
+    })
+}
+
+/// The address that stands for all addresses of an IP version.
+pub fn unspecified(is_ipv4: bool) -> IpAddr {
+    if is_ipv4 { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() }
+}
+
+/// The protocol and scope, and the first and last port.
+fn claim(listener: Listener) -> Option<((u8, Scope), u16, u16)> {
+    let (published, ports) = (listener.published?, listener.published_ports()?);
+    let scope = published.address.filter(|_| published.is_local);
+    Some(((listener.protocol, scope), *ports.start(), *ports.end()))
+}
+
+fn overlap(ranges: &Ranges, first: u16, last: u16) -> Option<(u16, &str)> {
+    let (start, (end, owner)) = ranges.range(..=last).next_back()?;
+    (*end >= first).then_some((first.max(*start), owner))
+}

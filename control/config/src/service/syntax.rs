@@ -1,0 +1,170 @@
+//! The syntax of a listener's `target` and `published` values.
+//!
+//! The host address is part of `published` and not a key of its own. An older cluster member
+//! ignores unknown keys and would publish the port on all addresses, but it rejects this value.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::str::FromStr;
+
+use serde::{Serialize, Serializer};
+use thiserror::Error;
+
+/// Consecutive ports from 1 to 65535: `80` or `10000-19999`. One port is serialised as a number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PortRange {
+    pub(super) first: u16,
+    pub(super) count: u16,
+}
+
+/// The value of `published`: `8080`, `auto` or `8080-8090`, optionally after `127.0.0.1:` or
+/// `[::1]:`. One port without an address is serialised as a number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HostPorts {
+    /// The host address; `None` is all addresses.
+    pub address: Option<IpAddr>,
+    /// The ports; `None` is one port that heddle allocates.
+    pub ports: Option<PortRange>,
+}
+
+/// Why a text is not a port range or a host address.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+pub enum PortSyntaxError {
+    /// Not a number, or out of range.
+    #[error("`{0}` is not a port from 1 to 65535")]
+    Port(String),
+    /// The last port is below the first.
+    #[error("the range {0}-{1} is reversed; write {1}-{0}")]
+    Reversed(u16, u16),
+    /// Not an IP address.
+    #[error("`{0}` is not an IP address")]
+    Address(String),
+    /// An IPv6 address before a port lacks its brackets.
+    #[error("an IPv6 address needs brackets, as in [::1]:8080")]
+    Brackets,
+    /// An address with a zone, or one that needs a zone.
+    #[error(
+        "cannot publish a port on `{0}`: zoned and IPv6 link-local addresses are not supported"
+    )]
+    Zoned(String),
+    /// A multicast or broadcast address.
+    #[error("cannot publish a port on {0}: it is a multicast or broadcast address")]
+    NotUnicast(IpAddr),
+}
+
+impl PortRange {
+    /// The ports from `first` to `last`, inclusive.
+    ///
+    /// # Errors
+    ///
+    /// [`PortSyntaxError::Port`] or [`PortSyntaxError::Reversed`].
+    pub fn new(first: u32, last: u32) -> Result<Self, PortSyntaxError> {
+        let port = |number: u32| match u16::try_from(number) {
+            Ok(port @ 1..) => Ok(port),
+            _ => Err(PortSyntaxError::Port(number.to_string())),
+        };
+        let (first, last) = (port(first)?, port(last)?);
+        let span = last.checked_sub(first).ok_or(PortSyntaxError::Reversed(first, last))?;
+        Ok(Self { first, count: span + 1 })
+    }
+
+    /// The lowest port.
+    pub const fn first(self) -> u16 {
+        self.first
+    }
+
+    /// The highest port.
+    pub const fn last(self) -> u16 {
+        self.first.saturating_add(self.count.saturating_sub(1))
+    }
+}
+
+impl FromStr for PortRange {
+    type Err = PortSyntaxError;
+
+    fn from_str(text: &str) -> Result<Self, PortSyntaxError> {
+        let number = |digits: &str| {
+            let number = digits.parse().ok().filter(|_| !digits.starts_with('+'));
+            number.ok_or_else(|| PortSyntaxError::Port(digits.to_owned()))
+        };
+        let (first, last) = text.split_once('-').unwrap_or((text, text));
+        Self::new(number(first)?, number(last)?)
+    }
+}
+
+impl fmt::Display for PortRange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.count {
+            ..=1 => write!(f, "{}", self.first),
+            _ => write!(f, "{}-{}", self.first, self.last()),
+        }
+    }
+}
+
+impl Serialize for PortRange {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        if self.count > 1 { to.collect_str(self) } else { to.serialize_u16(self.first) }
+    }
+}
+
+impl FromStr for HostPorts {
+    type Err = PortSyntaxError;
+
+    fn from_str(text: &str) -> Result<Self, PortSyntaxError> {
+        let (address, ports) = match text.rsplit_once(':') {
+            Some((address, ports)) => (Some(bracketed_address(address)?), ports),
+            None => (None, text),
+        };
+        Ok(Self { address, ports: if ports == "auto" { None } else { Some(ports.parse()?) } })
+    }
+}
+
+impl fmt::Display for HostPorts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.address {
+            Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
+            Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
+            None => {}
+        }
+        match self.ports {
+            Some(ports) => write!(f, "{ports}"),
+            None => f.write_str("auto"),
+        }
+    }
+}
+
+impl Serialize for HostPorts {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        match self {
+            Self { address: None, ports: Some(ports) } => ports.serialize(to),
+            _ => to.collect_str(self),
+        }
+    }
+}
+
+/// Parses an address, without brackets, on which a port can be published. An IPv4-mapped address
+/// is returned as IPv4.
+///
+/// # Errors
+///
+/// [`PortSyntaxError::Address`], [`PortSyntaxError::Zoned`] or [`PortSyntaxError::NotUnicast`].
+pub fn host_address(text: &str) -> Result<IpAddr, PortSyntaxError> {
+    let zoned = || PortSyntaxError::Zoned(text.to_owned());
+    match text.parse().map(|address: IpAddr| address.to_canonical()) {
+        Ok(IpAddr::V6(address)) if address.is_unicast_link_local() => Err(zoned()),
+        Ok(address) if address.is_multicast() || address == Ipv4Addr::BROADCAST => {
+            Err(PortSyntaxError::NotUnicast(address))
+        }
+        Ok(address) => Ok(address),
+        Err(_) if text.contains('%') => Err(zoned()),
+        Err(_) => Err(PortSyntaxError::Address(text.to_owned())),
+    }
+}
+
+fn bracketed_address(text: &str) -> Result<IpAddr, PortSyntaxError> {
+    match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(inner) => host_address(inner),
+        None if text.contains(':') => Err(PortSyntaxError::Brackets),
+        None => host_address(text),
+    }
+}

@@ -1,0 +1,166 @@
+//! Tests of port ranges, host addresses and conflicts between published ports.
+
+use std::net::IpAddr;
+
+use proptest::prelude::*;
+use serde_json::{Value, json};
+
+use super::parse;
+use crate::Service;
+use crate::service::{Listener, PortClaims, Published};
+
+fn read(port: &Value) -> Result<Listener, String> {
+    let service = Service::from_json(json!({ "name": "a", "network": "web", "ports": [port] }));
+    service.map(|service| service.ports[0]).map_err(|problems| problems[0].to_string())
+}
+
+/// Validates one service for each text of keys, and returns the report if there is one.
+fn report(services: &[&str]) -> Option<String> {
+    let network = "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n";
+    let service = |(index, keys): (usize, &&str)| {
+        format!("[[service]]\nname = \"s{index}\"\nnetwork = \"web\"\n{keys}\n")
+    };
+    let services: String = services.iter().enumerate().map(service).collect();
+    parse(&format!("{network}{services}")).err().map(|report| report.to_string())
+}
+
+#[test]
+fn values_are_written_in_canonical_form() {
+    for (given, written) in [
+        (json!([80, 65_535]), json!([80, 65_535])),
+        (json!([80, "auto"]), json!([80, "auto"])),
+        (json!(["80", "8080"]), json!([80, 8080])),
+        (json!(["80-80", "8080-8080"]), json!([80, 8080])),
+        (json!(["1-65535", "1-65535"]), json!(["1-65535", "1-65535"])),
+        (json!([80, "127.0.0.1:auto"]), json!([80, "127.0.0.1:auto"])),
+        (json!([80, "[::ffff:127.0.0.1]:8080"]), json!([80, "127.0.0.1:8080"])),
+        (json!(["80-90", "[::]:8080-8090"]), json!(["80-90", "[::]:8080-8090"])),
+    ] {
+        let listener = read(&json!({ "target": given[0], "published": given[1] })).unwrap();
+        let json = listener.to_json();
+        assert_eq!(json!([json["target"], json["published"]]), written);
+    }
+    let range = read(&json!({ "target": "80-90", "published": "[::1]:8080-8090" })).unwrap();
+    assert_eq!((range.ports(), range.published_ports()), (80..=90, Some(8080..=8090)));
+    assert_eq!(range.published.unwrap().address, "::1".parse().ok());
+}
+
+#[test]
+fn invalid_values_are_explained() {
+    for (target, published, expected) in [
+        ("80-90", "8080", "11 ports"),
+        ("80", "8080-8090", "one port"),
+        ("80-90", "auto", "explicit range"),
+        ("90-80", "8080-8090", "write 80-90"),
+        ("80-90", "8090-8080", "write 8080-8090"),
+        ("0-1", "1-2", "`0` is not a port"),
+        ("80-81", "65535-65536", "`65536` is not a port"),
+        ("80", "+80", "`+80` is not a port"),
+        ("80", "224.0.0.1:80", "multicast"),
+        ("80", "[::ffff:224.0.0.1]:80", "multicast"),
+        ("80", "255.255.255.255:80", "broadcast"),
+        ("80", "[fe80::1%eth0]:80", "zoned"),
+        ("80", "[fe80::1]:80", "link-local"),
+        ("80", "::1:80", "brackets"),
+        ("80", "localhost:80", "not an IP address"),
+    ] {
+        let problem = read(&json!({ "target": target, "published": published })).unwrap_err();
+        assert!(problem.contains(expected), "{published}: {problem}");
+    }
+}
+
+#[test]
+fn ranges_of_one_service_are_disjoint_and_fit_the_backends() {
+    let refused = |keys: &str, expected: &str| {
+        let report = report(&[keys]).unwrap();
+        assert!(report.contains(expected), "{report}");
+    };
+    refused("ports = [{ target = 90 }, { target = \"80-90\" }]", "each port once");
+    assert_eq!(report(&["ports = [{ target = 91 }, { target = \"80-90\" }]"]), None);
+    refused(
+        "ports = [{ target = \"1-3\", published = \"1-3\" }, { target = 4, published = 3 }]",
+        "each published port once",
+    );
+    let backend = |port: u16| {
+        format!(
+            "ports = [{{ target = \"1-3\" }}]\nbackends = [{{ address = \"10.0.9.9:{port}\" }}]"
+        )
+    };
+    refused(&backend(65_534), "at most 65533");
+    assert_eq!(report(&[&backend(65_533)]), None);
+}
+
+#[test]
+fn only_host_mode_listeners_on_different_addresses_share_a_port() {
+    let keys = |(published, mode): (&str, &str)| {
+        format!("ports = [{{ target = 80, published = \"{published}\", mode = \"{mode}\" }}]")
+    };
+    for (one, other, is_accepted) in [
+        (("0.0.0.0:80", "host"), ("[::]:80", "host"), true),
+        (("127.0.0.1:80", "host"), ("127.0.0.2:80", "host"), true),
+        (("127.0.0.1:80", "host"), ("0.0.0.0:80", "host"), false),
+        (("[::1]:80", "host"), ("[::]:80", "host"), false),
+        (("[::1]:80", "host"), ("80", "host"), false),
+        (("127.0.0.1:80", "ingress"), ("127.0.0.2:80", "host"), false),
+    ] {
+        let (one, other) = (keys(one), keys(other));
+        assert_eq!(report(&[&one, &other]).is_none(), is_accepted, "{one} {other}");
+        assert_eq!(report(&[&other, &one]).is_none(), is_accepted, "{other} {one}");
+    }
+}
+
+const HOST_ADDRESSES: [&str; 4] = ["127.0.0.1", "192.0.2.1", "::1", "2001:db8::1"];
+
+fn listener() -> impl Strategy<Value = Listener> {
+    let addresses = [&HOST_ADDRESSES[..], &["", "0.0.0.0", "::"]].concat();
+    let parts =
+        (1..40_u16, 1..8_u16, any::<bool>(), any::<bool>(), prop::sample::select(addresses));
+    parts.prop_map(|(port, count, is_tcp, is_local, address)| Listener {
+        port,
+        protocol: if is_tcp { 6 } else { 17 },
+        published: Some(Published { port: Some(port), is_local, address: address.parse().ok() }),
+        count,
+    })
+}
+
+/// Every protocol, address and port that a listener denies to others.
+fn sockets(listener: Listener) -> Vec<(u8, IpAddr, u16)> {
+    let published = listener.published.unwrap();
+    let covers = |host: &IpAddr| match published.address {
+        Some(own) if published.is_local && own.is_unspecified() => own.is_ipv4() == host.is_ipv4(),
+        Some(own) if published.is_local => own == *host,
+        _ => true,
+    };
+    let hosts = HOST_ADDRESSES.into_iter().map(|text| text.parse().unwrap()).filter(covers);
+    let ports = |host| listener.ports().map(move |port| (listener.protocol, host, port));
+    hosts.flat_map(ports).collect()
+}
+
+proptest! {
+    #[test]
+    fn a_listener_is_read_as_it_is_written(listener in listener()) {
+        prop_assert_eq!(read(&listener.to_json()), Ok(listener));
+    }
+
+    #[test]
+    fn claims_agree_with_a_comparison_of_every_socket(
+        steps in prop::collection::vec((listener(), any::<bool>()), 1..67),
+    ) {
+        let (mut claims, mut held) = (PortClaims::default(), Vec::new());
+        for (listener, releases_oldest) in steps {
+            let taken: Vec<_> = held.iter().copied().flat_map(sockets).collect();
+            let shared: Vec<_> = sockets(listener).into_iter().filter(|one| taken.contains(one)).collect();
+            match claims.conflict(listener).map(|(port, _)| port) {
+                Some(port) => prop_assert!(shared.iter().any(|one| one.2 == port)),
+                None => {
+                    prop_assert!(shared.is_empty());
+                    claims.insert(listener, "owner");
+                    held.push(listener);
+                }
+            }
+            if releases_oldest && held.len() > 5 {
+                claims.remove(held.remove(0));
+            }
+        }
+    }
+}
