@@ -15,8 +15,9 @@ use super::response::ApiResponse;
 
 /// Maximum number of consecutive retries of the same request.
 const MAX_RETRIES: usize = 8;
-/// Maximum number of allocation requests per object; no object has more addresses.
-const MAX_REQUESTS: usize = 64;
+/// Maximum number of allocation requests per object: one for each address, and for each
+/// published port, including those of ingress-mode ranges.
+const MAX_REQUESTS: usize = 128;
 /// How long hosts may take to leave an unused network, and the retry interval meanwhile.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(200);

@@ -5,8 +5,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use base::clock::since_epoch;
-use base::host_listeners;
-use config::service::Listener;
 use config::{Problem, Step};
 use model::store::Edit;
 use model::{Origin, Plan, Remote, Skipped, Stored};
@@ -147,26 +145,6 @@ impl Daemon {
         }
         self.go_on(kind, name, None)?;
         tracing::info!(%kind, name, "removed");
-        Ok(())
-    }
-
-    /// Refuses a service with a published port that a program of this host has. Of those of the configuration file,
-    /// `show services` says so.
-    fn check_ports(&self, object: &Stored) -> Result<(), Error> {
-        let Stored::Service(body) = object else { return Ok(()) };
-        let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
-        let model = self.switch.inventory.model();
-        let number = |port: &Listener| port.published.and_then(|published| published.port);
-        let is_heddles = |published: &u16| {
-            let mut ports = model.services.values().flat_map(|service| &service.ports);
-            ports.any(|port| number(port) == Some(*published))
-        };
-        for port in &service.ports {
-            let Some(published) = number(port).filter(|port| !is_heddles(port)) else { continue };
-            if let Some(program) = host_listeners::owner(port.protocol, published) {
-                return Err(Error::Occupied { program, port: published });
-            }
-        }
         Ok(())
     }
 

@@ -14,6 +14,7 @@ pub(crate) mod allocations;
 mod convergence;
 mod endpoints;
 mod handoff;
+mod ingress_ports;
 mod local_records;
 mod members;
 pub(crate) mod networks;

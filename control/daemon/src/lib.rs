@@ -33,6 +33,7 @@ pub mod hot_restart;
 mod keys;
 mod kind;
 mod merge_patch;
+mod port_conflicts;
 mod reconcile;
 pub mod reload;
 mod shutdown;

@@ -19,6 +19,7 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
+use super::ingress_ports::{MAX_RANGE_PORTS, to_allocate};
 use super::networks::{creation, is_used};
 use super::services::settled;
 use super::{Daemon, Kind};
@@ -49,6 +50,8 @@ impl Daemon {
             }
             Kind::Service => {
                 let service = config::Service::from_json(body.clone()).ok()?;
+                // Nothing is allocated for a service that will be refused.
+                self.check_ingress_ranges(&service).ok()?;
                 if let Some(ask) =
                     self.unpublished(&service, &self.cluster.thread.held().ports).next()
                 {
@@ -114,7 +117,7 @@ impl Daemon {
         held: &[PortGrant],
     ) -> impl Iterator<Item = AllocRequest> {
         let is_shared = self.shared(&service.network).is_some();
-        published(service).filter(move |_| is_shared).filter_map(|(protocol, port)| {
+        to_allocate(service).filter(move |_| is_shared).filter_map(|(protocol, port)| {
             let (service, network) = (service.name.clone(), service.network.clone());
             let own = |one: &PortGrant| {
                 (one.protocol, Some(one.port), &one.service, &one.network)
@@ -255,10 +258,11 @@ impl Daemon {
         }
         let is_awaited = self.cluster.supplies.returned.is_awaited();
         let held = self.cluster.thread.held().ports;
-        let (mut ports, mut unpublished) = (held.clone(), Vec::new());
+        let (mut ports, mut unpublished, mut oversized) = (held.clone(), Vec::new(), Vec::new());
         for service in model.services.values().filter_map(|service| settled(service)) {
+            oversized.extend(self.exceeds_range_limit(&service).then(|| service.title()));
             unpublished.extend(self.unpublished(&service, &held));
-            let own = published(&service).filter_map(|(protocol, port)| Some((protocol, port?)));
+            let own = to_allocate(&service).filter_map(|(protocol, port)| Some((protocol, port?)));
             let own: Vec<_> = own.collect();
             ports.retain(|one| {
                 one.service != service.name || !own.contains(&(one.protocol, one.port))
@@ -272,6 +276,12 @@ impl Daemon {
         }));
         asks.extend(unpublished);
         idle.extend(slices.into_values().flatten());
+        for service in oversized {
+            self.warn_once(format!(
+                "{service} has more than {MAX_RANGE_PORTS} ports in ingress-mode ranges: managers \
+                 reserve only the first port of each range; use mode = \"host\""
+            ));
+        }
         for name in others {
             self.warn_once(format!(
                 "the cluster has a network `{name}` with different subnets: this host's network of \
@@ -291,12 +301,6 @@ impl Daemon {
     pub fn give_back(&mut self, slice: AddressBlock) -> AllocRequest {
         self.cluster.supplies.returned.put(slice, Instant::now())
     }
-}
-
-/// The ports by which all hosts are to lead to a service, as far as they are chosen, with their protocols.
-fn published(service: &config::Service) -> impl Iterator<Item = (u8, Option<u16>)> {
-    let published = service.ports.iter().filter_map(|port| Some((port.protocol, port.published?)));
-    published.filter(|(_, one)| !one.is_local).map(|(protocol, one)| (protocol, one.port))
 }
 
 /// A service with a port that managers have chosen for it, where it leaves one to heddle.

@@ -14,7 +14,7 @@ use base::cow_map::Map;
 use cluster::HostId;
 use cluster::records::{self, FailingBackend};
 use cluster::state::members::Member;
-use config::service::{BackendTarget, protocol_name};
+use config::service::{BackendTarget, PortClaims, protocol_name};
 use config::{Config, Problem};
 use model::{Change, Desired, DrainRecord, Origin, Plan, Service, Stored};
 use serde_json::{Value, json};
@@ -397,8 +397,7 @@ impl Daemon {
 struct Claims {
     names: HashMap<String, config::Service>,
     addresses: HashMap<(String, IpAddr), String>,
-    /// By protocol.
-    published: HashMap<(u8, u16), String>,
+    published: PortClaims,
 }
 
 impl Claims {
@@ -415,22 +414,25 @@ impl Claims {
             return Err(format!("its name is already used by {}", other.title()));
         }
         let addresses = || service.vips.iter().map(|vip| (service.network.clone(), *vip));
-        let ports = service.ports.iter();
-        let published: Vec<_> =
-            ports.filter_map(|port| Some((port.protocol, port.published?.port?))).collect();
         if let Some((vip, owner)) =
             addresses().find_map(|at| Some((at.1, self.addresses.get(&at)?)))
         {
             return Err(format!("its address {vip} is already used by {owner}"));
         }
-        let taken = published.iter().find_map(|port| Some((port, self.published.get(port)?)));
-        if let Some(((protocol, port), owner)) = taken {
-            let protocol = protocol_name(*protocol);
+        // Listeners of one service must not overlap in the index.
+        let mut own = PortClaims::default();
+        for &listener in &service.ports {
+            let taken = self.published.conflict(listener).or_else(|| own.conflict(listener));
+            let Some((port, owner)) = taken else {
+                own.insert(listener, "the same service");
+                continue;
+            };
+            let protocol = protocol_name(listener.protocol);
             return Err(format!("its published port {protocol} {port} is already used by {owner}"));
         }
         let owner = service.title();
         self.addresses.extend(addresses().map(|address| (address, owner.clone())));
-        self.published.extend(published.into_iter().map(|port| (port, owner.clone())));
+        service.ports.iter().for_each(|port| self.published.insert(*port, &owner));
         self.names.insert(service.name.clone(), service);
         Ok(true)
     }

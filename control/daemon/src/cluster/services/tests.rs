@@ -342,6 +342,23 @@ fn what_others_say_is_checked_and_what_they_know_beyond_is_left_out() {
 }
 
 #[test]
+fn a_range_of_another_host_excludes_services_that_overlap_it() {
+    let mut world = host(1);
+    let mut range = body("range", 200, 0);
+    range["ports"] = json!([{ "target": "80-90", "published": "8080-8090" }]);
+    say(&mut world, 2, &[range]);
+    // A value of a later version excludes only its own service.
+    let mut later = body("later", 203, 0);
+    later["ports"][0]["published"] = json!("eth0:9000");
+    say(&mut world, 3, &[body("inside", 201, 8090), body("outside", 202, 8091), later]);
+    assert_eq!(services(&world), ["outside host-3 10.9.0.202", "range host-2 10.9.0.200"]);
+    assert_eq!(
+        world.daemon.cluster.services.left_out["service `inside` of host `host-3`"],
+        "its published port tcp 8090 is already used by service `range` of host `host-2`"
+    );
+}
+
+#[test]
 fn many_services_come_and_go_at_once() {
     let mut world = host(1);
     let chosen = json!({ "name": "x", "network": "far", "kind": "memory" });

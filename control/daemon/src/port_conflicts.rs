@@ -1,0 +1,102 @@
+//! Checks the published ports of a service that is created or changed at run time against the
+//! host's own listeners. For services of the configuration file, `show services` reports conflicts.
+
+use std::net::{IpAddr, Ipv6Addr, TcpListener, UdpSocket};
+
+use base::host_listeners;
+use config::service::{Listener, addresses_overlap};
+use dataplane::wire::protocol;
+use model::Stored;
+
+use super::{Daemon, Error};
+
+/// The most conflicting sockets whose owner is searched for; each search reads all of `/proc`.
+const MAX_OWNER_SEARCHES: usize = 4;
+
+impl Daemon {
+    /// Refuses a service with a published port that a program of this host uses, or with more
+    /// ports than the cluster allocates.
+    pub(crate) fn check_ports(&self, object: &Stored) -> Result<(), Error> {
+        let Stored::Service(body) = object else { return Ok(()) };
+        let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
+        self.check_ingress_ranges(&service)?;
+        let services = &self.switch.inventory.model().services;
+        let before = services.get(&service.name).map_or(&[][..], |old| &old.ports);
+        let is_new = |port: &&Listener| port.published_ports().is_some() && !before.contains(port);
+        let new: Vec<_> = service.ports.iter().filter(is_new).collect();
+        if new.is_empty() {
+            return Ok(());
+        }
+        let is_heddles = |socket: &host_listeners::Listener| {
+            services.values().flat_map(|service| &service.ports).any(|port| covers(port, socket))
+        };
+        let conflicts = host_listeners::listeners().into_iter().filter(|socket| {
+            let is_blocked = |port: &&Listener| covers(port, socket) || is_dual_stack(port, socket);
+            new.iter().any(is_blocked) && !is_heddles(socket)
+        });
+        let occupied = conflicts.take(MAX_OWNER_SEARCHES).find_map(|socket| {
+            Some(Error::Occupied { program: socket.owner()?, port: socket.address.port() })
+        });
+        occupied.map_or(Ok(()), Err)
+    }
+}
+
+/// Whether `listener` is published at the socket's protocol, port and address.
+fn covers(listener: &Listener, socket: &host_listeners::Listener) -> bool {
+    has_port(listener, socket) && addresses_overlap(address(listener), Some(socket.address.ip()))
+}
+
+/// Whether a socket at `::` also takes the IPv4 address of `listener`. `/proc` does not show
+/// `IPV6_V6ONLY`, so this tries to bind the address.
+fn is_dual_stack(listener: &Listener, socket: &host_listeners::Listener) -> bool {
+    let Some(IpAddr::V4(own)) = address(listener) else { return false };
+    if !has_port(listener, socket) || socket.address.ip() != Ipv6Addr::UNSPECIFIED {
+        return false;
+    }
+    let probe = (own, socket.address.port());
+    match socket.protocol {
+        protocol::TCP => TcpListener::bind(probe).is_err(),
+        _ => UdpSocket::bind(probe).is_err(),
+    }
+}
+
+fn has_port(listener: &Listener, socket: &host_listeners::Listener) -> bool {
+    listener.protocol == socket.protocol
+        && listener.published_ports().is_some_and(|ports| ports.contains(&socket.address.port()))
+}
+
+fn address(listener: &Listener) -> Option<IpAddr> {
+    listener.published?.address
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::testing::TestDaemon;
+
+    #[test]
+    fn a_host_listener_blocks_only_its_own_protocol_and_address() {
+        let world = TestDaemon::new("");
+        let check = |address: &str, port: u16, protocol: &str| {
+            let published = format!("{address}{}-{port}", port - 1);
+            let ports =
+                json!([{ "target": "80-81", "published": published, "protocol": protocol }]);
+            let body = json!({ "name": "a", "network": "web", "ports": ports });
+            world.daemon.check_ports(&Stored::Service(body))
+        };
+        let is_occupied = |address: &str, port: u16| {
+            matches!(check(address, port, "tcp"), Err(Error::Occupied { .. }))
+        };
+        let specific = TcpListener::bind("127.0.0.67:0").unwrap();
+        let port = specific.local_addr().unwrap().port();
+        for address in ["", "0.0.0.0:", "127.0.0.67:"] {
+            assert!(is_occupied(address, port), "{address}");
+        }
+        assert!(check("127.0.0.68:", port, "tcp").is_ok());
+        assert!(check("127.0.0.67:", port, "udp").is_ok());
+        let dual_stack = TcpListener::bind("[::]:0").unwrap();
+        assert!(is_occupied("127.0.0.68:", dual_stack.local_addr().unwrap().port()));
+    }
+}
