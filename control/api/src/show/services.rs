@@ -1,12 +1,12 @@
 //! `show services`: each service's addresses and ports, and the state and health of its backends.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use base::clock::since_epoch;
-use config::service::{self, Mode, Published, protocol_name};
+use config::service::{self, Mode, Published, protocol_name, unspecified};
 use dataplane::ids::SegmentId;
 use model::{BackendEligibility, BackendStatus, Model, Service};
 use pipelines::tables::conntrack::{Connection, Phase};
@@ -16,6 +16,9 @@ use switch::{Health, Switch};
 use super::ports::origin;
 use super::table::{Align, Table, or_dash};
 
+/// The most ports of a range that are checked for a local program.
+const MAX_CHECKED_PORTS: usize = 128;
+
 /// The body of `/v1/services`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct View {
@@ -23,7 +26,7 @@ pub struct View {
     pub services: Vec<Listener>,
 }
 
-/// One address and port of a service.
+/// One address and port, or port range, of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Listener {
     /// The service's network.
@@ -40,6 +43,10 @@ pub struct Listener {
     pub host: Option<String>,
     /// The address that clients connect to; null if the name resolves to the backends (dnsrr).
     pub address: Option<SocketAddr>,
+    /// For a range, the number of ports, counted from the port in `address` and in each backend's
+    /// address. Absent for one port.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port_count: Option<u16>,
     /// `ingress` or `host` for a port published on this host's own address.
     #[serde(default)]
     pub published: Option<String>,
@@ -93,17 +100,47 @@ impl View {
 
     /// Says how many of these connections each backend has.
     pub fn count(&mut self, all: impl Iterator<Item = (Connection, Phase)>) {
-        let mut counts: HashMap<_, &mut usize> = HashMap::new();
-        for Listener { numbers, address, backends, .. } in &mut self.services {
-            for backend in backends {
-                let sockets = address.zip(backend.address);
-                counts.extend(sockets.map(|ends| ((*numbers, ends), &mut backend.connections)));
+        let live = all.filter(|(_, phase)| !phase.is_over());
+        self.count_sockets(
+            live.map(|(one, _)| {
+                ((one.segment, one.protocol), one.service.into(), one.backend.into())
+            }),
+        );
+    }
+
+    /// Counts connections, each given by its segment and protocol, service socket and backend
+    /// socket. A published port also answers on addresses that have no row; the first of its rows
+    /// with the backend counts those connections.
+    fn count_sockets(
+        &mut self,
+        all: impl Iterator<Item = ((SegmentId, u8), SocketAddr, SocketAddr)>,
+    ) {
+        // Within a range, the backend's port is at a constant distance from the service's.
+        let path = |numbers, service: SocketAddr, backend: SocketAddr| {
+            (numbers, backend.ip(), backend.port().wrapping_sub(service.port()))
+        };
+        let mut ranges = BTreeMap::new();
+        for (row, listener) in self.services.iter().enumerate() {
+            let Some(service) = listener.address else { continue };
+            for (index, backend) in listener.backends.iter().enumerate() {
+                let Some(backend) = backend.address else { continue };
+                let path = path(listener.numbers, service, backend);
+                let range = (listener.last_port(service), row, index);
+                ranges.insert((path, Some(service.ip()), service.port()), range);
+                if listener.published.is_some() {
+                    ranges.entry((path, None, service.port())).or_insert(range);
+                }
             }
         }
-        for (one, _) in all.filter(|(_, phase)| !phase.is_over()) {
-            let sockets: (SocketAddr, SocketAddr) = (one.service.into(), one.backend.into());
-            if let Some(count) = counts.get_mut(&((one.segment, one.protocol), sockets)) {
-                **count += 1;
+        for (numbers, service, backend) in all {
+            let (path, port) = (path(numbers, service, backend), service.port());
+            let find = |address: Option<IpAddr>| {
+                let (_, range) =
+                    ranges.range((path, address, 0)..=(path, address, port)).next_back()?;
+                Some(*range).filter(|(last, ..)| port <= *last)
+            };
+            if let Some((_, row, index)) = find(Some(service.ip())).or_else(|| find(None)) {
+                self.services[row].backends[index].connections += 1;
             }
         }
     }
@@ -130,7 +167,7 @@ impl View {
                 (Some(mode), None) => format!(" {mode}"),
                 (None, _) => String::new(),
             };
-            let address = one.address.map(|address| format!("{address}{mode}"));
+            let address = one.address.map(|address| format!("{}{mode}", one.with_range(address)));
             let row = |[backend, at, weight, state, health, connections]: [String; 6]| {
                 let (network, service) = (one.network.clone(), one.service.clone());
                 let host = one.host.as_ref().map_or(String::new(), |host| format!(": {host}"));
@@ -154,10 +191,24 @@ impl View {
                 table.row(row(["none", "-", "-", "-", "-", "-"].map(str::to_owned)));
             }
             for backend in &one.backends {
-                table.row(row(backend.cells()));
+                table.row(row(backend.cells(one)));
             }
         }
         table
+    }
+}
+
+impl Listener {
+    /// Formats this listener's address, or a backend's, with the last port if it is a range.
+    pub fn with_range(&self, first: SocketAddr) -> String {
+        match self.port_count {
+            Some(_) => format!("{first}-{}", self.last_port(first)),
+            None => first.to_string(),
+        }
+    }
+
+    fn last_port(&self, first: SocketAddr) -> u16 {
+        first.port().saturating_add(self.port_count.unwrap_or(1).saturating_sub(1))
     }
 }
 
@@ -168,8 +219,8 @@ impl Backend {
     }
 
     /// What it is called, where it is, its weight, its state, its health and its connections.
-    fn cells(&self) -> [String; 6] {
-        let at = self.address.map(|address| address.to_string());
+    fn cells(&self, listener: &Listener) -> [String; 6] {
+        let at = self.address.map(|address| listener.with_range(address));
         let since = self.draining_for.map_or(String::new(), |seconds| format!(" {seconds}s"));
         let (weight, connections) = (self.weight.to_string(), self.connections.to_string());
         let state = format!("{}{since}", self.state);
@@ -199,7 +250,10 @@ impl ViewBuilder<'_> {
             Mode::Dnsrr => [true, false].into_iter().filter(has).map(|v4| (v4, None)).collect(),
         };
         let outside = self.model.underlay.iter().flat_map(|underlay| underlay.addresses());
-        let outside: Vec<_> = outside.filter(|own| has(&own.is_ipv4())).collect();
+        let mut outside: Vec<_> = outside.filter(|own| has(&own.is_ipv4())).collect();
+        if outside.is_empty() {
+            outside.extend([true, false].into_iter().filter(has).map(unspecified));
+        }
         let listener =
             |port: &service::Listener, (v4, address), published: Option<Published>| Listener {
                 network: spec.network.clone(),
@@ -208,10 +262,9 @@ impl ViewBuilder<'_> {
                 origin: origin(service.origin),
                 host: spec.host.clone(),
                 address,
+                port_count: Some(port.count).filter(|count| *count > 1),
                 published: published.map(|published| published.mode().to_owned()),
-                taken_by: published
-                    .and_then(|one| self.switch.ports.program_at(port.protocol, one.port?))
-                    .map(ToOwned::to_owned),
+                taken_by: published.and_then(|_| self.program_at(port)),
                 protocol: protocol_name(port.protocol).to_owned(),
                 backends: self.backends(service, port, v4, published),
             };
@@ -222,13 +275,24 @@ impl ViewBuilder<'_> {
             });
             let entrances = port.published.into_iter().flat_map(|published| {
                 let address = move |own| published.port.map(|port| SocketAddr::new(own, port));
-                let entrance =
-                    |own: &IpAddr| listener(port, (own.is_ipv4(), address(*own)), Some(published));
-                outside.iter().map(entrance).collect::<Vec<_>>()
+                let entrance = |own: &IpAddr| {
+                    // The proxy serves an IP version that the network lacks from the other one.
+                    let v4 = if has(&own.is_ipv4()) { own.is_ipv4() } else { own.is_ipv6() };
+                    listener(port, (v4, address(*own)), Some(published))
+                };
+                let named = published.address.as_ref().map(std::slice::from_ref);
+                named.unwrap_or(&outside).iter().map(entrance).collect::<Vec<_>>()
             });
             inside.chain(entrances).collect::<Vec<_>>()
         });
         listeners.collect()
+    }
+
+    /// A local program that has one of a listener's published ports.
+    fn program_at(&self, listener: &service::Listener) -> Option<String> {
+        let mut ports = listener.published_ports()?.take(MAX_CHECKED_PORTS);
+        let program = ports.find_map(|port| self.switch.ports.program_at(listener.protocol, port));
+        program.map(ToOwned::to_owned)
     }
 
     fn backends(
@@ -279,6 +343,38 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_range_is_one_row_that_counts_all_its_connections() {
+        let row = |address: &str, published: Option<&str>| {
+            serde_json::json!({
+                "network": "web", "service": "rtp", "origin": "api", "protocol": "udp",
+                "address": address, "port_count": 100, "published": published,
+                "backends": [{
+                    "backend": "a", "address": "10.0.9.65:5000", "weight": 1, "state": "active",
+                    "connections": 0,
+                }],
+            })
+        };
+        let rows = [row("10.0.9.2:5000", None), row("0.0.0.0:6000", Some("host"))];
+        let mut view = View::deserialize(serde_json::json!({ "services": rows })).unwrap();
+        let connections = [
+            ("10.0.9.2:5000", "10.0.9.65:5000"),
+            ("10.0.9.2:5099", "10.0.9.65:5099"),
+            ("10.0.9.2:5100", "10.0.9.65:5100"),
+            ("10.0.9.3:5000", "10.0.9.65:5000"),
+            ("192.0.2.1:6067", "10.0.9.65:5067"),
+            ("192.0.2.1:6067", "10.0.9.66:5067"),
+        ];
+        view.count_sockets(connections.into_iter().map(|(service, backend)| {
+            (Default::default(), service.parse().unwrap(), backend.parse().unwrap())
+        }));
+        let counts: Vec<_> = view.services.iter().map(|row| row.backends[0].connections).collect();
+        assert_eq!(counts, [2, 1]);
+        let table = view.table().to_string();
+        assert!(table.contains("0.0.0.0:6000-6099 host"), "{table}");
+        assert_eq!(table.matches("10.0.9.65:5000-5099").count(), 2, "{table}");
+    }
+
+    #[test]
     fn services_are_shown_with_their_backends() {
         let backend = |name: &str, address: Option<&str>, weight| {
             let address = address.map(|address| address.parse().unwrap());
@@ -299,6 +395,7 @@ mod tests {
             origin: "file".to_owned(),
             host: None,
             address: address.map(|address| address.parse().unwrap()),
+            port_count: None,
             published: None,
             taken_by: None,
             protocol: "tcp".to_owned(),

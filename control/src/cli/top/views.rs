@@ -309,7 +309,7 @@ fn of_sas(looks: &Samples<sas::View>) -> ViewTable {
 fn of_services(view: &services::View) -> ViewTable {
     let rows = view.services.iter().flat_map(|one| {
         one.backends.iter().map(|backend| {
-            let address = one.address.map_or("-".to_owned(), |address| address.to_string());
+            let address = one.address.map_or("-".to_owned(), |address| one.with_range(address));
             let health = backend.health.as_ref().map_or("-".to_owned(), ToString::to_string);
             let cells = vec![
                 one.service.clone().into(),
@@ -320,7 +320,7 @@ fn of_services(view: &services::View) -> ViewTable {
                 backend.state.clone().into(),
                 health.into(),
             ];
-            let at = backend.address.map_or("unresolved".to_owned(), |at| at.to_string());
+            let at = backend.address.map_or("unresolved".to_owned(), |at| one.with_range(at));
             let (network, protocol) = (&one.network, &one.protocol);
             Row { cells, detail: format!("{protocol} in {network}, backend address {at}") }
         })
