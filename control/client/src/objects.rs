@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use config::service::{HostPorts, PortRange};
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value};
@@ -222,23 +223,12 @@ pub struct ServiceSpec {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(tag = "mode", rename = "host")]
 pub struct HostPort {
-    /// The backend's port.
-    pub target: u16,
+    /// The backend's ports.
+    pub target: PortRange,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// The port on the host's addresses.
-    pub published: Published,
-}
-
-/// The number of a published port.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Published {
-    /// The daemon allocates one.
-    Auto,
-    /// This one.
-    #[serde(untagged)]
-    Port(u16),
+    /// The host's address and ports.
+    pub published: HostPorts,
 }
 
 /// A backend of a service.
@@ -288,11 +278,15 @@ mod tests {
 
     #[test]
     fn requests_use_the_keys_of_the_api() {
-        let port = |published| json!(HostPort { target: 80, protocol: "tcp".into(), published });
+        let port = |published: &str| {
+            let (target, published) = ("80".parse().unwrap(), published.parse().unwrap());
+            json!(HostPort { target, protocol: "tcp".into(), published })
+        };
         let expected =
             |at| json!({ "target": 80, "protocol": "tcp", "published": at, "mode": "host" });
-        assert_eq!(port(Published::Auto), expected(json!("auto")));
-        assert_eq!(port(Published::Port(8080)), expected(json!(8080)));
+        assert_eq!(port("auto"), expected(json!("auto")));
+        assert_eq!(port("8080"), expected(json!(8080)));
+        assert_eq!(port("[::1]:8080"), expected(json!("[::1]:8080")));
         let endpoint = EndpointSpec { name: "db", network: "web", ..EndpointSpec::default() };
         assert_eq!(json!(endpoint), json!({ "name": "db", "network": "web", "kind": "tap" }));
     }

@@ -1,7 +1,7 @@
 //! The flags of `heddle service create`, which the labels of swarm services use too.
 
 use clap::{Args, Parser};
-use config::service::BackendTarget;
+use config::service::{BackendTarget, HostPorts, PortRange, PortSyntaxError};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -37,10 +37,15 @@ pub struct ServiceKeys {
     /// Translate external clients' addresses to the gateway's (SNAT): true or false (default).
     #[arg(long, value_name = "WHETHER")]
     pub masquerade: Option<bool>,
-    /// A service port such as 80 or 53/udp; repeatable. To publish it on the hosts' own addresses,
-    /// prefix the published port, as in 8080:80, or use auto:80 to have one allocated. With
-    /// mode=host, only hosts that have a backend publish it.
-    #[arg(long, value_name = "[PUBLISHED:]PORT[/PROTOCOL][,mode=MODE]", value_parser = listener)]
+    /// A service port or range such as 80, 53/udp or 10000-19999; repeatable. To publish it on all
+    /// host addresses, prefix the published port or range, as in 8080:80, or use auto:80 to have
+    /// one allocated. To publish it on one address, prefix that too, as in 127.0.0.1:8080:80; an
+    /// IPv6 address goes in brackets. With mode=host, only hosts that have a backend publish it.
+    #[arg(
+        long,
+        value_name = "[IP:][PUBLISHED:]PORT[/PROTOCOL][,mode=MODE]",
+        value_parser = listener
+    )]
     pub port: Vec<Value>,
     /// A backend: an endpoint name, or an address with an optional port, and an optional weight, as
     /// in 10.0.9.66:8000,weight=2. Repeatable; replaces all existing backends.
@@ -134,22 +139,28 @@ fn listener(text: &str) -> Result<Value, String> {
         None => (text, None),
     };
     let (ports, protocol) = ports.split_once('/').unwrap_or((ports, "tcp"));
-    let (published, target) = match ports.split_once(':') {
+    let (published, target) = match ports.rsplit_once(':') {
         Some((published, target)) => (Some(published), target),
         None => (None, ports),
     };
-    let port = |port: &str| {
-        port.parse::<u16>().map_err(|_| "expected a port such as 80, 53/udp or 8080:80".to_owned())
+    let invalid = |error: PortSyntaxError| {
+        format!("{error}; expected a port such as 80, 53/udp, 8080:80 or 127.0.0.1:8080-8090:80-90")
     };
-    let mut listener = json!({ "target": port(target)?, "protocol": protocol });
+    let target: PortRange = target.parse().map_err(invalid)?;
+    let mut listener = json!({ "target": target, "protocol": protocol });
     if let Some(published) = published {
-        let chosen = published == "auto";
-        listener["published"] = if chosen { "auto".into() } else { port(published)?.into() };
+        listener["published"] = json!(host_ports(published).map_err(invalid)?);
     }
     if let Some(mode) = mode {
         listener["mode"] = mode.into();
     }
     Ok(listener)
+}
+
+/// Parses `IP:PUBLISHED`. An address without a port, as in Docker's `127.0.0.1::80`, means `auto`.
+fn host_ports(text: &str) -> Result<HostPorts, PortSyntaxError> {
+    let with_auto = || format!("{}:auto", text.strip_suffix(':').unwrap_or(text)).parse();
+    text.parse().or_else(|error| with_auto().map_err(|_: PortSyntaxError| error))
 }
 
 /// An `idle` table as the API takes it.
@@ -192,4 +203,28 @@ pub fn some_list<T: Serialize>(values: &[T]) -> Option<Value> {
 pub fn given<const N: usize>(keys: [(&str, Option<Value>); N]) -> Map<String, Value> {
     let given = keys.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
     given.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ports_are_written_as_in_docker() {
+        for (text, expected) in [
+            ("80-90/udp", json!(["80-90", null])),
+            ("8080:80", json!([80, 8080])),
+            ("auto:80", json!([80, "auto"])),
+            ("127.0.0.1:8080:80", json!([80, "127.0.0.1:8080"])),
+            ("127.0.0.1::80", json!([80, "127.0.0.1:auto"])),
+            ("[::1]:80", json!([80, "[::1]:auto"])),
+            ("[::]:8080-8090:80-90/udp,mode=host", json!(["80-90", "[::]:8080-8090"])),
+        ] {
+            let port = listener(text).unwrap();
+            assert_eq!(json!([port["target"], port["published"]]), expected, "{text}");
+        }
+        for text in ["", ":80", "90-80", "65536:80", "::1:8080:80", "224.0.0.1:80:80"] {
+            assert!(listener(text).is_err(), "{text}");
+        }
+    }
 }

@@ -1,31 +1,67 @@
-//! Published ports of containers, for all front ends. Each port is a service of its own, because
-//! several host ports may map to the same container port.
+//! Published ports of containers, for all front ends. Each port or range is a service of its own,
+//! because several host ports may map to the same container port.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use client::objects::{BackendSpec, HostPort, Published, ServiceSpec};
-use thiserror::Error;
+use client::objects::{BackendSpec, HostPort, ServiceSpec};
+use config::service::{HostPorts, PortRange, PortSyntaxError, host_address};
 
-/// A port was requested on one specific host address.
-#[derive(Debug, Error)]
-#[error("cannot publish a port on {0} only: heddle publishes ports on all underlay addresses")]
-pub(crate) struct HostAddressError(String);
-
-/// Maps a host port to a container port. `address` must be empty or unspecified.
-pub(crate) fn port(
-    published: Published,
-    target: u16,
-    protocol: &str,
-    address: &str,
-) -> Result<HostPort, HostAddressError> {
-    let is_any = |address: IpAddr| address.is_unspecified();
-    if !address.is_empty() && !address.parse().is_ok_and(is_any) {
-        return Err(HostAddressError(address.to_owned()));
-    }
-    Ok(HostPort { target, protocol: protocol.to_owned(), published })
+/// A container's fixed port mappings. Runtimes send a range as one mapping per port, in any order.
+#[derive(Debug, Default)]
+pub(crate) struct Mappings {
+    /// The first and last container port of each mapping. Only mappings of one group can be joined.
+    groups: BTreeMap<Group, Vec<(u32, u32)>>,
 }
 
-/// The service for an endpoint's published port number `index`.
+/// A protocol, a host address, and the host port minus the container port.
+type Group = (String, Option<IpAddr>, i32);
+
+impl Mappings {
+    /// Maps `count` ports from `host` on to as many from `container` on.
+    pub(crate) fn add(
+        &mut self,
+        protocol: &str,
+        address: Option<IpAddr>,
+        (host, container): (u16, u16),
+        count: u16,
+    ) {
+        let group = (protocol.to_owned(), address, i32::from(host) - i32::from(container));
+        let first = u32::from(container);
+        self.groups.entry(group).or_default().push((first, first + u32::from(count.max(1)) - 1));
+    }
+
+    /// The fewest ranges that cover the mappings, in an order independent of theirs.
+    pub(crate) fn coalesce(self) -> Result<Vec<HostPort>, PortSyntaxError> {
+        let mut ports = Vec::new();
+        for ((protocol, address, offset), mut ranges) in self.groups {
+            ranges.sort_unstable();
+            ranges.dedup_by(|next, kept| {
+                let is_adjacent = next.0 <= kept.1 + 1;
+                if is_adjacent {
+                    kept.1 = kept.1.max(next.1);
+                }
+                is_adjacent
+            });
+            let host = |port: u32| port.saturating_add_signed(offset);
+            for (first, last) in ranges {
+                let published =
+                    HostPorts { address, ports: Some(PortRange::new(host(first), host(last))?) };
+                let target = PortRange::new(first, last)?;
+                ports.push(HostPort { target, protocol: protocol.clone(), published });
+            }
+        }
+        Ok(ports)
+    }
+}
+
+/// Parses a runtime's host address. Docker, containerd and Podman send an empty one when the user
+/// names none, which means all addresses of both IP versions.
+pub(crate) fn address(text: &str) -> Result<Option<IpAddr>, PortSyntaxError> {
+    if text.is_empty() { Ok(None) } else { host_address(text).map(Some) }
+}
+
+/// The service for an endpoint's published port or range number `index`.
 pub(crate) fn service(network: &str, endpoint: &str, index: usize, port: HostPort) -> ServiceSpec {
     ServiceSpec {
         name: format!("{endpoint}-{index}"),
@@ -40,4 +76,68 @@ pub(crate) fn service(network: &str, endpoint: &str, index: usize, port: HostPor
 /// Whether `service` publishes a port of `endpoint`.
 pub(crate) fn belongs_to(service: &str, endpoint: &str) -> bool {
     service.strip_prefix(endpoint).is_some_and(|rest| rest.starts_with('-'))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn coalesced(mappings: Mappings) -> Vec<String> {
+        let text =
+            |port: &HostPort| format!("{}:{}/{}", port.published, port.target, port.protocol);
+        mappings.coalesce().unwrap().iter().map(text).collect()
+    }
+
+    #[test]
+    fn ten_thousand_ports_in_any_order_are_one_range() {
+        let mut mappings = Mappings::default();
+        for step in 0..10_000_u32 {
+            let port = u16::try_from(55_536 + step * 67 % 10_000).unwrap();
+            mappings.add("udp", None, (port, port - 1), 1);
+        }
+        assert_eq!(coalesced(mappings), ["55536-65535:55535-65534/udp"]);
+    }
+
+    #[test]
+    fn protocols_and_addresses_stay_apart() {
+        let mut mappings = Mappings::default();
+        for (protocol, host, port) in
+            [("tcp", "::", 80), ("tcp", "0.0.0.0", 80), ("tcp", "", 81), ("udp", "", 82)]
+        {
+            mappings.add(protocol, address(host).unwrap(), (port, port), 1);
+        }
+        let expected = ["81:81/tcp", "0.0.0.0:80:80/tcp", "[::]:80:80/tcp", "82:82/udp"];
+        assert_eq!(coalesced(mappings), expected);
+    }
+
+    #[test]
+    fn ports_outside_the_valid_range_are_refused() {
+        for (ports, count) in [((0, 80), 1), ((80, 0), 1), ((65_535, 80), 2), ((80, 65_535), 2)] {
+            let mut mappings = Mappings::default();
+            mappings.add("tcp", None, ports, count);
+            assert!(matches!(mappings.coalesce(), Err(PortSyntaxError::Port(_))), "{ports:?}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn coalescing_keeps_exactly_the_given_mappings(
+            given in prop::collection::vec((1..12_u16, 1..12_u16, 1..4_u16), 0..67),
+        ) {
+            let (mut mappings, mut expected) = (Mappings::default(), BTreeSet::new());
+            for (host, container, count) in given {
+                mappings.add("tcp", None, (host, container), count);
+                expected.extend((0..count).map(|step| (host + step, container + step)));
+            }
+            let each = |range: PortRange| range.first()..=range.last();
+            let pairs = |port: HostPort| each(port.published.ports.unwrap()).zip(each(port.target));
+            let mut found: Vec<_> = mappings.coalesce().unwrap().into_iter().flat_map(pairs).collect();
+            found.sort_unstable();
+            prop_assert_eq!(found, Vec::from_iter(expected));
+        }
+    }
 }

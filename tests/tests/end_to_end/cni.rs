@@ -159,12 +159,43 @@ fn a_container_has_what_is_wanted_for_it() {
     refused(add(json!({ "ips": ["10.67.0.1"] })), 100, "10.67.0.1");
     let mut taken = wishes["portMappings"].clone();
     refused(add(json!({ "portMappings": taken })), 100, "8080");
-    taken[0]["hostIP"] = "192.0.2.1".into();
-    refused(add(json!({ "portMappings": taken })), 2, "192.0.2.1");
+    taken[0]["hostIP"] = "224.0.0.1".into();
+    refused(add(json!({ "portMappings": taken })), 2, "224.0.0.1");
+    // The first service is created before the second is refused, and must be removed again.
+    let partly_taken = json!([
+        { "hostPort": 8067, "containerPort": 80 },
+        { "hostPort": 8080, "containerPort": 80, "hostIP": "127.0.0.1" },
+    ]);
+    refused(add(json!({ "portMappings": partly_taken })), 100, "8080");
+    let shown = sites.command(0, &["show", "services"]).output().unwrap().stdout;
+    let shown = String::from_utf8(shown).unwrap();
+    assert!(shown.contains(":8080") && !shown.contains(":8067"), "{shown}");
     // Nothing is left of what was refused, and an address can be had again at once.
     assert_eq!(runtime.run("DEL", &front, &wanted(&wishes)), Ok(Value::Null));
     let result = add(wishes).unwrap();
     assert_eq!(address(&result, 0), "10.66.0.77");
+}
+
+#[test]
+fn ten_thousand_mappings_are_one_service_on_the_named_address() {
+    let sites = hosts();
+    let runtime = Runtime::new();
+    let mapping =
+        |port: u16| json!({ "hostPort": port, "containerPort": port, "hostIP": "127.0.0.1" });
+    let mappings: Vec<_> = (10_000..20_000).rev().map(mapping).collect();
+    let config = config(&sites, json!({ "runtimeConfig": { "portMappings": mappings } }));
+    let server = sites.lone_container("server");
+    runtime.run("ADD", &server, &config).unwrap();
+    let shown = sites.command(0, &["show", "services"]).output().unwrap().stdout;
+    let shown = String::from_utf8(shown).unwrap();
+    assert_eq!(shown.matches("127.0.0.1:").count(), 1, "{shown}");
+    assert!(shown.contains("127.0.0.1:10000-19999 host"), "{shown}");
+
+    serve(server.netns(), 19_999, 67);
+    let [host, outside] = [0, 1].map(|number| sites.topology().host(number).netns());
+    assert_eq!(greeted(&mut connect(host, ("127.0.0.1", 19_999)).unwrap()).0, 67);
+    let entry = sites.topology().plan().host_address(0).to_string();
+    assert!(connect(outside, (&entry, 19_999)).is_err());
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn plugins_hear_what_they_have_a_capability_for() {
         "ips": ["10.66.0.77/24"],
         "mac": "02:00:00:00:00:67",
         // Nobody's to do here: heddle would refuse either.
-        "portMappings": [{ "hostPort": 61_440, "containerPort": 80, "protocol": "tcp" }],
+        "portMappings": [{ "hostPort": 0, "containerPort": 80, "protocol": "tcp" }],
         "bandwidth": { "ingressRate": 67 },
     });
     let result = tool.add(&container, wishes).unwrap();

@@ -5,7 +5,8 @@ use std::path::Path;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use client::Client;
-use client::objects::{Endpoint, EndpointSpec, HostPort, Keys, Network, PortState, Published};
+use client::objects::{Endpoint, EndpointSpec, HostPort, Keys, Network, PortState};
+use config::service::PortSyntaxError;
 use serde_json::json;
 
 use super::error::{CniError, Code};
@@ -138,16 +139,24 @@ pub(super) fn set_subnets(network: &mut Keys, ips: &[Ip]) {
     network::set_gateways(network, &ips.iter().filter_map(|ip| ip.gateway).collect::<Vec<_>>());
 }
 
-/// Maps a host port to a container port.
-pub(super) fn published(
-    host: u16,
-    container: u16,
-    protocol: &str,
-    address: &str,
-) -> Result<HostPort, CniError> {
-    let protocol = if protocol.is_empty() { "tcp" } else { protocol };
-    let port = publish::port(Published::Port(host), container, &protocol.to_lowercase(), address);
-    port.map_err(|why| CniError::new(Code::UnsupportedField, format!("port {host}: {why}")))
+/// A runtime's port mapping: the protocol, the host address, the first host and container port, and
+/// the number of ports.
+pub(super) type Mapping<'m> = (&'m str, &'m str, (u16, u16), u16);
+
+/// The ports and ranges to publish for a runtime's mappings.
+pub(super) fn published<'m>(
+    given: impl Iterator<Item = Mapping<'m>>,
+) -> Result<Vec<HostPort>, CniError> {
+    let invalid = |why: PortSyntaxError| {
+        CniError::new(Code::UnsupportedField, format!("port mapping: {why}"))
+    };
+    let mut mappings = publish::Mappings::default();
+    for (protocol, address, ports, count) in given {
+        let protocol = if protocol.is_empty() { "tcp" } else { protocol };
+        let address = publish::address(address).map_err(invalid)?;
+        mappings.add(&protocol.to_ascii_lowercase(), address, ports, count);
+    }
+    mappings.coalesce().map_err(invalid)
 }
 
 #[cfg(test)]

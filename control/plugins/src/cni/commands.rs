@@ -147,18 +147,17 @@ fn attach(
     sandbox: &Sandbox,
     allocated: &IpamResult,
 ) -> Result<Value, CniError> {
+    let options = &request.config.runtime_config;
+    let mappings = options.port_mappings.iter().flatten();
+    let ports =
+        attachments::published(mappings.map(|port| {
+            (&*port.protocol, &*port.host_ip, (port.host_port, port.container_port), 1)
+        }))?;
     let network = heddle.network(
         &request.config.name,
         &network(request, allocated),
         &security_keys(request.network()),
     )?;
-    let options = &request.config.runtime_config;
-    let mappings = options.port_mappings.iter().flatten();
-    let ports = mappings.map(|port| {
-        let (host, container) = (port.host_port, port.container_port);
-        attachments::published(host, container, &port.protocol, &port.host_ip)
-    });
-    let ports = ports.collect::<Result<Vec<_>, _>>()?;
     let addresses: Vec<String> = match request.ipam() {
         Some(_) => allocated.ips.iter().map(|ip| ip.address.to_string()).collect(),
         None => options.ips.clone().unwrap_or_default(),

@@ -23,8 +23,9 @@ use request::{Request, VERSIONS};
 /// The environment variable that names the operation.
 pub const COMMAND: &str = "CNI_COMMAND";
 
-/// The maximum size of standard input, and of an IPAM plug-in's output.
-const MAX_INPUT_BYTES: u64 = 1 << 20;
+/// The maximum size of standard input, and of an IPAM plug-in's output. A mapping for every
+/// TCP and UDP port takes about 11 MiB.
+const MAX_INPUT_BYTES: u64 = 16 << 20;
 
 /// What a plug-in prints for its caller: a result, which may be null, or an error object.
 pub type Reply = Result<Value, Value>;

@@ -87,7 +87,7 @@ struct NetworkOptions {
     static_mac: Option<String>,
 }
 
-/// The maximum number of published ports per container; each is a service.
+/// The maximum number of published ports or ranges per container; each is a service.
 const MAX_PORTS: usize = 4_096;
 /// The prefix of the names of Podman's endpoints.
 const NAME_PREFIX: &str = "podman";
@@ -185,20 +185,14 @@ impl Container {
 
     fn ports(&self) -> Result<Vec<HostPort>, CniError> {
         let mappings = self.port_mappings.iter().flatten();
-        let each = mappings.flat_map(|mapping| {
+        let published = attachments::published(mappings.flat_map(|mapping| {
+            let ports = (mapping.host_port, mapping.container_port);
             let protocols = mapping.protocol.split(',');
-            protocols.flat_map(move |protocol| {
-                (0..mapping.range.max(1)).map(move |step| (mapping, protocol, step))
-            })
-        });
-        let published = each.map(|(mapping, protocol, step)| {
-            let host = mapping.host_port.saturating_add(step);
-            let container = mapping.container_port.saturating_add(step);
-            attachments::published(host, container, protocol, &mapping.host_ip)
-        });
-        let published = published.take(MAX_PORTS + 1).collect::<Result<Vec<_>, _>>()?;
+            protocols.map(move |protocol| (protocol, &*mapping.host_ip, ports, mapping.range))
+        }))?;
         if published.len() > MAX_PORTS {
-            let why = format!("heddle publishes at most {MAX_PORTS} ports of a container");
+            let why =
+                format!("heddle publishes at most {MAX_PORTS} ports or ranges of a container");
             return Err(CniError::new(Code::UnsupportedField, why));
         }
         Ok(published)

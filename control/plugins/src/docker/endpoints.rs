@@ -1,6 +1,9 @@
 //! The endpoint methods of Docker's `NetworkDriver`: create, join, publish ports and delete.
 
-use client::objects::{Endpoint, EndpointKind, EndpointSpec, Port, PortState, Published};
+use std::ops::Range;
+
+use client::objects::{Endpoint, EndpointKind, EndpointSpec, HostPort, Port, PortState};
+use config::service::{HostPorts, PortRange};
 use ipnet::IpNet;
 
 use super::driver::{Driver, NAME_PREFIX, device_name, object_name};
@@ -116,42 +119,39 @@ impl Driver {
         })
     }
 
-    /// Creates a service for each published port.
+    /// Creates a service for each published port or range. On failure, none of them remains.
     pub(super) async fn publish(&self, request: &EndpointRequest) -> Result<()> {
-        let bindings = request.options.as_ref().and_then(|options| options.published.as_ref());
+        let bindings = request.options.as_ref().and_then(|options| options.published.as_deref());
         let (entry, endpoint) = (self.entry(request)?, object_name(&request.endpoint));
-        for (index, binding) in bindings.into_iter().flatten().enumerate() {
-            self.publish_port(&entry.name, &endpoint, index, binding).await?;
+        for (index, wanted) in publications(bindings.unwrap_or_default())?.iter().enumerate() {
+            if let Err(error) = self.publish_port(&entry.name, &endpoint, index, wanted).await {
+                // The first error is the one to report; deleting the endpoint repeats the removal.
+                let _ = self.unpublish(&endpoint).await;
+                return Err(error);
+            }
         }
         Ok(())
     }
 
-    /// Publishes a port on the first host port of the binding's range that the daemon accepts.
+    /// Publishes the first candidate that the daemon accepts, unless the service exists.
     async fn publish_port(
         &self,
         network: &str,
         endpoint: &str,
         index: usize,
-        binding: &PortBinding,
+        wanted: &Publication,
     ) -> Result<()> {
-        let protocol = match binding.proto {
-            6 => "tcp",
-            17 => "udp",
-            other => return Err(DriverError::Protocol(other)),
-        };
-        let mut result = Ok(());
-        for host_port in binding.host_port..=binding.host_port_end.max(binding.host_port) {
-            let published =
-                if host_port == 0 { Published::Auto } else { Published::Port(host_port) };
-            let port = publish::port(published, binding.port, protocol, &binding.host_ip)?;
-            let service = publish::service(network, endpoint, index, port);
-            result = match self.api().await.service(&service.name).await? {
-                Some(_) => Ok(()),
-                None => self.api().await.create_service(&service).await,
-            };
+        let mut service = publish::service(network, endpoint, index, wanted.port.clone());
+        if self.api().await.service(&service.name).await?.is_some() {
+            return Ok(());
+        }
+        let mut result = self.api().await.create_service(&service).await;
+        for host_port in wanted.fallbacks.clone() {
             if result.is_ok() {
                 break;
             }
+            service.ports[0].published.ports = Some(PortRange::new(host_port, host_port)?);
+            result = self.api().await.create_service(&service).await;
         }
         Ok(result?)
     }
@@ -168,5 +168,58 @@ impl Driver {
     fn entry(&self, request: &EndpointRequest) -> Result<Entry> {
         let entry = self.state.find(&request.network);
         entry.ok_or_else(|| DriverError::UnknownNetwork(request.network.clone()))
+    }
+}
+
+/// A port or range to publish.
+struct Publication {
+    port: HostPort,
+    /// The host ports to try if the first is refused, as for `-p 8000-8010:80`.
+    fallbacks: Range<u32>,
+}
+
+/// Coalesces bindings with a fixed host port. They come first, so that no other binding takes one
+/// of their ports.
+fn publications(bindings: &[PortBinding]) -> Result<Vec<Publication>> {
+    let (mut fixed, mut flexible) = (publish::Mappings::default(), Vec::new());
+    for binding in bindings {
+        let protocol = match binding.proto {
+            6 => "tcp",
+            17 => "udp",
+            other => return Err(DriverError::Protocol(other)),
+        };
+        let address = publish::address(&binding.host_ip)?;
+        let (first, last) = (u32::from(binding.host_port), u32::from(binding.host_port_end));
+        if first != 0 && last <= first {
+            fixed.add(protocol, address, (binding.host_port, binding.port), 1);
+            continue;
+        }
+        let ports = (first != 0).then(|| PortRange::new(first, first)).transpose()?;
+        let target = PortRange::new(binding.port.into(), binding.port.into())?;
+        let published = HostPorts { address, ports };
+        let port = HostPort { target, protocol: protocol.to_owned(), published };
+        flexible.push(Publication { port, fallbacks: first + 1..last + 1 });
+    }
+    let fixed = fixed.coalesce()?.into_iter().map(|port| Publication { port, fallbacks: 0..0 });
+    Ok(fixed.chain(flexible).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_bindings_with_a_fixed_host_port_are_coalesced() {
+        let binding = |(host_ip, host_port, host_port_end, port): (&str, u16, u16, u16)| {
+            PortBinding { proto: 6, port, host_ip: host_ip.to_owned(), host_port, host_port_end }
+        };
+        let given =
+            [("", 8000, 8010, 80), ("::1", 0, 0, 81), ("", 8002, 8002, 82), ("", 8001, 0, 81)];
+        let found = publications(&given.map(binding)).unwrap();
+        let text = |Publication { port, fallbacks }: &Publication| {
+            format!("{}:{} {}", port.published, port.target, fallbacks.len())
+        };
+        let found: Vec<_> = found.iter().map(text).collect();
+        assert_eq!(found, ["8001-8002:81-82 0", "8000:80 10", "[::1]:auto:81 0"]);
     }
 }

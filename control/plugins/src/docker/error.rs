@@ -2,12 +2,12 @@
 
 use std::io;
 
+use config::service::PortSyntaxError;
 use ipnet::{IpNet, PrefixLenError};
 use thiserror::Error;
 
 use super::options::OptionError;
 use crate::network::Mismatch;
-use crate::publish::HostAddressError;
 
 pub(super) type Result<T, E = DriverError> = std::result::Result<T, E>;
 
@@ -27,7 +27,7 @@ pub(super) enum DriverError {
     #[error(transparent)]
     Mismatch(#[from] Mismatch),
     #[error(transparent)]
-    HostAddress(#[from] HostAddressError),
+    Port(#[from] PortSyntaxError),
     #[error(transparent)]
     PrefixLength(#[from] PrefixLenError),
     #[error("cannot publish ports of IP protocol {0}: only TCP and UDP are supported")]

@@ -49,8 +49,9 @@ pub use services::Watcher;
 
 pub use swarm::Scope;
 
-/// The maximum size of a request body.
-const MAX_REQUEST_BYTES: usize = 1 << 20;
+/// The maximum size of a request body. Docker sends about 120 bytes for each published port, also
+/// within a range.
+const MAX_REQUEST_BYTES: usize = 16 << 20;
 /// The delay after accept(2) fails, for example for lack of descriptors.
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval between clean-up attempts.
