@@ -58,9 +58,14 @@ pub(super) enum Perf {
 
 #[derive(Debug, Args)]
 pub(super) struct Compare {
-    /// Tables to measure: packets, tcp, services, hosts, changes, pipeline. Default: all.
+    /// Tables to measure: packets, tcp, services, published, egress, hosts, changes, pipeline.
+    /// Default: all.
     #[arg(value_parser = table)]
     pub(super) tables: Vec<String>,
+    /// Measure this heddle executable, such as an earlier release, instead of the running one. The
+    /// table `pipeline` always measures the running one.
+    #[arg(long, value_name = "PATH")]
+    pub(super) binary: Option<PathBuf>,
     /// Measure briefly and once, as a smoke test: the figures are not reliable.
     #[arg(long)]
     pub(super) quick: bool,
@@ -163,10 +168,10 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
 
 /// Measures heddle beside its peers, and shows what came out.
 pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
-    let Compare { tables, quick, output } = arguments;
+    let Compare { tables, binary, quick, output } = arguments;
     let cancel = Cancel::new();
     cancel_on_signals(&cancel)?;
-    let options = compare::Options { heddle: own_path()?, tables, quick };
+    let options = compare::Options { heddle: binary.map_or_else(own_path, Ok)?, tables, quick };
     let (started, mut document) = (Instant::now(), Document::new(std::env::args().skip(1)));
     compare::run(&options, &cancel, &mut document)?;
     document.seconds = started.elapsed().as_secs_f64();

@@ -1,12 +1,14 @@
 //! Benchmarks with the containers' kernel sockets: TCP throughput, connection rate and UDP
-//! round-trip time, directly and through a virtual IP.
+//! round-trip time, directly, through a virtual IP, and through the host's NAT.
 
 use super::table::{Reading, Table};
 use super::{Comparison, RunLength};
 use crate::document::{Better, Cost, PERCENTILE, Point};
 use crate::lab::cpu::{self, Meter};
 use crate::lab::network::Kind;
-use crate::lab::peers::{Heddle, Interface, LinuxBridge, OpenVSwitch, Subject, VirtualIp};
+use crate::lab::peers::{
+    Direction, Heddle, HostNat, Interface, LinuxBridge, OpenVSwitch, Subject, VirtualIp,
+};
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
 use crate::lab::{Cancel, Error};
@@ -37,15 +39,54 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
 /// # Errors
 /// As [`measure`].
 pub(super) fn services(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let peers: [&dyn Subject; 3] = [&VirtualIp::Heddle, &VirtualIp::Nftables, &VirtualIp::Ipvs];
+    run_translated(lineup, table, &peers, VirtualIp::Nftables.name())
+}
+
+/// A container by a port that its host publishes.
+///
+/// # Errors
+/// As [`measure`].
+pub(super) fn published(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    run_host_nat(lineup, table, Direction::Published)
+}
+
+/// A server outside the host, from a container.
+///
+/// # Errors
+/// As [`measure`].
+pub(super) fn egress(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    run_host_nat(lineup, table, Direction::Egress)
+}
+
+fn run_host_nat(
+    lineup: &Comparison<'_>,
+    table: &mut Table<'_>,
+    direction: Direction,
+) -> Result<(), Error> {
+    table.note(
+        "The outside is a namespace behind a veth with its default offloads. The client sends. \
+         CPU seconds cover the whole machine.",
+    );
+    let baseline = HostNat::Nftables(direction);
+    run_translated(lineup, table, &[&HostNat::Heddle(direction), &baseline], baseline.name())
+}
+
+/// Measures TCP over IPv4 through NAT. The target is to equal `baseline`.
+fn run_translated(
+    lineup: &Comparison<'_>,
+    table: &mut Table<'_>,
+    peers: &[&dyn Subject],
+    baseline: &str,
+) -> Result<(), Error> {
     let v4 = SocketWorkload::ALL
         .into_iter()
         .filter(|work| !work.is_v6() && *work != SocketWorkload::RoundTrips);
     let works: Vec<_> = v4.collect();
-    let peers: [&dyn Subject; 3] = [&VirtualIp::Heddle, &VirtualIp::Nftables, &VirtualIp::Ipvs];
-    run_interleaved(lineup, table, &peers, &works)?;
+    run_interleaved(lineup, table, peers, &works)?;
     for work in works {
         let quantity = if work == SocketWorkload::Connections { CONNECTIONS } else { THROUGHPUT };
-        table.target(work.name(), quantity, VirtualIp::Nftables.name(), 1.0);
+        table.target(work.name(), quantity, baseline, 1.0);
     }
     Ok(())
 }

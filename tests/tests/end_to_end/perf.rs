@@ -159,7 +159,17 @@ fn everything_that_is_there_is_compared_and_written_down() {
     let directory = tempfile::tempdir().unwrap();
     let place = directory.path().to_str().unwrap();
     run(&[
-        "compare", "--quick", "--report", place, "packets", "tcp", "services", "hosts", "changes",
+        "compare",
+        "--quick",
+        "--report",
+        place,
+        "packets",
+        "tcp",
+        "services",
+        "published",
+        "egress",
+        "hosts",
+        "changes",
     ]);
     let report = Document::read(&directory.path().join("report.json")).unwrap();
     println!("figure: perf compare --quick without the pipeline takes {:.0} s", report.seconds);
@@ -176,6 +186,9 @@ fn everything_that_is_there_is_compared_and_written_down() {
     let hosts = [HEDDLE, "heddle, encrypted", "kernel VXLAN"];
     assert_eq!(subjects("across hosts"), hosts, "{report}");
     assert!(subjects("virtual IP").contains(&"nftables DNAT"), "{report}");
+    for table in ["published port", "to the outside"] {
+        assert_eq!(subjects(table), ["Linux bridge, nftables", HEDDLE], "{report}");
+    }
     assert!(report.figures.iter().all(|figure| !figure.values.is_empty()));
     let page = std::fs::read_to_string(directory.path().join("report.html")).unwrap();
     assert!(page.contains("bare forwarder") && page.contains("<svg"));

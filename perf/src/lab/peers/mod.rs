@@ -6,6 +6,7 @@
 mod bridge;
 mod forwarder;
 mod heddle;
+mod host_nat;
 mod nat;
 mod ovs;
 mod tester;
@@ -25,6 +26,7 @@ use crate::machine::Worker;
 pub use bridge::LinuxBridge;
 pub use forwarder::BareForwarder;
 pub use heddle::Heddle;
+pub(crate) use host_nat::{Direction, HostNat};
 pub use nat::VirtualIp;
 pub use ovs::{Interface, OpenVSwitch};
 pub use tester::AttachedTester;

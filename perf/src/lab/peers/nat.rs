@@ -34,7 +34,7 @@ const BEHIND: Network = Network { name: "behind", number: 8, kinds: [Kind::Tap; 
 const VIRTUAL: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 51, 100, 1));
 
 /// The ports that containers behind heddle's virtual IP listen to: a service names each.
-const SERVED: std::ops::RangeInclusive<u16> = 40_000..=40_007;
+pub(super) const SERVED: std::ops::RangeInclusive<u16> = 40_000..=40_007;
 
 /// What IPVS knows the connections by: it serves single ports otherwise.
 const MARK: &str = "257";
@@ -124,7 +124,7 @@ fn serve(site: &Testbed<'_>) -> Result<Serving, Error> {
 }
 
 /// Changes a setting of a container's IPv4.
-fn set(container: &Container, setting: &str, value: &str) -> Result<(), Error> {
+pub(super) fn set(container: &Container, setting: &str, value: &str) -> Result<(), Error> {
     let path = format!("/proc/sys/net/ipv4/{setting}");
     let written = container.netns().run(|| std::fs::write(&path, value))?;
     written.map_err(|error| Error::file("write", path.as_ref(), error))
@@ -143,7 +143,7 @@ impl Connection for Serving {
 }
 
 /// Connects a container to a host that is its router.
-fn route(
+pub(super) fn route(
     host: &Container,
     container: &Container,
     (network, member): (&Network, u8),

@@ -1,0 +1,164 @@
+//! Connects a container and a machine outside its host: by heddle, or by a Linux bridge with
+//! nftables DNAT and masquerading.
+
+use std::net::IpAddr;
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::heddle::Running;
+use super::nat::{SERVED, route, set};
+use super::{Connection, MTU, NETWORK, Subject, Testbed, VirtualIp};
+use crate::cancel::CANCEL_POLL_INTERVAL;
+use crate::document::HEDDLE;
+use crate::lab::bridge::{self, BRIDGE, Member};
+use crate::lab::host::Container;
+use crate::lab::network::{self, DEVICE, Kind, Network};
+use crate::lab::switch::Switch;
+use crate::lab::traffic::{CONNECT, Pair, tcp};
+use crate::lab::{Error, process};
+
+/// A host that translates addresses between the client and the server of a testbed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum HostNat {
+    Heddle(Direction),
+    Nftables(Direction),
+}
+
+/// The direction of new connections.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Direction {
+    /// From outside to a container's published port.
+    Published,
+    /// From a container to the outside.
+    Egress,
+}
+
+impl Subject for HostNat {
+    fn name(&self) -> &'static str {
+        match self {
+            Self::Heddle(_) => HEDDLE,
+            Self::Nftables(_) => "Linux bridge, nftables",
+        }
+    }
+
+    fn lacks(&self) -> Option<String> {
+        match self {
+            Self::Heddle(_) => None,
+            Self::Nftables(_) => VirtualIp::Nftables.lacks(),
+        }
+    }
+
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        let (Self::Heddle(direction) | Self::Nftables(direction)) = *self;
+        let [client, server] = &site.containers;
+        let (inside, outside, address) = match direction {
+            Direction::Published => (server, client, OUTSIDE.gateways()[0]),
+            Direction::Egress => (client, server, OUTSIDE.hosts_of(0)[0]),
+        };
+        if direction == Direction::Published {
+            set(server, "ip_local_port_range", &format!("{} {}", SERVED.start(), SERVED.end()))?;
+        }
+        let host = site.host()?;
+        route(&host, outside, (&OUTSIDE, 0))?;
+        let running = match self {
+            Self::Heddle(_) => Some(start_heddle(site, host, inside, direction)?),
+            Self::Nftables(_) => {
+                start_bridge(site, &host, inside)?;
+                None
+            }
+        };
+        site.wait()?;
+        wait_until_reachable(site, address)?;
+        Ok(Box::new(Translated { address, _running: running }))
+    }
+}
+
+struct Translated {
+    address: IpAddr,
+    _running: Option<Running>,
+}
+
+impl Connection for Translated {
+    fn address(&self) -> Option<IpAddr> {
+        Some(self.address)
+    }
+}
+
+/// The configuration has an underlay and no port ranges, so that the first release accepts it too.
+fn start_heddle(
+    site: &Testbed<'_>,
+    host: Container,
+    container: &Container,
+    direction: Direction,
+) -> Result<Running, Error> {
+    let (network, subnets) = (NETWORK.name, NETWORK.subnets());
+    let mut configuration = network::heading(site.lab, &host, &[]);
+    configuration += &format!(
+        "\n[underlay]\ndevice = \"{UPLINK}\"\n\
+         \n[[network]]\nname = \"{network}\"\ndriver = \"bridge\"\nsubnets = {subnets}\n"
+    );
+    configuration += &network::port(&NETWORK, Kind::Tap, 0, container);
+    if direction == Direction::Published {
+        let port = |port| format!("{{ target = {port}, published = {port} }}");
+        let ports = SERVED.map(port).collect::<Vec<_>>().join(", ");
+        configuration += &format!(
+            "\n[[service]]\nname = \"published\"\nnetwork = \"{network}\"\nports = [{ports}]\n\
+             backends = [{{ endpoint = \"{}\" }}]\n",
+            container.name()
+        );
+    }
+    let switch = Switch::start(site.lab, &host, site.heddle, &configuration)?;
+    Ok(Running { host, configuration, switch })
+}
+
+fn start_bridge(site: &Testbed<'_>, host: &Container, container: &Container) -> Result<(), Error> {
+    let ([gateway, _], addresses) = (NETWORK.gateways(), NETWORK.addresses(0));
+    let member = Member { container, device: DEVICE, addresses: &addresses };
+    bridge::plug(site.lab, host, MTU, &[member])?;
+    host.netlink(|netlink| {
+        let index = bridge::index_of(netlink, BRIDGE)?;
+        netlink.add_address(index, (gateway, addresses[0].prefix_len()))
+    })?;
+    container.netlink(|netlink| {
+        let index = bridge::index_of(netlink, DEVICE)?;
+        netlink.add_default_route(gateway, index)
+    })?;
+    set(host, "ip_forward", "1")?;
+    let (backend, subnet) = (addresses[0].addr(), addresses[0].trunc());
+    let (first, last) = (SERVED.start(), SERVED.end());
+    let rules = format!(
+        "table ip nat {{
+            chain prerouting {{
+                type nat hook prerouting priority dstnat
+                fib daddr type local tcp dport {first}-{last} dnat to {backend}
+            }}
+            chain postrouting {{
+                type nat hook postrouting priority srcnat
+                ip saddr {subnet} oifname != {BRIDGE} masquerade
+            }}
+        }}"
+    );
+    host.netns().run(|| process::run(Command::new("nft").arg(rules)))?
+}
+
+fn wait_until_reachable(site: &Testbed<'_>, address: IpAddr) -> Result<(), Error> {
+    let (pair, deadline) = (Pair { address, ..site.pair(false) }, Instant::now() + READY_TIMEOUT);
+    while !tcp::reaches(&pair, CONNECT)? {
+        site.cancel().check()?;
+        if Instant::now() > deadline {
+            let reason = format!("no TCP connection to {address} within {READY_TIMEOUT:?}");
+            return Err(Error::Unavailable(reason));
+        }
+        thread::sleep(CANCEL_POLL_INTERVAL);
+    }
+    Ok(())
+}
+
+/// The link between the host, which has the gateway's address, and the machine outside.
+const OUTSIDE: Network = Network { name: "outside", number: 9, kinds: [Kind::Tap; 2] };
+
+/// The host's device on that link, as [`route`] names it.
+const UPLINK: &str = "near-0";
+
+const READY_TIMEOUT: Duration = Duration::from_secs(15);
