@@ -35,35 +35,37 @@ mod default {
 mod full {
     guests! {
         newest_igb(Newest, Igb, Two):
-            overlay_udp, ipv6_published, ipv6_parent, jumbo_published, jumbo_parent, vlan_parent,
-            one_queue_two_workers, three_queues_two_workers, queue_count_changes,
+            overlay_udp, ipv6_published_af_xdp, ipv6_parent, jumbo_published_af_xdp, jumbo_parent,
+            vlan_parent, one_queue_two_workers, three_queues_two_workers, queue_count_changes,
             bond_active_backup, bond_balance_xor, vlan_device, bridge_one_port,
             esp_gcm, esp_chacha20, esp_esn, esp_tunnel, esp_ipv6, esp_in_udp;
         newest_virtio(Newest, Virtio, Two):
-            overlay_udp, overlay_af_xdp, parent_af_xdp, ipv6_published, jumbo_published, jumbo_parent,
-            vlan_parent, bond_active_backup, bond_balance_xor, vlan_device, bridge_one_port,
+            overlay_udp, overlay_af_xdp, parent_af_xdp, ipv6_published, ipv6_published_af_xdp,
+            jumbo_published_af_xdp, jumbo_parent, vlan_parent, bond_published, bond_active_backup,
+            bond_balance_xor, vlan_published, vlan_device, bridge_published, bridge_one_port,
             bridge_two_ports, ipip_device, esp_udp_sockets;
-        newest_virtio_iommu(Newest, VirtioIommu, Two): parent, restarts, jumbo_published;
+        newest_virtio_iommu(Newest, VirtioIommu, Two): parent, restarts, jumbo_published_af_xdp;
         newest_virtio_fixed_offloads(Newest, VirtioFixedOffloads, Two):
-            overlay_udp, published_waits, parent;
+            overlay_udp, published, af_xdp_refused, parent;
         newest_virtio_fixed_checksums(Newest, VirtioFixedChecksums, Two):
             overlay_af_xdp, ipv6_overlay_af_xdp, service_added;
         newest_virtio_spare_queues(Newest, VirtioSpareQueues, Two):
-            published, parent_af_xdp, one_queue_two_workers, queue_count_changes;
+            published_af_xdp, parent_af_xdp, one_queue_two_workers, queue_count_changes;
         newest_e1000e(Newest, E1000e, Two): service_added, parent;
         newest_vmxnet3(Newest, Vmxnet3, Two): service_added, parent;
         newest_four_cpus(Newest, Virtio, Four): pinned;
         newest_two_nodes(Newest, Igb, TwoNodes): pinned_on_node, pinned_in_affinity, pinned_in_cpuset;
 
         linux_6_12_igb(Linux6_12, Igb, Two):
-            overlay, parent, restarts, jumbo_published, vlan_parent, queue_count_changes;
+            overlay, parent, restarts, jumbo_published_af_xdp, vlan_parent, queue_count_changes;
         linux_6_12_virtio(Linux6_12, Virtio, Two):
-            service_added, parent, restarts, ipv6_published, bond_active_backup, esp_in_udp;
+            service_added, parent, restarts, ipv6_published_af_xdp, bond_active_backup, esp_in_udp;
 
         linux_6_1_igb(Linux6_1, Igb, Two):
             overlay, parent, restarts, jumbo_parent, vlan_parent, queue_count_changes;
         linux_6_1_virtio(Linux6_1, Virtio, Two):
-            service_added, overlay_udp, parent_af_xdp, restarts, ipv6_published, bond_active_backup,
-            jumbo_published_waits, esp_in_udp;
+            service_added, overlay_udp, parent_af_xdp, restarts, ipv6_published_af_xdp, bond_active_backup,
+            published, ipv6_published, jumbo_published, jumbo_af_xdp_refused, bond_published,
+            bridge_published, bridge_two_ports, esp_in_udp;
     }
 }

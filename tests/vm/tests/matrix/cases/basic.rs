@@ -6,8 +6,10 @@ pub(crate) fn overlay(guest: &Guest) {
     run_overlay(&Lan::new(guest).up());
 }
 
+/// A published port does not select AF_XDP: the kernel serves it unless the NIC has zero-copy.
 pub(crate) fn published(guest: &Guest) {
-    run_published(&Lan::new(guest).up());
+    let lan = Lan::new(guest).up();
+    if guest.machine.has_zero_copy() { run_published(&lan) } else { run_without_af_xdp(&lan) }
 }
 
 pub(crate) fn parent(guest: &Guest) {
@@ -16,7 +18,7 @@ pub(crate) fn parent(guest: &Guest) {
 
 /// The host's own TCP session survives every start and stop, and heddle resumes in the same mode.
 pub(crate) fn restarts(guest: &Guest) {
-    let lan = Lan::new(guest).up();
+    let lan = Lan::new(guest).with_af_xdp().up();
     let configuration = lan.overlay() + &lan.service();
     let session = Session::open(lan.host_address());
 
@@ -65,12 +67,12 @@ pub(super) fn run_parent(lan: &Lan) {
     heddle.stop();
 }
 
-/// The overlay uses UDP sockets and keeps working when a port is published, and that port waits.
+/// The overlay uses UDP sockets before and after a port is published, and the host's kernel serves that
+/// port.
 pub(super) fn run_without_af_xdp(lan: &Lan) {
     let heddle = lan.start_overlay_then_publish();
-    lan.expect_mode(&heddle, |mode| {
-        mode.starts_with("udp") && mode.contains("published ports unavailable")
-    });
+    lan.check_published(&heddle);
     lan.check_overlay();
+    lan.expect_mode(&heddle, |mode| mode.starts_with("udp"));
     heddle.stop();
 }

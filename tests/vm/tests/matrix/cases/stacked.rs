@@ -5,8 +5,12 @@ use crate::rig::{Guest, Heddle, Lan};
 
 const UPPER_MAC: &str = "02:00:00:00:00:0c";
 
+pub(crate) fn bond_published(guest: &Guest) {
+    run_without_af_xdp(&bond(guest, "mode active-backup"));
+}
+
 pub(crate) fn bond_active_backup(guest: &Guest) {
-    let lan = bond(guest, "mode active-backup");
+    let lan = bond(guest, "mode active-backup").with_af_xdp();
     let heddle = start_af_xdp(&lan);
     for (failed, active) in [("eth0", "eth1"), ("eth1", "eth0")] {
         guest.set_carrier(failed, false);
@@ -23,7 +27,7 @@ pub(crate) fn bond_active_backup(guest: &Guest) {
 }
 
 pub(crate) fn bond_balance_xor(guest: &Guest) {
-    let lan = bond(guest, "mode balance-xor xmit_hash_policy layer3+4");
+    let lan = bond(guest, "mode balance-xor xmit_hash_policy layer3+4").with_af_xdp();
     let heddle = start_af_xdp(&lan);
     // A switch may deliver a flow to either slave, whichever the host sends on.
     for tap in ["tap0", "tap1"] {
@@ -34,27 +38,33 @@ pub(crate) fn bond_balance_xor(guest: &Guest) {
     heddle.stop();
 }
 
+pub(crate) fn vlan_published(guest: &Guest) {
+    run_without_af_xdp(&vlan(guest));
+}
+
 pub(crate) fn vlan_device(guest: &Guest) {
-    let lan = Lan { device: "upper", peer_device: "upper", ..Lan::with_peer_in_guest(guest) };
-    guest.host().run("ip link set eth0 up; ip link add link eth0 name upper type vlan id 100");
-    lan.peer.run("ip link add link eth2 name upper type vlan id 100");
-    let lan = lan.up();
+    let lan = vlan(guest).with_af_xdp();
     let heddle = start_af_xdp(&lan);
     lan.check_published(&heddle);
     lan.check_overlay();
     heddle.stop();
+}
+
+pub(crate) fn bridge_published(guest: &Guest) {
+    run_without_af_xdp(&bridge(guest));
 }
 
 pub(crate) fn bridge_one_port(guest: &Guest) {
-    let lan = bridge(guest);
+    let lan = bridge(guest).with_af_xdp();
     let heddle = start_af_xdp(&lan);
     lan.check_published(&heddle);
     lan.check_overlay();
     heddle.stop();
 }
 
+/// AF_XDP would lose frames here, so even `direct_return` must not select it.
 pub(crate) fn bridge_two_ports(guest: &Guest) {
-    let lan = bridge(guest);
+    let lan = Lan { direct_return: true, ..bridge(guest) };
     guest.host().run(
         "ip link add second master upper up type veth peer name eth9 netns container
          ip -netns container link set eth9 up",
@@ -63,9 +73,9 @@ pub(crate) fn bridge_two_ports(guest: &Guest) {
     guest.host().run("ip link delete second");
 }
 
-/// An IPIP tunnel has no Ethernet header.
+/// An IPIP tunnel has no Ethernet header, so even `direct_return` must not select AF_XDP.
 pub(crate) fn ipip_device(guest: &Guest) {
-    let lan = Lan::with_peer_in_guest(guest);
+    let lan = Lan { direct_return: true, ..Lan::with_peer_in_guest(guest) };
     for (shell, device, local, remote) in [(guest.host(), "eth0", 1, 2), (lan.peer, "eth2", 2, 1)] {
         shell.run(&format!(
             "ip link set {device} up
@@ -90,6 +100,13 @@ fn wait_for_slaves(guest: &Guest) {
     guest.host().wait_for(
         "for slave in eth0 eth1; do grep -x up /sys/class/net/$slave/bonding_slave/mii_status; done",
     );
+}
+
+fn vlan(guest: &Guest) -> Lan<'_> {
+    let lan = Lan { device: "upper", peer_device: "upper", ..Lan::with_peer_in_guest(guest) };
+    guest.host().run("ip link set eth0 up; ip link add link eth0 name upper type vlan id 100");
+    lan.peer.run("ip link add link eth2 name upper type vlan id 100");
+    lan.up()
 }
 
 fn bridge(guest: &Guest) -> Lan<'_> {

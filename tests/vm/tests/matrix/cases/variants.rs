@@ -15,8 +15,16 @@ pub(crate) fn parent_af_xdp(guest: &Guest) {
     run_parent(&Lan { io: Some("af_xdp"), ..Lan::new(guest) }.up());
 }
 
+pub(crate) fn published_af_xdp(guest: &Guest) {
+    run_published(&Lan::new(guest).with_af_xdp().up());
+}
+
 pub(crate) fn ipv6_published(guest: &Guest) {
-    run_published(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
+    run_without_af_xdp(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
+}
+
+pub(crate) fn ipv6_published_af_xdp(guest: &Guest) {
+    run_published(&Lan { family: Family::V6, ..Lan::new(guest) }.with_af_xdp().up());
 }
 
 pub(crate) fn ipv6_overlay_af_xdp(guest: &Guest) {
@@ -27,32 +35,40 @@ pub(crate) fn ipv6_parent(guest: &Guest) {
     run_parent(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
 }
 
+/// This also works before Linux 6.6, where AF_XDP can't receive frames larger than a page.
 pub(crate) fn jumbo_published(guest: &Guest) {
-    run_published(&Lan { mtu: 9000, ..Lan::new(guest) }.up());
+    run_without_af_xdp(&Lan { mtu: 9000, ..Lan::new(guest) }.up());
+}
+
+pub(crate) fn jumbo_published_af_xdp(guest: &Guest) {
+    run_published(&Lan { mtu: 9000, ..Lan::new(guest) }.with_af_xdp().up());
 }
 
 pub(crate) fn jumbo_parent(guest: &Guest) {
     run_parent(&Lan { mtu: 9000, ..Lan::new(guest) }.up());
 }
 
-/// Publishing a port can change the underlay's mode, which must not break the overlay.
+/// With `direct_return`, publishing a port changes the underlay's mode to AF_XDP, which must not break
+/// the overlay.
 pub(crate) fn service_added(guest: &Guest) {
-    let lan = Lan::new(guest).up();
+    let lan = Lan { direct_return: true, ..Lan::new(guest) }.up();
     let heddle = lan.start_overlay_then_publish();
+    lan.expect_mode(&heddle, |mode| mode.starts_with("af_xdp"));
     lan.check_published(&heddle);
     lan.check_overlay();
     lan.check_mode(&heddle);
     heddle.stop();
 }
 
-/// AF_XDP can't receive the merged frames of a NIC whose hardware GRO is fixed on.
-pub(crate) fn published_waits(guest: &Guest) {
-    run_without_af_xdp(&Lan::new(guest).up());
+/// AF_XDP can't receive the merged frames of a NIC whose hardware GRO is fixed on, so even
+/// `direct_return` must not select it.
+pub(crate) fn af_xdp_refused(guest: &Guest) {
+    run_without_af_xdp(&Lan { direct_return: true, ..Lan::new(guest) }.up());
 }
 
-/// AF_XDP can't receive frames larger than a page before Linux 6.6.
-pub(crate) fn jumbo_published_waits(guest: &Guest) {
-    run_without_af_xdp(&Lan { mtu: 9000, ..Lan::new(guest) }.up());
+/// The same for frames larger than a page before Linux 6.6.
+pub(crate) fn jumbo_af_xdp_refused(guest: &Guest) {
+    run_without_af_xdp(&Lan { mtu: 9000, direct_return: true, ..Lan::new(guest) }.up());
 }
 
 /// The container is in VLAN 100, and the host stays reachable without a tag.

@@ -35,6 +35,8 @@ pub(crate) struct Lan<'a> {
     pub(crate) mtu: usize,
     /// The value of `io` for the underlay or the parent; `None` omits the key.
     pub(crate) io: Option<&'static str>,
+    /// Whether the underlay has `direct_return`, with which a published port selects AF_XDP.
+    pub(crate) direct_return: bool,
     /// Whether the overlay is encrypted.
     pub(crate) encrypted: bool,
 }
@@ -50,6 +52,7 @@ impl<'a> Lan<'a> {
             family: Family::V4,
             mtu: 1500,
             io: None,
+            direct_return: false,
             encrypted: false,
         }
     }
@@ -60,6 +63,11 @@ impl<'a> Lan<'a> {
         let peer = guest.namespace("peer");
         peer.run("ip link set lo up; vm-agent echo &");
         Self { peer, peer_device: "eth2", ..Self::new(guest) }
+    }
+
+    /// The same with `io = "af_xdp"`.
+    pub(crate) fn with_af_xdp(self) -> Self {
+        Self { io: Some("af_xdp"), ..self }
     }
 
     /// Assigns the addresses, creates the peer's VXLAN device with its default offloads, and waits
@@ -97,12 +105,13 @@ impl<'a> Lan<'a> {
     /// The configuration of an overlay with the container and the peer.
     pub(crate) fn overlay(&self) -> String {
         format!(
-            r#"underlay = {{ device = "{}"{} }}
+            r#"underlay = {{ device = "{}", direct_return = {}{} }}
             peer = [{{ name = "peer", address = "{}" }}]
             network = [{{ name = "net", driver = "overlay", vni = 5000, subnets = ["{}"]{} }}]
             remote = [{{ network = "net", peer = "peer", address = "{}", mac = "{PEER_MAC}" }}]
             {}"#,
             self.device,
+            self.direct_return,
             self.io_key(),
             self.peer_address(),
             self.with_prefix(self.on_overlay(0)),
