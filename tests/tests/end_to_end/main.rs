@@ -17,6 +17,7 @@ mod egress_direct;
 mod egress_nat;
 mod explain;
 mod gateway;
+mod host;
 mod hostile;
 mod hostile_devices;
 mod idle;

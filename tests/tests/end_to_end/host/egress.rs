@@ -1,0 +1,72 @@
+//! Connections from containers to the outside.
+
+use tests::{PATIENCE, Plan, eventually};
+
+use super::probe::Source::{Address, AddressAndPort};
+use super::probe::Transport::{Raw, Tcp, Tftp, Udp};
+use super::probe::probe;
+use super::server::{self, TFTP_PORT};
+use super::site::{HOST, OUTSIDE, PORT, Site, compare};
+
+#[test]
+fn egress_keeps_source_ports_and_carries_other_protocols_and_related_flows() {
+    compare(|site| {
+        server::start_raw(site.netns("outside"), "outside");
+        server::start_tftp(site.netns("outside"), "outside");
+        let (plain, tftp) = (probe("a", OUTSIDE, PORT), probe("a", OUTSIDE, TFTP_PORT).by(Tftp));
+        site.check(&[
+            plain.by(Tcp).source_port(700).reaches("outside", AddressAndPort(HOST)),
+            plain.by(Udp).source_port(5060).reaches("outside", AddressAndPort(HOST)),
+            probe("a", OUTSIDE, 0).by(Raw).reaches("outside", Address(HOST)),
+            // Without the helper, the reply belongs to no connection.
+            tftp.source_port(6901).is_blocked(),
+        ]);
+        site.nft(TFTP_HELPER);
+        site.check(&[tftp.reaches("outside", Address(HOST))]);
+    });
+}
+
+#[test]
+fn a_reply_never_reaches_the_container_that_published_its_port() {
+    compare(check_published_source_ports);
+}
+
+/// AF_XDP takes packets for published ports before the kernel's conntrack sees them.
+#[test]
+fn a_reply_never_reaches_the_container_that_published_its_port_by_af_xdp() {
+    let mut site =
+        Site::start(Plan::pair("").host("[underlay]\ndevice = \"wan\"\nio = \"af_xdp\""));
+    site.publish("a", None, 8080);
+    eventually("the underlay uses AF_XDP", PATIENCE, || {
+        let shown = site.world.show("ports");
+        let underlay = shown["ports"].as_array()?.iter().find(|port| port["kind"] == "underlay")?;
+        let is_af_xdp = underlay["io"].as_str()?.starts_with("af_xdp");
+        (is_af_xdp && underlay["state"] == "serving").then_some(())
+    });
+    check_published_source_ports(&mut site);
+}
+
+/// `b` connects from ports that `a` has published. [`Site::check`] fails if `a` receives a reply.
+fn check_published_source_ports(site: &mut Site) {
+    // One is below the range of ephemeral ports, and one is in it.
+    let ports = [5000, 50_000];
+    for port in ports {
+        site.publish("a", None, port);
+    }
+    let inbound = ports.map(|port| probe("outside", HOST, port).reaches("a", Address(OUTSIDE)));
+    let outbound = probe("b", OUTSIDE, PORT).reaches("outside", Address(HOST));
+    site.check(&inbound);
+    site.check(&ports.map(|port| outbound.source_port(port)));
+    site.check(&inbound);
+}
+
+const TFTP_HELPER: &str = r#"table inet helpers {
+    ct helper tftp {
+        type "tftp" protocol udp
+        l3proto inet
+    }
+    chain prerouting {
+        type filter hook prerouting priority filter
+        udp dport 69 ct helper set "tftp"
+    }
+}"#;

@@ -1,0 +1,150 @@
+//! The host as a member of its networks, and the isolation of those networks.
+
+use serde_json::Value;
+use tests::{Family, Plan, greeter};
+
+use super::probe::Source::{Address, Host};
+use super::probe::Transport::{Tcp, Udp};
+use super::probe::probe;
+use super::site::{HOST, LOOPBACK, OUTSIDE, PORT, Site, address, compare, gateway, plan};
+
+#[test]
+fn the_host_is_a_member_of_each_network_and_networks_are_isolated() {
+    compare(|site| {
+        let [a, b, c, d] = [address(1, 2), address(1, 3), address(2, 2), address(3, 2)];
+        // heddle gives an internal network no default route, but a container can add one.
+        site.add_default_routes("d", gateway(3));
+        site.publish("a", None, 8080);
+        site.check(&[
+            probe("host", a, PORT).reaches("a", Address(gateway(1))),
+            probe("host", c, PORT).reaches("c", Address(gateway(2))),
+            probe("host", d, PORT).reaches("d", Address(gateway(3))),
+            probe("a", gateway(1), PORT).reaches("host", Address(a)),
+            probe("c", gateway(2), PORT).reaches("host", Address(c)),
+            probe("d", gateway(3), PORT).reaches("host", Address(d)),
+            probe("a", b, PORT).reaches("b", Address(a)),
+            probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
+            probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE)),
+            probe("d", OUTSIDE, PORT).is_blocked(),
+            probe("d", gateway(3), 8080).is_blocked(),
+            probe("d", HOST, 8080).is_blocked(),
+            probe("d", a, PORT).is_blocked(),
+            probe("a", d, PORT).is_blocked(),
+            probe("a", c, PORT).is_blocked(),
+            probe("c", b, PORT).is_blocked(),
+            probe("outside", a, PORT).is_blocked(),
+            probe("outside", b, PORT).is_blocked(),
+            probe("outside", d, PORT).is_blocked(),
+        ]);
+    });
+}
+
+/// A Linux bridge differs here: its containers reach every address of the host.
+#[test]
+fn an_internal_network_reaches_the_host_only_at_its_gateway() {
+    let mut site = Site::start(plan());
+    site.add_default_routes("d", gateway(3));
+    site.check(&[
+        probe("d", gateway(3), PORT).reaches("host", Address(address(3, 2))),
+        probe("a", HOST, PORT).by(Tcp).reaches("host", Address(address(1, 2))),
+        probe("d", HOST, PORT).is_blocked(),
+        probe("d", gateway(1), PORT).is_blocked(),
+    ]);
+}
+
+#[test]
+fn acls_apply_to_and_from_the_host() {
+    let [four, six] = gateway(1);
+    let by_protocol =
+        format!(r#"acl = ["allow tcp from any port {PORT}", "allow udp to any port {PORT}"]"#);
+    let by_source =
+        format!(r#"acl = ["deny any from {four}", "deny any from {six}", "allow any"]"#);
+    let plan = Plan::new().network("web", "").port("a", &by_protocol).port("b", &by_source);
+    let [a, b] = [address(1, 2), address(1, 3)];
+    Site::start(plan).check(&[
+        probe("host", a, PORT).by(Tcp).reaches("a", Address(gateway(1))),
+        probe("host", a, PORT).by(Udp).is_blocked(),
+        probe("a", gateway(1), PORT).by(Udp).reaches("host", Address(a)),
+        probe("a", gateway(1), PORT).by(Tcp).is_blocked(),
+        probe("a", b, PORT).by(Udp).reaches("b", Address(a)),
+        probe("b", gateway(1), PORT).reaches("host", Address(b)),
+        probe("host", b, PORT).is_blocked(),
+    ]);
+}
+
+#[test]
+fn the_older_of_two_overlapping_networks_keeps_the_hosts_route() {
+    let mut site = Site::start(Plan::pair(""));
+    let a = address(1, 2);
+    let probes = [
+        probe("host", a, PORT).reaches("a", Address(gateway(1))),
+        probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
+    ];
+    site.check(&probes);
+    let mut streams = site.open_streams(&[("host", "a", a), ("a", "outside", OUTSIDE)]);
+
+    // Its name sorts before `web`, and its container has the addresses of `a`.
+    site.add_network("newer", "twin", &a);
+    site.check(&[probe("twin", OUTSIDE, PORT).reaches("outside", Address(HOST))]);
+    site.check(&probes);
+    streams.iter_mut().for_each(greeter::speak);
+    let cause = host_route(&site, "newer");
+    assert!(cause.contains("web"), "{cause}");
+}
+
+#[test]
+fn a_network_leaves_an_overlapping_route_of_the_host_alone() {
+    let mut site = Site::prepare(Plan::new());
+    let (shared, routes) = (address(7, 2), ["10.200.0.0/16", "fd00:200::/32"]);
+    for ((route, next_hop), address) in routes.iter().zip(OUTSIDE).zip(shared) {
+        site.run("host", &format!("ip route add {route} via {next_hop}"));
+        site.run("outside", &format!("ip address add {address} dev lo"));
+    }
+    site.launch();
+    site.add_network("web", "a", &shared);
+    site.check(&[
+        probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
+        probe("host", shared, PORT).by(Tcp).reaches("outside", Address(HOST)),
+    ]);
+    let cause = host_route(&site, "web");
+    assert!(routes.iter().any(|route| cause.contains(route)), "{cause}");
+}
+
+#[test]
+fn a_host_without_ipv6_runs_ipv4_networks() {
+    let disable = "for scope in all default; do
+        echo 1 >/proc/sys/net/ipv6/conf/$scope/disable_ipv6
+    done";
+    check_single_stack(Family::V4, disable);
+}
+
+#[test]
+fn a_host_without_ipv4_addresses_runs_ipv6_networks() {
+    check_single_stack(Family::V6, "ip -4 address flush dev wan; ip -4 address flush dev lo");
+}
+
+fn check_single_stack(family: Family, remove_other_family: &str) {
+    let mut site = Site::prepare(Plan::new());
+    site.run("host", remove_other_family);
+    site.launch();
+    site.add_network("web", "a", &[Plan::address_of(1, 2, family)]);
+    site.publish("a", None, 8080);
+    let probes = [
+        probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1))),
+        probe("a", gateway(1), PORT).reaches("host", Address(address(1, 2))),
+        probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
+        probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE)),
+        probe("host", LOOPBACK, 8080).reaches("a", Host),
+    ];
+    site.check(&probes.map(|probe| probe.over(family)));
+}
+
+/// The `host_route` texts of a network and of its subnets in `show networks`.
+fn host_route(site: &Site, name: &str) -> String {
+    let shown = site.world.show("networks");
+    let networks = shown["networks"].as_array().unwrap();
+    let network = networks.iter().find(|network| network["name"] == name).unwrap();
+    let objects = network["subnets"].as_array().unwrap().iter().chain([network]);
+    let texts = objects.filter_map(|object| object.get("host_route").and_then(Value::as_str));
+    texts.collect::<Vec<_>>().join("; ")
+}

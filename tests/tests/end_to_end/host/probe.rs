@@ -1,0 +1,240 @@
+//! Clients that find out which server a destination leads to, and which source that server sees.
+
+use std::io::{self, Read};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use rustix::net::sockopt::{self, Timeout};
+use rustix::net::{AddressFamily, SocketFlags, SocketType};
+use tests::{Family, PATIENCE};
+
+use super::server;
+use super::site::{Addresses, Site};
+
+/// Traffic from a namespace to a destination, with its expected outcome. By default it is sent by
+/// TCP and UDP over both IP versions, and has to be blocked.
+#[derive(Clone, Copy)]
+pub(super) struct Probe {
+    client: &'static str,
+    destination: Addresses,
+    port: u16,
+    /// Zero lets the kernel choose.
+    source_port: u16,
+    family: Option<Family>,
+    transport: Option<Transport>,
+    /// The server that replies, and what it sees.
+    expected: Option<(&'static str, Source)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Transport {
+    Tcp,
+    Udp,
+    /// UDP whose reply comes from another port.
+    Tftp,
+    /// An IP protocol without ports.
+    Raw,
+}
+
+/// The source that a server sees.
+#[derive(Clone, Copy)]
+pub(super) enum Source {
+    Address(Addresses),
+    /// This address with the probe's own source port.
+    AddressAndPort(Addresses),
+    /// Any address of the host except its loopback addresses.
+    Host,
+}
+
+/// The result of a probe for one IP version and transport.
+pub(super) struct Report {
+    pub(super) description: String,
+    pub(super) expected: String,
+    pub(super) outcome: String,
+}
+
+pub(super) fn probe(client: &'static str, destination: Addresses, port: u16) -> Probe {
+    let (family, transport, expected) = (None, None, None);
+    Probe { client, destination, port, source_port: 0, family, transport, expected }
+}
+
+/// Runs the probes that have to succeed, concurrently and each until it does. Then runs those that
+/// have to be blocked, concurrently and once, so that they find a network that is known to work.
+pub(super) fn run(site: &Site, probes: &[Probe]) -> Vec<Report> {
+    let flows = probes.iter().flat_map(Probe::flows);
+    let (allowed, blocked): (Vec<_>, Vec<_>) =
+        flows.partition(|flow| flow.probe.expected.is_some());
+    let concurrently = |flows: Vec<Flow>| {
+        thread::scope(|scope| {
+            let threads: Vec<_> = flows.iter().map(|flow| scope.spawn(|| flow.run(site))).collect();
+            threads.into_iter().map(|thread| thread.join().unwrap()).collect::<Vec<_>>()
+        })
+    };
+    [allowed, blocked].into_iter().flat_map(concurrently).collect()
+}
+
+impl Probe {
+    pub(super) fn reaches(self, server: &'static str, source: Source) -> Self {
+        Self { expected: Some((server, source)), ..self }
+    }
+
+    pub(super) fn is_blocked(self) -> Self {
+        Self { expected: None, ..self }
+    }
+
+    pub(super) fn over(self, family: Family) -> Self {
+        Self { family: Some(family), ..self }
+    }
+
+    pub(super) fn by(self, transport: Transport) -> Self {
+        Self { transport: Some(transport), ..self }
+    }
+
+    pub(super) fn source_port(self, source_port: u16) -> Self {
+        Self { source_port, ..self }
+    }
+
+    fn flows(&self) -> Vec<Flow> {
+        let families = self.family.map_or(Family::BOTH.to_vec(), |family| vec![family]);
+        let transports = self.transport.map_or(vec![Transport::Tcp, Transport::Udp], |t| vec![t]);
+        let of_family = |family| {
+            transports.iter().map(move |&transport| Flow { probe: *self, family, transport })
+        };
+        families.into_iter().flat_map(of_family).collect()
+    }
+}
+
+/// A probe for one IP version and transport.
+struct Flow {
+    probe: Probe,
+    family: Family,
+    transport: Transport,
+}
+
+impl Flow {
+    fn run(&self, site: &Site) -> Report {
+        let Probe { client, source_port, .. } = self.probe;
+        let (expected, deadline) = (self.expected(), Instant::now() + PATIENCE);
+        let mut outcome = self.attempt(site);
+        while outcome != expected && expected != BLOCKED && Instant::now() < deadline {
+            thread::sleep(RETRY_INTERVAL);
+            outcome = self.attempt(site);
+        }
+        let (transport, destination) = (self.transport, self.destination());
+        let description = format!("{transport:?} from {client}:{source_port} to {destination}");
+        Report { description, expected, outcome }
+    }
+
+    fn expected(&self) -> String {
+        match self.probe.expected {
+            None => BLOCKED.to_owned(),
+            Some((server, Source::Host)) => format!("{server} sees the host"),
+            Some((server, Source::Address(own))) => format!("{server} sees {}", self.pick(own)),
+            Some((server, Source::AddressAndPort(own))) => {
+                format!("{server} sees {} port {}", self.pick(own), self.probe.source_port)
+            }
+        }
+    }
+
+    fn attempt(&self, site: &Site) -> String {
+        static NUMBER: AtomicUsize = AtomicUsize::new(0);
+        let request = server::request(NUMBER.fetch_add(1, Ordering::Relaxed));
+        let exchange = || match self.transport {
+            Transport::Tcp => self.connect(),
+            _ => self.send(&request),
+        };
+        match site.netns(self.probe.client).run(exchange).unwrap() {
+            Ok(reply) => self.describe(site, &reply),
+            Err(_) => match site.servers.receiver_of(&request) {
+                Some(server) => format!("{server} receives the request, but no reply returns"),
+                None => BLOCKED.to_owned(),
+            },
+        }
+    }
+
+    /// A reply in as much detail as the expected outcome has.
+    fn describe(&self, site: &Site, reply: &str) -> String {
+        let Some((server, address, port)) = server::parse_reply(reply) else {
+            return format!("connected, with the reply {reply:?}");
+        };
+        let is_of_host = || {
+            let can_bind = || UdpSocket::bind((address, 0)).is_ok();
+            !address.is_loopback() && site.netns("host").run(can_bind).unwrap()
+        };
+        match self.probe.expected {
+            Some((_, Source::Host)) if is_of_host() => format!("{server} sees the host"),
+            Some((_, Source::AddressAndPort(_))) => format!("{server} sees {address} port {port}"),
+            _ => format!("{server} sees {address}"),
+        }
+    }
+
+    /// The reply is empty if the connection was accepted and nothing was sent.
+    fn connect(&self) -> io::Result<String> {
+        let socket = self.open(SocketType::STREAM);
+        rustix::net::connect(&socket, &self.destination())?;
+        let mut bytes = [0; 257];
+        let length = TcpStream::from(socket).read(&mut bytes).unwrap_or(0);
+        Ok(String::from_utf8_lossy(&bytes[..length]).into_owned())
+    }
+
+    fn send(&self, request: &str) -> io::Result<String> {
+        let is_raw = self.transport == Transport::Raw;
+        let socket = if is_raw {
+            server::raw_socket(self.address_family())
+        } else {
+            self.open(SocketType::DGRAM).into()
+        };
+        socket.set_read_timeout(Some(self.timeout()))?;
+        if self.transport == Transport::Udp {
+            // A connected socket accepts only a reply from the address and port that it sent to.
+            socket.connect(self.destination())?;
+        }
+        socket.send_to(request.as_bytes(), self.destination())?;
+        Ok(server::receive(&socket, is_raw && self.family == Family::V4)?.0)
+    }
+
+    /// A bound socket with timeouts. The send timeout also limits `connect`.
+    fn open(&self, kind: SocketType) -> OwnedFd {
+        let family = self.address_family();
+        let socket = rustix::net::socket_with(family, kind, SocketFlags::CLOEXEC, None).unwrap();
+        for direction in [Timeout::Send, Timeout::Recv] {
+            sockopt::set_socket_timeout(&socket, direction, Some(self.timeout())).unwrap();
+        }
+        if self.probe.source_port != 0 {
+            sockopt::set_socket_reuseaddr(&socket, true).unwrap();
+            if self.family == Family::V6 {
+                sockopt::set_ipv6_v6only(&socket, true).unwrap();
+            }
+            let any = self.pick([Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()]);
+            rustix::net::bind(&socket, &SocketAddr::new(any, self.probe.source_port)).unwrap();
+        }
+        socket
+    }
+
+    fn timeout(&self) -> Duration {
+        if self.probe.expected.is_some() { REPLY_TIMEOUT } else { SILENCE }
+    }
+
+    fn destination(&self) -> SocketAddr {
+        SocketAddr::new(self.pick(self.probe.destination), self.probe.port)
+    }
+
+    fn address_family(&self) -> AddressFamily {
+        if self.family == Family::V4 { AddressFamily::INET } else { AddressFamily::INET6 }
+    }
+
+    fn pick(&self, addresses: Addresses) -> IpAddr {
+        addresses[usize::from(self.family == Family::V6)]
+    }
+}
+
+const BLOCKED: &str = "blocked";
+
+/// How long one attempt waits for a reply that is expected.
+const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a probe waits for a reply that must not come. A busy machine cannot make that fail.
+const SILENCE: Duration = Duration::from_millis(400);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);

@@ -1,0 +1,121 @@
+//! Servers that reply with their name and the client's address, and record what they receive.
+
+use std::io::Write;
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
+use std::num::NonZeroU32;
+use std::sync::{Arc, Mutex};
+use std::thread;
+
+use dataplane::device::netns::Netns;
+use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, socket_with};
+
+/// The servers of one site. They run until the process ends.
+#[derive(Default)]
+pub(super) struct Servers {
+    /// Each UDP datagram that a server has received, after the server's name.
+    received: Arc<Mutex<Vec<(String, String)>>>,
+}
+
+impl Servers {
+    /// Serves TCP and UDP over both IP versions.
+    pub(super) fn start(&self, netns: &Netns, port: u16, name: &str) {
+        let bind = || (TcpListener::bind(("::", port)), UdpSocket::bind(("::", port)));
+        let (listener, socket) = netns.run(bind).unwrap();
+        let (listener, socket) = (listener.unwrap(), socket.unwrap());
+        let (own, received) = (name.to_owned(), Arc::clone(&self.received));
+        thread::spawn(move || {
+            while let Ok((mut stream, client)) = listener.accept() {
+                // The client may have given up.
+                let _ = stream.write_all(reply(&own, client).as_bytes());
+            }
+        });
+        let name = name.to_owned();
+        thread::spawn(move || {
+            while let Ok((text, client)) = receive(&socket, false) {
+                let is_request = text.starts_with(REQUEST);
+                received.lock().unwrap().push((name.clone(), text));
+                if is_request {
+                    let _ = socket.send_to(reply(&name, client).as_bytes(), client);
+                }
+            }
+        });
+    }
+
+    /// The server that has received this UDP datagram.
+    pub(super) fn receiver_of(&self, request: &str) -> Option<String> {
+        let received = self.received.lock().unwrap();
+        received.iter().find(|(_, text)| text == request).map(|(name, _)| name.clone())
+    }
+
+    /// Describes each reply that has reached a server instead of its client.
+    pub(super) fn misdelivered(&self) -> Vec<String> {
+        let received = self.received.lock().unwrap();
+        let replies = received.iter().filter(|(_, text)| !text.starts_with(REQUEST));
+        replies.map(|(name, text)| format!("the server of {name} received `{text}`")).collect()
+    }
+}
+
+/// Replies to each request from a new port, as a TFTP server does (RFC 1350, 4).
+pub(super) fn start_tftp(netns: &Netns, name: &'static str) {
+    let netns = Netns::open(netns.path()).unwrap();
+    let socket = netns.run(|| UdpSocket::bind(("::", TFTP_PORT))).unwrap().unwrap();
+    thread::spawn(move || {
+        netns.enter().unwrap();
+        while let Ok((_, client)) = receive(&socket, false) {
+            let transfer = UdpSocket::bind(("::", 0)).unwrap();
+            let _ = transfer.send_to(reply(name, client).as_bytes(), client);
+        }
+    });
+}
+
+/// Serves [`EXPERIMENTAL_PROTOCOL`] over both IP versions.
+pub(super) fn start_raw(netns: &Netns, name: &'static str) {
+    for family in [AddressFamily::INET, AddressFamily::INET6] {
+        let socket = netns.run(|| raw_socket(family)).unwrap();
+        thread::spawn(move || {
+            while let Ok((_, client)) = receive(&socket, family == AddressFamily::INET) {
+                let _ = socket.send_to(reply(name, client).as_bytes(), client);
+            }
+        });
+    }
+}
+
+/// A raw socket for [`EXPERIMENTAL_PROTOCOL`]. It takes the same calls as a UDP socket, with port 0.
+pub(super) fn raw_socket(family: AddressFamily) -> UdpSocket {
+    let protocol = Protocol::from_raw(EXPERIMENTAL_PROTOCOL);
+    socket_with(family, SocketType::RAW, SocketFlags::CLOEXEC, Some(protocol)).unwrap().into()
+}
+
+/// A datagram's text and source. A raw IPv4 socket also returns the IP header, which is removed.
+pub(super) fn receive(
+    socket: &UdpSocket,
+    has_header: bool,
+) -> std::io::Result<(String, SocketAddr)> {
+    let mut bytes = [0; 257];
+    let (length, source) = socket.recv_from(&mut bytes)?;
+    let start = if has_header { usize::from(bytes[0] & 0xf) * 4 } else { 0 };
+    Ok((String::from_utf8_lossy(&bytes[start..length]).into_owned(), source))
+}
+
+/// A datagram that servers reply to. It is a TFTP read request, so that conntrack's helper accepts it.
+pub(super) fn request(number: usize) -> String {
+    format!("{REQUEST}{number}\0octet\0")
+}
+
+/// The server's name, and the client's address and port, from a reply.
+pub(super) fn parse_reply(text: &str) -> Option<(&str, IpAddr, u16)> {
+    let mut words = text.split(' ');
+    Some((words.next()?, words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+}
+
+fn reply(name: &str, client: SocketAddr) -> String {
+    format!("{name} {} {}", client.ip().to_canonical(), client.port())
+}
+
+pub(super) const TFTP_PORT: u16 = 69;
+
+/// An IP protocol number for tests (RFC 3692).
+const EXPERIMENTAL_PROTOCOL: NonZeroU32 = NonZeroU32::new(253).unwrap();
+
+/// TFTP's opcode for a read request.
+const REQUEST: &str = "\0\x01";

@@ -1,0 +1,325 @@
+//! The topology of these tests: a host with containers, and a neighbour called `outside`.
+//!
+//! ```text
+//! a, b (web) ───────┐
+//! c (other) ────────┼─ host ─ wan ─ outside
+//! d (db, internal) ─┘
+//! ```
+//!
+//! Every namespace runs a server at [`PORT`]. The neighbour's default routes lead to the host, so only
+//! the host's rules keep it from the containers.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::ops::RangeInclusive;
+use std::process::Command;
+
+use dataplane::device::netns::Netns;
+use ipnet::IpNet;
+use perf::lab::host::Container;
+use serde_json::{Value, json};
+use tests::{DEVICE, Family, PATIENCE, Plan, World, greeter};
+
+use super::bridges;
+use super::probe::{self, Probe};
+use super::server::Servers;
+
+/// An IPv4 and an IPv6 address of one device.
+pub(super) type Addresses = [IpAddr; 2];
+
+/// What connects the containers.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Driver {
+    Bridges,
+    Heddle,
+}
+
+/// The namespaces of one test. Methods take them by name, and panic if they fail.
+pub(super) struct Site {
+    pub(super) world: World,
+    pub(super) servers: Servers,
+    driver: Driver,
+    /// The namespaces that are not in the world's plan.
+    others: BTreeMap<String, Container>,
+    /// The description and the outcome of each probe so far.
+    outcomes: Vec<(String, String)>,
+    services: usize,
+}
+
+/// TCP and UDP ports of the host that lead to a container.
+pub(super) struct Publication {
+    pub(super) backend: &'static str,
+    /// `None` is every address of both IP versions.
+    pub(super) address: Option<IpAddr>,
+    pub(super) ports: RangeInclusive<u16>,
+    /// The container's port for the first of `ports`.
+    pub(super) target: u16,
+}
+
+/// Runs a situation on Linux bridges and on heddle, and compares the outcomes of its probes.
+pub(super) fn compare(situation: fn(&mut Site)) {
+    let [kernel, heddle] = [Driver::Bridges, Driver::Heddle].map(|driver| {
+        let mut site = Site { driver, ..Site::prepare(plan()) };
+        site.launch();
+        situation(&mut site);
+        site.outcomes
+    });
+    assert!(!kernel.is_empty());
+    assert_eq!(kernel, heddle);
+}
+
+/// The networks of the diagram above.
+pub(super) fn plan() -> Plan {
+    Plan::pair("").network("other", "").port("c", "").network("db", "internal = true").port("d", "")
+}
+
+/// The addresses of a member of a network. The first container is member 2.
+pub(super) fn address(network: u8, member: u8) -> Addresses {
+    Family::BOTH.map(|family| Plan::address_of(network, member, family))
+}
+
+pub(super) fn gateway(network: u8) -> Addresses {
+    address(network, 1)
+}
+
+/// The addresses of a member of one of the host's links. The host is member 1.
+pub(super) const fn on_link(link: u8, member: u8) -> Addresses {
+    let six = Ipv6Addr::new(0x2001, 0xdb8, link as u16, 0, 0, 0, 0, member as u16);
+    [IpAddr::V4(Ipv4Addr::new(198, 18, link, member)), IpAddr::V6(six)]
+}
+
+impl Site {
+    /// A running heddle with the networks of `plan`.
+    pub(super) fn start(plan: Plan) -> Self {
+        let mut site = Self::prepare(plan);
+        site.launch();
+        site
+    }
+
+    /// The namespaces and the link between host and neighbour. IP forwarding is off everywhere.
+    pub(super) fn prepare(plan: Plan) -> Self {
+        let mut site = Self {
+            world: World::prepare(plan),
+            servers: Servers::default(),
+            driver: Driver::Heddle,
+            others: BTreeMap::new(),
+            outcomes: Vec::new(),
+            services: 0,
+        };
+        site.world.plan().ports().chain(["host"]).for_each(|name| site.initialise(name));
+        site.add_namespace("outside");
+        site.add_veth("wan", "outside", DEVICE);
+        site.assign("host", "wan", HOST);
+        site.assign("outside", DEVICE, OUTSIDE);
+        site.add_default_routes("host", OUTSIDE);
+        site.add_default_routes("outside", HOST);
+        site
+    }
+
+    /// Connects the containers.
+    pub(super) fn launch(&mut self) {
+        match self.driver {
+            Driver::Bridges => bridges::connect(self),
+            Driver::Heddle => {
+                self.world.launch();
+                self.world.wait_until_running();
+            }
+        }
+    }
+
+    /// Runs the probes, and panics with all whose outcome is not the expected one.
+    #[track_caller]
+    pub(super) fn check(&mut self, probes: &[Probe]) {
+        let mut faults = Vec::new();
+        for probe::Report { description, expected, outcome } in probe::run(self, probes) {
+            if outcome != expected {
+                faults.push(format!("{description}: expected `{expected}`, got `{outcome}`"));
+            }
+            self.outcomes.push((description, outcome));
+        }
+        faults.extend(self.servers.misdelivered());
+        assert!(faults.is_empty(), "{:?}:\n{}\n{}", self.driver, faults.join("\n"), self.state());
+    }
+
+    /// Opens connections for [`greeter::speak`] over both IP versions. Each row has the client, the
+    /// server and the server's addresses.
+    pub(super) fn open_streams(&self, rows: &[(&str, &str, Addresses)]) -> Vec<TcpStream> {
+        let mut streams = Vec::new();
+        for (client, server, addresses) in rows {
+            greeter::serve(self.netns(server), ECHO_PORT, 0);
+            for address in addresses.map(|address| address.to_string()) {
+                let mut stream =
+                    greeter::connect(self.netns(client), (&address, ECHO_PORT)).unwrap();
+                stream.set_read_timeout(Some(PATIENCE)).unwrap();
+                greeter::greeted(&mut stream);
+                streams.push(stream);
+            }
+        }
+        streams
+    }
+
+    /// Publishes the server of a container at one port.
+    pub(super) fn publish(&mut self, backend: &'static str, address: Option<IpAddr>, port: u16) {
+        self.publish_ports(&Publication { backend, address, ports: port..=port, target: PORT });
+    }
+
+    pub(super) fn publish_ports(&mut self, publication: &Publication) {
+        match self.driver {
+            Driver::Bridges => bridges::publish(self, publication),
+            Driver::Heddle => {
+                self.services += 1;
+                let service = publication.service(&format!("service-{}", self.services));
+                self.world.api().create("services", &service).unwrap();
+            }
+        }
+    }
+
+    /// Creates a network of heddle with one endpoint, whose namespace is called `container`.
+    pub(super) fn add_network(&mut self, name: &str, container: &str, addresses: &[IpAddr]) {
+        let subnets = addresses.iter().map(|address| with_prefix(*address).trunc().to_string());
+        let subnets: Vec<String> = subnets.collect();
+        let network = json!({ "name": name, "driver": "bridge", "subnets": subnets });
+        self.world.api().create("networks", &network).unwrap();
+        self.add_namespace(container);
+        let endpoint = json!({
+            "network": name, "name": container, "kind": "tap", "device": DEVICE,
+            "netns": self.container(container).netns_name(), "address": addresses,
+        });
+        self.world.api().create("endpoints", &endpoint).unwrap();
+        let cancel = self.world.cancel();
+        self.container(container).wait_until_running(DEVICE, PATIENCE, cancel).unwrap();
+    }
+
+    /// Creates a namespace with a server and no device.
+    pub(super) fn add_namespace(&mut self, name: &str) {
+        self.others.insert(name.to_owned(), self.world.lab().container(name).unwrap());
+        self.initialise(name);
+    }
+
+    /// Creates a veth from the host to another namespace.
+    pub(super) fn add_veth(&self, device: &str, namespace: &str, peer: &str) {
+        let netns = self.container(namespace).netns_name();
+        self.run("host", &format!("ip link add {device} type veth peer name {peer} netns {netns}"));
+    }
+
+    /// Sets a device up with these addresses and a link-local one. None of them is tentative.
+    pub(super) fn assign(&self, namespace: &str, device: &str, addresses: Addresses) {
+        let ([four, six], member) = (addresses.map(with_prefix), member_of(addresses));
+        let script = format!(
+            "ip link set {device} addrgenmode none; ip link set {device} up
+             ip address add {four} dev {device}
+             ip address add {six} dev {device} nodad
+             ip address add fe80::{member}/64 dev {device} nodad"
+        );
+        self.run(namespace, &script);
+    }
+
+    pub(super) fn add_default_routes(&self, namespace: &str, [four, six]: Addresses) {
+        let script =
+            format!("ip route replace default via {four}; ip route replace ::/0 via {six}");
+        self.run(namespace, &script);
+    }
+
+    pub(super) fn set_forwarding(&self, namespace: &str, is_on: bool) {
+        let value = u8::from(is_on);
+        self.run(namespace, &format!("for file in {FORWARDING}; do echo {value} >$file; done"));
+    }
+
+    /// Whether the host forwards IPv4 and IPv6.
+    pub(super) fn forwarding(&self) -> Vec<bool> {
+        self.run("host", &format!("cat {FORWARDING}")).lines().map(|value| value == "1").collect()
+    }
+
+    /// Loads nftables rules on the host.
+    pub(super) fn nft(&self, rules: &str) {
+        self.run("host", &format!("nft -f - <<'END'\n{rules}\nEND"));
+    }
+
+    /// Returns the output of a shell script, and panics if one of its commands fails.
+    #[track_caller]
+    pub(super) fn run(&self, namespace: &str, script: &str) -> String {
+        let shell = || Command::new("sh").args(["-ec", script]).output();
+        let output = self.netns(namespace).run(shell).unwrap().unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{namespace}: {script}\n{errors}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    pub(super) fn netns(&self, name: &str) -> &Netns {
+        self.container(name).netns()
+    }
+
+    pub(super) fn container(&self, name: &str) -> &Container {
+        match self.others.get(name) {
+            Some(container) => container,
+            None if name == "host" => self.world.host(),
+            None => self.world.container(name),
+        }
+    }
+
+    /// A new namespace can inherit the machine's forwarding and reverse path filter.
+    fn initialise(&self, name: &str) {
+        self.set_forwarding(name, false);
+        self.run(name, "for file in /proc/sys/net/ipv4/conf/*/rp_filter; do echo 0 >$file; done");
+        self.servers.start(self.netns(name), PORT, name);
+    }
+
+    /// The host's configuration and the end of heddle's log, for a failure message.
+    fn state(&self) -> String {
+        let log = self.world.lab().directory().join("host.log");
+        let log = log.display();
+        let script = "ip -brief address; ip route; ip -6 route; nft list ruleset | head -n 150";
+        self.run("host", &format!("set +e; {script}; tail -n 30 '{log}'; true"))
+    }
+}
+
+impl Publication {
+    /// The API's object for it, in the network `web`.
+    fn service(&self, name: &str) -> Value {
+        let (first, last) = (*self.ports.start(), *self.ports.end());
+        let target = match last - first {
+            0 => json!(self.target),
+            more => json!(format!("{}-{}", self.target, self.target + more)),
+        };
+        let published = match self.address {
+            None if first == last => json!(first),
+            None => json!(format!("{first}-{last}")),
+            Some(address) => {
+                assert_eq!(first, last, "these tests publish no range at one address");
+                json!(SocketAddr::new(address, first))
+            }
+        };
+        let ports = ["tcp", "udp"].map(|protocol| {
+            let mut port =
+                json!({ "target": target, "published": published, "protocol": protocol });
+            if self.address.is_some() {
+                port["mode"] = json!("host");
+            }
+            port
+        });
+        let backends = [json!({ "endpoint": self.backend })];
+        json!({ "name": name, "network": "web", "ports": ports, "backends": backends })
+    }
+}
+
+fn with_prefix(address: IpAddr) -> IpNet {
+    IpNet::new_assert(address, if address.is_ipv4() { 24 } else { 64 })
+}
+
+/// The last byte of the IPv4 address.
+fn member_of([four, _]: Addresses) -> u8 {
+    let IpAddr::V4(four) = four else { panic!("{four} is not an IPv4 address") };
+    four.octets()[3]
+}
+
+/// The port of every namespace's server.
+pub(super) const PORT: u16 = 7000;
+const ECHO_PORT: u16 = 7001;
+
+/// The host and its neighbour on `wan`.
+pub(super) const HOST: Addresses = on_link(1, 1);
+pub(super) const OUTSIDE: Addresses = on_link(1, 2);
+pub(super) const LOOPBACK: Addresses =
+    [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
+
+const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward /proc/sys/net/ipv6/conf/all/forwarding";
