@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use dataplane::device::netlink::Netlink;
 use dataplane::device::netns::Netns;
-use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
+use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction, Watch};
 use perf::lab::traffic::{self, Pair};
 use tests::{DEVICE, End, Family, Kind, PATIENCE, Paced, Plan, World, eventually};
 
@@ -172,7 +172,10 @@ impl Streams {
             let (amount, direction) = (Amount::Time(LONGEST), Direction::ClientSends);
             let plan = Bulk { streams: watched.len(), amount, direction, verify: Some(67) };
             let note = |stream: usize, bytes| watched[stream].store(bytes, Ordering::Relaxed);
-            tcp::watched_bulk(&pair, &plan, &cancel, &ends, &note)
+            // An outage of a second, and one retransmission that the other streams push out of a full
+            // receive queue, silence a stream for over 3 s. `traffic_goes_on` bounds the outage itself.
+            let watch = Watch { is_enough: &ends, received: &note, stall: PATIENCE };
+            tcp::bulk_with(&pair, &plan, &cancel, watch)
         });
         Self { received, is_enough, thread }
     }

@@ -52,7 +52,7 @@ pub enum Error {
     /// A namespace's frames can't be heard.
     #[error("cannot capture frames: {0}")]
     Listen(io::Error),
-    /// A TCP stream made no progress for [`STALL`].
+    /// A TCP stream made no progress for its stall timeout, by default [`STALL`].
     #[error("stream {stream} to {address} stalled after {bytes} bytes")]
     Stalled {
         /// The stream's number, from zero.

@@ -2,10 +2,10 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::panic;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, ScopedJoinHandle};
 use std::time::{Duration, Instant};
+use std::{fmt, panic};
 
 use rustix::net::sockopt::set_socket_linger;
 use serde::Serialize;
@@ -107,6 +107,37 @@ pub fn watched_bulk(
     is_enough: &AtomicBool,
     received: &(dyn Fn(usize, u64) + Sync),
 ) -> Result<Transfer, Error> {
+    bulk_with(pair, plan, cancel, Watch { is_enough, received, stall: STALL })
+}
+
+/// How a running bulk transfer is observed and ended.
+#[derive(Clone, Copy)]
+pub struct Watch<'a> {
+    /// Nothing more is sent once this is set.
+    pub is_enough: &'a AtomicBool,
+    /// Called after every read, with the stream's number and the bytes that it has received.
+    pub received: &'a (dyn Fn(usize, u64) + Sync),
+    /// How long a stream may make no progress. [`STALL`] is too short for a path that is interrupted: the
+    /// retransmission timeout doubles with every loss (RFC 6298, 5.5).
+    pub stall: Duration,
+}
+
+impl fmt::Debug for Watch<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watch").field("stall", &self.stall).finish_non_exhaustive()
+    }
+}
+
+/// As [`watched_bulk`], with the caller's stall timeout.
+///
+/// # Errors
+/// As [`bulk`].
+pub fn bulk_with(
+    pair: &Pair<'_>,
+    plan: &Bulk,
+    cancel: &Cancel,
+    Watch { is_enough, received, stall }: Watch<'_>,
+) -> Result<Transfer, Error> {
     let (address, connections) = connect_all(pair, plan.streams)?;
     let read = || Ok::<_, Error>([Counters::of(pair.client)?, Counters::of(pair.server)?]);
     let before = read()?;
@@ -121,8 +152,8 @@ pub fn watched_bulk(
                     Direction::ServerSends => (server, client),
                 };
                 let pattern = plan.verify.map(|seed| Pattern::new(seed ^ number as u64));
-                let stream =
-                    Stream { number, address, pattern, amount: plan.amount, is_enough, cancel };
+                let amount = plan.amount;
+                let stream = Stream { number, address, pattern, amount, stall, is_enough, cancel };
                 (
                     number,
                     scope.spawn(move || stream.send(from)),
@@ -192,6 +223,7 @@ struct Stream<'a> {
     address: SocketAddr,
     pattern: Option<Pattern>,
     amount: Amount,
+    stall: Duration,
     is_enough: &'a AtomicBool,
     cancel: &'a Cancel,
 }
@@ -251,7 +283,7 @@ impl Stream<'_> {
         }
     }
 
-    /// Notes what one system call moved; a call without result is no error until [`STALL`].
+    /// Notes what one system call moved; a call without result is no error until the stall timeout.
     fn advance(
         &self,
         progress: &mut Progress,
@@ -267,7 +299,7 @@ impl Stream<'_> {
                 progress.last = Instant::now();
                 Ok(length)
             }
-            Err(error) if is_timeout(&error) && progress.last.elapsed() < STALL => Ok(0),
+            Err(error) if is_timeout(&error) && progress.last.elapsed() < self.stall => Ok(0),
             Err(error) if is_timeout(&error) => {
                 let (stream, address) = (self.number, self.address);
                 Err(Error::Stalled { stream, address, bytes: progress.bytes })
