@@ -54,7 +54,12 @@ impl Lab {
     /// # Errors
     /// [`Error::Netns`], for example if the lab has a container of this name.
     pub fn container(&self, name: &str) -> Result<Container, Error> {
-        let full = format!("{}-{name}", self.prefix);
+        self.container_in(name, name)
+    }
+
+    /// Makes a container whose namespace is called by the lab's prefix and `netns`.
+    pub(crate) fn container_in(&self, name: &str, netns: &str) -> Result<Container, Error> {
+        let full = format!("{}-{netns}", self.prefix);
         Ok(Container { name: name.to_owned(), netns: Netns::create(&full)?, full })
     }
 

@@ -208,7 +208,10 @@ impl Topology {
             netlink.set_down(index)
         })?;
         Netns::remove(gone.netns_name())?;
-        self.containers[member] = lab.container(&name)?;
+        // All hosts of a lab see the same namespaces. Under the old name, the previous host could
+        // create its device in the new one before it reloads, and the next host would have to wait.
+        let netns = format!("{name}-on-{}", self.plan.host_name(host));
+        self.containers[member] = lab.container_in(&name, &netns)?;
         let mut plan = self.plan.clone();
         plan.places[member] = host;
         self.replan(plan)
