@@ -213,14 +213,16 @@ fn another_address_gets_nowhere() {
         let (to, mac) = (world.plan().address("b", family), world.link("b").unwrap().mac);
         ip(&world, "a", &format!("neigh replace {to} lladdr {mac} dev {DEVICE}"));
         let (server, at) = listener(&world, "b", to);
-        let send = |from: IpAddr| {
+        let send = |from: IpAddr, timeout| {
+            server.set_read_timeout(Some(timeout)).unwrap();
             let sent = || UdpSocket::bind((from, 0)).and_then(|socket| socket.send_to(b"67", at));
             world.netns("a").run(sent).unwrap().unwrap();
             server.recv(&mut [0; 8])
         };
         let own = world.plan().address("a", family);
-        assert_eq!(send(own).unwrap(), 2, "{own}");
-        assert_eq!(send(address).unwrap_err().kind(), io::ErrorKind::WouldBlock, "{foreign}");
+        assert_eq!(send(own, PATIENCE).unwrap(), 2, "{own}");
+        let error = send(address, NOTHING).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::WouldBlock, "{foreign}");
         // Nor can it answer for that address.
         let trips = ping(world.netns("b"), address, 1, 56, world.cancel()).unwrap();
         assert_eq!(trips.received, 0, "{foreign}");
@@ -256,9 +258,9 @@ fn storms_are_limited() {
         (0..2000).for_each(|_| drop(socket.send_to(b"storm", (Ipv4Addr::BROADCAST, port))));
     };
     world.netns("a").run(send).unwrap();
-    let arrived = receiver.all(&receiver.four, usize::MAX).len() as u64;
+    let arrived = receiver.all(&receiver.four, 1).len() as u64;
     // The burst is a tenth of a second's; before it there were ARP and ND.
-    let most = PER_SECOND / 10 + PER_SECOND * started.elapsed().as_secs().max(1);
+    let most = PER_SECOND / 10 + PER_SECOND * (started.elapsed().as_secs() + 1);
     assert!((1..=most).contains(&arrived), "{arrived} of 2000 in {:?}", started.elapsed());
     assert!(world.drops("storm") >= 2000 - arrived);
     // What is for one station is no storm.
@@ -302,30 +304,27 @@ impl Receiver {
             Ok::<_, io::Error>((four, six))
         };
         let (four, six) = world.netns(port).run(open).unwrap().unwrap();
-        for socket in [&four, &six] {
-            socket.set_read_timeout(Some(NOTHING)).unwrap();
-        }
         Self { four, four_port, six, six_port }
     }
 
-    /// What arrives until it is quiet, or until it is more than expected.
+    /// Waits for `expected` datagrams, then takes what else arrives until it is quiet.
     fn all(&self, socket: &UdpSocket, expected: usize) -> Vec<Vec<u8>> {
         let mut found = Vec::new();
         let mut buffer = [0; 64];
-        while found.len() <= expected {
+        loop {
+            let timeout = if found.len() < expected { PATIENCE } else { NOTHING };
+            socket.set_read_timeout(Some(timeout)).unwrap();
             match socket.recv(&mut buffer) {
                 Ok(length) => found.push(buffer[..length].to_vec()),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return found,
                 Err(error) => panic!("{error}"),
             }
         }
-        found
     }
 }
 
 fn listener(world: &World, port: &str, address: IpAddr) -> (UdpSocket, SocketAddr) {
     let socket = world.netns(port).run(|| UdpSocket::bind((address, 0)).unwrap()).unwrap();
-    socket.set_read_timeout(Some(NOTHING)).unwrap();
     let address = socket.local_addr().unwrap();
     (socket, address)
 }

@@ -34,7 +34,7 @@ fn a_connection_is_refused_at_once() {
             let trips = ping(world.netns("a"), gateway, 1, 56, world.cancel()).unwrap();
             (trips.lost() == 0).then_some(())
         });
-        assert_refused(&world, "a", gateway);
+        assert_refused_at_once(&world, "a", gateway);
     }
 }
 
@@ -58,7 +58,7 @@ fn a_network_that_floods_its_gateway_costs_others_nothing() {
     };
     let sent = world.netns("a").run(flood).unwrap();
     assert!(sent > 2500, "{sent} datagrams sent");
-    assert_refused(&world, "d", world.plan().gateway(2, Family::V4));
+    assert_refused_at_once(&world, "d", world.plan().gateway(2, Family::V4));
     eventually("the flood is seen", PATIENCE, || (world.drops("punt_limit") > 0).then_some(()));
 }
 
@@ -76,12 +76,17 @@ fn a_gateway_goes_and_comes_back_with_its_network() {
 }
 
 #[track_caller]
-fn assert_refused(world: &World, port: &str, gateway: IpAddr) {
+fn assert_refused_at_once(world: &World, port: &str, gateway: IpAddr) {
     let begin = Instant::now();
+    assert_refused(world, port, gateway);
+    assert!(begin.elapsed() < AT_ONCE, "{gateway}: after {:?}", begin.elapsed());
+}
+
+#[track_caller]
+fn assert_refused(world: &World, port: &str, gateway: IpAddr) {
     let connect = || TcpStream::connect_timeout(&SocketAddr::new(gateway, 80), PATIENCE);
     let error = world.netns(port).run(connect).unwrap().expect_err("nothing listens");
     assert_eq!(error.kind(), ErrorKind::ConnectionRefused, "{gateway}: {error}");
-    assert!(begin.elapsed() < AT_ONCE, "{gateway}: after {:?}", begin.elapsed());
 }
 
 /// What a connected socket is told after a question; `None` if it can't ask, or nothing is said.

@@ -2,6 +2,7 @@
 //! paths that narrow, and when hosts die.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use dataplane::ids::MacAddr;
@@ -17,7 +18,7 @@ use perf::lab::tunnelled::Tunnelled;
 use perf::lab::underlay::{self, Underlay};
 use perf::lab::vxlan;
 use tests::raw::{self, Raw};
-use tests::{End, Paced, Sites, eventually};
+use tests::{End, PATIENCE, Paced, Sites, eventually};
 
 /// Datagrams to a group.
 const DATAGRAMS: u16 = 67;
@@ -231,7 +232,7 @@ fn forge(outer: Family, stranger: IpAddr) {
     let prefix = (stranger, if stranger.is_ipv4() { 24 } else { 64 });
     sites.change(forger, underlay::DEVICE, |netlink, index| netlink.add_address(index, prefix));
     let socket = |address: IpAddr| {
-        eventually("the forger has its address", Duration::from_secs(3), || {
+        eventually("the forger has its address", PATIENCE, || {
             forger.netns().run(|| UdpSocket::bind((address, 0))).unwrap().ok()
         })
     };
@@ -266,24 +267,19 @@ fn forge(outer: Family, stranger: IpAddr) {
         for (case, (socket, vni, frame, reason)) in forged.into_iter().enumerate() {
             let before = sites.drops(0, reason);
             send(socket, vni, &frame);
-            eventually(
-                &format!("case {case}: {reason} is counted"),
-                Duration::from_secs(3),
-                || (sites.drops(0, reason) > before).then_some(()),
-            );
+            eventually(&format!("case {case}: {reason} is counted"), PATIENCE, || {
+                (sites.drops(0, reason) > before).then_some(())
+            });
             assert_eq!(marked(&heard), 0, "{reason}");
         }
         for (mac, known) in [(nobody, false), (plan.mac(0), true)] {
-            let belongs =
-                eventually("it is told by name", Duration::from_secs(3), || seen_twice(mac));
+            let belongs = eventually("it is told by name", PATIENCE, || seen_twice(mac));
             assert_eq!(belongs.is_string(), known, "{mac} at {belongs}");
         }
         assert_eq!(seen_twice(mac), None, "it is where it belongs");
         send(&peer, vni, &good);
         // Its refusal by the container's kernel, which nobody listens to, quotes it.
-        eventually("the right one arrives", Duration::from_secs(3), || {
-            (marked(&heard) > 0).then_some(())
-        });
+        eventually("the right one arrives", PATIENCE, || (marked(&heard) > 0).then_some(()));
     }
 }
 
@@ -324,31 +320,32 @@ fn tcp_goes_on_when_the_path_narrows() {
     let sites = Sites::start(Plan::pair("", underlay, [HostKind::Heddle; 2]));
     let path = |host: usize| sites.show(host, "peers")["peers"][0].clone();
     for host in [0, 1] {
-        eventually("the path is known", Duration::from_secs(5), || {
+        eventually("the path is known", PATIENCE, || {
             (path(host)["path"]["state"] == "complete").then_some(())
         });
         assert_eq!(path(host)["path"]["mtu"], 1500);
     }
+    let is_enough = AtomicBool::new(false);
     std::thread::scope(|scope| {
         let transfer = scope.spawn(|| {
-            let (amount, direction) =
-                (Amount::Time(Duration::from_secs(5)), Direction::ClientSends);
+            // The time only ends the transfer of a test that has failed.
+            let (amount, direction) = (Amount::Time(3 * PATIENCE), Direction::ClientSends);
             let plan = Bulk { streams: 2, amount, direction, verify: Some(67) };
-            tcp::bulk(&sites.topology().pair(0, 1, Family::V4), &plan, sites.cancel()).unwrap()
+            let pair = sites.topology().pair(0, 1, Family::V4);
+            tcp::watched_bulk(&pair, &plan, sites.cancel(), &is_enough, &|_, _| {}).unwrap()
         });
         let sent = || path(0)["tx_bytes"].as_u64().unwrap();
-        eventually("TCP is under way", Duration::from_secs(3), || (sent() > 1 << 20).then_some(()));
+        eventually("TCP is under way", PATIENCE, || (sent() > 1 << 20).then_some(()));
         for host in [0, 1] {
             sites.topology().wire().set_path_mtu(host, 1400).unwrap();
         }
-        eventually("the path is known again", Duration::from_secs(5), || {
+        eventually("the path is known again", PATIENCE, || {
             (path(0)["path"]["mtu"] == 1400 && path(1)["path"]["mtu"] == 1400).then_some(())
         });
         let before = sent();
-        eventually("TCP goes on", Duration::from_secs(3), || {
-            (sent() > before + (1 << 20)).then_some(())
-        });
+        eventually("TCP goes on", PATIENCE, || (sent() > before + (1 << 20)).then_some(()));
         assert_eq!(path(0)["mtu"], 1350);
+        is_enough.store(true, Ordering::Relaxed);
         assert_eq!(transfer.join().unwrap().checksum_errors(), 0);
     });
 }
@@ -381,7 +378,7 @@ fn comes_back(io: &str) {
         sites.launch(1);
         let ready = Instant::now();
         for family in Family::BOTH {
-            eventually("echoes go on", Duration::from_secs(3), || {
+            eventually("echoes go on", PATIENCE, || {
                 (sites.lost([0, 1], family, 56) == 0).then_some(())
             });
         }

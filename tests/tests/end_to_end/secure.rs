@@ -197,6 +197,9 @@ fn a_host_that_starts_anew_is_encrypted_with_at_once() {
         sites.launch(host);
         let ready = begun.elapsed();
         wait_for_keys(&sites);
+        eventually("packets get through", PATIENCE, || {
+            (sites.lost([0, 1], Family::V4, 56) == 0).then_some(())
+        });
         let took = flow.stop().first_after(begun + Duration::from_millis(5)).unwrap();
         println!(
             "figure: host {host} {end:?}: ready after {ready:?}, encrypted traffic after {took:?}"

@@ -188,8 +188,9 @@ fn draining_under_load_loses_no_request() {
         connect(client, at).ok().filter(|(_, name)| *name == 'a')
     });
     [0, 1].into_iter().for_each(|backend| requests.wait(backend, 67));
-    service(&world, "drain frontend a");
+    // Before the command: the drain period starts before it returns.
     let began = Instant::now();
+    service(&world, "drain frontend a");
     let mut talks = || ask(&mut long.0, [67; BYE.len()]).is_ok();
     assert!(talks(), "it keeps what it has");
     eventually("all others go to the second", PATIENCE, || {

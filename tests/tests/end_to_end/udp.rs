@@ -1,13 +1,11 @@
 //! UDP: datagrams at the edge of the MTU, fragments, and segmentation by the kernel (USO).
 
 use std::net::UdpSocket;
-use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use perf::lab::traffic::pattern::Pattern;
 use perf::lab::traffic::ping::ping;
-use perf::lab::traffic::udp;
-use tests::{Family, Plan, World};
+use tests::{Family, PATIENCE, Plan, World};
 
 const MTU: usize = 1500;
 const HEADER: usize = 8;
@@ -21,11 +19,8 @@ fn datagrams_around_the_mtu_come_back() {
             let most = MTU - family.header() - HEADER;
             // Beyond `most`, and far beyond it, there are fragments.
             for payload in [67, most - 1, most, most + 1, 8000, 65_000] {
-                let pair = world.pair("a", "b", family);
-                let time = Duration::from_millis(20);
-                let trips = udp::round_trips(&pair, payload, time, world.cancel()).unwrap();
                 let case = format!("{family:?}, {payload} bytes, offloads {offloads}");
-                assert!(trips.received > 0 && trips.lost() == 0, "{case}: {trips:?}");
+                check_round_trips(&world, family, payload, &case);
             }
         }
     }
@@ -62,14 +57,35 @@ fn datagrams_cut_by_the_kernel_arrive_whole() {
     assert_eq!(sent.tx_lost, 0);
 }
 
+/// A socket in `a` and one in `b`, connected to each other.
+fn sockets(world: &World, family: Family) -> [UdpSocket; 2] {
+    let [client, server] = ["a", "b"].map(|port| {
+        let address = world.plan().address(port, family);
+        world.netns(port).run(|| UdpSocket::bind((address, 0))).unwrap().unwrap()
+    });
+    for (socket, peer) in [(&client, &server), (&server, &client)] {
+        socket.set_read_timeout(Some(PATIENCE)).unwrap();
+        socket.connect(peer.local_addr().unwrap()).unwrap();
+    }
+    [client, server]
+}
+
+fn check_round_trips(world: &World, family: Family, payload: usize, case: &str) {
+    let [client, server] = sockets(world, family);
+    let (mut contents, mut buffer) = (vec![0; payload], vec![0; payload + 1]);
+    for trip in 0..67 {
+        Pattern::new(trip).fill(0, &mut contents);
+        for (from, to) in [(&client, &server), (&server, &client)] {
+            from.send(&contents).unwrap();
+            let length = to.recv(&mut buffer).unwrap_or_else(|e| panic!("{case}: {trip}: {e}"));
+            assert!(buffer[..length] == contents, "{case}: datagram {trip} is damaged");
+        }
+    }
+}
+
 fn check_segments(world: &World, family: Family, count: usize, last: usize, case: &str) {
     const SEGMENT: usize = 1400;
-    let pair = world.pair("a", "b", family);
-    let server = pair.server.run(|| UdpSocket::bind((pair.address, 0)).unwrap()).unwrap();
-    server.set_read_timeout(Some(Duration::from_secs(3))).unwrap();
-    let from = world.plan().address("a", family);
-    let client = pair.client.run(|| UdpSocket::bind((from, 0)).unwrap()).unwrap();
-    client.connect(server.local_addr().unwrap()).unwrap();
+    let [client, server] = sockets(world, family);
     setsockopt(&client, sockopt::UdpGsoSegment, &1400).unwrap();
     let mut contents = vec![0; (count - 1) * SEGMENT + last];
     Pattern::new(7).fill(0, &mut contents);

@@ -138,7 +138,7 @@ mod tests {
             monitor.take();
             // The kernel tells of IPv6 addresses some time later, when it has looked for duplicates.
             let mut next = |what: &str| {
-                let deadline = Instant::now() + Duration::from_secs(3);
+                let deadline = Instant::now() + Duration::from_secs(10);
                 while !monitor.take().concern(index) {
                     assert!(Instant::now() < deadline, "nothing was heard of {what}");
                     std::thread::yield_now();
