@@ -10,11 +10,13 @@
 //! | `link` | the addresses and routes of heddle's device |
 //! | `ruleset` | heddle's nftables tables |
 //! | `forwarding` | the sysctls for IP forwarding |
+//! | [`firewall`] | allow rules in other firewalls, and the foreign rules that block |
 //! | `stale` | conntrack entries that a change has outdated |
 //! | `record` | what is kept across restarts |
 //! | `host` | applies and maintains all of these |
 #![forbid(unsafe_code)]
 
+pub mod firewall;
 mod forwarding;
 mod host;
 mod link;

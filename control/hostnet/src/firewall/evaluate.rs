@@ -1,0 +1,144 @@
+//! Three-valued evaluation of a ruleset: a rule that may or may not match is followed both ways.
+
+use std::collections::HashMap;
+
+use dataplane::device::netlink::nftables::Hook;
+
+use super::blocker::{Blocker, Outcome};
+use super::packet::Packet;
+use super::ruleset::{Action, Condition, Rule, Ruleset, Table};
+
+impl Ruleset {
+    /// What the foreign chains of the packet's hook do with it.
+    pub fn evaluate(&self, packet: &Packet) -> Outcome {
+        let hook = if packet.output.is_some() { Hook::Forward } else { Hook::Input };
+        let mut outcome = Outcome::Passes;
+        for table in &self.tables {
+            if table.version.is_some_and(|version| version != packet.version) {
+                continue;
+            }
+            let mut evaluation = Evaluation { table, packet, visited: HashMap::new() };
+            for (name, chain) in &table.chains {
+                if chain.hook != Some(hook as u32) {
+                    continue;
+                }
+                match evaluation.base_chain(name, chain.drops) {
+                    blocked @ Outcome::Blocked(_) => return blocked,
+                    unknown @ Outcome::Unknown(_) => outcome = unknown,
+                    Outcome::Passes => {}
+                }
+            }
+        }
+        outcome
+    }
+}
+
+struct Evaluation<'a> {
+    table: &'a Table,
+    packet: &'a Packet,
+    /// Each chain is evaluated once, so the time is linear in the number of rules.
+    visited: HashMap<&'a str, Exits<'a>>,
+}
+
+/// The ways in which a packet can leave a chain.
+#[derive(Debug, Clone, Copy, Default)]
+struct Exits<'a> {
+    accepts: bool,
+    returns: bool,
+    /// The chain and number of the last rule that can drop it; no number for a policy.
+    drops: Option<(&'a str, Option<u64>)>,
+}
+
+impl<'a> Evaluation<'a> {
+    fn base_chain(&mut self, name: &'a str, policy_drops: bool) -> Outcome {
+        let mut exits = self.chain(name);
+        if exits.returns && policy_drops {
+            exits.drops = Some((name, None));
+        }
+        let Some((chain, rule)) = exits.drops else { return Outcome::Passes };
+        let blocker = Blocker::new(self.table, chain, rule, self.packet);
+        let may_pass = exits.accepts || (exits.returns && !policy_drops);
+        if may_pass { Outcome::Unknown(blocker) } else { Outcome::Blocked(blocker) }
+    }
+
+    fn chain(&mut self, name: &'a str) -> Exits<'a> {
+        if let Some(exits) = self.visited.get(name) {
+            return *exits;
+        }
+        // The kernel rejects loops, but a listing that raced with a change can contain one.
+        self.visited.insert(name, Exits { returns: true, ..Exits::default() });
+        let exits = self.rules(name);
+        self.visited.insert(name, exits);
+        exits
+    }
+
+    fn rules(&mut self, name: &'a str) -> Exits<'a> {
+        let mut exits = Exits::default();
+        for rule in self.table.chains.get(name).into_iter().flat_map(|chain| &chain.rules) {
+            let matches = rule.matches(self.packet);
+            if matches == Some(false) {
+                continue;
+            }
+            let (taken, continues) = self.action(name, rule);
+            exits.accepts |= taken.accepts;
+            exits.returns |= taken.returns;
+            exits.drops = taken.drops.or(exits.drops);
+            if matches == Some(true) && !continues {
+                return exits;
+            }
+        }
+        Exits { returns: true, ..exits }
+    }
+
+    /// The exits of a rule that matches, and whether the packet can also reach the next rule.
+    fn action(&mut self, chain: &'a str, rule: &'a Rule) -> (Exits<'a>, bool) {
+        let (none, drops) = (Exits::default(), Some((chain, Some(rule.number))));
+        match &rule.action {
+            Action::Continue => (none, true),
+            Action::Accept => (Exits { accepts: true, ..none }, false),
+            Action::Drop => (Exits { drops, ..none }, false),
+            Action::Return => (Exits { returns: true, ..none }, false),
+            Action::Unknown => (Exits { accepts: true, drops, ..none }, true),
+            Action::Goto(target) => (self.chain(target), false),
+            Action::Jump(target) => {
+                let exits = self.chain(target);
+                (Exits { returns: false, ..exits }, exits.returns)
+            }
+        }
+    }
+}
+
+impl Rule {
+    /// Whether all conditions hold; `None` if that is unknown.
+    fn matches(&self, packet: &Packet) -> Option<bool> {
+        let mut result = Some(true);
+        for condition in &self.conditions {
+            match condition.holds(packet) {
+                Some(false) => return Some(false),
+                Some(true) => {}
+                None => result = None,
+            }
+        }
+        result
+    }
+}
+
+impl Condition {
+    fn holds(&self, packet: &Packet) -> Option<bool> {
+        match self {
+            Self::Constant(result) => Some(*result),
+            Self::Unknown => None,
+            Self::Test { field, mask, ranges, negated } => {
+                let mut value = packet.load(*field)?;
+                value.iter_mut().zip(mask).for_each(|(byte, mask)| *byte &= mask);
+                for range in ranges {
+                    let value = value.get(..range.start().len())?;
+                    if (range.start().as_slice()..=range.end().as_slice()).contains(&value) {
+                        return Some(!negated);
+                    }
+                }
+                Some(*negated)
+            }
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! The packet that rules are evaluated for, and the values that rules load from it.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use dataplane::device::netlink::Netlink;
+use dataplane::wire::{ethernet, protocol};
+use rustix::net::{AddressFamily, SocketType, netdevice, socket};
+
+/// A packet in the forward or input hook. Rules that test a field which is `None` may or may not
+/// match.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Packet {
+    /// Its IP version.
+    pub version: Version,
+    /// The device that received it.
+    pub input: Device,
+    /// The device that it is routed to; `None` if it is for this host (the input hook).
+    pub output: Option<Device>,
+    /// Its source address.
+    pub source: Option<IpAddr>,
+    /// Its destination address, after DNAT.
+    pub destination: Option<IpAddr>,
+    /// Its IP protocol number. An ICMP packet is an echo request or reply.
+    pub protocol: u8,
+    /// Its source port.
+    pub source_port: Option<u16>,
+    /// Its destination port.
+    pub destination_port: Option<u16>,
+    /// Its conntrack state.
+    pub connection: Connection,
+}
+
+/// An IP version.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Version {
+    /// IPv4.
+    V4,
+    /// IPv6.
+    V6,
+}
+
+/// The conntrack state of a packet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Connection {
+    /// The first packet of a connection.
+    New,
+    /// The first packet of a connection whose destination was translated.
+    Dnat,
+    /// A reply on a masqueraded connection.
+    Reply,
+}
+
+/// A network device. The default value matches no rule that names a device.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Device {
+    /// Its name.
+    pub name: String,
+    /// Its index; 0 if it does not exist.
+    pub index: u32,
+}
+
+/// A value that a rule loads, in the byte order of an nftables register.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Field {
+    InputName,
+    OutputName,
+    InputIndex,
+    OutputIndex,
+    /// `NFPROTO_*`.
+    Family,
+    EtherType,
+    Protocol,
+    /// Bytes of the IP header: offset and length.
+    Network(usize, usize),
+    /// Bytes of the transport header: offset and length.
+    Transport(usize, usize),
+    /// `ct state`.
+    State,
+    /// `ct status`.
+    Status,
+    /// The state bits of the iptables `conntrack` match, which include SNAT and DNAT.
+    XtState,
+    /// The route type of the destination (`RTN_*`).
+    DestinationType,
+}
+
+impl Version {
+    /// The version of an address.
+    pub const fn of(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+
+    /// `NFPROTO_IPV4` or `NFPROTO_IPV6`.
+    pub(super) const fn family(self) -> u8 {
+        self.select(2, 10)
+    }
+
+    /// A global unicast address that represents the Internet in an evaluation. Nothing is sent to
+    /// it. Documentation addresses are unsuitable, because bogon filters drop them.
+    pub(super) const fn remote(self) -> IpAddr {
+        self.select(
+            IpAddr::V4(Ipv4Addr::new(100, 0, 0, 1)),
+            IpAddr::V6(Ipv6Addr::new(0x2a00, 0, 0, 0, 0, 0, 0, 1)),
+        )
+    }
+
+    pub(super) const fn select<T: Copy>(self, v4: T, v6: T) -> T {
+        match self {
+            Self::V4 => v4,
+            Self::V6 => v6,
+        }
+    }
+}
+
+impl fmt::Display for Version {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.select("IPv4", "IPv6"))
+    }
+}
+
+impl Device {
+    /// The device with this name, which need not exist.
+    pub fn named(name: &str) -> Self {
+        let socket = socket(AddressFamily::UNIX, SocketType::DGRAM, None);
+        let index = socket.and_then(|socket| netdevice::name_to_index(socket, name));
+        Self { name: name.to_owned(), index: index.unwrap_or(0) }
+    }
+
+    /// The device by which the host routes to an address, if it has a route.
+    pub fn towards(address: IpAddr) -> Option<Self> {
+        let route = Netlink::open().ok()?.route(address, None).ok()?.ok()?;
+        let index = route.hops.iter().map(|hop| hop.device).min()?;
+        let socket = socket(AddressFamily::UNIX, SocketType::DGRAM, None).ok()?;
+        Some(Self { name: netdevice::index_to_name(socket, index).ok()?, index })
+    }
+
+    /// The name as the kernel loads it: `IFNAMSIZ` bytes.
+    fn padded_name(&self) -> Vec<u8> {
+        self.name.bytes().chain([0; 16]).take(16).collect()
+    }
+}
+
+impl Packet {
+    /// The value of a field, if it is known.
+    pub(super) fn load(&self, field: Field) -> Option<Vec<u8>> {
+        let no_device = Device::default();
+        let output = self.output.as_ref().unwrap_or(&no_device);
+        let number = |value: u32| value.to_ne_bytes().to_vec();
+        let by_connection = |new, dnat, reply| match self.connection {
+            Connection::New => number(new),
+            Connection::Dnat => number(dnat),
+            Connection::Reply => number(reply),
+        };
+        let part = |header: Vec<Option<u8>>, offset: usize, length| {
+            header.get(offset..)?.get(..length)?.iter().copied().collect()
+        };
+        Some(match field {
+            Field::InputName => self.input.padded_name(),
+            Field::OutputName => output.padded_name(),
+            Field::InputIndex => number(self.input.index),
+            Field::OutputIndex => number(output.index),
+            Field::Family => vec![self.version.family()],
+            Field::EtherType => {
+                self.version.select(ethernet::IPV4, ethernet::IPV6).to_be_bytes().to_vec()
+            }
+            Field::Protocol => vec![self.protocol],
+            Field::Network(offset, length) => return part(self.ip_header(), offset, length),
+            Field::Transport(offset, length) => {
+                return part(self.transport_header(), offset, length);
+            }
+            Field::State => by_connection(NEW, NEW, ESTABLISHED),
+            Field::Status => by_connection(0, STATUS_DNAT, STATUS_MASQUERADED_REPLY),
+            Field::XtState => by_connection(NEW, NEW | XT_DNAT, ESTABLISHED | XT_SNAT),
+            Field::DestinationType => number(if self.output.is_some() { UNICAST } else { LOCAL }),
+        })
+    }
+
+    fn ip_header(&self) -> Vec<Option<u8>> {
+        let mut header = vec![None; 40];
+        header[self.version.select(9, 6)] = Some(self.protocol);
+        if self.version == Version::V4 {
+            // Not a fragment: conntrack reassembles before these hooks.
+            put(&mut header, 6, &[0, 0]);
+        }
+        let offsets = self.version.select([12, 16], [8, 24]);
+        for (offset, address) in offsets.into_iter().zip([self.source, self.destination]) {
+            put(&mut header, offset, &address.map(octets).unwrap_or_default());
+        }
+        header
+    }
+
+    fn transport_header(&self) -> Vec<Option<u8>> {
+        let mut header = vec![None; 20];
+        let is_reply = self.connection == Connection::Reply;
+        match self.protocol {
+            protocol::ICMP => put(&mut header, 0, &[if is_reply { 0 } else { 8 }, 0]),
+            protocol::ICMPV6 => put(&mut header, 0, &[if is_reply { 129 } else { 128 }, 0]),
+            _ => {
+                for (offset, port) in [(0, self.source_port), (2, self.destination_port)] {
+                    if let Some(port) = port {
+                        put(&mut header, offset, &port.to_be_bytes());
+                    }
+                }
+            }
+        }
+        if self.protocol == protocol::TCP {
+            header[TCP_FLAGS] = Some(if is_reply { SYN | ACK } else { SYN });
+        }
+        header
+    }
+}
+
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(address) => address.octets().into(),
+        IpAddr::V6(address) => address.octets().into(),
+    }
+}
+
+fn put(header: &mut [Option<u8>], offset: usize, bytes: &[u8]) {
+    for (place, byte) in header[offset..].iter_mut().zip(bytes) {
+        *place = Some(*byte);
+    }
+}
+
+/// State bits of `linux/netfilter/nf_conntrack_common.h` and `xt_conntrack.h`.
+pub(super) const ESTABLISHED: u32 = 1 << 1;
+pub(super) const NEW: u32 = 1 << 3;
+pub(super) const XT_SNAT: u32 = 1 << 6;
+pub(super) const XT_DNAT: u32 = 1 << 7;
+/// `IPS_DST_NAT`.
+const STATUS_DNAT: u32 = 1 << 5;
+/// `IPS_SEEN_REPLY | IPS_CONFIRMED | IPS_SRC_NAT`.
+const STATUS_MASQUERADED_REPLY: u32 = 1 << 1 | 1 << 3 | 1 << 4;
+/// `RTN_UNICAST` and `RTN_LOCAL`.
+pub(super) const UNICAST: u32 = 1;
+pub(super) const LOCAL: u32 = 2;
+/// The offset of the flags in a TCP header, and two of them.
+pub(super) const TCP_FLAGS: usize = 13;
+const SYN: u8 = 0x02;
+const ACK: u8 = 0x10;

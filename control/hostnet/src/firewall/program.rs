@@ -1,0 +1,158 @@
+//! Runs `iptables` and `firewall-cmd`: without a shell, with a minimal environment and a timeout.
+
+use std::fs::File;
+use std::io::{self, Seek};
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, thread};
+
+use rustix::fs::{MemfdFlags, memfd_create};
+
+use super::packet::Version;
+use super::ruleset::Backend;
+
+/// Why a program gave no result.
+#[derive(Debug, thiserror::Error)]
+pub enum ProgramError {
+    /// It is in no directory of `PATH` and in no system directory.
+    #[error("{0} is not installed")]
+    Missing(String),
+    /// It could not be started, or did not finish in time.
+    #[error("cannot run `{command}`: {source}")]
+    Run {
+        /// The command line.
+        command: String,
+        /// The cause.
+        source: io::Error,
+    },
+    /// It reported an error.
+    #[error("`{command}` failed ({status}): {message}")]
+    Failed {
+        /// The command line.
+        command: String,
+        /// Its exit status.
+        status: ExitStatus,
+        /// Its standard error output.
+        message: String,
+    },
+}
+
+impl ProgramError {
+    /// The program's exit code, if it ran to its end.
+    pub(super) fn code(&self) -> Option<i32> {
+        if let Self::Failed { status, .. } = self { status.code() } else { None }
+    }
+}
+
+/// An installed program.
+#[derive(Debug)]
+pub(super) struct Program(PathBuf);
+
+impl Program {
+    pub(super) fn find(name: &str) -> Result<Self, ProgramError> {
+        let path = env::var_os("PATH").unwrap_or_default();
+        let directories = env::split_paths(&path).chain(env::split_paths(SYSTEM_PATH));
+        let mut files = directories.filter(|path| path.is_absolute()).map(|path| path.join(name));
+        files
+            .find(|file| file.is_file())
+            .map(Self)
+            .ok_or_else(|| ProgramError::Missing(name.into()))
+    }
+
+    /// The iptables program of a back end. `suffix` is empty or `-save`. Some distributions install
+    /// one back end only, under the plain name.
+    pub(super) fn iptables(
+        backend: Backend,
+        version: Version,
+        suffix: &str,
+    ) -> Result<Self, ProgramError> {
+        Self::find(&format!("{}{suffix}", backend.program(version))).or_else(|missing| {
+            let plain = version.select("iptables", "ip6tables");
+            let banner = Self::find(plain).and_then(|program| program.run(&["--version"]));
+            match banner.map(|banner| banner.contains("nf_tables")) {
+                Ok(is_nft) if is_nft == (backend == Backend::Nft) => {
+                    Self::find(&format!("{plain}{suffix}"))
+                }
+                _ => Err(missing),
+            }
+        })
+    }
+
+    /// Runs it to its end, and returns its standard output.
+    pub(super) fn run(&self, arguments: &[&str]) -> Result<String, ProgramError> {
+        let command = self.command_line(arguments);
+        match self.output(arguments) {
+            Ok((status, output, _)) if status.success() => Ok(output),
+            Ok((status, _, message)) => {
+                let message = message.split_whitespace().collect::<Vec<_>>().join(" ");
+                Err(ProgramError::Failed { command, status, message })
+            }
+            Err(source) => Err(ProgramError::Run { command, source }),
+        }
+    }
+
+    pub(super) fn command_line(&self, arguments: &[&str]) -> String {
+        let name = self.0.file_name().unwrap_or_default().to_string_lossy();
+        format!("{name} {}", arguments.join(" "))
+    }
+
+    fn output(&self, arguments: &[&str]) -> io::Result<(ExitStatus, String, String)> {
+        // Unlike a pipe, a file needs no reader while the program runs.
+        let buffer = || memfd_create("heddle-firewall", MemfdFlags::CLOEXEC).map(File::from);
+        let (stdout, stderr) = (buffer()?, buffer()?);
+        let inherited = INHERITED.iter().filter_map(|name| Some((name, env::var_os(name)?)));
+        let mut command = Command::new(&self.0);
+        command.args(arguments).env_clear().envs(inherited).env("PATH", SYSTEM_PATH);
+        command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+        let status = wait(command.spawn()?, TIMEOUT)?;
+        Ok((status, contents(stdout)?, contents(stderr)?))
+    }
+}
+
+fn wait(mut child: Child, timeout: Duration) -> io::Result<ExitStatus> {
+    let start = Instant::now();
+    loop {
+        if let Some(status) = child.try_wait()? {
+            return Ok(status);
+        }
+        if start.elapsed() > timeout {
+            child.kill()?;
+            child.wait()?;
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        thread::sleep(Duration::from_millis(2) + start.elapsed() / 16);
+    }
+}
+
+fn contents(mut file: File) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    file.rewind()?;
+    io::copy(&mut file, &mut bytes)?;
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The environment variables that these programs get from heddle's own environment.
+const INHERITED: [&str; 3] = ["DBUS_SYSTEM_BUS_ADDRESS", "XTABLES_LIBDIR", "XTABLES_LOCKFILE"];
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_that_hangs_is_killed() {
+        let child = Command::new("sleep").arg("60").spawn().unwrap();
+        let error = wait(child, Duration::from_millis(20)).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[test]
+    fn long_output_and_failures_are_reported() {
+        let output = Program::find("seq").unwrap().run(&["100000"]).unwrap();
+        assert_eq!(output.lines().count(), 100_000);
+        assert_eq!(Program::find("false").unwrap().run(&[]).unwrap_err().code(), Some(1));
+        assert!(matches!(Program::find("heddle-absent"), Err(ProgramError::Missing(_))));
+    }
+}

@@ -1,0 +1,190 @@
+//! Reads the `filter` tables of legacy iptables from the output of `iptables-legacy-save`.
+
+use std::collections::BTreeMap;
+use std::fs;
+
+use dataplane::device::netlink::nftables::Hook;
+use dataplane::wire::protocol;
+use ipnet::IpNet;
+
+use super::super::packet::{self, Field, Version, octets};
+use super::super::program::{Program, ProgramError};
+use super::super::ruleset::{Action, Backend, Chain, Condition, FORWARD, Rule, Table};
+use super::xtables;
+
+/// The tables that exist. Listing an absent one would create it and load its module.
+pub(in super::super) fn tables() -> Result<Vec<Table>, ProgramError> {
+    let exists = |version: &Version| {
+        let file = format!("/proc/thread-self/net/{}_tables_names", version.select("ip", "ip6"));
+        fs::read_to_string(file).is_ok_and(|names| names.lines().any(|name| name == "filter"))
+    };
+    // Unlike `iptables -S`, this does not take the xtables lock, so it never fails another program.
+    let read = |version| {
+        let text = Program::iptables(Backend::Legacy, version, "-save")?.run(&["-t", "filter"])?;
+        Ok(parse(&text, version))
+    };
+    [Version::V4, Version::V6].into_iter().filter(exists).map(read).collect()
+}
+
+fn parse(text: &str, version: Version) -> Table {
+    let mut chains = BTreeMap::new();
+    for line in text.lines() {
+        match words(line).as_slice() {
+            [name, policy, ..] if name.starts_with(':') => {
+                let hook = match &name[1..] {
+                    "INPUT" => Some(Hook::Input as u32),
+                    FORWARD => Some(Hook::Forward as u32),
+                    _ => None,
+                };
+                let chain = Chain { hook, drops: policy == "DROP", rules: Vec::new() };
+                chains.insert(name[1..].to_owned(), chain);
+            }
+            [command, name, options @ ..] if command == "-A" => {
+                let rule = rule(options, version, &chains);
+                if let Some(Chain { rules, .. }) = chains.get_mut(name) {
+                    rules.push(Rule { number: rules.len() as u64 + 1, ..rule });
+                }
+            }
+            _ => {}
+        }
+    }
+    let name = "filter".to_owned();
+    Table { iptables: Some(Backend::Legacy), version: Some(version), name, chains }
+}
+
+/// Splits a line at spaces outside double quotes.
+fn words(line: &str) -> Vec<String> {
+    let (mut words, mut word, mut is_quoted) = (Vec::new(), String::new(), false);
+    let mut characters = line.chars();
+    while let Some(character) = characters.next() {
+        match character {
+            '"' => is_quoted = !is_quoted,
+            '\\' => word.extend(characters.next()),
+            ' ' if !is_quoted => words.push(std::mem::take(&mut word)),
+            other => word.push(other),
+        }
+    }
+    words.push(word);
+    words
+}
+
+fn rule(options: &[String], version: Version, chains: &BTreeMap<String, Chain>) -> Rule {
+    let mut rule = Rule::default();
+    let mut words = options.iter().map(String::as_str).peekable();
+    while let Some(word) = words.next() {
+        let negated = word == "!";
+        let option = if negated { words.next().unwrap_or_default() } else { word };
+        let is_value = |word: &&str| option == "--comment" || !word.starts_with(['-', '!']);
+        let value = words.next_if(is_value).unwrap_or_default();
+        match option {
+            // The remaining options are the target's.
+            "-j" => return Rule { action: target(value, chains), ..rule },
+            "-g" => return Rule { action: Action::Goto(value.to_owned()), ..rule },
+            "--comment" => rule.comment = Some(value.to_owned()),
+            "-m" if DECODED_MATCHES.contains(&value) => {}
+            _ => {
+                let condition = condition(option, value, version).unwrap_or(Condition::Unknown);
+                rule.conditions.push(condition.negated_if(negated));
+            }
+        }
+    }
+    rule
+}
+
+fn target(name: &str, chains: &BTreeMap<String, Chain>) -> Action {
+    match name {
+        "ACCEPT" => Action::Accept,
+        "DROP" => Action::Drop,
+        "RETURN" => Action::Return,
+        _ if chains.contains_key(name) => Action::Jump(name.to_owned()),
+        _ => xtables::target(name),
+    }
+}
+
+fn condition(option: &str, value: &str, version: Version) -> Option<Condition> {
+    Some(match option {
+        "-i" => Condition::device(Field::InputName, value),
+        "-o" => Condition::device(Field::OutputName, value),
+        "-s" => prefix(version.select(12, 8), value.parse().ok()?),
+        "-d" => prefix(version.select(16, 24), value.parse().ok()?),
+        "-p" => Condition::equals(Field::Protocol, vec![protocol_number(value)?]),
+        "--sport" | "--sports" => Condition::ports(0, port_ranges(value)?),
+        "--dport" | "--dports" => Condition::ports(2, port_ranges(value)?),
+        "--state" | "--ctstate" => {
+            Condition::any_bit(Field::XtState, value.split(',').map(state_bit).sum())
+        }
+        "--icmp-type" | "--icmpv6-type" => xtables::icmp_type(value.parse().ok()?),
+        "--dst-type" => xtables::destination_type(value.split(',').map(route_type_bit).sum()),
+        // Evaluated packets are no fragments and have no IPv6 routing header.
+        "-f" => Condition::Constant(false),
+        "-m" if value == "rt" => Condition::Constant(false),
+        _ => return None,
+    })
+}
+
+fn prefix(offset: usize, prefix: IpNet) -> Condition {
+    let mask = octets(prefix.netmask());
+    Condition::masked(Field::Network(offset, mask.len()), mask, octets(prefix.network()))
+}
+
+fn protocol_number(name: &str) -> Option<u8> {
+    Some(match name {
+        "icmp" => protocol::ICMP,
+        "igmp" => 2,
+        "tcp" => protocol::TCP,
+        "udp" => protocol::UDP,
+        "gre" => 47,
+        "esp" => 50,
+        "ah" => 51,
+        "ipv6-icmp" | "icmpv6" => protocol::ICMPV6,
+        "sctp" => protocol::SCTP,
+        number => number.parse().ok()?,
+    })
+}
+
+/// Parses `80,8000:8080`.
+fn port_ranges(list: &str) -> Option<Vec<(u16, u16)>> {
+    let range = |range: &str| {
+        let (first, last) = range.split_once(':').unwrap_or((range, range));
+        first.parse().ok().zip(last.parse().ok())
+    };
+    list.split(',').map(range).collect()
+}
+
+/// The bit of a state; 0 for the states that no evaluated packet has.
+fn state_bit(name: &str) -> u32 {
+    match name {
+        "NEW" => packet::NEW,
+        "ESTABLISHED" => packet::ESTABLISHED,
+        "SNAT" => packet::XT_SNAT,
+        "DNAT" => packet::XT_DNAT,
+        _ => 0,
+    }
+}
+
+fn route_type_bit(name: &str) -> u16 {
+    match name {
+        "UNICAST" => 1 << packet::UNICAST,
+        "LOCAL" => 1 << packet::LOCAL,
+        _ => 0,
+    }
+}
+
+/// The match extensions that test nothing but their options.
+const DECODED_MATCHES: [&str; 9] =
+    ["addrtype", "comment", "conntrack", "icmp", "icmp6", "multiport", "state", "tcp", "udp"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_comment_is_not_read_as_options() {
+        let text =
+            ":FORWARD DROP [0:0]\n-A FORWARD -m comment --comment \"-j \\\"DROP\\\"\" -j ACCEPT";
+        let table = parse(text, Version::V4);
+        let comment = Some("-j \"DROP\"".to_owned());
+        let rule = Rule { number: 1, conditions: vec![], action: Action::Accept, comment };
+        assert_eq!(table.iptables_forward().unwrap().rules, [rule]);
+    }
+}

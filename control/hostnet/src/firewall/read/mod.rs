@@ -1,0 +1,27 @@
+//! Reads the kernel's rules into a [`Ruleset`].
+
+mod legacy;
+mod nft;
+mod sets;
+mod xtables;
+
+use dataplane::device::netlink::nftables::Nftables;
+
+use super::Error;
+use super::ruleset::Ruleset;
+
+pub(super) use legacy::tables as legacy_tables;
+pub(super) use nft::tables as nft_tables;
+
+impl Ruleset {
+    /// Reads all nftables tables except those that heddle names after `device`, and the `filter`
+    /// tables of legacy iptables. It runs `iptables-legacy-save` only if such a table exists.
+    ///
+    /// # Errors
+    /// [`enum@Error`], for example without `CAP_NET_ADMIN`.
+    pub fn load(device: &str) -> Result<Self, Error> {
+        let mut tables = nft_tables(&mut Nftables::open()?, device)?;
+        tables.extend(legacy_tables()?);
+        Ok(Self { tables })
+    }
+}

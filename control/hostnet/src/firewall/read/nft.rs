@@ -1,0 +1,197 @@
+//! Decodes nftables rules, including those of iptables-nft. Attribute numbers are those of
+//! `linux/netfilter/nf_tables.h`.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use dataplane::device::netlink::Error;
+use dataplane::device::netlink::nftables::{Attributes, Hook, ListedChain, ListedRule, Nftables};
+
+use super::super::packet::{Field, Version};
+use super::super::ruleset::{Action, Backend, Chain, Condition, Rule, Table};
+use super::{sets, xtables};
+
+/// The tables with a chain in the forward or input hook, except heddle's own.
+pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<Vec<Table>, Error> {
+    let own = [device.to_owned(), format!("{device}-guard")];
+    let mut tables = BTreeMap::new();
+    for ListedChain { id, hook, drops } in nftables.chains()? {
+        let version = match id.family {
+            1 if !own.contains(&id.table) => None,
+            2 => Some(Version::V4),
+            10 => Some(Version::V6),
+            _ => continue,
+        };
+        let table = tables.entry((id.family, id.table.clone())).or_insert_with(|| Table {
+            iptables: None,
+            version,
+            name: id.table,
+            chains: BTreeMap::new(),
+        });
+        if version.is_some() && hook.is_some() && is_of_iptables(&table.name, &id.name) {
+            table.iptables = Some(Backend::Nft);
+        }
+        let hook = hook.map(|(hook, _)| hook);
+        table.chains.insert(id.name, Chain { hook, drops, rules: Vec::new() });
+    }
+    let hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
+    tables.retain(|(_, name), table| {
+        name != "nat" && table.chains.values().any(|chain| hooks.contains(&chain.hook))
+    });
+    if tables.is_empty() {
+        return Ok(Vec::new());
+    }
+    for listed in nftables.rules(None)? {
+        let id = &listed.chain;
+        let Some(table) = tables.get_mut(&(id.family, id.table.clone())) else { continue };
+        let Some(chain) = table.chains.get_mut(&id.name) else { continue };
+        let line = chain.rules.last().map_or(1, |rule| rule.number + 1);
+        chain.rules.extend(decode(&listed, table.iptables.map_or(listed.handle, |_| line)));
+    }
+    Ok(tables.into_values().collect())
+}
+
+fn is_of_iptables(table: &str, base_chain: &str) -> bool {
+    ["filter", "mangle", "security"].contains(&table) && ["INPUT", "FORWARD"].contains(&base_chain)
+}
+
+/// The register that was written last. Comparisons of other registers, as in concatenations, are
+/// unknown.
+struct Loaded {
+    register: u32,
+    field: Field,
+    mask: Vec<u8>,
+}
+
+fn decode(listed: &ListedRule, number: u64) -> Vec<Rule> {
+    let mut rule = Rule { number, ..Rule::default() };
+    let mut loaded: Option<Loaded> = None;
+    for expression in &listed.expressions {
+        let data = Attributes(&expression.data);
+        match expression.name.as_str() {
+            name @ ("meta" | "ct" | "payload" | "fib") => {
+                let load = |(register, field)| Loaded { register, field, mask: Vec::new() };
+                loaded = data.number(1).zip(field(name, data)).map(load);
+            }
+            "bitwise" => loaded = loaded.and_then(|loaded| bitwise(loaded, data)),
+            "cmp" => rule.conditions.push(test(&loaded, data.number(1), comparison(data))),
+            "range" => rule.conditions.push(test(&loaded, data.number(1), range(data))),
+            "lookup" => {
+                let elements = data.text(1).and_then(|set| sets::elements(&listed.chain, &set));
+                if data.number(3) == Some(VERDICT_REGISTER) {
+                    return verdict_map(rule, &loaded, data.number(2), elements);
+                }
+                let keys = elements.map(|all| all.into_iter().map(|one| one.keys).collect());
+                let negated = data.number(5).is_some_and(|flags| flags & 1 != 0);
+                rule.conditions.push(test(&loaded, data.number(2), keys.zip(Some(negated))));
+            }
+            "immediate" if data.number(1) == Some(VERDICT_REGISTER) => {
+                rule.action = verdict(data.nested(2));
+            }
+            "reject" => rule.action = Action::Drop,
+            "queue" | "synproxy" => rule.action = Action::Unknown,
+            "match" => xtables::add_match(&mut rule, data),
+            "target" => rule.action = xtables::target(&data.text(1).unwrap_or_default()),
+            "counter" | "log" | "flow_offload" | "last" => {}
+            "immediate" | "byteorder" | "exthdr" | "rt" => loaded = None,
+            _ => {
+                loaded = None;
+                rule.conditions.push(Condition::Unknown);
+            }
+        }
+    }
+    vec![rule]
+}
+
+fn field(expression: &str, data: Attributes<'_>) -> Option<Field> {
+    let size = |kind| usize::try_from(data.number(kind)?).ok();
+    Some(match (expression, data.number(2)?) {
+        ("meta", 1) => Field::EtherType,
+        ("meta", 4) => Field::InputIndex,
+        ("meta", 5) => Field::OutputIndex,
+        ("meta", 6) => Field::InputName,
+        ("meta", 7) => Field::OutputName,
+        ("meta", 15) => Field::Family,
+        ("meta", 16) => Field::Protocol,
+        ("ct", 0) => Field::State,
+        ("ct", 2) => Field::Status,
+        ("payload", 1) => Field::Network(size(3)?, size(4)?),
+        ("payload", 2) => Field::Transport(size(3)?, size(4)?),
+        // `fib daddr type`.
+        ("fib", 3) if data.number(3) == Some(2) => Field::DestinationType,
+        _ => return None,
+    })
+}
+
+/// Applies a mask. Shifts and XOR are not implemented.
+fn bitwise(loaded: Loaded, data: Attributes<'_>) -> Option<Loaded> {
+    let is_plain = data.number(1) == Some(loaded.register)
+        && loaded.mask.is_empty()
+        && value(data, 5)?.iter().all(|byte| *byte == 0);
+    is_plain.then_some(Loaded { register: data.number(2)?, mask: value(data, 4)?, ..loaded })
+}
+
+/// Ranges of values, and whether the test is negated.
+type Values = (Vec<RangeInclusive<Vec<u8>>>, bool);
+
+fn test(loaded: &Option<Loaded>, register: Option<u32>, values: Option<Values>) -> Condition {
+    match (loaded, values) {
+        (Some(loaded), Some((ranges, negated))) if register == Some(loaded.register) => {
+            Condition::Test { field: loaded.field, mask: loaded.mask.clone(), ranges, negated }
+        }
+        _ => Condition::Unknown,
+    }
+}
+
+fn comparison(data: Attributes<'_>) -> Option<Values> {
+    let value = value(data, 3)?;
+    let (lowest, highest) = (vec![0; value.len()], vec![u8::MAX; value.len()]);
+    // `enum nft_cmp_ops`: ==, !=, <, <=, >, >=.
+    Some(match data.number(2)? {
+        operator @ (0 | 1) => (vec![value.clone()..=value], operator == 1),
+        operator @ (2 | 5) => (vec![value..=highest], operator == 2),
+        operator @ (3 | 4) => (vec![lowest..=value], operator == 4),
+        _ => return None,
+    })
+}
+
+fn range(data: Attributes<'_>) -> Option<Values> {
+    Some((vec![value(data, 3)?..=value(data, 4)?], data.number(2)? == 1))
+}
+
+fn verdict_map(
+    rule: Rule,
+    loaded: &Option<Loaded>,
+    register: Option<u32>,
+    elements: Option<Vec<sets::Element>>,
+) -> Vec<Rule> {
+    let Some(elements) = elements else { return vec![Rule { action: Action::Unknown, ..rule }] };
+    let expand = |sets::Element { keys, data }| {
+        let mut rule = Rule { action: verdict(Attributes(&data)), ..rule.clone() };
+        rule.conditions.push(test(loaded, register, Some((vec![keys], false))));
+        rule
+    };
+    elements.into_iter().map(expand).collect()
+}
+
+/// Decodes `NFTA_DATA_VERDICT`; the codes are `NF_DROP`, `NF_ACCEPT` and `enum nft_verdicts`.
+fn verdict(data: Attributes<'_>) -> Action {
+    let verdict = data.nested(2);
+    match (verdict.number(1).map(u32::cast_signed), verdict.text(2)) {
+        (Some(0), _) => Action::Drop,
+        (Some(1), _) => Action::Accept,
+        (Some(-1 | -2), _) => Action::Continue,
+        (Some(-3), Some(chain)) => Action::Jump(chain),
+        (Some(-4), Some(chain)) => Action::Goto(chain),
+        (Some(-5), _) => Action::Return,
+        _ => Action::Unknown,
+    }
+}
+
+/// Decodes the `NFTA_DATA_VALUE` inside an attribute.
+fn value(data: Attributes<'_>, kind: u16) -> Option<Vec<u8>> {
+    data.nested(kind).bytes(1).map(<[u8]>::to_vec)
+}
+
+/// `NFT_REG_VERDICT`.
+const VERDICT_REGISTER: u32 = 0;

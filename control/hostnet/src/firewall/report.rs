@@ -1,0 +1,199 @@
+//! Which firewalls a host has, and whether they forward heddle's traffic.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
+
+use dataplane::wire::protocol;
+use ipnet::IpNet;
+
+use super::Error;
+use super::blocker::Outcome;
+use super::packet::{Connection, Device, Packet, Version};
+use super::ruleset::{Backend, Ruleset, Table};
+
+/// Reads the host's firewalls, and evaluates them for endpoints in `subnets` behind `device`. It
+/// changes nothing, and neither the device nor a running heddle is needed.
+///
+/// # Errors
+/// As [`Ruleset::load`].
+pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
+    let ruleset = Ruleset::load(device)?;
+    let allowed = ruleset.with_allow_rules(device);
+    let evaluate = |(subnet, traffic, packet)| Forwarding {
+        subnet,
+        traffic,
+        now: ruleset.evaluate(&packet),
+        with_allow_rules: allowed.evaluate(&packet),
+    };
+    let forwarding = probes(device, subnets).into_iter().map(evaluate).collect();
+    let firewalls: BTreeSet<Kind> = ruleset.tables.iter().flat_map(Kind::of).collect();
+    Ok(Report { firewalls: firewalls.into_iter().collect(), forwarding, ruleset })
+}
+
+/// The result of [`inspect`].
+#[derive(Debug, Clone)]
+pub struct Report {
+    /// The firewalls that filter in the forward or input hook.
+    pub firewalls: Vec<Kind>,
+    /// One entry per subnet and kind of traffic.
+    pub forwarding: Vec<Forwarding>,
+    ruleset: Ruleset,
+}
+
+/// A firewall. `Display` gives its name.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// Docker Engine's chains.
+    Docker,
+    /// ufw's chains.
+    Ufw,
+    /// firewalld's table or chains.
+    Firewalld,
+    /// iptables with the nftables back end.
+    IptablesNft,
+    /// iptables with the legacy back end.
+    IptablesLegacy,
+    /// Another nftables table, by name.
+    Nftables(String),
+}
+
+/// Whether one kind of traffic of one subnet is forwarded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Forwarding {
+    /// The subnet of the endpoints.
+    pub subnet: IpNet,
+    /// The kind of traffic.
+    pub traffic: Traffic,
+    /// The outcome with the rules as they are.
+    pub now: Outcome,
+    /// The outcome once heddle runs with `firewall = "auto"`.
+    pub with_allow_rules: Outcome,
+}
+
+/// Traffic between heddle's device and the device of the default route. `Display` describes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Traffic {
+    /// A TCP connection from an endpoint to port 443 on the Internet.
+    Egress,
+    /// The reply to it.
+    Replies,
+    /// A TCP connection from the Internet to a published port.
+    Published,
+}
+
+impl Report {
+    /// What the input hook does with a new connection to this host from `peer`, or from the
+    /// Internet. `port` is `None` for a protocol without ports, such as ESP.
+    pub fn inbound(
+        &self,
+        version: Version,
+        peer: Option<IpAddr>,
+        protocol: u8,
+        port: Option<u16>,
+    ) -> Outcome {
+        let source = peer.unwrap_or(version.remote());
+        self.ruleset.evaluate(&Packet {
+            version,
+            input: Device::towards(source).unwrap_or_default(),
+            output: None,
+            source: Some(source),
+            destination: None,
+            protocol,
+            source_port: port.map(|_| CLIENT_PORT),
+            destination_port: port,
+            connection: Connection::New,
+        })
+    }
+}
+
+/// A representative packet for each subnet and kind of traffic.
+pub(super) fn probes(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Traffic, Packet)> {
+    let device = Device::named(device);
+    let [uplink_v4, uplink_v6] = [Version::V4, Version::V6]
+        .map(|version| Device::towards(version.remote()).unwrap_or_default());
+    let of_subnet = |subnet: &IpNet| {
+        let version = Version::of(subnet.addr());
+        let uplink = version.select(&uplink_v4, &uplink_v6);
+        let endpoint = subnet.hosts().nth(2).unwrap_or(subnet.addr());
+        let egress = Packet {
+            version,
+            input: device.clone(),
+            output: Some(uplink.clone()),
+            source: Some(endpoint),
+            destination: Some(version.remote()),
+            protocol: protocol::TCP,
+            source_port: Some(CLIENT_PORT),
+            destination_port: Some(SERVER_PORT),
+            connection: Connection::New,
+        };
+        let reply = egress.reply();
+        let published = Packet {
+            destination: None,
+            source_port: Some(CLIENT_PORT),
+            destination_port: None,
+            connection: Connection::Dnat,
+            ..reply.clone()
+        };
+        [(Traffic::Egress, egress), (Traffic::Replies, reply), (Traffic::Published, published)]
+            .map(|(traffic, packet)| (*subnet, traffic, packet))
+    };
+    subnets.iter().flat_map(of_subnet).collect()
+}
+
+impl Packet {
+    /// The reply to a forwarded packet.
+    pub(super) fn reply(&self) -> Self {
+        Self {
+            input: self.output.clone().unwrap_or_default(),
+            output: Some(self.input.clone()),
+            source: self.destination,
+            destination: self.source,
+            source_port: self.destination_port,
+            destination_port: self.source_port,
+            connection: Connection::Reply,
+            ..*self
+        }
+    }
+}
+
+impl Kind {
+    fn of(table: &Table) -> Vec<Self> {
+        let has = |prefix: &str| table.chains.keys().any(|name| name.starts_with(prefix));
+        let base = match table.iptables {
+            _ if table.is_firewalld() => Self::Firewalld,
+            Some(Backend::Nft) => Self::IptablesNft,
+            Some(Backend::Legacy) => Self::IptablesLegacy,
+            None if table.name == "docker-bridges" => Self::Docker,
+            None => Self::Nftables(table.name.clone()),
+        };
+        let users = [has("DOCKER").then_some(Self::Docker), has("ufw").then_some(Self::Ufw)];
+        users.into_iter().flatten().chain([base]).collect()
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Docker => f.write_str("Docker"),
+            Self::Ufw => f.write_str("ufw"),
+            Self::Firewalld => f.write_str("firewalld"),
+            Self::IptablesNft => f.write_str("iptables-nft"),
+            Self::IptablesLegacy => f.write_str("iptables-legacy"),
+            Self::Nftables(table) => write!(f, "nftables table {table}"),
+        }
+    }
+}
+
+impl fmt::Display for Traffic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Egress => "connections to the outside",
+            Self::Replies => "replies from the outside",
+            Self::Published => "connections to published ports",
+        })
+    }
+}
+
+const CLIENT_PORT: u16 = 49_152;
+const SERVER_PORT: u16 = 443;

@@ -1,0 +1,184 @@
+//! Foreign filter rules, in one form for nftables and legacy iptables.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+
+use dataplane::device::netlink::nftables::Hook;
+
+use super::packet::{ESTABLISHED, Field, Version, XT_DNAT};
+
+/// A snapshot of the foreign tables that filter in the forward or input hook.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+pub struct Ruleset {
+    pub(super) tables: Vec<Table>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) struct Table {
+    /// `None` for a native nftables table.
+    pub iptables: Option<Backend>,
+    /// `None` for the `inet` family.
+    pub version: Option<Version>,
+    pub name: String,
+    pub chains: BTreeMap<String, Chain>,
+}
+
+/// Where iptables stores its rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Backend {
+    Nft,
+    Legacy,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+pub(super) struct Chain {
+    /// The [`Hook`] of a base chain.
+    pub hook: Option<u32>,
+    /// Whether the policy is drop.
+    pub drops: bool,
+    pub rules: Vec<Rule>,
+}
+
+/// A rule. One with a verdict map becomes one rule per element, all with the same number.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+pub(super) struct Rule {
+    /// The line number in iptables, or the handle in a native table.
+    pub number: u64,
+    pub conditions: Vec<Condition>,
+    pub action: Action,
+    /// The text of the iptables `comment` match.
+    pub comment: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+pub(super) enum Action {
+    #[default]
+    Continue,
+    Accept,
+    /// Drop or reject.
+    Drop,
+    Return,
+    Jump(String),
+    Goto(String),
+    /// Any verdict is possible, as with a queue to user space.
+    Unknown,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub(super) enum Condition {
+    /// The masked field is in one of the ranges, or in none if `negated`. Bytes are compared in
+    /// order, up to the length of the bounds. A mask shorter than the field leaves the rest as it is.
+    Test { field: Field, mask: Vec<u8>, ranges: Vec<RangeInclusive<Vec<u8>>>, negated: bool },
+    /// The result is the same for all evaluated packets.
+    Constant(bool),
+    /// The match is not implemented, or depends on state such as a rate limit.
+    Unknown,
+}
+
+/// The iptables chain that holds heddle's allow rules.
+pub(super) const FORWARD: &str = "FORWARD";
+
+impl Ruleset {
+    /// The ruleset as it is with `firewall = "auto"`.
+    pub(super) fn with_allow_rules(&self, device: &str) -> Self {
+        let accept = |conditions| Rule { conditions, action: Action::Accept, ..Rule::default() };
+        let egress = accept(vec![Condition::device(Field::InputName, device)]);
+        let ingress = accept(vec![
+            Condition::device(Field::OutputName, device),
+            Condition::any_bit(Field::XtState, ESTABLISHED | XT_DNAT),
+        ]);
+        let mut allowed = self.clone();
+        for table in &mut allowed.tables {
+            let joins_zone = table.is_firewalld() && !table.names_input(device);
+            let is_filter = table.iptables_forward().is_some();
+            for (name, chain) in &mut table.chains {
+                if joins_zone && chain.hook.is_some() {
+                    chain.rules.insert(0, egress.clone());
+                }
+                if is_filter && name == FORWARD && chain.drops {
+                    chain.rules.extend([egress.clone(), ingress.clone()]);
+                }
+            }
+        }
+        allowed
+    }
+}
+
+impl Table {
+    /// The chain `FORWARD`, if this is the `filter` table of iptables.
+    pub(super) fn iptables_forward(&self) -> Option<&Chain> {
+        let chain = self.chains.get(FORWARD)?;
+        let is_hooked = chain.hook == Some(Hook::Forward as u32);
+        (self.iptables.is_some() && self.name == "filter" && is_hooked).then_some(chain)
+    }
+
+    /// Whether firewalld manages this table, with either of its back ends.
+    pub(super) fn is_firewalld(&self) -> bool {
+        match self.iptables {
+            None => self.name == "firewalld",
+            Some(_) => self.chains.contains_key("INPUT_ZONES"),
+        }
+    }
+
+    /// Whether a chain of firewalld that dispatches by zone tests for this input device.
+    pub(super) fn names_input(&self, device: &str) -> bool {
+        let name = [device.as_bytes(), b"\0"].concat();
+        let dispatch = self
+            .chains
+            .iter()
+            .filter(|(name, _)| name.contains("INPUT_ZONES") || name.contains("INPUT_POLICIES"));
+        let rules = dispatch.flat_map(|(_, chain)| &chain.rules);
+        rules.flat_map(|rule| &rule.conditions).any(|condition| {
+            matches!(condition, Condition::Test { field: Field::InputName, ranges, .. }
+                if ranges.iter().any(|range| range.start().starts_with(&name)))
+        })
+    }
+}
+
+impl Backend {
+    /// The program that edits this back end's rules.
+    pub(super) const fn program(self, version: Version) -> &'static str {
+        match self {
+            Self::Nft => version.select("iptables-nft", "ip6tables-nft"),
+            Self::Legacy => version.select("iptables-legacy", "ip6tables-legacy"),
+        }
+    }
+}
+
+impl Condition {
+    pub(super) fn within(field: Field, ranges: Vec<RangeInclusive<Vec<u8>>>) -> Self {
+        Self::Test { field, mask: Vec::new(), ranges, negated: false }
+    }
+
+    pub(super) fn masked(field: Field, mask: Vec<u8>, value: Vec<u8>) -> Self {
+        Self::Test { field, mask, ranges: vec![value.clone()..=value], negated: false }
+    }
+
+    pub(super) fn equals(field: Field, value: Vec<u8>) -> Self {
+        Self::masked(field, Vec::new(), value)
+    }
+
+    pub(super) fn any_bit(field: Field, bits: u32) -> Self {
+        Self::masked(field, bits.to_ne_bytes().into(), vec![0; 4]).negated_if(true)
+    }
+
+    /// A device name in iptables syntax, where a final `+` matches any suffix.
+    pub(super) fn device(field: Field, name: &str) -> Self {
+        let prefix = name.strip_suffix('+').map_or_else(|| format!("{name}\0"), str::to_owned);
+        Self::equals(field, prefix.into_bytes())
+    }
+
+    /// The port at an offset of the transport header is in one of these ranges.
+    pub(super) fn ports(offset: usize, ranges: impl IntoIterator<Item = (u16, u16)>) -> Self {
+        let bytes = |port: u16| port.to_be_bytes().to_vec();
+        let ranges = ranges.into_iter().map(|(first, last)| bytes(first)..=bytes(last));
+        Self::within(Field::Transport(offset, 2), ranges.collect())
+    }
+
+    pub(super) fn negated_if(mut self, negate: bool) -> Self {
+        if let Self::Test { negated: flag, .. } | Self::Constant(flag) = &mut self {
+            *flag ^= negate;
+        }
+        self
+    }
+}
