@@ -3,6 +3,7 @@
 //! | thread | capabilities | system calls |
 //! |---|---|---|
 //! | control, `porter`, and their threads that enter a namespace | `CONTROL` | all |
+//! | `firewall`, and the programs that it runs | network administration, raw sockets | all |
 //! | workers, `host` | raised scheduling priority | I/O on open file descriptors |
 //! | `names`, `proxy`, `pulse` | none | the same, and sockets |
 //! | `keys` | binding ports below 1024 | the same |
@@ -83,6 +84,15 @@ pub fn harden_process() {
 pub fn confine(duty: SandboxProfile) {
     if let Err(error) = keep(duty.capabilities()).and_then(|()| seccomp::filter(duty)) {
         tracing::debug!(?duty, %error, "can't sandbox this thread");
+    }
+}
+
+/// Leaves the calling thread the capabilities that `iptables` needs. It gets no seccomp filter,
+/// because the programs that it runs would inherit it.
+pub fn confine_to_firewall() {
+    let needed = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::IPC_LOCK;
+    if let Err(error) = keep(needed) {
+        tracing::debug!(%error, "can't drop the capabilities of the firewall thread");
     }
 }
 

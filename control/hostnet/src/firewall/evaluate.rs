@@ -124,7 +124,8 @@ impl Rule {
 }
 
 impl Condition {
-    fn holds(&self, packet: &Packet) -> Option<bool> {
+    /// `None` if the result is unknown.
+    pub(super) fn holds(&self, packet: &Packet) -> Option<bool> {
         match self {
             Self::Constant(result) => Some(*result),
             Self::Unknown => None,

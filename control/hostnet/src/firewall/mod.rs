@@ -1,24 +1,35 @@
 //! Other programs' firewalls: iptables (Docker, ufw), firewalld and native nftables tables.
 //!
 //! A packet must pass every base chain of a netfilter hook, so heddle's own tables cannot admit
-//! what another table drops. [`inspect`] and [`Ruleset::evaluate`] report which foreign rules block
-//! traffic. Everything here acts on the network namespace of the calling thread.
+//! what another table drops. The [`Watcher`] therefore keeps allow rules in iptables and firewalld.
+//! [`inspect`] and [`Flow::onward`] report which foreign rules still block traffic. Everything here
+//! acts on the network namespace of the calling thread.
 
 mod blocker;
 mod evaluate;
+mod firewalld;
+mod iptables;
+mod onward;
 mod packet;
 mod program;
 mod read;
 mod report;
 mod ruleset;
+mod warnings;
+mod watcher;
+
+use std::io;
+use std::path::PathBuf;
 
 use dataplane::device::netlink;
 
 pub use blocker::{Blocker, Outcome};
+pub use onward::{Flow, Onward};
 pub use packet::{Connection, Device, Packet, Version};
 pub use program::ProgramError;
 pub use report::{Forwarding, Kind, Report, Traffic, inspect};
 pub use ruleset::Ruleset;
+pub use watcher::{Access, Watcher, clear};
 
 /// Why a firewall cannot be read or changed.
 #[derive(Debug, thiserror::Error)]
@@ -29,4 +40,15 @@ pub enum Error {
     /// `iptables` or `firewall-cmd` failed.
     #[error(transparent)]
     Program(#[from] ProgramError),
+    /// The file that records heddle's firewalld binding cannot be written or removed.
+    #[error("cannot update {}: {source}", path.display())]
+    Marker {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
 }
+
+#[cfg(test)]
+mod tests;

@@ -142,6 +142,21 @@ impl Device {
 }
 
 impl Packet {
+    /// A packet for the host of which only the name of the input device is of interest.
+    pub(super) fn from_device(name: &str) -> Self {
+        Self {
+            version: Version::V4,
+            input: Device { name: name.to_owned(), index: 0 },
+            output: None,
+            source: None,
+            destination: None,
+            protocol: protocol::TCP,
+            source_port: None,
+            destination_port: None,
+            connection: Connection::New,
+        }
+    }
+
     /// The value of a field, if it is known.
     pub(super) fn load(&self, field: Field) -> Option<Vec<u8>> {
         let no_device = Device::default();

@@ -5,15 +5,15 @@ use std::ops::RangeInclusive;
 
 use dataplane::device::netlink::nftables::Hook;
 
-use super::packet::{ESTABLISHED, Field, Version, XT_DNAT};
+use super::packet::{ESTABLISHED, Field, Packet, Version, XT_DNAT};
 
 /// A snapshot of the foreign tables that filter in the forward or input hook.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ruleset {
     pub(super) tables: Vec<Table>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Table {
     /// `None` for a native nftables table.
     pub iptables: Option<Backend>,
@@ -24,13 +24,13 @@ pub(super) struct Table {
 }
 
 /// Where iptables stores its rules.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Backend {
     Nft,
     Legacy,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Chain {
     /// The [`Hook`] of a base chain.
     pub hook: Option<u32>,
@@ -40,7 +40,7 @@ pub(super) struct Chain {
 }
 
 /// A rule. One with a verdict map becomes one rule per element, all with the same number.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Rule {
     /// The line number in iptables, or the handle in a native table.
     pub number: u64,
@@ -50,7 +50,7 @@ pub(super) struct Rule {
     pub comment: Option<String>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) enum Action {
     #[default]
     Continue,
@@ -64,7 +64,7 @@ pub(super) enum Action {
     Unknown,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Condition {
     /// The masked field is in one of the ranges, or in none if `negated`. Bytes are compared in
     /// order, up to the length of the bounds. A mask shorter than the field leaves the rest as it is.
@@ -89,7 +89,7 @@ impl Ruleset {
         ]);
         let mut allowed = self.clone();
         for table in &mut allowed.tables {
-            let joins_zone = table.is_firewalld() && !table.names_input(device);
+            let joins_zone = table.is_firewalld() && !table.has_zone(device);
             let is_filter = table.iptables_forward().is_some();
             for (name, chain) in &mut table.chains {
                 if joins_zone && chain.hook.is_some() {
@@ -120,17 +120,15 @@ impl Table {
         }
     }
 
-    /// Whether a chain of firewalld that dispatches by zone tests for this input device.
-    pub(super) fn names_input(&self, device: &str) -> bool {
-        let name = [device.as_bytes(), b"\0"].concat();
-        let dispatch = self
-            .chains
-            .iter()
-            .filter(|(name, _)| name.contains("INPUT_ZONES") || name.contains("INPUT_POLICIES"));
+    /// Whether a rule of firewalld that dispatches by zone matches this input device.
+    pub(super) fn has_zone(&self, device: &str) -> bool {
+        let packet = Packet::from_device(device);
+        let is_dispatch =
+            |name: &str| name.ends_with("INPUT_ZONES") || name.ends_with("INPUT_POLICIES");
+        let dispatch = self.chains.iter().filter(|(name, _)| is_dispatch(name));
         let rules = dispatch.flat_map(|(_, chain)| &chain.rules);
         rules.flat_map(|rule| &rule.conditions).any(|condition| {
-            matches!(condition, Condition::Test { field: Field::InputName, ranges, .. }
-                if ranges.iter().any(|range| range.start().starts_with(&name)))
+            condition.tests(Field::InputName) && condition.holds(&packet) == Some(true)
         })
     }
 }
@@ -173,6 +171,10 @@ impl Condition {
         let bytes = |port: u16| port.to_be_bytes().to_vec();
         let ranges = ranges.into_iter().map(|(first, last)| bytes(first)..=bytes(last));
         Self::within(Field::Transport(offset, 2), ranges.collect())
+    }
+
+    pub(super) fn tests(&self, tested: Field) -> bool {
+        matches!(self, Self::Test { field, .. } if *field == tested)
     }
 
     pub(super) fn negated_if(mut self, negate: bool) -> Self {

@@ -81,6 +81,12 @@ fn rule(options: &[String], version: Version, chains: &BTreeMap<String, Chain>) 
             "-j" => return Rule { action: target(value, chains), ..rule },
             "-g" => return Rule { action: Action::Goto(value.to_owned()), ..rule },
             "--comment" => rule.comment = Some(value.to_owned()),
+            "--tcp-flags" => {
+                let [mask, set] = [value, words.next().unwrap_or_default()].map(tcp_flags);
+                let field = Field::Transport(packet::TCP_FLAGS, 1);
+                rule.conditions
+                    .push(Condition::masked(field, vec![mask], vec![set]).negated_if(negated));
+            }
             "-m" if DECODED_MATCHES.contains(&value) => {}
             _ => {
                 let condition = condition(option, value, version).unwrap_or(Condition::Unknown);
@@ -130,11 +136,11 @@ fn prefix(offset: usize, prefix: IpNet) -> Condition {
 fn protocol_number(name: &str) -> Option<u8> {
     Some(match name {
         "icmp" => protocol::ICMP,
-        "igmp" => 2,
+        "igmp" => protocol::IGMP,
         "tcp" => protocol::TCP,
         "udp" => protocol::UDP,
         "gre" => 47,
-        "esp" => 50,
+        "esp" => protocol::ESP,
         "ah" => 51,
         "ipv6-icmp" | "icmpv6" => protocol::ICMPV6,
         "sctp" => protocol::SCTP,
@@ -149,6 +155,11 @@ fn port_ranges(list: &str) -> Option<Vec<(u16, u16)>> {
         first.parse().ok().zip(last.parse().ok())
     };
     list.split(',').map(range).collect()
+}
+
+fn tcp_flags(list: &str) -> u8 {
+    let flags = ["FIN", "SYN", "RST", "PSH", "ACK", "URG"].into_iter().enumerate();
+    flags.filter(|(_, name)| list.contains(name)).map(|(bit, _)| 1 << bit).sum()
 }
 
 /// The bit of a state; 0 for the states that no evaluated packet has.

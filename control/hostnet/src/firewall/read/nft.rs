@@ -36,7 +36,9 @@ pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<
     }
     let hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
     tables.retain(|(_, name), table| {
-        name != "nat" && table.chains.values().any(|chain| hooks.contains(&chain.hook))
+        // The `nat` table of iptables has an input chain, but cannot drop.
+        let is_nat = name == "nat" && table.chains.contains_key("INPUT");
+        !is_nat && table.chains.values().any(|chain| hooks.contains(&chain.hook))
     });
     if tables.is_empty() {
         return Ok(Vec::new());

@@ -1,0 +1,75 @@
+//! The run-time binding of heddle's device to firewalld's zone `trusted`.
+//!
+//! firewalld does not record which program made a binding, so a marker file in the state directory
+//! does. `firewall-cmd` runs only if firewalld's rules are in this network namespace: the system
+//! bus may lead to the firewalld of another one.
+
+use std::fs;
+use std::path::Path;
+
+use super::Error;
+use super::program::{Program, ProgramError};
+use super::ruleset::Ruleset;
+
+/// Binds the device if it has no zone, or removes heddle's own binding. Returns whether that was
+/// necessary.
+pub(super) fn reconcile(
+    ruleset: &Ruleset,
+    device: &str,
+    is_needed: bool,
+    state: &Path,
+) -> Result<bool, Error> {
+    let tables: Vec<_> = ruleset.tables.iter().filter(|table| table.is_firewalld()).collect();
+    let has_zone = tables.iter().any(|table| table.has_zone(device));
+    let marker = state.join(format!("firewalld-{device}"));
+    let failed = |source| Error::Marker { path: marker.clone(), source };
+    if is_needed && !tables.is_empty() && !has_zone {
+        fs::write(&marker, "").map_err(failed)?;
+        if !bind(device)? {
+            fs::remove_file(&marker).map_err(failed)?;
+        }
+        return Ok(true);
+    }
+    if !is_needed && marker.exists() {
+        if has_zone {
+            unbind(device)?;
+        }
+        fs::remove_file(&marker).map_err(failed)?;
+        return Ok(true);
+    }
+    Ok(false)
+}
+
+/// Returns false if the device has another zone.
+fn bind(device: &str) -> Result<bool, ProgramError> {
+    let program = Program::find("firewall-cmd")?;
+    let arguments = ["--zone=trusted", &format!("--add-interface={device}")];
+    match program.run(&arguments) {
+        Err(error) if error.code() == Some(ZONE_CONFLICT) => return Ok(false),
+        result => result?,
+    };
+    let command = program.command_line(&arguments);
+    tracing::info!(command, "firewall: device added to the firewalld zone trusted");
+    Ok(true)
+}
+
+/// Keeps a binding that the administrator has changed or made permanent.
+fn unbind(device: &str) -> Result<(), ProgramError> {
+    let program = Program::find("firewall-cmd")?;
+    let zone = |arguments: &[&str]| match program.run(arguments) {
+        Err(error) if error.code() == Some(NO_ZONE) => Ok(None),
+        result => result.map(|zone| Some(zone.trim().to_owned())),
+    };
+    let query = format!("--get-zone-of-interface={device}");
+    if zone(&[&query])?.as_deref() == Some("trusted") && zone(&["--permanent", &query])?.is_none() {
+        let arguments = ["--zone=trusted", &format!("--remove-interface={device}")];
+        program.run(&arguments)?;
+        let command = program.command_line(&arguments);
+        tracing::info!(command, "firewall: device removed from the firewalld zone trusted");
+    }
+    Ok(())
+}
+
+/// Exit codes of `firewall-cmd`.
+const NO_ZONE: i32 = 2;
+const ZONE_CONFLICT: i32 = 18;

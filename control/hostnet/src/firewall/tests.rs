@@ -1,0 +1,307 @@
+//! Tests with real rules, each in a network namespace of its own. They need root.
+
+use std::net::UdpSocket;
+use std::path::Path;
+use std::process::{self, Command};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
+
+use dataplane::device::netlink::nftables::Nftables;
+use dataplane::device::netns::Netns;
+use dataplane::wire::protocol;
+
+use super::watcher::Reconciler;
+use super::*;
+
+const BACKENDS: [&str; 2] = ["nft", "legacy"];
+const SUBNETS: [&str; 2] = ["10.0.9.0/24", "fd00:9::/64"];
+const ALLOW: [&str; 2] = [
+    "-A FORWARD -i out -m comment --comment \"heddle:out\" -j ACCEPT",
+    "-A FORWARD -o out -m conntrack --ctstate RELATED,ESTABLISHED,DNAT -m comment --comment \"heddle:out\" -j ACCEPT",
+];
+
+/// Runs a test on a host with the devices `out` (heddle's) and `uplink`.
+fn on_host(test: impl FnOnce(&Path) + Send) {
+    static COUNT: AtomicU32 = AtomicU32::new(0);
+    let name =
+        format!("heddle-firewall-{}-{}", process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
+    let netns = Netns::create(&name).unwrap();
+    Netns::remove(&name).unwrap();
+    let state = tempfile::tempdir().unwrap();
+    let prepared = || {
+        sh("ip link add out up type veth peer name uplink; ip link set uplink up; ip link set lo up
+            ip address add 192.0.2.1/24 dev uplink; ip address add 2001:db8::1/64 dev uplink nodad
+            ip route add default dev uplink; ip -6 route add default dev uplink");
+        test(state.path());
+    };
+    netns.run(prepared).unwrap();
+}
+
+fn sh(script: &str) -> String {
+    let output = Command::new("sh").args(["-ec", script]).output().unwrap();
+    assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn access(subnets: &[&str], adds_rules: bool) -> Access {
+    let subnets = subnets.iter().map(|subnet| subnet.parse().unwrap()).collect();
+    Access { device: "out".to_owned(), subnets, publishes: true, adds_rules }
+}
+
+fn report() -> Report {
+    inspect("out", &access(&SUBNETS, true).subnets).unwrap()
+}
+
+/// `p` for passes, `b` for blocked, `?` for unknown.
+fn letter(outcome: &Outcome) -> char {
+    match outcome {
+        Outcome::Passes => 'p',
+        Outcome::Blocked(_) => 'b',
+        Outcome::Unknown(_) => '?',
+    }
+}
+
+/// The outcomes for egress, replies and published ports, for IPv4 and then IPv6.
+fn outcomes() -> String {
+    report().forwarding.iter().map(|one| letter(&one.now)).collect()
+}
+
+fn forward_rules(program: &str) -> Vec<String> {
+    sh(&format!("{program} -w -S FORWARD")).lines().skip(1).map(str::to_owned).collect()
+}
+
+/// Steps a reconciler in simulated time, in which every poll is due.
+fn settle(reconciler: &mut Reconciler, now: &mut Instant) {
+    for _ in 0..2 {
+        *now += Duration::from_secs(60);
+        reconciler.step(*now);
+    }
+}
+
+#[test]
+fn nothing_is_created_on_a_host_without_a_firewall() {
+    on_host(|state| {
+        settle(&mut Reconciler::new(access(&SUBNETS, true), state), &mut Instant::now());
+        assert_eq!((report().firewalls, outcomes().as_str()), (vec![], "pppppp"));
+        let tables = "nft list tables; cat /proc/net/ip_tables_names /proc/net/ip6_tables_names";
+        assert_eq!(sh(tables), "");
+    });
+}
+
+#[test]
+fn allow_rules_follow_the_policy_and_stay_last() {
+    for backend in BACKENDS {
+        on_host(|state| {
+            let (v4, v6) = (&format!("iptables-{backend}"), &format!("ip6tables-{backend}"));
+            let mut reconciler = Reconciler::new(access(&SUBNETS[..1], true), state);
+            let now = &mut Instant::now();
+            sh(&format!("{v4} -w -P FORWARD DROP; {v6} -w -P FORWARD DROP"));
+            assert_eq!(outcomes(), "bbbbbb");
+            assert!(report().forwarding.iter().all(|one| one.with_allow_rules == Outcome::Passes));
+            settle(&mut reconciler, now);
+            assert_eq!(outcomes(), "pppbbb", "IPv6 is not in use");
+            reconciler = reconciler.with_access(access(&SUBNETS, true));
+            let foreign = "-A FORWARD -d 10.1.0.0/16 -i out -j DROP";
+            for (change, expected) in [
+                ("-F FORWARD", &ALLOW[..]),
+                (ALLOW[1], &ALLOW[..]),
+                (foreign, &[foreign, ALLOW[0], ALLOW[1]]),
+                ("-P FORWARD ACCEPT", &[foreign]),
+                ("-P FORWARD DROP", &[foreign, ALLOW[0], ALLOW[1]]),
+            ] {
+                sh(&format!("{v4} -w {change}"));
+                settle(&mut reconciler, now);
+                assert_eq!(forward_rules(v4), expected, "{backend}: {change}");
+            }
+            assert_eq!(forward_rules(v6), ALLOW);
+            // A new process with `firewall = "own"`.
+            settle(&mut Reconciler::new(access(&SUBNETS, false), state), now);
+            assert_eq!((forward_rules(v4), forward_rules(v6)), (vec![foreign.to_owned()], vec![]));
+        });
+    }
+}
+
+#[test]
+fn two_instances_keep_their_own_rules_and_come_to_rest() {
+    on_host(|state| {
+        sh("iptables-nft -P FORWARD DROP");
+        let other = Access { device: "other".to_owned(), ..access(&SUBNETS, true) };
+        let mut both = [access(&SUBNETS, true), other].map(|one| Reconciler::new(one, state));
+        let now = &mut Instant::now();
+        let [first, second] = [(); 2].map(|()| {
+            both.iter_mut().for_each(|reconciler| settle(reconciler, now));
+            Nftables::open().unwrap().generation().unwrap()
+        });
+        assert_eq!((first, forward_rules("iptables-nft").len()), (second, 4));
+        clear("other", state);
+        assert_eq!(forward_rules("iptables-nft"), ALLOW);
+    });
+}
+
+#[test]
+fn iptables_rules_are_evaluated_alike_with_both_back_ends() {
+    let cases = [
+        ("-j REJECT --reject-with icmp-host-prohibited", "bbb"),
+        ("-i ou+ -j DROP", "bpp"),
+        ("-i ou -j DROP", "ppp"),
+        ("! -o out -s 10.0.8.0/23 -j DROP", "bpp"),
+        ("-i out ! -s 10.0.0.0/8 -j DROP", "ppp"),
+        ("-p udp -j DROP", "ppp"),
+        ("-p tcp --dport 400:500 -j DROP", "bp?"),
+        ("-p tcp ! --syn -j DROP", "pbp"),
+        ("-p tcp -m multiport ! --dports 22,440:450 -j DROP", "pb?"),
+        ("-m conntrack --ctstate DNAT,INVALID -j DROP", "ppb"),
+        ("-m state ! --state NEW -j DROP", "pbp"),
+        ("-m addrtype --dst-type LOCAL -j DROP", "ppp"),
+        ("-i out -m limit --limit 1/s -j DROP", "?pp"),
+        ("-m mark --mark 7 -j LOG", "ppp"),
+    ];
+    for backend in BACKENDS {
+        on_host(|_| {
+            let iptables = format!("iptables-{backend} -w");
+            sh(&format!("{iptables} -N DOCKER-USER; {iptables} -A FORWARD -j DOCKER-USER"));
+            sh(&format!("{iptables} -A DOCKER-USER -i lo -j RETURN; {iptables} -A DOCKER-USER"));
+            for (rule, expected) in cases {
+                sh(&format!("{iptables} -R DOCKER-USER 2 {rule}"));
+                assert_eq!(outcomes(), format!("{expected}ppp"), "{backend}: {rule}");
+            }
+            sh(&format!("{iptables} -R DOCKER-USER 2 -j DROP"));
+            let report = report();
+            assert_eq!(report.firewalls[0], Kind::Docker);
+            let Outcome::Blocked(blocker) = &report.forwarding[0].with_allow_rules else {
+                panic!()
+            };
+            let name = format!("rule 2 of chain DOCKER-USER in iptables-{backend} table filter");
+            assert_eq!(blocker.to_string(), name);
+        });
+    }
+}
+
+#[test]
+fn native_rules_are_evaluated() {
+    let cases = [
+        ("policy drop;", "bbbbbb"),
+        ("policy drop; ct state { established, related } accept; ct status dnat accept", "bppbpp"),
+        ("policy drop; ct state vmap { established : accept, invalid : drop }", "bpbbpb"),
+        ("iifname vmap { lo : accept, out : jump deny }", "bppbpp"),
+        ("iif out goto empty; reject", "pbbpbb"),
+        ("iif out jump empty; reject", "bbbbbb"),
+        ("ip saddr { 10.0.8.0/24, 10.0.10.0/24 } drop", "pppppp"),
+        ("ip6 saddr != { ::/96, fd00:9::/64, ff00::/8 } drop", "ppppbb"),
+        ("iifname out tcp dport { 1-442, 444-65535 } drop", "pppppp"),
+        ("iifname out tcp dport { 22, 443-65535 } drop", "bppbpp"),
+        ("meta nfproto ipv4 tcp dport < 443 drop; tcp sport > 443 accept; drop", "pb?pbp"),
+        ("iifname out meta mark 7 drop", "?pp?pp"),
+        ("policy drop; iifname . oifname { out . uplink } accept", "??????"),
+        ("meta mark 7 drop; log; counter; drop", "bbbbbb"),
+    ];
+    on_host(|_| {
+        for (rules, expected) in cases {
+            sh(&format!(
+                "nft -f - <<END\nflush ruleset\ntable inet own {{ chain empty {{ }}; chain deny {{ drop; }}
+                 chain through {{ type filter hook forward priority 0; {rules}\n}}\n}}\nEND"
+            ));
+            assert_eq!(outcomes(), expected, "{rules}");
+        }
+    });
+}
+
+#[test]
+fn the_suggested_commands_allow_the_traffic() {
+    let native = "nft add table inet own; for hook in forward input; do
+        nft add chain inet own $hook \"{ type filter hook $hook priority 0; policy drop; }\"; done";
+    let rejecting = "for chain in FORWARD INPUT; do iptables-nft -A $chain -j REJECT; done";
+    for firewall in [native, rejecting] {
+        on_host(|_| {
+            sh(firewall);
+            let inbound =
+                |report: &Report| report.inbound(Version::V4, None, protocol::UDP, Some(4789));
+            let before = report();
+            for outcome in
+                before.forwarding[..3].iter().map(|one| &one.now).chain([&inbound(&before)])
+            {
+                let Outcome::Blocked(blocker) = outcome else { panic!("{outcome:?}") };
+                sh(&blocker.fix);
+            }
+            assert_eq!((outcomes().as_str(), inbound(&report())), ("pppppp", Outcome::Passes));
+        });
+    }
+}
+
+#[test]
+fn own_tables_are_not_reported() {
+    on_host(|_| {
+        sh("nft 'add table inet out-guard
+            add chain inet out-guard forward { type filter hook forward priority 0; policy drop; }'");
+        assert_eq!(outcomes(), "pppppp");
+    });
+}
+
+/// The kernel is the reference for the rules that depend on ports and addresses.
+#[test]
+fn the_evaluation_of_the_input_hook_agrees_with_the_kernel() {
+    on_host(|_| {
+        sh("iptables-nft -A INPUT -p udp -m multiport --dports 7001,7003:7004 -j DROP
+            iptables-legacy -w -A INPUT -d 127.0.0.0/8 -p udp --dport 7006 -j DROP
+            nft 'add table inet own; add chain inet own in { type filter hook input priority 5; }
+            add rule inet own in udp dport { 7008-7009, 7011 } drop'");
+        let client = UdpSocket::bind("127.0.0.1:6000").unwrap();
+        let localhost = client.local_addr().unwrap().ip();
+        let servers: Vec<_> =
+            (7000..7013).map(|port| UdpSocket::bind((localhost, port)).unwrap()).collect();
+        for server in &servers {
+            client.send_to(b"x", server.local_addr().unwrap()).unwrap();
+        }
+        // The last port is open, so its datagram shows that all have been processed.
+        servers[12].set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+        servers[12].peek(&mut [0]).unwrap();
+        for (server, port) in servers.iter().zip(7000..) {
+            server.set_nonblocking(true).unwrap();
+            let (protocol, ports) = (protocol::UDP, Some((6000, port)));
+            let flow =
+                Flow { source: localhost, destination: localhost, protocol, ports, is_new: true };
+            let Onward::Local(outcome) = flow.onward("lo").unwrap() else { panic!() };
+            assert_eq!(
+                letter(&outcome),
+                if server.recv(&mut [0]).is_ok() { 'p' } else { 'b' },
+                "{port}"
+            );
+        }
+    });
+}
+
+#[test]
+fn a_packet_needs_forwarding_and_a_route() {
+    on_host(|_| {
+        let (source, destination) = ([10, 0, 9, 2].into(), [198, 51, 100, 1].into());
+        let flow =
+            Flow { source, destination, protocol: protocol::ICMP, ports: None, is_new: true };
+        sh("echo 0 >/proc/sys/net/ipv4/ip_forward");
+        assert!(matches!(flow.onward("out").unwrap(), Onward::NotForwarding(_)));
+        sh("echo 1 >/proc/sys/net/ipv4/ip_forward; iptables-nft -A FORWARD -o out -j DROP");
+        let Onward::Forwarded { device, request, reply } = flow.onward("out").unwrap() else {
+            panic!()
+        };
+        assert_eq!((device.as_str(), letter(&request), letter(&reply)), ("uplink", 'p', 'b'));
+        sh("ip route del default");
+        assert_eq!(flow.onward("out").unwrap(), Onward::NoRoute);
+    });
+}
+
+#[test]
+fn the_thread_leaves_its_rules_unless_it_is_closed() {
+    on_host(|state| {
+        sh("iptables-nft -P FORWARD DROP");
+        let mut watcher = Watcher::new(state);
+        watcher.follow(Some(access(&SUBNETS, true)));
+        drop(watcher);
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while forward_rules("iptables-nft") != ALLOW {
+            assert!(Instant::now() < deadline, "the rules are not added");
+        }
+        let mut watcher = Watcher::new(state);
+        watcher.follow(Some(access(&SUBNETS, true)));
+        watcher.close();
+        assert_eq!(forward_rules("iptables-nft"), [""; 0]);
+    });
+}

@@ -1,0 +1,263 @@
+//! The `firewall` thread: it keeps heddle's allow rules in place and logs the rules that block.
+//!
+//! Each second it reads the nftables generation, and reads the rules only if that has changed.
+//! Legacy iptables has no generation, so its table is listed every five seconds while it exists.
+
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use dataplane::device::netlink::nftables::Nftables;
+use ipnet::IpNet;
+
+use super::packet::Version;
+use super::ruleset::{Backend, Ruleset, Table};
+use super::warnings::Warnings;
+use super::{Error, firewalld, iptables, read};
+
+/// The traffic that other firewalls have to forward.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Access {
+    /// The name of heddle's device on the host.
+    pub device: String,
+    /// The subnets behind it. They determine the IP versions that get allow rules.
+    pub subnets: Vec<IpNet>,
+    /// Whether any port is published.
+    pub publishes: bool,
+    /// Whether heddle adds allow rules (`firewall = "auto"`). Otherwise it removes its own.
+    pub adds_rules: bool,
+}
+
+/// The handle of the thread, which starts on first use. Dropping it leaves the rules in place.
+#[derive(Debug)]
+pub struct Watcher {
+    state: PathBuf,
+    access: Option<Access>,
+    thread: Option<(Sender<Option<Access>>, JoinHandle<()>)>,
+}
+
+impl Watcher {
+    /// A watcher that keeps its marker files in the directory `state`.
+    pub fn new(state: &Path) -> Self {
+        Self { state: state.to_owned(), access: None, thread: None }
+    }
+
+    /// Sets the traffic to allow; `None` removes the rules. It does not block.
+    pub fn follow(&mut self, access: Option<Access>) {
+        if access == self.access {
+            return;
+        }
+        if self.thread.is_none() {
+            let ((sender, changes), state) = (channel(), self.state.clone());
+            let builder = thread::Builder::new().name("firewall".to_owned());
+            match builder.spawn(move || run(&changes, &state)) {
+                Ok(thread) => self.thread = Some((sender, thread)),
+                Err(error) => return tracing::warn!(%error, "firewall: cannot start the thread"),
+            }
+        }
+        if let Some((sender, _)) = &self.thread {
+            _ = sender.send(access.clone());
+        }
+        self.access = access;
+    }
+
+    /// Removes the rules, and waits until that is done.
+    pub fn close(&mut self) {
+        self.follow(None);
+        if let Some((sender, thread)) = self.thread.take() {
+            drop(sender);
+            _ = thread.join();
+        }
+    }
+}
+
+/// Removes the allow rules of a device, including those of an earlier process. Failures are logged.
+pub fn clear(device: &str, state: &Path) {
+    let device = device.to_owned();
+    let nothing = Access { device, subnets: Vec::new(), publishes: false, adds_rules: false };
+    Reconciler::new(nothing, state).step(Instant::now());
+}
+
+fn run(changes: &Receiver<Option<Access>>, state: &Path) {
+    base::privileges::confine_to_firewall();
+    let mut current: Option<Reconciler> = None;
+    loop {
+        let change = match &mut current {
+            Some(reconciler) => {
+                reconciler.step(Instant::now());
+                changes.recv_timeout(POLL)
+            }
+            None => changes.recv().map_err(RecvTimeoutError::from),
+        };
+        let first = match change {
+            Ok(first) => first,
+            Err(RecvTimeoutError::Timeout) => continue,
+            Err(RecvTimeoutError::Disconnected) => return,
+        };
+        for access in [first].into_iter().chain(changes.try_iter()) {
+            current = switch(current, access, state);
+        }
+    }
+}
+
+/// The reconciler for `access`. The rules of a device that is no longer used are removed.
+fn switch(old: Option<Reconciler>, access: Option<Access>, state: &Path) -> Option<Reconciler> {
+    match (old, access) {
+        (Some(old), Some(new)) if old.access.device == new.device => Some(old.with_access(new)),
+        (old, new) => {
+            if let Some(old) = old {
+                clear(&old.access.device, state);
+            }
+            new.map(|access| Reconciler::new(access, state))
+        }
+    }
+}
+
+/// The thread's state for one device.
+pub(super) struct Reconciler {
+    access: Access,
+    state: PathBuf,
+    ruleset: Ruleset,
+    nftables: Option<Nftables>,
+    /// The nftables generation of `ruleset`.
+    generation: Option<u32>,
+    /// When nftables and legacy iptables are read next; `None` for at once.
+    next_read: [Option<Instant>; 2],
+    /// Whether the rules or `access` have changed since the last reconciliation.
+    has_changed: bool,
+    /// When the last edits are verified or repeated, and how often they have been tried.
+    retry: Option<(Instant, u32)>,
+    warnings: Warnings,
+    /// The failures that have been logged since the last change.
+    failures: Vec<String>,
+}
+
+impl Reconciler {
+    pub(super) fn new(access: Access, state: &Path) -> Self {
+        Self {
+            access,
+            state: state.to_owned(),
+            ruleset: Ruleset::default(),
+            nftables: None,
+            generation: None,
+            next_read: [None; 2],
+            has_changed: true,
+            retry: None,
+            warnings: Warnings::default(),
+            failures: Vec::new(),
+        }
+    }
+
+    pub(super) fn with_access(self, access: Access) -> Self {
+        Self { access, has_changed: true, ..self }
+    }
+
+    pub(super) fn step(&mut self, now: Instant) {
+        self.read(now);
+        let has_changed = std::mem::take(&mut self.has_changed);
+        let attempts = match self.retry {
+            _ if has_changed => Some(0),
+            Some((due, attempts)) if due <= now => Some(attempts),
+            _ => None,
+        };
+        if let Some(attempts) = attempts {
+            self.retry = None;
+            if self.edit() {
+                self.retry =
+                    (attempts < RETRIES).then(|| (now + POLL * (1 << attempts), attempts + 1));
+                self.next_read = [None; 2];
+                return self.after_edit(now);
+            }
+        }
+        if attempts.is_some() || !self.warnings.is_settled() {
+            self.warnings.update(&self.ruleset, &self.access);
+        }
+    }
+
+    /// Evaluates the edited rules, unless they have changed: then the next step does.
+    fn after_edit(&mut self, now: Instant) {
+        self.read(now);
+        if !self.has_changed {
+            self.warnings.update(&self.ruleset, &self.access);
+        }
+    }
+
+    /// Brings heddle's rules into line with `access`. Returns whether any edit was attempted.
+    fn edit(&mut self) -> bool {
+        let Access { device, subnets, adds_rules, .. } = &self.access;
+        let in_use = subnets.iter().filter(|_| *adds_rules);
+        let versions: Vec<_> = in_use.map(|subnet| Version::of(subnet.addr())).collect();
+        let edit = |table| Ok(iptables::reconcile(table, device, &versions)?);
+        let mut results: Vec<_> = self.ruleset.tables.iter().map(edit).collect();
+        results.push(firewalld::reconcile(
+            &self.ruleset,
+            device,
+            !versions.is_empty(),
+            &self.state,
+        ));
+        let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));
+        for error in results.into_iter().filter_map(Result::err) {
+            self.fail("cannot update the allow rules", &error);
+        }
+        was_attempted
+    }
+
+    fn read(&mut self, now: Instant) {
+        for (index, interval) in [Duration::ZERO, LEGACY_POLL].into_iter().enumerate() {
+            if self.next_read[index].is_some_and(|due| now < due) {
+                continue;
+            }
+            let (start, is_legacy) = (Instant::now(), index == 1);
+            let tables = if is_legacy {
+                read::legacy_tables().map(Some).map_err(Error::from)
+            } else {
+                self.changed_nft_tables()
+            };
+            match tables {
+                Ok(Some(tables)) => self.replace(is_legacy, tables),
+                Ok(None) => {}
+                Err(error) => self.fail("cannot read the host's rules", &error),
+            }
+            // A large ruleset that changes all the time takes at most a twentieth of a core.
+            let pause = (start.elapsed() * 20).min(LONGEST_PAUSE);
+            self.next_read[index] = Some(now + pause.max(interval));
+        }
+    }
+
+    fn changed_nft_tables(&mut self) -> Result<Option<Vec<Table>>, Error> {
+        // After an error the connection is not reused, as part of a dump may still be queued.
+        let mut nftables = self.nftables.take().map_or_else(Nftables::open, Ok)?;
+        let generation = Some(nftables.generation()?);
+        let read = || read::nft_tables(&mut nftables, &self.access.device);
+        let tables = (generation != self.generation).then(read).transpose()?;
+        (self.nftables, self.generation) = (Some(nftables), generation);
+        Ok(tables)
+    }
+
+    /// Replaces the tables of one source. Those of nftables come first.
+    fn replace(&mut self, is_legacy: bool, tables: Vec<Table>) {
+        let all = &mut self.ruleset.tables;
+        let split = all.partition_point(|table| table.iptables != Some(Backend::Legacy));
+        let range = if is_legacy { split..all.len() } else { 0..split };
+        if all[range.clone()] != tables {
+            all.splice(range, tables);
+            self.has_changed = true;
+            self.failures.clear();
+        }
+    }
+
+    fn fail(&mut self, action: &str, error: &Error) {
+        let message = format!("firewall: {action}: {error}");
+        if !self.failures.contains(&message) {
+            tracing::warn!("{message}");
+            self.failures.push(message);
+        }
+    }
+}
+
+const POLL: Duration = Duration::from_secs(1);
+const LEGACY_POLL: Duration = Duration::from_secs(5);
+const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// An edit without effect is repeated after 1, 2, 4 … seconds, and then only after a change.
+const RETRIES: u32 = 7;
