@@ -11,6 +11,7 @@ use pipelines::packet::icmp_error::IcmpCause;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::host_kernel::KernelStep;
 use crate::replay::engine::{FrameTrace, left_by};
 use crate::trace::{Names, TraceLine, explain};
 
@@ -45,7 +46,12 @@ pub struct Dropped {
 }
 
 impl Explanation {
-    pub(super) fn of(story: &FrameTrace, names: &Names, note: Option<String>) -> Self {
+    pub(super) fn of(
+        story: &FrameTrace,
+        names: &Names,
+        note: Option<String>,
+        kernel: Option<KernelStep>,
+    ) -> Self {
         let FrameTrace { told, reason, answers } = story;
         let lost = reason.map(Dropped::from);
         let mut drops: Vec<Dropped> = told.iter().filter_map(ended).chain(lost).collect();
@@ -62,6 +68,10 @@ impl Explanation {
             Some(_) => drops.is_empty(),
             None => false,
         };
+        let (kernel, blocked) = kernel.map(|step| (step.text, step.drop)).unzip();
+        let blocked = blocked.flatten();
+        let passes = passes && blocked.is_none();
+        drops.extend(blocked);
         let all = to.into_iter().chain(left_by(answers)).map(|port| names.port(port));
         let steps = |told: &[TraceEvent]| {
             told.iter().map(|told| TraceLine { told, names }.to_json()).collect()
@@ -70,6 +80,7 @@ impl Explanation {
         let text = String::new();
         let explained = Self { passes, to, drops, note, steps, answers: answered, text };
         let lines = told.iter().chain(answers).map(|told| TraceLine { told, names }.timeless());
+        let lines = lines.chain(kernel.map(|text| format!("  kernel   {text}")));
         Self { text: explained.text(verdict, lines.collect()), ..explained }
     }
 

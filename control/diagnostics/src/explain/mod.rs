@@ -8,6 +8,7 @@
 //! treated as idle.
 
 mod explanation;
+mod host_kernel;
 mod ingress;
 mod packet;
 mod request;
@@ -18,7 +19,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
-use config::{MEMORY_FLOOR, Report};
+use config::{MEMORY_FLOOR, OUTSIDE, Report};
 use dataplane::ids::PortId;
 use dataplane::port::pcap::{Capture, ReplayClock};
 use dataplane::shm::{SharedError, SharedLines};
@@ -34,8 +35,9 @@ use switch::plane::{Device, PlaneError};
 use switch::{Switch, compile};
 use thiserror::Error as ThisError;
 
-use crate::replay::engine::{OfflineEngine, SEED};
+use crate::replay::engine::{OfflineEngine, SEED, left_by};
 use crate::trace::Names;
+use host_kernel::Handed;
 use ingress::{Arrival, arrive};
 
 pub use explanation::{Dropped, Explanation};
@@ -149,8 +151,12 @@ impl Simulator {
         }
         let mut stage = self.stage(&arrival, known)?;
         let tape = Arc::new(ReplayClock::default());
+        let (host_device, handed) = (self.host_device(), Handed::default());
         for &port in &self.served {
-            stage.attach(port, Box::new(Capture::new(port, io::sink(), Arc::clone(&tape))?));
+            let is_host = host_device.is_some_and(|(own, _)| own == port);
+            let frames: Box<dyn io::Write + Send> =
+                if is_host { Box::new(handed.clone()) } else { Box::new(io::sink()) };
+            stage.attach(port, Box::new(Capture::new(port, frames, Arc::clone(&tape))?));
         }
         let mut story = stage.walk((self.now, arrival.port), &arrival.frame);
         stage.close();
@@ -158,7 +164,17 @@ impl Simulator {
         if arrival.ends.is_some_and(|[_, destination]| destination.port() == DNS_PORT) {
             story.answers.clear();
         }
-        Ok(Explanation::of(&story, &Names::of(&self.model), arrival.note))
+        let kernel = host_device
+            .filter(|(port, _)| left_by(&story.told).contains(port) && *port != arrival.port)
+            .and_then(|(_, device)| handed.step(device, live.is_some()));
+        Ok(Explanation::of(&story, &Names::of(&self.model), arrival.note, kernel))
+    }
+
+    /// The port that leads to the host's kernel, and the name of its device.
+    fn host_device(&self) -> Option<(PortId, &str)> {
+        let port = self.model.endpoints.get(OUTSIDE)?;
+        let config::Device::Tap { name, .. } = &port.spec.device else { return None };
+        Some((port.id, name))
     }
 
     /// An engine with copies of what the packet has to do with.

@@ -1,0 +1,119 @@
+//! The last step of a packet that heddle hands to the host's kernel: its routing and its firewall.
+
+use std::io::{self, Write};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use dataplane::port::pcap::Reader;
+use etherparse::{NetSlice, SlicedPacket, TransportSlice};
+use hostnet::firewall::{Blocker, Flow, Onward, Outcome};
+
+use super::Dropped;
+
+/// What the host's kernel does with the packet.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct KernelStep {
+    /// The text of the step.
+    pub(super) text: String,
+    /// Why the kernel drops the packet or its reply.
+    pub(super) drop: Option<Dropped>,
+}
+
+/// The capture of the frames that leave by heddle's device on the host.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Handed(Arc<Mutex<Vec<u8>>>);
+
+impl Handed {
+    /// The step for the first captured frame, if there is one. The kernel is consulted only if
+    /// `is_live`: a configuration file may be meant for another host.
+    pub(super) fn step(&self, device: &str, is_live: bool) -> Option<KernelStep> {
+        let capture = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let flow = flow(&Reader::new(capture.as_slice()).ok()?.record().ok()??.bytes)?;
+        Some(match is_live.then(|| flow.onward(device)) {
+            Some(Ok(onward)) => KernelStep::of(&onward, flow.is_new),
+            Some(Err(error)) => KernelStep::passing(&format!("its rules cannot be read: {error}")),
+            None => KernelStep::passing("its rules are not checked with --config"),
+        })
+    }
+}
+
+impl Write for Handed {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).write(bytes)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl KernelStep {
+    fn of(onward: &Onward, is_new: bool) -> Self {
+        match onward {
+            Onward::Local(outcome) => Self::filtered("it is for the host", &[("it", outcome)]),
+            Onward::Forwarded { device, request, reply } => {
+                let outcomes = [("it", request), ("its reply", reply)];
+                let route = format!("its route is via {device}");
+                Self::filtered(&route, &outcomes[..=usize::from(is_new)])
+            }
+            Onward::NoRoute => Self::dropping(
+                "host_no_route",
+                "the host has no route to the destination",
+                "Add a route on the host.".to_owned(),
+            ),
+            Onward::NotForwarding(sysctl) => Self::dropping(
+                "host_not_forwarding",
+                "IP forwarding is disabled on the host",
+                format!("Run `sysctl -w {sysctl}=1`."),
+            ),
+        }
+    }
+
+    fn filtered(route: &str, outcomes: &[(&str, &Outcome)]) -> Self {
+        let mut doubt: Option<(&str, &Blocker)> = None;
+        for (packet, outcome) in outcomes {
+            match outcome {
+                Outcome::Blocked(blocker) => {
+                    let sentence = format!("the host's firewall blocks {packet}: {blocker}");
+                    let remedy = format!("Run `{}`.", blocker.fix);
+                    return Self::dropping("host_firewall", &sentence, remedy);
+                }
+                Outcome::Unknown(blocker) => doubt = doubt.or(Some((packet, blocker))),
+                Outcome::Passes => {}
+            }
+        }
+        Self::passing(&match doubt {
+            Some((packet, blocker)) => format!("{route}, and {blocker} may block {packet}"),
+            None => format!("{route}, and no rule of another firewall blocks it"),
+        })
+    }
+
+    fn passing(detail: &str) -> Self {
+        Self { text: format!("the host's kernel routes and filters it next; {detail}"), drop: None }
+    }
+
+    fn dropping(reason: &str, sentence: &str, remedy: String) -> Self {
+        let drop = Dropped { reason: reason.to_owned(), sentence: sentence.to_owned(), remedy };
+        Self { drop: Some(drop), ..Self::passing(sentence) }
+    }
+}
+
+fn flow(frame: &[u8]) -> Option<Flow> {
+    let packet = SlicedPacket::from_ethernet(frame).ok()?;
+    let (source, destination, payload) = match packet.net.as_ref()? {
+        NetSlice::Ipv4(ip) => {
+            (ip.header().source_addr().into(), ip.header().destination_addr().into(), ip.payload())
+        }
+        NetSlice::Ipv6(ip) => {
+            (ip.header().source_addr().into(), ip.header().destination_addr().into(), ip.payload())
+        }
+        NetSlice::Arp(_) => return None,
+    };
+    let (ports, is_new) = match &packet.transport {
+        Some(TransportSlice::Tcp(tcp)) => {
+            (Some((tcp.source_port(), tcp.destination_port())), tcp.syn() && !tcp.ack())
+        }
+        Some(TransportSlice::Udp(udp)) => (Some((udp.source_port(), udp.destination_port())), true),
+        _ => (None, true),
+    };
+    Some(Flow { source, destination, protocol: payload.ip_number.0, ports, is_new })
+}
