@@ -146,8 +146,9 @@ impl Engine {
         let mut command = Command::new("dockerd");
         command.arg("--data-root").arg(place("data")).arg("--exec-root").arg(place("exec"));
         command.arg("--pidfile").arg(place("pid")).arg("--host").arg(self.address());
-        command.args(["--bridge=none", "--iptables=false", "--ip6tables=false"]);
-        command.arg("--storage-driver=vfs");
+        command.args(["--bridge=none", "--storage-driver=vfs"]);
+        // On the machine's bus, the engine would configure the firewalld of another namespace.
+        command.env("DBUS_SYSTEM_BUS_ADDRESS", format!("unix:path={}", place("no-bus").display()));
         if !self.is_in_swarm {
             command.arg("--live-restore");
         }

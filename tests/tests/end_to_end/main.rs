@@ -17,6 +17,7 @@ mod docker_killed;
 mod egress_direct;
 mod egress_nat;
 mod explain;
+mod firewalls;
 mod gateway;
 mod host;
 mod hostile;

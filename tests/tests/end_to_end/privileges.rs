@@ -14,6 +14,8 @@ use tests::{Family, PATIENCE, Plan, World, eventually, heddle};
 
 /// CAP_NET_BIND_SERVICE, CAP_IPC_LOCK and CAP_SYS_NICE (`linux/capability.h`).
 const HARMLESS: u64 = 1 << 10 | 1 << 14 | 1 << 23;
+/// `CAP_NET_ADMIN`, `CAP_NET_RAW` and `CAP_IPC_LOCK`.
+const FIREWALL: u64 = 1 << 12 | 1 << 13 | 1 << 14;
 /// CAP_SYS_MODULE, CAP_SYS_RAWIO, CAP_SYS_BOOT, CAP_SETUID and CAP_MKNOD: nothing of heddle needs them.
 const NEVER: u64 = 1 << 16 | 1 << 17 | 1 << 22 | 1 << 7 | 1 << 27;
 
@@ -49,6 +51,12 @@ fn each_thread_has_what_it_needs() {
     for (name, status) in &threads {
         assert_eq!(field(status, "NoNewPrivs"), "1", "{name}");
         assert_eq!(capabilities(status, "CapBnd") & NEVER, 0, "{name}");
+        if name == "firewall" {
+            // It runs iptables, which would inherit a seccomp filter.
+            let all = ["CapEff", "CapPrm", "CapBnd", "CapInh"].map(|key| capabilities(status, key));
+            assert_eq!(all.map(|set| set & !FIREWALL), [0; 4], "{name}: {all:x?}");
+            continue;
+        }
         let is_control = ["heddle", "porter", "netns"].contains(&&**name);
         assert_eq!(field(status, "Seccomp"), if is_control { "0" } else { "2" }, "{name}");
         if !is_control {
