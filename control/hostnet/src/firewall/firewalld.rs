@@ -17,24 +17,28 @@ pub(super) fn reconcile(
     ruleset: &Ruleset,
     device: &str,
     is_needed: bool,
-    state: &Path,
+    state: Option<&Path>,
 ) -> Result<bool, Error> {
     let tables: Vec<_> = ruleset.tables.iter().filter(|table| table.is_firewalld()).collect();
     let has_zone = tables.iter().any(|table| table.has_zone(device));
-    let marker = state.join(format!("firewalld-{device}"));
-    let failed = |source| Error::Marker { path: marker.clone(), source };
+    let marker = state.map(|state| state.join(format!("firewalld-{device}")));
+    let mark = |is_own: bool| {
+        let Some(path) = &marker else { return Ok(()) };
+        let done = if is_own { fs::write(path, "") } else { fs::remove_file(path) };
+        done.map_err(|source| Error::Marker { path: path.clone(), source })
+    };
     if is_needed && !tables.is_empty() && !has_zone {
-        fs::write(&marker, "").map_err(failed)?;
+        mark(true)?;
         if !bind(device)? {
-            fs::remove_file(&marker).map_err(failed)?;
+            mark(false)?;
         }
         return Ok(true);
     }
-    if !is_needed && marker.exists() {
+    if !is_needed && marker.as_deref().is_some_and(Path::exists) {
         if has_zone {
             unbind(device)?;
         }
-        fs::remove_file(&marker).map_err(failed)?;
+        mark(false)?;
         return Ok(true);
     }
     Ok(false)

@@ -29,7 +29,7 @@ pub use packet::{Connection, Device, Packet, Version};
 pub use program::ProgramError;
 pub use report::{Forwarding, Kind, Report, Traffic, inspect};
 pub use ruleset::Ruleset;
-pub use watcher::{Access, Watcher, clear};
+pub use watcher::{Access, Watcher};
 
 /// Why a firewall cannot be read or changed.
 #[derive(Debug, thiserror::Error)]

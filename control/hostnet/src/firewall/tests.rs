@@ -45,7 +45,7 @@ fn sh(script: &str) -> String {
 
 fn access(subnets: &[&str], adds_rules: bool) -> Access {
     let subnets = subnets.iter().map(|subnet| subnet.parse().unwrap()).collect();
-    Access { device: "out".to_owned(), subnets, publishes: true, adds_rules }
+    Access { device: "out".to_owned(), subnets, traffic: vec![Traffic::Egress], adds_rules }
 }
 
 fn report() -> Report {
@@ -81,7 +81,7 @@ fn settle(reconciler: &mut Reconciler, now: &mut Instant) {
 #[test]
 fn nothing_is_created_on_a_host_without_a_firewall() {
     on_host(|state| {
-        settle(&mut Reconciler::new(access(&SUBNETS, true), state), &mut Instant::now());
+        settle(&mut Reconciler::new(access(&SUBNETS, true), Some(state)), &mut Instant::now());
         assert_eq!((report().firewalls, outcomes().as_str()), (vec![], "pppppp"));
         let tables = "nft list tables; cat /proc/net/ip_tables_names /proc/net/ip6_tables_names";
         assert_eq!(sh(tables), "");
@@ -93,7 +93,7 @@ fn allow_rules_follow_the_policy_and_stay_last() {
     for backend in BACKENDS {
         on_host(|state| {
             let (v4, v6) = (&format!("iptables-{backend}"), &format!("ip6tables-{backend}"));
-            let mut reconciler = Reconciler::new(access(&SUBNETS[..1], true), state);
+            let mut reconciler = Reconciler::new(access(&SUBNETS[..1], true), Some(state));
             let now = &mut Instant::now();
             sh(&format!("{v4} -w -P FORWARD DROP; {v6} -w -P FORWARD DROP"));
             assert_eq!(outcomes(), "bbbbbb");
@@ -115,7 +115,7 @@ fn allow_rules_follow_the_policy_and_stay_last() {
             }
             assert_eq!(forward_rules(v6), ALLOW);
             // A new process with `firewall = "own"`.
-            settle(&mut Reconciler::new(access(&SUBNETS, false), state), now);
+            settle(&mut Reconciler::new(access(&SUBNETS, false), Some(state)), now);
             assert_eq!((forward_rules(v4), forward_rules(v6)), (vec![foreign.to_owned()], vec![]));
         });
     }
@@ -126,14 +126,14 @@ fn two_instances_keep_their_own_rules_and_come_to_rest() {
     on_host(|state| {
         sh("iptables-nft -P FORWARD DROP");
         let other = Access { device: "other".to_owned(), ..access(&SUBNETS, true) };
-        let mut both = [access(&SUBNETS, true), other].map(|one| Reconciler::new(one, state));
+        let mut both = [access(&SUBNETS, true), other].map(|one| Reconciler::new(one, Some(state)));
         let now = &mut Instant::now();
         let [first, second] = [(); 2].map(|()| {
             both.iter_mut().for_each(|reconciler| settle(reconciler, now));
             Nftables::open().unwrap().generation().unwrap()
         });
         assert_eq!((first, forward_rules("iptables-nft").len()), (second, 4));
-        clear("other", state);
+        Watcher::new(state).clear("other");
         assert_eq!(forward_rules("iptables-nft"), ALLOW);
     });
 }

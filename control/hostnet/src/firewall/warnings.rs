@@ -53,7 +53,7 @@ fn messages(ruleset: &Ruleset, access: &Access) -> BTreeMap<String, String> {
     let allowed = (!access.adds_rules).then(|| ruleset.with_allow_rules(&access.device));
     let mut rules = BTreeMap::<String, Blocked>::new();
     for (_, traffic, packet) in probes(&access.device, &access.subnets) {
-        if traffic == Traffic::Published && !access.publishes {
+        if !access.traffic.contains(&traffic) {
             continue;
         }
         let Outcome::Blocked(blocker) = ruleset.evaluate(&packet) else { continue };

@@ -12,6 +12,7 @@ use dataplane::device::netlink::nftables::Nftables;
 use ipnet::IpNet;
 
 use super::packet::Version;
+use super::report::Traffic;
 use super::ruleset::{Backend, Ruleset, Table};
 use super::warnings::Warnings;
 use super::{Error, firewalld, iptables, read};
@@ -23,16 +24,17 @@ pub struct Access {
     pub device: String,
     /// The subnets behind it. They determine the IP versions that get allow rules.
     pub subnets: Vec<IpNet>,
-    /// Whether any port is published.
-    pub publishes: bool,
+    /// The kinds of traffic that are in use. A rule that blocks one of them is logged.
+    pub traffic: Vec<Traffic>,
     /// Whether heddle adds allow rules (`firewall = "auto"`). Otherwise it removes its own.
     pub adds_rules: bool,
 }
 
 /// The handle of the thread, which starts on first use. Dropping it leaves the rules in place.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Watcher {
-    state: PathBuf,
+    /// The directory for marker files. Without one, a firewalld binding is never removed.
+    state: Option<PathBuf>,
     access: Option<Access>,
     thread: Option<(Sender<Option<Access>>, JoinHandle<()>)>,
 }
@@ -40,7 +42,7 @@ pub struct Watcher {
 impl Watcher {
     /// A watcher that keeps its marker files in the directory `state`.
     pub fn new(state: &Path) -> Self {
-        Self { state: state.to_owned(), access: None, thread: None }
+        Self { state: Some(state.to_owned()), ..Self::default() }
     }
 
     /// Sets the traffic to allow; `None` removes the rules. It does not block.
@@ -51,7 +53,7 @@ impl Watcher {
         if self.thread.is_none() {
             let ((sender, changes), state) = (channel(), self.state.clone());
             let builder = thread::Builder::new().name("firewall".to_owned());
-            match builder.spawn(move || run(&changes, &state)) {
+            match builder.spawn(move || run(&changes, state.as_deref())) {
                 Ok(thread) => self.thread = Some((sender, thread)),
                 Err(error) => return tracing::warn!(%error, "firewall: cannot start the thread"),
             }
@@ -70,16 +72,25 @@ impl Watcher {
             _ = thread.join();
         }
     }
+
+    /// Ends the thread, and leaves the rules as they are.
+    pub fn suspend(&mut self) {
+        (self.access, self.thread) = (None, None);
+    }
+
+    /// Removes the rules that an earlier process has left for a device, on the calling thread.
+    pub fn clear(&self, device: &str) {
+        clear(device, self.state.as_deref());
+    }
 }
 
-/// Removes the allow rules of a device, including those of an earlier process. Failures are logged.
-pub fn clear(device: &str, state: &Path) {
+fn clear(device: &str, state: Option<&Path>) {
     let device = device.to_owned();
-    let nothing = Access { device, subnets: Vec::new(), publishes: false, adds_rules: false };
+    let nothing = Access { device, subnets: Vec::new(), traffic: Vec::new(), adds_rules: false };
     Reconciler::new(nothing, state).step(Instant::now());
 }
 
-fn run(changes: &Receiver<Option<Access>>, state: &Path) {
+fn run(changes: &Receiver<Option<Access>>, state: Option<&Path>) {
     base::privileges::confine_to_firewall();
     let mut current: Option<Reconciler> = None;
     loop {
@@ -102,7 +113,11 @@ fn run(changes: &Receiver<Option<Access>>, state: &Path) {
 }
 
 /// The reconciler for `access`. The rules of a device that is no longer used are removed.
-fn switch(old: Option<Reconciler>, access: Option<Access>, state: &Path) -> Option<Reconciler> {
+fn switch(
+    old: Option<Reconciler>,
+    access: Option<Access>,
+    state: Option<&Path>,
+) -> Option<Reconciler> {
     match (old, access) {
         (Some(old), Some(new)) if old.access.device == new.device => Some(old.with_access(new)),
         (old, new) => {
@@ -117,7 +132,7 @@ fn switch(old: Option<Reconciler>, access: Option<Access>, state: &Path) -> Opti
 /// The thread's state for one device.
 pub(super) struct Reconciler {
     access: Access,
-    state: PathBuf,
+    state: Option<PathBuf>,
     ruleset: Ruleset,
     nftables: Option<Nftables>,
     /// The nftables generation of `ruleset`.
@@ -134,10 +149,10 @@ pub(super) struct Reconciler {
 }
 
 impl Reconciler {
-    pub(super) fn new(access: Access, state: &Path) -> Self {
+    pub(super) fn new(access: Access, state: Option<&Path>) -> Self {
         Self {
             access,
-            state: state.to_owned(),
+            state: state.map(Path::to_owned),
             ruleset: Ruleset::default(),
             nftables: None,
             generation: None,
@@ -194,7 +209,7 @@ impl Reconciler {
             &self.ruleset,
             device,
             !versions.is_empty(),
-            &self.state,
+            self.state.as_deref(),
         ));
         let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));
         for error in results.into_iter().filter_map(Result::err) {
