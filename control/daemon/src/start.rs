@@ -13,10 +13,10 @@ use model::device_location::DeviceLocation;
 use model::ipam::{self, Ipam};
 use model::store::{State, Store};
 use model::{IdTable, Inventory, ListenerKey, Model, PlanError};
+use switch::Switch;
 use switch::plane::{remove_strays, site};
 use switch::sa::handoff::HandoffSa;
 use switch::sa::static_keys::StaticSa;
-use switch::{Switch, host_network};
 
 use crate::error::list;
 use crate::{Daemon, Error, by_name};
@@ -146,7 +146,7 @@ impl Daemon {
         let wanted: HashSet<DeviceLocation> = wanted.collect();
         for site in self.sites.difference(&wanted) {
             if site.alias == format!("{}{OUTSIDE}", self.switch.instance()) {
-                host_network::clear(site);
+                self.switch.host_network.clear(site);
             }
             self.switch.ports.clear(site.clone());
             self.leaving.push(site.clone());

@@ -13,6 +13,7 @@ use dataplane::device::netlink::paths::{Monitor, RouteEvents};
 use dataplane::device::netlink::{self, Netlink};
 use ipnet::IpNet;
 
+use crate::firewall::{Access, Watcher};
 use crate::record::Record;
 use crate::routes::{self, Candidate, Choice};
 use crate::{Setup, forwarding, link, ruleset, stale};
@@ -51,6 +52,8 @@ pub struct Host {
     nftables: Option<Nftables>,
     monitor: Option<Monitor>,
     stale: stale::Changes,
+    /// Keeps the allow rules in other firewalls.
+    firewalls: Watcher,
     /// The last error of each step that is failing.
     failing: BTreeMap<&'static str, String>,
     next_pass: Option<Instant>,
@@ -63,6 +66,7 @@ impl Host {
         Self {
             directory: Some(directory.into()),
             record: Record::load(directory),
+            firewalls: Watcher::new(directory),
             ..Self::default()
         }
     }
@@ -114,8 +118,10 @@ impl Host {
                 == (&setup.device, setup.mac, &setup.transits, &setup.subnets, targets(&setup))
         });
         self.stale.targets.extend(self.setup.iter().flat_map(targets).chain(targets(&setup)));
+        let access = Access::of(&setup);
         self.setup = Some(setup);
         self.configure_kernel();
+        self.firewalls.follow(Some(access));
         if !is_same_link {
             self.configure_link();
         }
@@ -125,14 +131,28 @@ impl Host {
     pub fn suspend(&mut self) {
         self.setup = None;
         self.tables.clear();
+        self.firewalls.suspend();
     }
 
     /// Removes the tables, and restores the sysctls unless another program needs forwarding.
     pub fn release(&mut self) {
         self.setup = None;
+        self.firewalls.follow(None);
         if !self.tables.is_empty() || !self.record.previous.is_empty() {
             self.configure_kernel();
         }
+    }
+
+    /// Like [`Host::release`], and waits until the allow rules in other firewalls are removed.
+    pub fn close(&mut self) {
+        self.release();
+        self.firewalls.close();
+    }
+
+    /// Removes the NAT table and the allow rules that an earlier process has left for a device.
+    pub fn clear(&self, device: &str) {
+        remove_table(device);
+        self.firewalls.clear(device);
     }
 
     /// Applies the setup again, whatever is believed to be in place.
@@ -397,8 +417,7 @@ impl Host {
     }
 }
 
-/// Removes the NAT table that an earlier process has left.
-pub fn remove_table(device: &str) {
+fn remove_table(device: &str) {
     match Nftables::open().and_then(|mut nftables| nftables.remove(device)) {
         Ok(()) => tracing::info!("nftables table `inet {device}` removed"),
         Err(error) => tracing::warn!(%error, "cannot remove the nftables table `inet {device}`"),

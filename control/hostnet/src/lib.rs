@@ -26,5 +26,5 @@ mod ruleset;
 mod setup;
 mod stale;
 
-pub use host::{Host, remove_table};
+pub use host::Host;
 pub use setup::{Publication, RoutedSubnet, Setup, Transit};

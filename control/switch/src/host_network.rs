@@ -62,7 +62,18 @@ impl HostNetwork {
 
     /// Undoes heddle's changes to the host.
     pub fn close(&mut self) {
-        self.host.release();
+        self.host.close();
+    }
+
+    /// Removes the rules that an earlier run has left for its device, unless another instance has
+    /// that device by now.
+    pub fn clear(&self, device: &DeviceLocation) {
+        let found = Netlink::open().and_then(|mut netlink| netlink.link(&device.name));
+        if found
+            .is_ok_and(|link| link.is_none_or(|link| link.alias.as_ref() == Some(&device.alias)))
+        {
+            self.host.clear(&device.name);
+        }
     }
 
     fn setup(&self, model: &Model) -> Option<Setup> {
@@ -210,11 +221,7 @@ pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
         })
 }
 
-/// Removes the table that an earlier run has left beside its device, unless another instance has
-/// that device by now.
+/// [`HostNetwork::clear`] without a state directory.
 pub fn clear(device: &DeviceLocation) {
-    let found = Netlink::open().and_then(|mut netlink| netlink.link(&device.name));
-    if found.is_ok_and(|link| link.is_none_or(|link| link.alias.as_ref() == Some(&device.alias))) {
-        hostnet::remove_table(&device.name);
-    }
+    HostNetwork::default().clear(device);
 }

@@ -5,6 +5,7 @@
 //! [`inspect`] and [`Flow::onward`] report which foreign rules still block traffic. Everything here
 //! acts on the network namespace of the calling thread.
 
+mod access;
 mod blocker;
 mod evaluate;
 mod firewalld;
@@ -23,13 +24,14 @@ use std::path::PathBuf;
 
 use dataplane::device::netlink;
 
+pub use access::Access;
 pub use blocker::{Blocker, Outcome};
 pub use onward::{Flow, Onward};
 pub use packet::{Connection, Device, Packet, Version};
 pub use program::ProgramError;
 pub use report::{Forwarding, Kind, Report, Traffic, inspect};
 pub use ruleset::Ruleset;
-pub use watcher::{Access, Watcher};
+pub use watcher::Watcher;
 
 /// Why a firewall cannot be read or changed.
 #[derive(Debug, thiserror::Error)]

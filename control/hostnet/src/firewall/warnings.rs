@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::access::Access;
 use super::blocker::Outcome;
 use super::report::{Traffic, probes};
 use super::ruleset::Ruleset;
-use super::watcher::Access;
 
 /// The blocking rules that are known, each with its message.
 #[derive(Debug, Default)]

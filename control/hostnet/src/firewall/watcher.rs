@@ -9,26 +9,12 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use dataplane::device::netlink::nftables::Nftables;
-use ipnet::IpNet;
 
+use super::access::Access;
 use super::packet::Version;
-use super::report::Traffic;
 use super::ruleset::{Backend, Ruleset, Table};
 use super::warnings::Warnings;
 use super::{Error, firewalld, iptables, read};
-
-/// The traffic that other firewalls have to forward.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Access {
-    /// The name of heddle's device on the host.
-    pub device: String,
-    /// The subnets behind it. They determine the IP versions that get allow rules.
-    pub subnets: Vec<IpNet>,
-    /// The kinds of traffic that are in use. A rule that blocks one of them is logged.
-    pub traffic: Vec<Traffic>,
-    /// Whether heddle adds allow rules (`firewall = "auto"`). Otherwise it removes its own.
-    pub adds_rules: bool,
-}
 
 /// The handle of the thread, which starts on first use. Dropping it leaves the rules in place.
 #[derive(Debug, Default)]
