@@ -34,7 +34,7 @@ pub mod plane;
 mod reconcile;
 mod rerouted;
 pub mod sa;
-mod underlay_link;
+pub mod underlay_link;
 
 pub use error::SwitchError;
 pub use health::Health;

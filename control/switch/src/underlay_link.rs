@@ -8,7 +8,7 @@ use model::Link;
 
 /// What the kernel says of the underlay's device. What is not there, or not answered for, may come:
 /// its port waits.
-pub(crate) fn look_at(device: &str) -> Link {
+pub fn look_at(device: &str) -> Link {
     let look = || -> Result<Option<Link>, netlink::Error> {
         let mut netlink = Netlink::open()?;
         let Some(link) = netlink.link(device)? else { return Ok(None) };

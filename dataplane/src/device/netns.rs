@@ -245,7 +245,10 @@ fn bind_new_namespace(path: &Path) -> Result<(), Error> {
 }
 
 /// Runs `work` on a thread in a new network namespace, which ends when nothing refers to it.
-pub(crate) fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
+///
+/// # Errors
+/// [`Error::Refused`] without `CAP_SYS_ADMIN`, or if the thread can't be started.
+pub fn isolated<R: Send>(work: impl FnOnce() -> R + Send) -> Result<R, Error> {
     on_a_thread(Path::new(OWN), || {
         // SAFETY: the file table stays shared, only the network namespace of this thread
         // changes, and the thread ends with this closure.

@@ -4,6 +4,7 @@
 mod bind;
 mod error;
 mod inherit;
+mod predict;
 mod program;
 mod receiver;
 mod spread;
@@ -27,6 +28,7 @@ use pipelines::switch::Switch;
 
 pub(super) use error::IoBackendError;
 pub(super) use inherit::take_over;
+pub(super) use predict::predict;
 pub(super) use state::BackendReason;
 pub use state::IoBackend;
 pub(super) use xdp_backend::{check_xdp, open_xdp};

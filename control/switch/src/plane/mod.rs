@@ -35,6 +35,7 @@ mod pause;
 mod port;
 mod port_spec;
 mod ports;
+mod predict;
 mod private_netns;
 mod proxy;
 mod published;
@@ -81,6 +82,7 @@ pub use derive_spec::site;
 pub use mtu_mismatch::MtuMismatch;
 pub use port::{Device, Owner, Port};
 pub use ports::{Ports, sum};
+pub use predict::{Prediction, predict};
 pub(crate) use reserved::PublishedPort;
 pub use tap::remove_strays;
 

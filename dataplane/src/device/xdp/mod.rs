@@ -99,6 +99,14 @@ impl Program {
         Ok(program)
     }
 
+    /// Checks that the kernel accepts the program with rules. Nothing is pinned or attached.
+    ///
+    /// # Errors
+    /// The [`Cause`] of the refusal.
+    pub fn check_support() -> Result<(), Cause> {
+        object::RULES.load_unpinned()
+    }
+
     fn load_object(object: &'static Object, pins: &Pins, index: u32) -> Result<Self, Error> {
         let device = Device::look_up(index)?;
         let held = pins.hold(&device)?;

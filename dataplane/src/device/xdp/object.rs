@@ -69,6 +69,11 @@ impl Object {
         Ok(ebpf)
     }
 
+    /// Loads the program with maps of its own, and unloads it again.
+    pub(super) fn load_unpinned(&self) -> Result<(), Cause> {
+        Ok(self.program(&mut Ebpf::load(self.bytes)?)?.load()?)
+    }
+
     pub(super) fn program<'a>(&self, ebpf: &'a mut Ebpf) -> Result<&'a mut Xdp, Cause> {
         Ok(ebpf.program_mut(self.name).ok_or(ProgramError::NotLoaded)?.try_into()?)
     }

@@ -10,6 +10,7 @@ use dataplane::device::xdp::{self, InheritedPins};
 use dataplane::port::af_packet::Queue;
 use dataplane::port::af_packet::socket::Frames;
 use dataplane::port::af_xdp::{AfXdp, Binding, Mode};
+use dataplane::wire::vlan::Vid;
 
 use super::bind::{Binder, Bound};
 use super::program::{Attached, Request, set_rules};
@@ -99,14 +100,7 @@ impl Receivers {
         // A veth that heddle has made has no lower devices, and no fixed offloads.
         let links =
             if made { Vec::new() } else { task.netns.run(|| Netlink::open()?.links())?? };
-        let (links, vlan, is_lower) = match Stack::of(link, &links)? {
-            Stack::Direct => (vec![link.clone()], None, false),
-            // The program would take the frames of LACP and of other VLANs too.
-            Stack::Lower { .. } if matches!(task.claim, FrameMatch::All(_)) => {
-                return Err(IoBackendError::Stacked(link.name.clone()));
-            }
-            Stack::Lower { devices, vlan } => (devices, vlan, true),
-        };
+        let (links, vlan, is_lower) = receiving_links(link, &links, &task.claim)?;
         if !made {
             links.iter().try_for_each(|link| check_device(task, link))?;
         }
@@ -115,18 +109,40 @@ impl Receivers {
     }
 }
 
+/// The devices among `links` that receive the frames of `link`, the VLAN tag that the frames have
+/// there, and whether they are lower devices.
+pub(super) fn receiving_links(
+    link: &Link,
+    links: &[Link],
+    claim: &FrameMatch<'_>,
+) -> Result<(Vec<Link>, Option<Vid>, bool), IoBackendError> {
+    match Stack::of(link, links)? {
+        Stack::Direct => Ok((vec![link.clone()], None, false)),
+        // The program would take the frames of LACP and of other VLANs too.
+        Stack::Lower { .. } if matches!(claim, FrameMatch::All(_)) => {
+            Err(IoBackendError::Stacked(link.name.clone()))
+        }
+        Stack::Lower { devices, vlan } => Ok((devices, vlan, true)),
+    }
+}
+
 /// Checks that a device is free, and that its offloads can be turned off.
 fn check_device(task: &OpenRequest<'_>, link: &Link) -> Result<(), IoBackendError> {
-    let device = link.name.clone();
     if task.backstage.bindings().is_in_use(task.netns.identity()?, link.index) {
-        return Err(IoBackendError::Shared(device));
+        return Err(IoBackendError::Shared(link.name.clone()));
     }
-    let fixed = |names| task.netns.run(|| offloads::fixed_on(link, names))?;
-    if fixed(&TAG_STRIPPING)?.is_some() {
+    task.netns.run(|| check_offloads(link))?
+}
+
+/// Checks that the offloads of a device in the calling thread's namespace can be turned off.
+pub(super) fn check_offloads(link: &Link) -> Result<(), IoBackendError> {
+    let device = link.name.clone();
+    if offloads::fixed_on(link, &TAG_STRIPPING)?.is_some() {
         return Err(IoBackendError::Tags(device));
     }
     // Even where only tunnels are taken: attaching in skb mode would cause a kernel warning.
-    fixed(&MERGING)?.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
+    let merging = offloads::fixed_on(link, &MERGING)?;
+    merging.map_or(Ok(()), |feature| Err(IoBackendError::Merges { device, feature }))
 }
 
 /// How the queues of a device are spread if its own sockets transmit.

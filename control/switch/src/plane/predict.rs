@@ -1,0 +1,50 @@
+//! Predicts the I/O backends of the host's own devices, without changing them.
+
+use model::{Model, Underlay};
+
+use super::derive_spec::{endpoint_spec, parent, transport, underlay_spec};
+use super::io_backend;
+use super::port_spec::PortSpec;
+
+/// How a device of the host would be served.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Prediction {
+    /// The device's name.
+    pub device: String,
+    /// The kind of its port, as in `show ports`: `underlay`, `uplink` or `device`.
+    pub kind: &'static str,
+    /// The I/O backend and the reason for it, or why the port would wait.
+    pub io: Result<String, String>,
+    /// The problem, if the device's MTU is too small for its networks.
+    pub mtu_mismatch: Option<String>,
+}
+
+/// Predicts the underlay, the parents and the ports of kind `device` in the calling thread's
+/// namespace.
+pub fn predict(model: &Model) -> Vec<Prediction> {
+    let underlay = model.underlay.iter().map(|one| ("underlay", with_published(one, model)));
+    let parents = model.uplinks.values().map(|uplink| ("uplink", parent(uplink, model)));
+    let devices = model.endpoints.values().filter_map(|endpoint| {
+        let spec = endpoint_spec("", endpoint, model.networks.get(&endpoint.spec.network)?);
+        matches!(spec, PortSpec::Existing { netns: None, .. }).then_some(("device", spec))
+    });
+    let predict = |(kind, spec): (_, PortSpec)| {
+        let (device, claim) = (spec.finds()?, spec.claim()?);
+        let (io, mtu) = io_backend::predict(device, &claim);
+        let mtu_mismatch = mtu.and_then(|mtu| spec.exceeds(mtu)).map(|small| small.to_string());
+        Some(Prediction { device: device.to_owned(), kind, io, mtu_mismatch })
+    };
+    underlay.chain(parents).chain(devices).filter_map(predict).collect()
+}
+
+/// The underlay's port spec with the published ports, on which its backend can depend.
+fn with_published(underlay: &Underlay, model: &Model) -> PortSpec {
+    let mut spec = underlay_spec(underlay, model);
+    if let PortSpec::Underlay { tunnels, .. } = &mut spec {
+        let listeners = model.services.values().flat_map(|service| &service.ports);
+        let published =
+            listeners.filter_map(|one| Some((transport(one.protocol), one.published?.port?)));
+        tunnels.published.extend(published);
+    }
+    spec
+}
