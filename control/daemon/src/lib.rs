@@ -20,6 +20,7 @@
 //! | `reconcile` | plans again when the underlay's device changes |
 //! | `cluster` | other hosts' peers, endpoints and services; this host's records and allocations |
 //! | `keys` | installs the SAs that the key exchange negotiates |
+//! | `path_probes` | probes the paths to peers for `heddle doctor` |
 //! | [`hot_restart`], `handoff` | `heddle upgrade`: the protocol, and the state that it passes on |
 #![forbid(unsafe_code)]
 
@@ -33,6 +34,7 @@ pub mod hot_restart;
 mod keys;
 mod kind;
 mod merge_patch;
+mod path_probes;
 mod port_conflicts;
 mod reconcile;
 pub mod reload;
@@ -62,6 +64,7 @@ pub use shutdown::{ShutdownMode, ShutdownSignal};
 
 use cluster::Cluster;
 use keys::KeyExchange;
+use path_probes::PathProbes;
 
 /// The running heddle.
 pub struct Daemon {
@@ -83,6 +86,7 @@ pub struct Daemon {
     leaving: Vec<DeviceLocation>,
     keys: KeyExchange,
     cluster: Cluster,
+    path_probes: PathProbes,
     ending: Rc<ShutdownSignal>,
 }
 
@@ -95,6 +99,11 @@ impl Daemon {
     /// The same, for what is done from time to time.
     pub fn switch_mut(&mut self) -> &mut Switch {
         &mut self.switch
+    }
+
+    /// The configuration file, as it was last loaded.
+    pub fn config(&self) -> &Config {
+        &self.config
     }
 
     /// The settings in force.

@@ -83,6 +83,7 @@ impl Daemon {
             leaving: Vec::new(),
             keys,
             cluster: Cluster::new(cluster, own),
+            path_probes: Default::default(),
             ending: Rc::default(),
         };
         daemon.hear_again(estate.said, estate.services);

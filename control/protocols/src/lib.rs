@@ -8,6 +8,7 @@
 //! | [`health`] | health checks of service backends | probes on host, results on control |
 //! | [`snooping`] | IGMP and MLD snooping and querier | control |
 //! | [`pmtu`] | path MTU discovery to peers | control |
+//! | [`path_probe`] | probes of the VXLAN and ESP paths to peers, for `heddle doctor` | control |
 //! | [`nexthop`] | next hops of peers and external hosts, from netlink | control |
 //!
 //! The `switch` crate starts them and compiles their results into the forwarding tables.
@@ -17,5 +18,6 @@ pub mod dns;
 pub mod health;
 pub mod host_stack;
 pub mod nexthop;
+pub mod path_probe;
 pub mod pmtu;
 pub mod snooping;

@@ -110,7 +110,11 @@ impl Daemon {
         for greeted in self.switch.plane.greeted() {
             match greeted.greeting {
                 Greeting::Hello { to } => frames.extend(self.answer(&greeted, to)),
-                Greeting::Answer { of, age } => _ = self.take_answer(&greeted, of, age),
+                Greeting::Answer { of, age } => {
+                    if self.take_answer(&greeted, of, age).is_none() {
+                        self.take_path_answer(&greeted, of);
+                    }
+                }
             }
         }
         if self.next_greeting().is_some_and(|due| due <= now) {

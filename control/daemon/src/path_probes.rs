@@ -1,0 +1,74 @@
+//! Sends the path probes of `heddle doctor` through the running switch.
+
+use std::collections::HashMap;
+
+use dataplane::ids::{MacAddr, PortId};
+use dataplane::pipeline::Egress;
+use pipelines::tables::Role;
+use protocols::host_stack::ProbeEvent;
+use protocols::path_probe::{Outcome, Path, PathResult, Probes};
+use protocols::snooping::Outgoing;
+use switch::Switch;
+use switch::plane::sum;
+
+use super::Daemon;
+
+/// The current run of path probes.
+#[derive(Debug, Default)]
+pub(crate) struct PathProbes {
+    probes: Probes,
+    /// The frames received from each peer before the run.
+    received: HashMap<PortId, u64>,
+}
+
+impl Daemon {
+    /// Starts probing the paths to all peers, in place of an earlier run.
+    pub fn start_path_probes(&mut self) {
+        let paths = Path::all(self.switch.inventory.model());
+        let peers = paths.iter().map(|path| path.peer.id);
+        let received = peers.map(|peer| (peer, received(&self.switch, peer))).collect();
+        self.path_probes = PathProbes { probes: Probes::new(paths), received };
+    }
+
+    /// Sends the probes that are due, and returns the results at the end of the run. Call it every
+    /// [`TICK`](protocols::path_probe::TICK).
+    pub fn tick_path_probes(&mut self) -> Option<Vec<PathResult>> {
+        let (switch, mut frames) = (&self.switch, Vec::new());
+        let continues = self.path_probes.probes.tick(|path, frame| {
+            let to = Some(egress(switch, path)?);
+            frames.push(Outgoing { host: path.network.host, to, frame: frame.into() });
+            Ok(())
+        });
+        switch.plane.say(frames);
+        if continues {
+            return None;
+        }
+        let PathProbes { probes, received: before } = std::mem::take(&mut self.path_probes);
+        let before = |peer| before.get(&peer).copied().unwrap_or_default();
+        Some(probes.results(|peer| received(switch, peer).saturating_sub(before(peer))))
+    }
+
+    /// Records a peer's answer for its endpoint `mac`.
+    pub(crate) fn take_path_answer(&mut self, answer: &ProbeEvent, mac: MacAddr) {
+        let segment = self.switch.plane.tables().port(answer.host).role.segment();
+        self.path_probes.probes.answered(answer.from, segment, mac);
+    }
+}
+
+/// The tunnel of a path, if it can transmit.
+fn egress(switch: &Switch, path: &Path) -> Result<Egress, Outcome> {
+    match &switch.plane.tables().port(path.peer.id).role {
+        Role::Tunnel(tunnel) if path.network.spec.is_encrypted() && tunnel.sealing.is_none() => {
+            Err(Outcome::NoSa)
+        }
+        Role::Tunnel(tunnel) if !tunnel.hops.is_empty() => {
+            Ok(Egress { port: path.peer.id, segment: path.network.id })
+        }
+        _ => Err(Outcome::NoRoute),
+    }
+}
+
+fn received(switch: &Switch, peer: PortId) -> u64 {
+    let counters = switch.plane.tunnel_counters(peer).map_or(&[][..], Vec::as_slice);
+    sum(counters, |counters| counters.rx_packets.read())
+}

@@ -1,0 +1,306 @@
+//! Path probes: find out whether VXLAN and ESP reach a peer, and at the network's full MTU.
+//!
+//! A probe is a [`Greeting`] for one of the peer's endpoints, sent through the tunnel. The peer's
+//! heddle answers it and ignores padding, in every release. An answer proves both directions, but
+//! the MTU only towards the peer, because answers are short.
+//!
+//! Answers do not identify their request, so the two sizes are never mixed: full-size probes come
+//! first, and short ones only after all of those were lost. A peer that may not be a heddle also
+//! gets ARP probes (RFC 5227), which its endpoints answer without changing their caches.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::ids::{MacAddr, PortId, SegmentId};
+use dataplane::wire::greeting::Greeting;
+use dataplane::wire::{arp, ethernet};
+use model::{Model, Network, Origin, Peer, Remote};
+use pipelines::bridge::multicast::SNOOPING_MAC;
+use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes;
+
+/// The interval between calls of [`Probes::tick`].
+pub const TICK: Duration = Duration::from_millis(10);
+
+/// Each path is probed once per round, in a tick of its own, so that many peers cause no burst.
+const TICKS_PER_ROUND: usize = 20;
+/// Rounds of each size. One more round waits for the last answers.
+const ROUNDS: usize = 7;
+/// Answers that confirm the full size. A single one may be a late answer to another probe.
+const FULL_SIZE_ANSWERS: usize = 2;
+/// Frames from a silent peer that count as replies to the ARP probes.
+const MIN_FOREIGN_FRAMES: u64 = 5;
+/// Endpoints of a peer that are probed in turn, in case one has just been removed.
+const MAX_REMOTES: usize = 3;
+
+/// The cleartext or the encrypted path to a peer.
+#[derive(Debug, Clone)]
+pub struct Path {
+    /// The peer.
+    pub peer: Arc<Peer>,
+    /// The shared network with the largest MTU.
+    pub network: Arc<Network>,
+    /// The MAC address of a local endpoint.
+    local: MacAddr,
+    /// At least one.
+    remotes: Vec<Arc<Remote>>,
+}
+
+/// The result for one [`Path`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct PathResult {
+    /// The peer's name.
+    pub peer: String,
+    /// The network in which the probes were sent.
+    pub network: String,
+    /// Whether the path is ESP rather than cleartext VXLAN.
+    pub encrypted: bool,
+    /// The network's MTU, in bytes.
+    pub mtu: u16,
+    /// What the probes showed.
+    pub outcome: Outcome,
+}
+
+/// What the probes of a path showed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Outcome {
+    /// Probes of the network's MTU were answered.
+    FullSize,
+    /// Only short probes were answered.
+    ShortOnly,
+    /// No probe was answered.
+    Lost,
+    /// No probe was answered, but frames arrive from the peer, which may not be a heddle.
+    Unconfirmed,
+    /// An ICMP error reported that the port or the host is unreachable.
+    Rejected,
+    /// No probe was sent: the peer has no route or next hop.
+    NoRoute,
+    /// No probe was sent: there is no outbound SA.
+    NoSa,
+}
+
+/// One run of probes over a set of paths. It does no I/O.
+#[derive(Debug, Default)]
+pub struct Probes {
+    paths: BTreeMap<(PortId, SegmentId), Progress>,
+    ticks: usize,
+}
+
+#[derive(Debug)]
+struct Progress {
+    path: Path,
+    answers: usize,
+    sent_short: bool,
+    outcome: Option<Outcome>,
+}
+
+impl Path {
+    /// The paths that can be probed. A peer accepts frames only in a network in which both hosts have
+    /// endpoints, and passes probes to its control plane only if the network has a gateway.
+    pub fn all(model: &Model) -> Vec<Self> {
+        let mut remotes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for remote in model.remotes.values() {
+            let some = remotes.entry((remote.peer, remote.segment)).or_default();
+            if some.len() < MAX_REMOTES {
+                some.push(Arc::clone(remote));
+            }
+        }
+        let usable = |network: &Arc<Network>| {
+            network.spec.subnets.iter().find(|subnet| subnet.gateway.is_some())?;
+            let first = (network.id, MacAddr::default());
+            let (&(segment, local), _) = model.residents.from(&first).next()?;
+            (segment == network.id).then(|| (segment, (Arc::clone(network), local)))
+        };
+        let networks: BTreeMap<_, _> = model.networks.values().filter_map(usable).collect();
+        let best = |peer: &Arc<Peer>, encrypted: bool| {
+            let shared = peer.segments.iter().filter_map(|segment| networks.get(segment));
+            let shared = shared.filter(|(network, _)| network.spec.is_encrypted() == encrypted);
+            let (network, local) = shared.max_by_key(|(network, _)| network.spec.mtu)?.clone();
+            let remotes = remotes.get(&(peer.id, network.id))?.clone();
+            Some(Self { peer: Arc::clone(peer), network, local, remotes })
+        };
+        let both = |peer| [best(peer, false), best(peer, true)];
+        model.peers.values().flat_map(both).flatten().collect()
+    }
+
+    fn is_known_heddle(&self) -> bool {
+        self.peer.origin == Origin::Cluster || self.peer.spec.fingerprint.is_some()
+    }
+
+    /// The source is a local endpoint, whose MAC address the peer accepts and can reply to.
+    fn arp_probe(&self, remote: &Remote) -> Option<Vec<u8>> {
+        let target = remote.addresses.iter().find_map(|address| match address.addr() {
+            IpAddr::V4(address) => Some(address),
+            IpAddr::V6(_) => None,
+        })?;
+        let ethertype = ethernet::ARP.into();
+        let header = ethernet::Header { destination: remote.mac, source: self.local, ethertype };
+        let request = arp::Packet {
+            hardware_type: 1.into(),
+            protocol_type: ethernet::IPV4.into(),
+            hardware_length: 6,
+            protocol_length: 4,
+            operation: arp::REQUEST.into(),
+            sender_hardware_address: self.local,
+            sender_protocol_address: Ipv4Addr::UNSPECIFIED.octets(),
+            target_hardware_address: MacAddr::default(),
+            target_protocol_address: target.octets(),
+        };
+        Some([header.as_bytes(), request.as_bytes()].concat())
+    }
+}
+
+impl PathResult {
+    /// The peer's name and whether the path is encrypted, which identify a result in a run.
+    pub fn key(&self) -> (&str, bool) {
+        (&self.peer, self.encrypted)
+    }
+}
+
+impl Probes {
+    /// A run that has sent nothing yet.
+    pub fn new(paths: impl IntoIterator<Item = Path>) -> Self {
+        let start = |path: Path| {
+            let key = (path.peer.id, path.network.id);
+            (key, Progress { path, answers: 0, sent_short: false, outcome: None })
+        };
+        Self { paths: paths.into_iter().map(start).collect(), ticks: 0 }
+    }
+
+    /// Passes the Ethernet frames that are due to `send`, whose error ends the probing of that path.
+    /// Returns whether the run continues, which it does for at most 300 ticks.
+    pub fn tick(&mut self, mut send: impl FnMut(&Path, Vec<u8>) -> Result<(), Outcome>) -> bool {
+        let (round, slot) = (self.ticks / TICKS_PER_ROUND, self.ticks % TICKS_PER_ROUND);
+        self.ticks += 1;
+        let due = self.paths.values_mut().skip(slot).step_by(TICKS_PER_ROUND);
+        for progress in due.filter(|progress| progress.outcome.is_none() && round < 2 * ROUNDS) {
+            let mut frames = progress.frames(round).into_iter();
+            progress.outcome = frames.try_for_each(|frame| send(&progress.path, frame)).err();
+        }
+        self.ticks < (2 * ROUNDS + 1) * TICKS_PER_ROUND
+            && self.paths.values().any(|progress| progress.outcome.is_none())
+    }
+
+    /// Records a [`Greeting::Answer`] of `endpoint` from a peer.
+    pub fn answered(&mut self, peer: PortId, segment: SegmentId, endpoint: MacAddr) {
+        let Some(progress) = self.paths.get_mut(&(peer, segment)) else { return };
+        if progress.path.remotes.iter().any(|remote| remote.mac == endpoint) {
+            progress.answers += 1;
+            if progress.sent_short {
+                progress.outcome.get_or_insert(Outcome::ShortOnly);
+            } else if progress.answers >= FULL_SIZE_ANSWERS {
+                progress.outcome.get_or_insert(Outcome::FullSize);
+            }
+        }
+    }
+
+    /// The results. `received` is the number of frames from a peer during the run.
+    pub fn results(&self, received: impl Fn(PortId) -> u64) -> Vec<PathResult> {
+        let answering = self.paths.values().filter(|progress| progress.answers > 0);
+        let answering: BTreeSet<_> = answering.map(|progress| progress.path.peer.id).collect();
+        let result = |Progress { path, answers, outcome, .. }: &Progress| {
+            let is_heddle = path.is_known_heddle() || answering.contains(&path.peer.id);
+            let outcome = match outcome {
+                Some(outcome) => *outcome,
+                None if *answers > 0 => Outcome::ShortOnly,
+                None if is_heddle || received(path.peer.id) < MIN_FOREIGN_FRAMES => Outcome::Lost,
+                None => Outcome::Unconfirmed,
+            };
+            let (peer, network) = (path.peer.spec.name.clone(), &path.network.spec);
+            let (encrypted, mtu) = (network.is_encrypted(), network.mtu.bytes());
+            PathResult { peer, network: network.name.clone(), encrypted, mtu, outcome }
+        };
+        self.paths.values().map(result).collect()
+    }
+}
+
+impl Progress {
+    fn frames(&mut self, round: usize) -> Vec<Vec<u8>> {
+        let path = &self.path;
+        let remote = &path.remotes[round % path.remotes.len()];
+        let mut hello = Greeting::Hello { to: remote.mac }.frame(SNOOPING_MAC);
+        if round < ROUNDS || self.answers > 0 {
+            hello.resize(ethernet::HEADER_LEN + usize::from(path.network.spec.mtu.bytes()), 0);
+            return vec![hello];
+        }
+        self.sent_short = true;
+        let arp = path.arp_probe(remote).filter(|_| !path.is_known_heddle());
+        [hello].into_iter().chain(arp).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fmt::Write;
+
+    use config::Config;
+    use model::{Desired, Inventory};
+
+    use super::*;
+
+    const LOCAL: &str = "[[port]]\nnetwork = \"far\"\nname = \"a\"\nkind = \"memory\"\n";
+
+    fn paths(peers: u16, local: &str) -> Vec<Path> {
+        let mut text = format!(
+            "[underlay]\ndevice = \"eth0\"\naddress = \"198.18.255.1\"\n[[network]]\n\
+             name = \"far\"\ndriver = \"overlay\"\nsubnets = [\"10.7.0.0/16\"]\n{local}"
+        );
+        for number in 256..256 + peers {
+            let [high, low] = number.to_be_bytes();
+            let peer = format!("name = \"p{number}\"\naddress = \"198.18.{high}.{low}\"");
+            let remote = format!("peer = \"p{number}\"\naddress = \"10.7.{high}.{low}\"");
+            writeln!(text, "[[peer]]\n{peer}\n[[remote]]\nnetwork = \"far\"\n{remote}").unwrap();
+        }
+        let (desired, _) = Desired::new(&Config::parse(&text, "test").unwrap(), &[]);
+        Path::all(Inventory::default().plan(&desired, Duration::ZERO).unwrap().next.model())
+    }
+
+    /// Runs probes against peers that answer the greetings for which `passes` is true.
+    fn run(peers: u16, received: u64, mut passes: impl FnMut(&[u8]) -> bool) -> Vec<Outcome> {
+        let mut probes = Probes::new(paths(peers, LOCAL));
+        for _ in 0..300 {
+            let mut answers = Vec::new();
+            let continues = probes.tick(|path, frame| {
+                if let Some(Greeting::Hello { to }) = Greeting::of(&frame) {
+                    answers.extend(passes(&frame).then_some((path.peer.id, path.network.id, to)));
+                }
+                Ok(())
+            });
+            assert!(answers.len() <= usize::from(peers).div_ceil(TICKS_PER_ROUND), "a burst");
+            answers.into_iter().for_each(|(peer, segment, to)| probes.answered(peer, segment, to));
+            if !continues {
+                return probes.results(|_| received).iter().map(|path| path.outcome).collect();
+            }
+        }
+        panic!("the run does not end");
+    }
+
+    #[test]
+    fn the_outcome_follows_the_largest_frame_that_passes() {
+        for (largest, outcome) in
+            [(1464, Outcome::FullSize), (1463, Outcome::ShortOnly), (0, Outcome::Lost)]
+        {
+            assert_eq!(run(67, 0, |frame| frame.len() <= largest), [outcome; 67]);
+        }
+    }
+
+    #[test]
+    fn one_stray_answer_does_not_confirm_the_mtu() {
+        let mut is_first = true;
+        assert_eq!(run(1, 0, |_| std::mem::take(&mut is_first)), [Outcome::ShortOnly]);
+    }
+
+    #[test]
+    fn other_frames_from_a_silent_peer_are_no_proof_either_way() {
+        assert_eq!(run(1, MIN_FOREIGN_FRAMES, |_| false), [Outcome::Unconfirmed]);
+    }
+
+    #[test]
+    fn a_network_without_a_local_endpoint_is_not_probed() {
+        assert!(paths(1, "").is_empty());
+    }
+}
