@@ -7,6 +7,7 @@
 //! | `allocation` | gets the addresses and ports that an object needs from the cluster's managers before it is created |
 //! | `cluster`, `upgrade`, [`secrets`] | cluster administration, hot restart, SA keys |
 //! | `trace`, `capture`, `explain` | serve the tools of the `diagnostics` crate |
+//! | `doctor` | the setup and the path probes for `heddle doctor` |
 //! | [`show`] | the views of `heddle show`, as JSON and as tables |
 //! | [`metrics`] | the exporter; it reads objects with the same code as `show`, and `families` names the metrics |
 //! | `openapi` | the OpenAPI document; a test compares it with `control/contracts/openapi.json` |
@@ -24,6 +25,7 @@ mod allocation;
 mod body;
 mod capture;
 mod cluster;
+mod doctor;
 mod explain;
 pub mod metrics;
 mod openapi;
@@ -55,8 +57,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 pub use openapi::document as openapi;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::task::JoinSet;
+
+pub use self::doctor::ProbedPaths;
 
 /// Timeout for a client to send its request and to read a response.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -77,6 +81,10 @@ pub struct Api {
     followed: Rc<Cell<bool>>,
     /// Whether a capture is running.
     capturing: Rc<Cell<capture::CaptureState>>,
+    /// Held while port conflicts are searched for.
+    doctor: Mutex<()>,
+    /// Held while paths are probed.
+    probing: Mutex<()>,
     /// Passes upgrade requests to the event loop.
     upgrades: Option<UnboundedSender<UpgradeRequest>>,
 }
@@ -89,6 +97,8 @@ impl Api {
             places: Semaphore::new(MAX_CLIENTS / 2),
             followed: Rc::default(),
             capturing: Rc::default(),
+            doctor: Mutex::default(),
+            probing: Mutex::default(),
             upgrades: None,
         }
     }

@@ -297,6 +297,21 @@ fn of_process() -> Vec<Call> {
             "Get the keys of all security associations. Requires root.",
             schema::<Secrets>(),
         ),
+        Call {
+            refusals: &[500],
+            ..Call::new(
+                "get",
+                "/v1/doctor",
+                "Get what heddle needs from its host.",
+                schema::<doctor::Setup>(),
+            )
+        },
+        Call::new(
+            "post",
+            "/v1/doctor",
+            "Probe the VXLAN and ESP paths to all peers.",
+            schema::<crate::ProbedPaths>(),
+        ),
     ]
 }
 

@@ -18,6 +18,7 @@
 //! | `GET /v1/trace?filter=WORDS&count=N` | traces packets: one line of JSON each, with its `steps` and their `text` |
 //! | `GET /v1/capture?port=NAME&filter=WORDS&count=N&snaplen=BYTES&buffer=BYTES` | captures frames of a port, or of `all`, as pcapng; one capture at a time |
 //! | `POST /v1/explain` | simulates a `packet` that arrives `from` a port: a `flow` of a `protocol` from `source` to `destination`, or a `frame` in hex |
+//! | `GET`, `POST /v1/doctor` | returns what heddle needs from its host; probes the VXLAN and ESP paths to peers |
 //! | `GET /v1/secrets` | returns the keys of all security associations (root only) |
 //! | `DELETE /v1/capture` | ends the running capture; its client gets the queued frames and statistics |
 
@@ -48,6 +49,7 @@ enum Target<'a> {
     Trace,
     Capture,
     Explain,
+    Doctor,
     /// The keys of security associations.
     Secrets,
 }
@@ -88,6 +90,8 @@ impl Api {
         let done = match target {
             Target::Cluster(action) => self.cluster(&head.method, action, body, role).await,
             Target::Explain if head.method == Method::POST => self.explain(body).await,
+            Target::Doctor if head.method == Method::GET => self.setup().await,
+            Target::Doctor if head.method == Method::POST => Ok(self.probe_paths().await),
             Target::Upgrade => self.upgrade(&head.method, body).await,
             target => match self.prepare(&head.method, &target, &mut body).await {
                 Ok(None) => self.act(&head.method, target, head.uri.query(), body),
@@ -160,7 +164,11 @@ impl<'a> Target<'a> {
     fn role(&self, method: &Method) -> Role {
         match self {
             Self::Secrets | Self::Upgrade => Role::Root,
-            Self::Topic(_) | Self::Objects(_) | Self::Object(..) | Self::Cluster(_)
+            Self::Topic(_)
+            | Self::Objects(_)
+            | Self::Object(..)
+            | Self::Cluster(_)
+            | Self::Doctor
                 if method == Method::GET =>
             {
                 Role::Viewer
@@ -190,6 +198,7 @@ impl<'a> Target<'a> {
             ("trace", None, None) => Some(Self::Trace),
             ("capture", None, None) => Some(Self::Capture),
             ("explain", None, None) => Some(Self::Explain),
+            ("doctor", None, None) => Some(Self::Doctor),
             ("secrets", None, None) => Some(Self::Secrets),
             (topic, None, None) => Topic::named(topic).map(Self::Topic),
             (_, None, Some(_)) => None,

@@ -30,7 +30,7 @@ pub(super) struct Arguments {
 }
 
 /// Default for `--config`.
-const CONFIG: &str = "/etc/heddle/heddle.toml";
+pub(super) const CONFIG: &str = "/etc/heddle/heddle.toml";
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -56,6 +56,13 @@ pub(super) enum Command {
         #[arg(long, value_name = "FILE", default_value = CONFIG)]
         config: PathBuf,
     },
+    /// Check this host: kernel features, devices, firewall, ports, subnets, resolvers and the paths
+    /// to peers.
+    ///
+    /// Prints one line per check, with the fix, and exits with 1 if a check fails. It checks the
+    /// objects of the running daemon, or else the configuration file. It sends probes to peers and
+    /// resolvers, and changes nothing. Checks that need more privileges are reported as skipped.
+    Doctor(Doctor),
     /// Build a test topology of network namespaces, send real traffic through it and report the
     /// results.
     ///
@@ -194,6 +201,17 @@ pub(super) enum Command {
     Perf(super::perf::Perf),
     #[command(flatten)]
     Contract(super::contracts::Contract),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Doctor {
+    /// The configuration file to check if no daemon runs. Default: /etc/heddle/heddle.toml, if it
+    /// exists.
+    #[arg(long, value_name = "FILE")]
+    pub(super) config: Option<PathBuf>,
+    /// Print the checks as JSON; `heddle schema doctor` describes it.
+    #[arg(long)]
+    pub(super) json: bool,
 }
 
 #[derive(Debug, Args)]

@@ -13,7 +13,7 @@ use super::show::pretty;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Contract {
-    /// Print the schema of the configuration file or of the API.
+    /// Print the schema of the configuration file, of the API or of `heddle doctor --json`.
     Schema {
         /// The schema to print.
         of: Described,
@@ -39,6 +39,8 @@ pub(super) enum Described {
     Config,
     /// The API, as an OpenAPI document.
     Api,
+    /// The output of `heddle doctor --json`, as a JSON Schema.
+    Doctor,
 }
 
 pub(super) fn run(contract: &Contract) -> Result<(), Failure> {
@@ -59,6 +61,7 @@ impl Described {
         match self {
             Self::Config => config::json_schema(),
             Self::Api => api::openapi(),
+            Self::Doctor => doctor::Report::schema().into(),
         }
     }
 }
@@ -80,6 +83,7 @@ mod tests {
         for (of, word, file) in [
             (Described::Config, "config", "heddle.schema.json"),
             (Described::Api, "api", "openapi.json"),
+            (Described::Doctor, "doctor", "doctor.schema.json"),
         ] {
             let published = std::fs::read_to_string(format!("{directory}/{file}")).unwrap();
             let printed = pretty(&of.document()).unwrap();

@@ -6,6 +6,7 @@ mod capture;
 mod cluster;
 mod contracts;
 mod control;
+mod doctor;
 mod explain;
 mod generate;
 mod hosts;
@@ -68,6 +69,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             Ok(crate::run::run(&config, take_over)?)
         }
         Command::Check { config } => print(model::check::check(&config)?),
+        Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),
         Command::Replay(options) => replay::run(options),
         Command::Show(options) => show::run(&heddle()?, &options),

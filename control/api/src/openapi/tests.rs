@@ -60,6 +60,8 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("get", "/v1/counters", "", ""),
     ("get", "/v1/workers", "", ""),
     ("get", "/v1/secrets", "", ""),
+    ("get", "/v1/doctor", "", ""),
+    ("post", "/v1/doctor", "", ""),
     (
         "post",
         "/v1/explain",

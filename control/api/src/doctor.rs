@@ -1,0 +1,91 @@
+//! `/v1/doctor`: what `heddle doctor` needs from a running daemon.
+
+use std::collections::HashMap;
+
+use cluster::Liveness;
+use config::Config;
+use daemon::Daemon;
+use doctor::{Device, Setup};
+use hyper::StatusCode;
+use protocols::path_probe::{PathResult, TICK};
+use protocols::pmtu::State;
+use serde::{Deserialize, Serialize};
+
+use super::Api;
+use super::response::ApiResponse;
+use crate::show;
+
+/// The body of the response to `POST /v1/doctor`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct ProbedPaths {
+    /// At most one cleartext and one encrypted path per peer.
+    pub paths: Vec<PathResult>,
+}
+
+impl Api {
+    /// Describes what the daemon needs from its host.
+    pub(crate) async fn setup(&self) -> Result<ApiResponse, ApiResponse> {
+        let mut setup = setup(&self.daemon.borrow());
+        // Finding the owner of a port reads all of /proc, so requests take turns.
+        let _turn = self.doctor.lock().await;
+        let completed = tokio::task::spawn_blocking(move || {
+            doctor::find_conflicts(&mut setup.ports);
+            setup
+        });
+        completed.await.map(ApiResponse::ok).map_err(|error| {
+            ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())
+        })
+    }
+
+    /// Probes the paths to all peers, which takes up to three seconds.
+    pub(crate) async fn probe_paths(&self) -> ApiResponse {
+        let _turn = self.probing.lock().await;
+        self.daemon.borrow_mut().start_path_probes();
+        loop {
+            let results = self.daemon.borrow_mut().tick_path_probes();
+            if let Some(paths) = results {
+                return ApiResponse::ok(ProbedPaths { paths });
+            }
+            tokio::time::sleep(TICK).await;
+        }
+    }
+}
+
+fn setup(daemon: &Daemon) -> Setup {
+    let (switch, cluster) = (daemon.switch(), show::cluster::View::of(daemon));
+    let ports = show::ports::View::of(switch).ports.into_iter();
+    let devices = ports.filter_map(device).collect();
+    // `[host]` is in force as it was at the start. The objects come from the model.
+    let Config { outside, encryption, cluster: listen, sas, .. } = daemon.config();
+    let config = Config {
+        host: daemon.host().clone(),
+        outside: outside.clone(),
+        encryption: *encryption,
+        cluster: listen.clone(),
+        sas: sas.clone(),
+        ..Config::default()
+    };
+    let mut setup = Setup::new(&config, switch.inventory.model(), devices, cluster.host.is_some());
+    setup.note_unrouted(|subnet| switch.host_network.conflict(&subnet.network, subnet.prefix));
+    let members: HashMap<_, _> = cluster.members.iter().map(|one| (&one.name, one)).collect();
+    let keys = show::keys::View::of(daemon).peers.into_iter();
+    let mut failures: HashMap<_, _> = keys.map(|peer| (peer.name, peer.failure)).collect();
+    // Both are in the model's order.
+    for (peer, shown) in setup.peers.iter_mut().zip(show::peers::View::of(switch).peers) {
+        let member = members.get(&peer.name);
+        peer.cluster = member.map(|member| member.address);
+        peer.is_alive = member.map(|member| member.state == Liveness::Alive);
+        peer.key_failure = failures.remove(&peer.name).flatten();
+        peer.path_mtu =
+            shown.path.filter(|path| path.state == State::Complete).map(|path| path.mtu);
+        peer.unreachable = shown.reason;
+    }
+    setup
+}
+
+/// The device of a port, if it is one of the host's own.
+fn device(port: show::ports::Port) -> Option<Device> {
+    let show::ports::Port { name, kind, io, device, netns, reason, .. } = port;
+    let is_of_host = matches!(&*kind, "underlay" | "uplink" | "device") && netns.is_none();
+    is_of_host.then(|| Device { name: device.unwrap_or(name), kind, io, problem: reason })
+}

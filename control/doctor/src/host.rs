@@ -1,0 +1,73 @@
+//! The host's devices, IP forwarding, and subnets that the host cannot route to.
+
+use std::fs;
+
+use dataplane::device::netlink::Netlink;
+
+use crate::{Check, Daemon, Device, Setup};
+
+pub(crate) fn devices(setup: &Setup) -> Vec<Check> {
+    let check = |Device { name, kind, io, problem }: &Device| {
+        let (check, is_used) = (Check::new("device", name), !setup.is_assumed);
+        let link = Netlink::open().and_then(|mut netlink| netlink.link(name)).ok().flatten();
+        let fix = "correct the device, or its settings in the configuration";
+        match (link, problem) {
+            (Some(link), _) if !link.up => {
+                check.problem(is_used, format!("{kind}: down"), format!("ip link set {name} up"))
+            }
+            (Some(link), _) if !link.carrier => {
+                check.problem(is_used, format!("{kind}: no carrier"), "check the link's other end")
+            }
+            (_, Some(problem)) => check.problem(is_used, format!("{kind}: {problem}"), fix),
+            (None, None) => check.skip("the kernel does not list the device"),
+            (Some(link), None) => {
+                let io = io.as_deref().unwrap_or_default();
+                check.ok(format!("{kind}, MTU {}, I/O by {io}", link.mtu))
+            }
+        }
+    };
+    setup.devices.iter().map(check).collect()
+}
+
+pub(crate) fn forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
+    let subnets = setup.egress_subnets();
+    let check = |(is_ipv4, version, setting): (bool, &str, &str)| {
+        subnets.iter().find(|subnet| subnet.addr().is_ipv4() == is_ipv4)?;
+        let check = Check::new("forwarding", version);
+        let fix = format!("sysctl -w {setting}=1");
+        let disabled = "disabled, so endpoints cannot reach the outside";
+        let value = fs::read_to_string(format!("/proc/sys/{}", setting.replace('.', "/")));
+        Some(match (value, daemon) {
+            (Err(error), _) => check.skip(format!("cannot read {setting}: {error}")),
+            (Ok(value), _) if value.trim() != "0" => check.ok("enabled"),
+            (_, Daemon::Stopped(_)) if setup.installs_nat => {
+                check.ok("disabled; heddle enables it when a network needs it")
+            }
+            (_, Daemon::Inaccessible) if setup.installs_nat => {
+                check.warn(format!("{disabled} if heddle is running"), fix)
+            }
+            _ => check.fail(disabled, fix),
+        })
+    };
+    let settings =
+        [(true, "ipv4", "net.ipv4.ip_forward"), (false, "ipv6", "net.ipv6.conf.all.forwarding")];
+    settings.into_iter().filter_map(check).collect()
+}
+
+pub(crate) fn subnets(setup: &Setup) -> Vec<Check> {
+    let check = |network: &crate::Network| {
+        let check = Check::new("subnets", &network.name);
+        if network.unrouted.is_empty() {
+            let subnets: Vec<_> = network.subnets.iter().map(ToString::to_string).collect();
+            return check.ok(format!("no overlap with {}", subnets.join(" or ")));
+        }
+        let reasons: Vec<_> = network.unrouted.iter().map(|one| &*one.reason).collect();
+        let is_failure = network.unrouted.iter().any(|one| !one.is_duplicate);
+        check.problem(
+            is_failure,
+            reasons.join("; "),
+            "give the network a subnet that is not in use",
+        )
+    };
+    setup.networks.iter().filter(|network| network.includes_host).map(check).collect()
+}

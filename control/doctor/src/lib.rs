@@ -1,0 +1,98 @@
+//! The checks of `heddle doctor`. They run in the command's process and change nothing on the host.
+//!
+//! Their input is a [`Setup`], which comes from the running daemon or from a configuration file.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `setup`, `report` | the input and the output |
+//! | `kernel` | privileges and kernel features |
+//! | `host` | devices, IP forwarding and subnets |
+//! | `firewall`, `ports`, `resolvers` | foreign firewall rules, port conflicts, upstream DNS servers |
+//! | `peers`, `probes` | the paths to peers; the probes that need no daemon |
+#![forbid(unsafe_code)]
+
+mod firewall;
+mod host;
+mod kernel;
+mod peers;
+mod ports;
+mod probes;
+mod report;
+mod resolvers;
+mod setup;
+
+use std::io;
+use std::time::Duration;
+
+use protocols::path_probe::{Path, PathResult};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
+pub use ports::{Port, Purpose, find_conflicts};
+pub use report::{Check, Report, Status};
+pub use setup::{Device, Network, Peer, Setup, Unrouted, assumed_config, plan};
+
+/// The timeout of every connection and query. They all run concurrently.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The state of heddle on the host.
+#[derive(Debug)]
+pub enum Daemon {
+    /// It runs, and has probed its peers; or the reason why it has not.
+    Running(Result<Vec<PathResult>, String>),
+    /// It does not run, so the checks probe these paths themselves.
+    Stopped(Vec<Path>),
+    /// It may be running, but its API is not usable.
+    Inaccessible,
+}
+
+impl Daemon {
+    fn is_running(&self) -> bool {
+        matches!(self, Self::Running(_))
+    }
+}
+
+/// Runs all checks in the calling thread's network namespace.
+///
+/// # Errors
+///
+/// Those of the system, if the async runtime cannot start.
+pub fn run(setup: &Setup, daemon: &Daemon) -> io::Result<Vec<Check>> {
+    // Each peer takes a few sockets. One that cannot be opened is reported as a skipped check.
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let (resolvers, peers) = runtime
+        .block_on(async { tokio::join!(resolvers::check(setup), peers::check(setup, daemon)) });
+    let ports = match daemon {
+        Daemon::Inaccessible => {
+            vec![Check::new("port", "all").skip("heddle's own sockets are known only by its API")]
+        }
+        _ => ports::check(&setup.ports),
+    };
+    let groups = [
+        kernel::check(setup, daemon),
+        host::devices(setup),
+        host::forwarding(setup, daemon),
+        firewall::check(setup, daemon),
+        ports,
+        host::subnets(setup),
+        resolvers,
+        peers,
+    ];
+    Ok(groups.into_iter().flatten().collect())
+}
+
+/// Starts all `tasks` at once. The returned future has their results, in order.
+fn concurrently<T: Send + 'static>(
+    tasks: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
+) -> impl Future<Output = Vec<T>> {
+    let handles: Vec<_> = tasks.map(tokio::spawn).collect();
+    async {
+        let mut results = Vec::new();
+        for handle in handles {
+            let result = handle.await;
+            results.push(result.unwrap_or_else(|e| std::panic::resume_unwind(e.into_panic())));
+        }
+        results
+    }
+}

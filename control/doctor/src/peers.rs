@@ -1,0 +1,271 @@
+//! The control, VXLAN and ESP paths to each peer, and its MTU. A path passes only if a probe was
+//! answered.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr};
+
+use config::Seed;
+use dataplane::device::netlink::Netlink;
+use protocols::path_probe::{Outcome, Path, PathResult};
+
+use crate::{Check, Daemon, Peer, Setup, concurrently, probes};
+
+/// What the probes found.
+struct Evidence<'a> {
+    /// By peer name and whether the path is encrypted; or why nothing was probed.
+    paths: Result<HashMap<(&'a str, bool), &'a PathResult>, &'a str>,
+    /// For each address that answers this command's echo requests, whether at the full size.
+    echoes: HashMap<IpAddr, bool>,
+    connections: HashMap<SocketAddr, io::Result<()>>,
+    vxlan_port: u16,
+    is_running: bool,
+}
+
+pub(crate) async fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
+    let seeds = setup.seeds.iter().filter_map(|seed| match seed {
+        Seed::Address(address) if Some(address.ip()) != setup.underlay => Some(*address),
+        _ => None,
+    });
+    // As in the daemon, only the key exchange has a fixed source address.
+    let members = setup.peers.iter().filter_map(|peer| peer.cluster).chain(seeds.clone());
+    let keys = setup.peers.iter().filter_map(|peer| Some((setup.underlay, peer.key_exchange?)));
+    let connect = |(source, to)| async move { (to, probes::connect(source, to).await) };
+    let connections = concurrently(members.map(|to| (None, to)).chain(keys).map(connect));
+    let (paths, echoes) = tokio::join!(paths(setup, daemon), echoes(setup, daemon));
+    let by_peer = |path| (PathResult::key(path), path);
+    let evidence = Evidence {
+        paths: paths.as_deref().map(|all| all.iter().map(by_peer).collect()).map_err(|why| &**why),
+        echoes,
+        connections: connections.await.into_iter().collect(),
+        vxlan_port: setup.vxlan_port,
+        is_running: daemon.is_running(),
+    };
+    let mut checks: Vec<_> = seeds.map(|to| evidence.tcp(Check::new("cluster", to), to)).collect();
+    for seed in &setup.seeds {
+        if let Seed::Name(name, _) = seed {
+            checks.push(Check::new("cluster", name).skip("a manager is checked by address only"));
+        }
+    }
+    checks.extend(setup.peers.iter().flat_map(|peer| evidence.checks(peer)));
+    checks
+}
+
+async fn paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String> {
+    let paths = match daemon {
+        Daemon::Running(results) => return results.clone(),
+        Daemon::Inaccessible => return Err("probes need access to heddle's API".to_owned()),
+        Daemon::Stopped(paths) => paths,
+    };
+    // A VNI that heddle allocates is in the state store, which is not read.
+    let is_usable = |path: &&Path| {
+        let overlay = path.network.spec.overlay.as_ref();
+        overlay.is_some_and(|overlay| !overlay.encrypted && overlay.vni.is_some())
+    };
+    let paths: Vec<_> = paths.iter().filter(is_usable).cloned().collect();
+    if paths.is_empty() {
+        return Ok(Vec::new());
+    }
+    let address = setup.underlay.ok_or("the underlay has no address")?;
+    if has_xdp_program(setup) {
+        return Err("an XDP program on the underlay may drop the answers; start heddle".to_owned());
+    }
+    let local = SocketAddr::new(address, setup.vxlan_port);
+    probes::vxlan(local, paths).await.map_err(|error| format!("cannot probe from {local}: {error}"))
+}
+
+/// A program that a stopped heddle has left drops heddle's traffic. It may be on a lower device.
+fn has_xdp_program(setup: &Setup) -> bool {
+    let look = || {
+        let name = &setup.devices.iter().find(|device| device.kind == "underlay")?.name;
+        let mut netlink = Netlink::open().ok()?;
+        let links = netlink.links().ok()?;
+        let mut pending: Vec<_> = links.iter().filter(|link| link.name == *name).collect();
+        while let Some(link) = pending.pop() {
+            if netlink.xdp(link.index).ok()?.is_some() {
+                return Some(());
+            }
+            let lower = link.lower.filter(|_| link.vlan.is_some());
+            let all = links.iter();
+            pending.extend(
+                all.filter(|one| one.master == Some(link.index) || Some(one.index) == lower),
+            );
+        }
+        None
+    };
+    look().is_some()
+}
+
+/// A running daemon probes by echo itself. Without `CAP_NET_RAW` there are no answers.
+async fn echoes(setup: &Setup, daemon: &Daemon) -> HashMap<IpAddr, bool> {
+    let (Some(source), Some(first), false) =
+        (setup.underlay, setup.peers.first(), daemon.is_running())
+    else {
+        return HashMap::new();
+    };
+    let peers: Vec<_> = setup.peers.iter().map(|peer| peer.address).collect();
+    probes::echo(source, &peers, first.underlay_mtu).await.unwrap_or_default()
+}
+
+impl Evidence<'_> {
+    fn checks(&self, peer: &Peer) -> Vec<Check> {
+        let named = |check| Check::new(check, &peer.name);
+        let gossip = |is_alive| match is_alive {
+            true => named("gossip").ok("alive, as seen directly or through other members"),
+            false => named("gossip").fail(
+                "does not answer gossip",
+                "start heddle there, and allow the cluster's UDP port in both directions",
+            ),
+        };
+        // A peer that shares only encrypted networks needs no cleartext VXLAN.
+        let has_vxlan = !peer.is_encrypted || self.path(peer, false).is_some();
+        let checks = [
+            peer.cluster.map(|to| self.tcp(named("cluster"), to)),
+            peer.is_alive.map(gossip),
+            peer.key_exchange.map(|to| self.tcp(named("keys"), to)),
+            has_vxlan.then(|| self.tunnel(named("vxlan"), peer, false)),
+            peer.is_encrypted.then(|| self.tunnel(named("esp"), peer, true)),
+            Some(self.mtu(named("mtu"), peer)),
+        ];
+        checks.into_iter().flatten().collect()
+    }
+
+    fn path<'a>(&'a self, peer: &'a Peer, encrypted: bool) -> Option<&'a PathResult> {
+        let paths: &HashMap<(&'a str, bool), &'a PathResult> = self.paths.as_ref().ok()?;
+        paths.get(&(&*peer.name, encrypted)).copied()
+    }
+
+    fn tcp(&self, check: Check, to: SocketAddr) -> Check {
+        let allow = format!("allow TCP port {} between the hosts", to.port());
+        match &self.connections[&to] {
+            Ok(()) => check.ok(format!("{to} accepts TCP connections")),
+            Err(error) if probes::is_local(error) => check.skip(error),
+            // Before the first start on this host, the peer may not run heddle yet either.
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => check.problem(
+                self.is_running,
+                format!("{to} refuses TCP connections"),
+                format!("start heddle there, or {allow}"),
+            ),
+            Err(error) => check.fail(format!("cannot connect to {to}: {error}"), allow),
+        }
+    }
+
+    fn tunnel(&self, check: Check, peer: &Peer, encrypted: bool) -> Check {
+        let route = format!("check the underlay and `ip route get {}`", peer.address);
+        if let Some(reason) = &peer.unreachable {
+            return check.fail(reason, route);
+        }
+        let Some(PathResult { network, outcome, .. }) = self.path(peer, encrypted) else {
+            return check.skip(match self.paths {
+                Err(reason) => reason,
+                Ok(_) if self.is_running => NO_SHARED_NETWORK,
+                Ok(_) if encrypted => "ESP probes need the keys of a running heddle",
+                Ok(_) => NO_CONFIGURED_NETWORK,
+            });
+        };
+        let allow = match encrypted {
+            true => "allow UDP port 4500, or IP protocol 50, in both directions".to_owned(),
+            false => format!("allow UDP port {} in both directions", self.vxlan_port),
+        };
+        let silent = format!("no probe in network `{network}` is answered");
+        match outcome {
+            Outcome::FullSize | Outcome::ShortOnly => {
+                check.ok(format!("probes in network `{network}` pass in both directions"))
+            }
+            Outcome::Lost => check.fail(
+                silent,
+                format!("{allow}; the peer must run with the same VNI and this host's endpoints"),
+            ),
+            Outcome::Unconfirmed => check.warn(
+                format!("frames arrive from the peer, but {silent}, which only heddle can do"),
+                format!("if the peer runs heddle, {allow}"),
+            ),
+            Outcome::Rejected => check
+                .warn("the peer's port is unreachable", format!("start heddle there, or {allow}")),
+            Outcome::NoRoute => check.fail("there is no route or next hop", route),
+            Outcome::NoSa => check.fail(
+                format!("no SA: {}", peer.key_failure.as_deref().unwrap_or("no keys are in force")),
+                "check the key exchange port, and the fingerprints on both hosts",
+            ),
+        }
+    }
+
+    /// Probes in the tunnels are the best evidence; ICMP echo stands in where there are none.
+    fn mtu(&self, check: Check, peer: &Peer) -> Check {
+        let with = |outcome| {
+            let paths = [false, true].into_iter().filter_map(|sealed| self.path(peer, sealed));
+            paths.filter(|path| path.outcome == outcome).max_by_key(|path| path.mtu)
+        };
+        let (mtu, smaller) = (peer.underlay_mtu, peer.path_mtu.filter(|&n| n < peer.underlay_mtu));
+        let fix = match smaller {
+            Some(path) => {
+                format!("raise the path's MTU, or set underlay.mtu = {path} on all hosts")
+            }
+            None => "raise the path's MTU, or lower underlay.mtu on all hosts".to_owned(),
+        };
+        if let Some(PathResult { network, mtu, .. }) = with(Outcome::ShortOnly) {
+            let lost =
+                format!("packets of {mtu} bytes in network `{network}` do not reach the peer");
+            return check.fail(lost, fix);
+        }
+        if let Some(PathResult { network, mtu, .. }) = with(Outcome::FullSize) {
+            return check
+                .ok(format!("packets of {mtu} bytes in network `{network}` reach the peer"));
+        }
+        let by_daemon = peer.path_mtu.map(|_| smaller.is_none());
+        match by_daemon.or_else(|| self.echoes.get(&peer.address).copied()) {
+            Some(true) => check.ok(format!("ICMP echo of {mtu} bytes passes")),
+            Some(false) => check.fail(format!("ICMP echo of {mtu} bytes is lost"), fix),
+            None => check.skip("there is no answer to a tunnel probe or to ICMP echo"),
+        }
+    }
+}
+
+const NO_SHARED_NETWORK: &str = "probes need a network with a gateway and endpoints on both hosts";
+const NO_CONFIGURED_NETWORK: &str =
+    "probes need a network with a `vni`, a gateway and endpoints on both hosts in the file";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Status::{self, Failed, Skipped, Warning};
+
+    /// The statuses of the `vxlan` and `mtu` lines.
+    fn statuses(outcome: Option<Outcome>, path_mtu: Option<u16>) -> Vec<Status> {
+        let peer = Peer {
+            name: "b".to_owned(),
+            address: [192, 0, 2, 12].into(),
+            is_encrypted: false,
+            key_exchange: None,
+            key_failure: None,
+            cluster: None,
+            is_alive: None,
+            path_mtu,
+            underlay_mtu: 1500,
+            unreachable: None,
+        };
+        let path = outcome.map(|outcome| {
+            let (peer, network) = ("b".to_owned(), "far".to_owned());
+            PathResult { peer, network, encrypted: false, mtu: 1450, outcome }
+        });
+        let paths = Ok(path.iter().map(|path| (path.key(), path)).collect());
+        let (echoes, connections) = Default::default();
+        let evidence = Evidence { paths, echoes, connections, vxlan_port: 4789, is_running: true };
+        evidence.checks(&peer).iter().map(|check| check.status).collect()
+    }
+
+    #[test]
+    fn only_an_answer_makes_a_check_pass() {
+        assert_eq!(statuses(None, None), [Skipped, Skipped]);
+        assert_eq!(statuses(Some(Outcome::Lost), None), [Failed, Skipped]);
+        assert_eq!(statuses(Some(Outcome::Unconfirmed), None), [Warning, Skipped]);
+        assert_eq!(statuses(Some(Outcome::FullSize), None), [Status::Ok, Status::Ok]);
+    }
+
+    #[test]
+    fn tunnel_probes_take_precedence_over_icmp() {
+        assert_eq!(statuses(None, Some(1500)), [Skipped, Status::Ok]);
+        assert_eq!(statuses(None, Some(1400)), [Skipped, Failed]);
+        assert_eq!(statuses(Some(Outcome::ShortOnly), Some(1500)), [Status::Ok, Failed]);
+    }
+}

@@ -1,0 +1,244 @@
+//! The TCP and UDP ports that heddle uses, and other programs that have them.
+
+use std::collections::HashSet;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::{fmt, fs};
+
+use base::host_listeners::{Listener, listeners};
+use config::{CLUSTER_PORT, Config};
+use dataplane::wire::{esp, protocol};
+use model::Model;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::report::Check;
+
+/// Conflicts whose program is named. Each look-up reads the descriptors of every process.
+const MAX_OWNER_LOOKUPS: usize = 16;
+
+/// A port, or a range of ports, that heddle uses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Port {
+    /// What it is for.
+    pub purpose: Purpose,
+    /// The service, for a published port.
+    pub service: Option<String>,
+    /// Whether it is TCP rather than UDP.
+    pub is_tcp: bool,
+    /// The local address; null for all addresses of both IP versions.
+    pub address: Option<IpAddr>,
+    /// The first port.
+    pub first: u16,
+    /// The last port.
+    pub last: u16,
+    /// Whether it is needed now, rather than by a later overlay, encrypted network or cluster.
+    pub is_required: bool,
+    /// The other program that has the port, and its address.
+    pub taken_by: Option<String>,
+}
+
+/// What a port is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Purpose {
+    /// VXLAN.
+    Vxlan,
+    /// ESP in UDP.
+    Esp,
+    /// The key exchange.
+    KeyExchange,
+    /// Cluster RPC and gossip.
+    Cluster,
+    /// The Prometheus endpoint.
+    Metrics,
+    /// A published port of a service.
+    Published,
+}
+
+/// Sets [`Port::taken_by`] where a process other than the calling one has the port.
+pub fn find_conflicts(ports: &mut [Port]) {
+    // In this order, so that a socket which this process opens meanwhile does not count as foreign.
+    let (listeners, inodes) = (listeners(), own_sockets());
+    let (own, foreign): (Vec<_>, Vec<_>) =
+        listeners.into_iter().partition(|listener| inodes.contains(&listener.inode));
+    let own: HashSet<_> = own.iter().map(|own| (own.protocol, own.address.port())).collect();
+    let mut lookups = 0..MAX_OWNER_LOOKUPS;
+    for port in ports {
+        let accepts_ipv4 = |listener: &Listener| {
+            !own.contains(&(listener.protocol, listener.address.port())) && !is_ipv6_only(listener)
+        };
+        if let Some(other) = foreign.iter().find(|other| port.collides(other, accepts_ipv4)) {
+            let owner = lookups.next().and_then(|_| other.owner());
+            let owner = owner.unwrap_or_else(|| "another program or the kernel".to_owned());
+            port.taken_by = Some(format!("{owner} at {}", other.address));
+        }
+    }
+}
+
+/// The ports of a model. An underlay on AF_XDP (`is_raw`) needs no sockets for tunnels.
+pub(crate) fn of(config: &Config, model: &Model, is_raw: bool, is_member: bool) -> Vec<Port> {
+    let mut ports = Vec::new();
+    let mut add = |purpose, is_tcp, at: SocketAddr, is_required| {
+        let (address, first, last) = (Some(at.ip()), at.port(), at.port());
+        let (service, taken_by) = (None, None);
+        ports.push(Port { purpose, service, is_tcp, address, first, last, is_required, taken_by });
+    };
+    if let Some(underlay) = &model.underlay {
+        let at = |port| SocketAddr::new(underlay.address, port);
+        let has_overlay = model.networks.values().any(|network| network.vni.is_some());
+        let encrypts = model.networks.values().any(|network| network.spec.is_encrypted());
+        if !is_raw {
+            add(Purpose::Vxlan, false, at(underlay.spec.vxlan_port), has_overlay);
+            add(Purpose::Esp, false, at(esp::UDP_PORT), encrypts);
+        }
+        let negotiates = model.peers.values().any(|peer| peer.spec.fingerprint.is_some());
+        add(Purpose::KeyExchange, true, at(config.encryption.port), encrypts && negotiates);
+        let cluster = config.cluster.listen.unwrap_or_else(|| at(CLUSTER_PORT));
+        for is_tcp in [true, false] {
+            add(Purpose::Cluster, is_tcp, cluster, is_member || !config.cluster.join.is_empty());
+        }
+    }
+    config.host.metrics.into_iter().for_each(|at| add(Purpose::Metrics, true, at, true));
+    for service in model.services.values() {
+        ports.extend(service.ports.iter().filter_map(|listener| {
+            let is_here =
+                |one: &config::service::Published| !one.is_local || service.has_backend_here(model);
+            let (published, range) =
+                (listener.published.filter(is_here)?, listener.published_ports()?);
+            Some(Port {
+                purpose: Purpose::Published,
+                service: Some(service.spec.name.clone()),
+                is_tcp: listener.protocol == protocol::TCP,
+                address: published.address,
+                first: *range.start(),
+                last: *range.end(),
+                is_required: true,
+                taken_by: None,
+            })
+        }));
+    }
+    ports
+}
+
+/// One line per port, except that the published ports without a conflict share one.
+pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
+    let is_free_published =
+        |port: &&Port| port.purpose == Purpose::Published && port.taken_by.is_none();
+    let (free, listed): (Vec<_>, Vec<_>) = ports.iter().partition(is_free_published);
+    let check = |port: &Port| {
+        let (check, mut purpose) = (Check::new("port", port), port.purpose.name().to_owned());
+        purpose.extend(port.service.iter().map(|service| format!(" `{service}`")));
+        let Some(other) = &port.taken_by else {
+            return check.ok(format!("no conflict for {purpose}"));
+        };
+        let fix = format!("stop that program, or {}", port.purpose.alternative());
+        check.problem(port.is_required, format!("needed for {purpose}, but used by {other}"), fix)
+    };
+    let count: usize =
+        free.iter().map(|port| usize::from(port.last.saturating_sub(port.first)) + 1).sum();
+    let published = Check::new("port", "published").ok(format!("{count} without a conflict"));
+    listed.into_iter().map(check).chain((count > 0).then_some(published)).collect()
+}
+
+impl Port {
+    /// `accepts_ipv4` is asked about a listener at `::` if the answer depends on it.
+    fn collides(&self, other: &Listener, accepts_ipv4: impl Fn(&Listener) -> bool) -> bool {
+        let theirs = other.address.ip();
+        self.is_tcp == (other.protocol == protocol::TCP)
+            && (self.first..=self.last).contains(&other.address.port())
+            && self.address.is_none_or(|ours| match ours.is_ipv4() == theirs.is_ipv4() {
+                true => ours == theirs || ours.is_unspecified() || theirs.is_unspecified(),
+                false => ours.is_ipv4() && theirs.is_unspecified() && accepts_ipv4(other),
+            })
+    }
+}
+
+impl fmt::Display for Port {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", if self.is_tcp { "tcp" } else { "udp" }, self.first)?;
+        if self.last == self.first { Ok(()) } else { write!(f, "-{}", self.last) }
+    }
+}
+
+impl Purpose {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Vxlan => "VXLAN",
+            Self::Esp => "ESP in UDP",
+            Self::KeyExchange => "key exchange",
+            Self::Cluster => "cluster traffic",
+            Self::Metrics => "metrics",
+            Self::Published => "service",
+        }
+    }
+
+    fn alternative(self) -> &'static str {
+        match self {
+            Self::Vxlan => "set underlay.vxlan_port on all hosts",
+            Self::Esp => "set underlay.io = \"af_xdp\"",
+            Self::KeyExchange => "set encryption.port on all hosts",
+            Self::Cluster => "set cluster.listen",
+            Self::Metrics => "set host.metrics",
+            Self::Published => "publish another port or address",
+        }
+    }
+}
+
+/// The inode numbers of this process's sockets.
+fn own_sockets() -> HashSet<u64> {
+    let inode = |entry: fs::DirEntry| {
+        let target = fs::read_link(entry.path()).ok()?;
+        target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
+    };
+    fs::read_dir("/proc/self/fd").into_iter().flatten().flatten().filter_map(inode).collect()
+}
+
+/// The kernel does not list `IPV6_V6ONLY`, but with it the same port of IPv4 can be bound.
+fn is_ipv6_only(listener: &Listener) -> bool {
+    let address = (Ipv4Addr::LOCALHOST, listener.address.port());
+    match listener.protocol {
+        protocol::TCP => TcpListener::bind(address).is_ok(),
+        _ => UdpSocket::bind(address).is_ok(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn tcp(address: Option<&str>, first: u16, last: u16) -> Port {
+        let (purpose, address) = (Purpose::Published, address.map(|text| text.parse().unwrap()));
+        let (service, taken_by) = (None, None);
+        Port { purpose, service, is_tcp: true, address, first, last, is_required: true, taken_by }
+    }
+
+    #[test]
+    fn a_conflict_needs_the_same_port_and_an_overlapping_address() {
+        for (ours, theirs, is_dual_stack, collides) in [
+            (None, "[::1]:80", false, true),
+            (None, "0.0.0.0:81", false, true),
+            (None, "0.0.0.0:82", false, false),
+            (Some("0.0.0.0"), "127.0.0.1:80", false, true),
+            (Some("192.0.2.1"), "127.0.0.1:80", false, false),
+            (Some("192.0.2.1"), "0.0.0.0:80", false, true),
+            (Some("192.0.2.1"), "[::]:80", true, true),
+            (Some("192.0.2.1"), "[::]:80", false, false),
+            (Some("::"), "0.0.0.0:80", true, false),
+        ] {
+            let other =
+                Listener { protocol: protocol::TCP, address: theirs.parse().unwrap(), inode: 1 };
+            let port = tcp(ours, 80, 81);
+            assert_eq!(port.collides(&other, |_| is_dual_stack), collides, "{ours:?} {theirs}");
+            assert!(!port.collides(&Listener { protocol: protocol::UDP, ..other }, |_| true));
+        }
+    }
+
+    #[test]
+    fn the_sockets_of_the_calling_process_are_no_conflict() {
+        let listener = TcpListener::bind("127.0.0.67:0").unwrap();
+        let number = listener.local_addr().unwrap().port();
+        let mut ports = [tcp(Some("127.0.0.67"), number, number)];
+        find_conflicts(&mut ports);
+        assert_eq!(ports[0].taken_by, None);
+    }
+}

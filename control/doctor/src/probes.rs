@@ -1,0 +1,124 @@
+//! The probes that the command sends itself: TCP connections and, while no daemon runs, VXLAN and
+//! ICMP echo.
+
+use std::collections::HashMap;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
+
+use dataplane::device::icmp::{self, Message, Probe};
+use dataplane::ids::PortId;
+use dataplane::wire::greeting::Greeting;
+use dataplane::wire::vxlan;
+use protocols::path_probe::{Outcome, Path, PathResult, Probes, TICK};
+use rustix::io::Errno;
+use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
+use tokio::net::TcpSocket;
+use tokio::time::{sleep, timeout};
+use zerocopy::{FromBytes, IntoBytes};
+
+use crate::TIMEOUT;
+
+/// Datagrams read per tick, so that a peer's traffic cannot prolong the run.
+const MAX_READS_PER_TICK: usize = 4096;
+/// Bytes of a short echo request.
+const SHORT_ECHO_BYTES: u16 = 64;
+/// Each peer gets echo requests in one of this many ticks.
+const ECHO_INTERVAL_TICKS: usize = 50;
+const ECHO_ROUNDS: usize = 4;
+
+/// Connects from `source`, by which the peer knows this host, and closes the connection.
+pub(crate) async fn connect(source: Option<IpAddr>, to: SocketAddr) -> io::Result<()> {
+    let socket = if to.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    if let Some(source) = source.filter(|source| source.is_ipv4() == to.is_ipv4()) {
+        socket.bind(SocketAddr::new(source, 0))?;
+    }
+    timeout(TIMEOUT, socket.connect(to)).await.map_err(|_| ErrorKind::TimedOut)?.map(drop)
+}
+
+/// Probes cleartext `paths` as the daemon would, from its address and VXLAN port `local`.
+pub(crate) async fn vxlan(local: SocketAddr, paths: Vec<Path>) -> io::Result<Vec<PathResult>> {
+    let receiver = UdpSocket::bind(local)?;
+    receiver.set_nonblocking(true)?;
+    let (mut senders, mut by_address) = (HashMap::new(), HashMap::new());
+    for path in &paths {
+        senders.insert(path.peer.id, sender(local.ip())?);
+        by_address.insert(path.peer.spec.address, (path.peer.id, path.network.id));
+    }
+    let send = |path: &Path, frame: Vec<u8>| {
+        let header = vxlan::Header::new(path.network.vni.ok_or(Outcome::NoRoute)?);
+        // Connected, so that the next send reports an ICMP error.
+        let socket = &senders[&path.peer.id];
+        socket.connect((path.peer.spec.address, local.port())).map_err(|_| Outcome::NoRoute)?;
+        match socket.send(&[header.as_bytes(), &frame].concat()).map_err(|error| error.kind()) {
+            Err(ErrorKind::ConnectionRefused) => Err(Outcome::Rejected),
+            _ => Ok(()),
+        }
+    };
+    let (mut probes, mut received) = (Probes::new(paths), HashMap::<PortId, u64>::new());
+    let mut buffer = [0; 64];
+    while probes.tick(send) {
+        sleep(TICK).await;
+        for _ in 0..MAX_READS_PER_TICK {
+            let Ok((length, from)) = receiver.recv_from(&mut buffer) else { break };
+            let Some(&(peer, segment)) = by_address.get(&from.ip()) else { continue };
+            let Ok((_, frame)) = vxlan::Header::ref_from_prefix(&buffer[..length]) else {
+                continue;
+            };
+            *received.entry(peer).or_default() += 1;
+            if let Some(Greeting::Answer { of, .. }) = Greeting::of(frame) {
+                probes.answered(peer, segment, of);
+            }
+        }
+    }
+    Ok(probes.results(|peer| received.get(&peer).copied().unwrap_or_default()))
+}
+
+/// A socket that never fragments, like the daemon's.
+fn sender(address: IpAddr) -> io::Result<UdpSocket> {
+    let socket = UdpSocket::bind((address, 0))?;
+    socket.set_nonblocking(true)?;
+    match address {
+        IpAddr::V4(_) => sockopt::set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?,
+        IpAddr::V6(_) => sockopt::set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?,
+    }
+    Ok(socket)
+}
+
+/// Sends short echo requests and ones of `mtu` bytes to `peers`. Returns, for each peer that answers,
+/// whether it answered the full size.
+pub(crate) async fn echo(
+    source: IpAddr,
+    peers: &[IpAddr],
+    mtu: u16,
+) -> Result<HashMap<IpAddr, bool>, icmp::OpenError> {
+    let (socket, token) = (icmp::Socket::open(source)?, u64::from(std::process::id()));
+    let (mut answers, mut buffer) = (HashMap::new(), vec![0; icmp::MAX_PACKET_LEN]);
+    for tick in 0..ECHO_ROUNDS * ECHO_INTERVAL_TICKS {
+        let is_open = |peer: &&IpAddr| answers.get(*peer) != Some(&true);
+        if !peers.iter().any(|peer| is_open(&peer)) {
+            break;
+        }
+        let due = peers.iter().skip(tick % ECHO_INTERVAL_TICKS).step_by(ECHO_INTERVAL_TICKS);
+        for peer in due.filter(is_open) {
+            for size in [mtu, SHORT_ECHO_BYTES] {
+                // A request that cannot be sent counts as lost.
+                let _ = socket.send(*peer, Probe { size, identifier: 0, sequence: 0, token });
+            }
+        }
+        sleep(TICK).await;
+        let messages = std::iter::from_fn(|| socket.receive(&mut buffer));
+        for message in messages.take(MAX_READS_PER_TICK).flatten() {
+            if let Message::Reply { from, size, token: echoed, .. } = message
+                && echoed == token
+            {
+                *answers.entry(from).or_default() |= size == usize::from(mtu);
+            }
+        }
+    }
+    Ok(answers)
+}
+
+/// Whether an error is about this process's resources, and so says nothing about a path.
+pub(crate) fn is_local(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE | Errno::ADDRNOTAVAIL))
+}

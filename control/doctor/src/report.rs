@@ -1,0 +1,148 @@
+//! The results of the checks, as text and as JSON.
+
+use std::fmt::{self, Display};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The output of `heddle doctor --json`. Keys are stable; later versions only add keys and checks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Report {
+    /// The checks, in the order in which they are printed.
+    pub checks: Vec<Check>,
+}
+
+/// The result of one check. Control characters in its texts are escaped.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Check {
+    /// The kind of check, such as `kernel` or `vxlan`.
+    pub check: String,
+    /// The object that was checked, such as a feature, a port or a peer.
+    pub subject: String,
+    /// The result.
+    pub status: Status,
+    /// What was found.
+    pub detail: String,
+    /// What to do about it; null if there is nothing to do.
+    pub fix: Option<String>,
+}
+
+/// The result of a check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Status {
+    /// The check passed.
+    Ok,
+    /// The evidence is inconclusive, or the problem affects nothing that is configured.
+    Warning,
+    /// Something that is configured does not work. The exit code is 1.
+    Failed,
+    /// The check could not be made.
+    Skipped,
+}
+
+impl Report {
+    /// The JSON schema of a report.
+    pub fn schema() -> schemars::Schema {
+        schemars::schema_for!(Self)
+    }
+
+    /// The number of checks with a status.
+    pub fn count(&self, status: Status) -> usize {
+        self.checks.iter().filter(|check| check.status == status).count()
+    }
+}
+
+impl Check {
+    /// A skipped check without a finding, for one of the methods below to complete.
+    pub fn new(check: &str, subject: impl Display) -> Self {
+        let (check, subject) = (check.to_owned(), escape(subject));
+        Self { check, subject, status: Status::Skipped, detail: String::new(), fix: None }
+    }
+
+    /// The check passed.
+    #[must_use]
+    pub fn ok(self, detail: impl Display) -> Self {
+        Self { status: Status::Ok, detail: escape(detail), ..self }
+    }
+
+    /// The check could not be made.
+    #[must_use]
+    pub fn skip(self, reason: impl Display) -> Self {
+        Self { status: Status::Skipped, detail: escape(reason), ..self }
+    }
+
+    /// The check failed.
+    #[must_use]
+    pub fn fail(self, detail: impl Display, fix: impl Display) -> Self {
+        Self { status: Status::Failed, detail: escape(detail), fix: Some(escape(fix)), ..self }
+    }
+
+    /// The check ended with a warning.
+    #[must_use]
+    pub fn warn(self, detail: impl Display, fix: impl Display) -> Self {
+        Self { status: Status::Warning, ..self.fail(detail, fix) }
+    }
+
+    /// A failure if `is_failure`, and otherwise a warning.
+    pub(crate) fn problem(self, is_failure: bool, detail: impl Display, fix: impl Display) -> Self {
+        if is_failure { self.fail(detail, fix) } else { self.warn(detail, fix) }
+    }
+}
+
+impl Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = |check: &Check| format!("{} {}", check.check, check.subject);
+        let widths = self.checks.iter().map(|check| name(check).chars().count());
+        let width = widths.filter(|width| *width <= MAX_NAME_WIDTH).max().unwrap_or_default();
+        for check in &self.checks {
+            let status = match check.status {
+                Status::Ok => "ok",
+                Status::Warning => "warning",
+                Status::Failed => "FAILED",
+                Status::Skipped => "skipped",
+            };
+            write!(f, "{status:7}  {:width$}  {}", name(check), check.detail)?;
+            check.fix.iter().try_for_each(|fix| write!(f, ". Fix: {fix}"))?;
+            writeln!(f)?;
+        }
+        let [ok, warnings, failed, skipped] =
+            [Status::Ok, Status::Warning, Status::Failed, Status::Skipped].map(|s| self.count(s));
+        writeln!(f, "\n{ok} ok, {warnings} with warnings, {failed} failed, {skipped} skipped")
+    }
+}
+
+/// Names of processes, devices and firewall chains are foreign text, which must not add lines or
+/// control the terminal.
+fn escape(text: impl Display) -> String {
+    let mut escaped = String::new();
+    for character in text.to_string().chars() {
+        match character {
+            '"' | '\'' | '\\' => escaped.push(character),
+            _ => escaped.extend(character.escape_debug()),
+        }
+    }
+    escaped
+}
+
+/// A longer name does not widen the column.
+const MAX_NAME_WIDTH: usize = 36;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_check_is_one_line_with_foreign_text_escaped() {
+        let checks = vec![
+            Check::new("kernel", "tun").ok("available"),
+            Check::new("port", "tcp/80").fail("used by a\nb\x1b[2J\u{202e}", "stop \"it\""),
+        ];
+        let expected = r#"ok       kernel tun   available
+FAILED   port tcp/80  used by a\nb\u{1b}[2J\u{202e}. Fix: stop "it"
+
+1 ok, 0 with warnings, 1 failed, 0 skipped
+"#;
+        assert_eq!(Report { checks }.to_string(), expected);
+    }
+}

@@ -1,0 +1,86 @@
+//! Parses `/etc/resolv.conf`, and queries each upstream DNS server.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use protocols::dns::ResolvConf;
+use tokio::net::UdpSocket;
+use tokio::time::timeout;
+
+use crate::{Check, Setup, TIMEOUT, concurrently};
+
+/// A recursive query for the name servers of the root zone (RFC 1035, 4.1), which resolvers have
+/// cached and which reveals nothing about the host.
+const QUERY: [u8; 17] = [0x68, 0x64, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
+const ATTEMPTS: u32 = 3;
+/// Unusable lines of the file that are reported.
+const MAX_LINES: usize = 16;
+
+pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
+    let own = || setup.networks.iter().map(|network| network.upstreams.as_ref());
+    let (mut checks, mut servers) = (Vec::new(), Vec::new());
+    // Without networks, the check is for those that are created later.
+    if setup.networks.is_empty() || own().any(|upstreams| upstreams.is_none()) {
+        let file = || Check::new("resolver", ResolvConf::PATH);
+        match ResolvConf::read(ResolvConf::PATH) {
+            Ok(conf) => {
+                let lines = conf.unusable.iter().take(MAX_LINES);
+                checks.extend(lines.map(|line| file().warn(line, "correct or remove the line")));
+                servers = conf.servers;
+            }
+            Err(error) => checks.push(file().skip(error)),
+        }
+    }
+    for server in own().flatten().flatten() {
+        if !servers.contains(server) {
+            servers.push(*server);
+        }
+    }
+    let ask = |server| async move { judge(server, query(server).await) };
+    checks.extend(concurrently(servers.into_iter().map(ask)).await);
+    checks
+}
+
+fn judge(server: SocketAddr, response: io::Result<u8>) -> Check {
+    let check = Check::new("resolver", server);
+    let fix = "repair the server, or remove it from /etc/resolv.conf or from dns.upstreams";
+    match response {
+        // NOERROR and NXDOMAIN.
+        Ok(0 | 3) => check.ok("answers queries"),
+        Ok(code) => {
+            let code = match code {
+                2 => "SERVFAIL".to_owned(),
+                5 => "REFUSED".to_owned(),
+                other => format!("RCODE {other}"),
+            };
+            check.warn(format!("answers {code} for the root zone; public names may fail"), fix)
+        }
+        Err(error) => check.fail(format!("does not answer: {error}"), fix),
+    }
+}
+
+/// The RCODE of the server's response.
+async fn query(server: SocketAddr) -> io::Result<u8> {
+    let any: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(server).await?;
+    for _ in 0..ATTEMPTS {
+        socket.send(&QUERY).await?;
+        if let Ok(response) = timeout(TIMEOUT / ATTEMPTS, response(&socket)).await {
+            return response;
+        }
+    }
+    Err(socket.take_error()?.unwrap_or_else(|| io::ErrorKind::TimedOut.into()))
+}
+
+async fn response(socket: &UdpSocket) -> io::Result<u8> {
+    let mut header = [0; 12];
+    loop {
+        let length = socket.recv(&mut header).await?;
+        let is_response = header[2] & 0x80 != 0;
+        if length == header.len() && header[..2] == QUERY[..2] && is_response {
+            return Ok(header[3] & 0x0f);
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! What heddle needs from its host, derived from the model of a daemon or of a configuration file.
+
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use config::{Config, Firewall, Io, OUTSIDE, Outside, Seed, Transport};
+use dataplane::device::netlink::{self, Netlink};
+use dataplane::device::netns::Netns;
+use hostnet::routes::{self, Candidate, Conflict};
+use ipnet::IpNet;
+use model::{Desired, Inventory, Model, PlanError};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use switch::underlay_link::look_at;
+
+use crate::ports::{self, Port};
+
+/// What heddle needs from its host. The body of `GET /v1/doctor`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(default)]
+pub struct Setup {
+    /// Whether there is no configuration, so that the checks assume a typical one.
+    #[serde(skip)]
+    pub is_assumed: bool,
+    /// The inode number of heddle's network namespace.
+    pub netns: Option<u64>,
+    /// This host's address on the underlay.
+    pub underlay: Option<IpAddr>,
+    /// The UDP port of VXLAN.
+    pub vxlan_port: u16,
+    /// The name of the device that links the host to its networks; null if none is needed.
+    pub host_device: Option<String>,
+    /// Whether heddle installs its nftables tables and enables IP forwarding.
+    pub installs_nat: bool,
+    /// Whether heddle adds allow rules to other firewalls.
+    pub adds_allow_rules: bool,
+    /// Whether an endpoint has a veth.
+    pub uses_veth: bool,
+    /// Whether a port has `io = "af_xdp"`.
+    pub requires_xdp: bool,
+    /// The host's devices that heddle uses.
+    pub devices: Vec<Device>,
+    /// The TCP and UDP ports that heddle uses.
+    pub ports: Vec<Port>,
+    /// The networks.
+    pub networks: Vec<Network>,
+    /// The peers, sorted by name.
+    pub peers: Vec<Peer>,
+    /// The managers of `cluster.join`, unless this host is a member already.
+    pub seeds: Vec<Seed>,
+}
+
+/// A device of the host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Device {
+    /// The device's name.
+    pub name: String,
+    /// `underlay`, `uplink` or `device`.
+    pub kind: String,
+    /// The I/O backend and the reason for it; null if the port waits.
+    pub io: Option<String>,
+    /// Why the port waits, or why the device's MTU is too small.
+    pub problem: Option<String>,
+}
+
+/// A network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Network {
+    /// The network's name.
+    pub name: String,
+    /// Its subnets.
+    #[schemars(with = "Vec<String>")]
+    pub subnets: Vec<IpNet>,
+    /// Whether the host is a member of the network.
+    pub includes_host: bool,
+    /// Whether the host forwards its traffic to the outside.
+    pub has_egress: bool,
+    /// Its upstream DNS servers; null for those of `/etc/resolv.conf`.
+    pub upstreams: Option<Vec<SocketAddr>>,
+    /// The subnets to which the host has no route.
+    pub unrouted: Vec<Unrouted>,
+}
+
+/// A subnet to which the host has no route.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Unrouted {
+    /// The subnet and what it overlaps.
+    pub reason: String,
+    /// Whether it overlaps only another network of heddle, which may be intended.
+    pub is_duplicate: bool,
+}
+
+/// A peer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct Peer {
+    /// The peer's name.
+    pub name: String,
+    /// Its underlay address.
+    pub address: IpAddr,
+    /// Whether it has endpoints in an encrypted network of this host.
+    pub is_encrypted: bool,
+    /// Its address for key exchange, if keys are negotiated with it.
+    pub key_exchange: Option<SocketAddr>,
+    /// The error of the last key exchange, if that failed.
+    pub key_failure: Option<String>,
+    /// Its address for cluster traffic, if it is a member.
+    pub cluster: Option<SocketAddr>,
+    /// Whether gossip reports it as alive, if it is a member.
+    pub is_alive: Option<bool>,
+    /// Its path MTU in bytes, if ICMP echo probes have confirmed one.
+    pub path_mtu: Option<u16>,
+    /// The MTU of the underlay, in bytes.
+    pub underlay_mtu: u16,
+    /// Why nothing can be sent to it.
+    pub unreachable: Option<String>,
+}
+
+impl Setup {
+    /// The setup of `model`, without the run-time state of peers and without port conflicts.
+    /// `is_member` says whether the host is in a cluster.
+    pub fn new(config: &Config, model: &Model, devices: Vec<Device>, is_member: bool) -> Self {
+        let endpoints = || model.endpoints.values().map(|endpoint| &endpoint.spec.device);
+        let underlay = model.underlay.as_ref();
+        let has_host_device = model.endpoints.contains_key(OUTSIDE);
+        let networks = model.networks.values().filter(|network| network.spec.name != OUTSIDE);
+        let network = |network: &config::Network| Network {
+            name: network.name.clone(),
+            subnets: network.subnets.iter().map(|subnet| subnet.prefix).collect(),
+            includes_host: model.includes_host() && Outside::includes_host(network),
+            has_egress: model.includes_host() && Outside::serves(network),
+            upstreams: match &network.dns.upstreams {
+                _ if network.internal => Some(Vec::new()),
+                upstreams => upstreams.as_deref().map(<[_]>::to_vec),
+            },
+            unrouted: Vec::new(),
+        };
+        let is_raw = devices.iter().any(|device| device.kind == "underlay" && device.uses_xdp());
+        Self {
+            is_assumed: false,
+            netns: Self::current_netns(),
+            underlay: underlay.map(|one| one.address).filter(|address| !address.is_unspecified()),
+            vxlan_port: underlay.map_or(0, |underlay| underlay.spec.vxlan_port),
+            host_device: has_host_device.then(|| config.outside.device.clone()),
+            installs_nat: config.outside.firewall != Firewall::Off,
+            adds_allow_rules: config.outside.firewall == Firewall::Auto,
+            uses_veth: endpoints().any(|device| {
+                use config::Device::{Handover, Veth};
+                matches!(device, Veth { .. } | Handover { io: Some(_), .. })
+            }),
+            requires_xdp: underlay.is_some_and(|underlay| underlay.spec.io == Transport::AfXdp)
+                || model.uplinks.values().any(|uplink| uplink.io == Io::AfXdp)
+                || endpoints().any(|device| device.io() == Some(Io::AfXdp)),
+            devices,
+            ports: ports::of(config, model, is_raw, is_member),
+            networks: networks.map(|one| network(&one.spec)).collect(),
+            peers: peers(config, model),
+            seeds: if is_member { Vec::new() } else { config.cluster.join.clone() },
+        }
+    }
+
+    /// The setup that a daemon would have on this host if it started with `model`.
+    ///
+    /// # Errors
+    ///
+    /// [`netlink::Error`] if the host's routes cannot be listed.
+    pub fn predicted(
+        config: &Config,
+        model: &Model,
+        is_assumed: bool,
+    ) -> Result<Self, netlink::Error> {
+        let device = |predicted: switch::plane::Prediction| Device {
+            name: predicted.device,
+            kind: predicted.kind.to_owned(),
+            problem: predicted.io.clone().err().or(predicted.mtu_mismatch),
+            io: predicted.io.ok(),
+        };
+        let devices = switch::plane::predict(model).into_iter().map(device).collect();
+        let mut setup = Self { is_assumed, ..Self::new(config, model, devices, false) };
+        ports::find_conflicts(&mut setup.ports);
+        let members = setup.networks.iter().filter(|network| network.includes_host);
+        let candidates: Vec<_> = members.flat_map(Network::candidates).collect();
+        let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();
+        let foreign = routes::foreign(&config.outside.device)?;
+        let choice = routes::choose(&candidates, &BTreeMap::new(), &foreign, &peers);
+        setup.note_unrouted(|candidate| choice.conflicts.get(candidate));
+        if is_assumed {
+            setup.host_device = Some(config.outside.device.clone());
+        }
+        Ok(setup)
+    }
+
+    /// Records the subnets that have a `conflict`.
+    pub fn note_unrouted<'a>(&mut self, conflict: impl Fn(&Candidate) -> Option<&'a Conflict>) {
+        let unrouted = |candidate: Candidate| {
+            let conflict = conflict(&candidate)?;
+            let reason = format!("the host has no route to {}: {conflict}", candidate.prefix);
+            Some(Unrouted { reason, is_duplicate: matches!(conflict, Conflict::Network(..)) })
+        };
+        for network in &mut self.networks {
+            network.unrouted = network.candidates().filter_map(unrouted).collect();
+        }
+    }
+
+    /// The inode number of the calling thread's network namespace.
+    pub fn current_netns() -> Option<u64> {
+        Some(Netns::current().ok()?.identity().ok()?.inode)
+    }
+
+    /// The subnets whose traffic the host forwards.
+    pub(crate) fn egress_subnets(&self) -> Vec<IpNet> {
+        let networks = self.networks.iter().filter(|network| network.has_egress);
+        let assumed = ASSUMED_SUBNET.parse().ok().filter(|_| self.is_assumed);
+        networks.flat_map(|network| network.subnets.clone()).chain(assumed).collect()
+    }
+}
+
+impl Network {
+    fn candidates(&self) -> impl Iterator<Item = Candidate> {
+        self.subnets.iter().map(|&prefix| Candidate { network: self.name.clone(), prefix })
+    }
+}
+
+impl Device {
+    fn uses_xdp(&self) -> bool {
+        self.io.as_ref().is_some_and(|io| io.starts_with("af_xdp"))
+    }
+}
+
+/// The configuration for a host without a file: the defaults, with the device of the default route
+/// as the underlay.
+pub fn assumed_config() -> Config {
+    let with_underlay = || {
+        let mut netlink = Netlink::open().ok()?;
+        let routes = netlink.host_routes().ok()?;
+        let index = routes.iter().filter(|route| route.prefix.1 == 0).find_map(|one| one.device)?;
+        let device = netlink.link_at(index).ok()??.name;
+        Config::parse(&format!("[underlay]\ndevice = {device:?}"), "defaults").ok()
+    };
+    with_underlay().unwrap_or_default()
+}
+
+/// Plans `config` as a first start on this host would. It does not open the state store.
+///
+/// # Errors
+///
+/// Everything that would keep the daemon from starting.
+pub fn plan(config: &Config) -> Result<Model, Vec<PlanError>> {
+    let (mut desired, mut skipped) = Desired::new(config, &[]);
+    desired.lead_out(&config.outside, &mut skipped);
+    desired.leave_out(base::host_listeners::ports());
+    let link = desired.underlay().map(|underlay| look_at(&underlay.device)).unwrap_or_default();
+    Ok(Inventory::default().plan_over(&desired, &link, Duration::ZERO)?.next.model().clone())
+}
+
+fn peers(config: &Config, model: &Model) -> Vec<Peer> {
+    let encrypted = model.networks.values().filter(|network| network.spec.is_encrypted());
+    let encrypted: BTreeSet<_> = encrypted.map(|network| network.id).collect();
+    let has_static_keys: HashSet<_> = config.sas.iter().map(|sa| &sa.peer).collect();
+    let peer = |peer: &model::Peer| {
+        let config::Peer { name, address, fingerprint, .. } = &peer.spec;
+        let is_encrypted = !peer.segments.is_disjoint(&encrypted);
+        let negotiates = is_encrypted && fingerprint.is_some() && !has_static_keys.contains(name);
+        Peer {
+            name: name.clone(),
+            address: *address,
+            is_encrypted,
+            key_exchange: negotiates.then(|| SocketAddr::new(*address, config.encryption.port)),
+            key_failure: None,
+            cluster: None,
+            is_alive: None,
+            path_mtu: None,
+            underlay_mtu: model.underlay.as_ref().map_or(0, |underlay| underlay.mtu.bytes()),
+            unreachable: None,
+        }
+    };
+    model.peers.values().map(|one| peer(one)).collect()
+}
+
+/// The subnet for which the firewall is evaluated if there is no configuration.
+const ASSUMED_SUBNET: &str = "10.0.9.0/24";

@@ -1,0 +1,118 @@
+//! `heddle doctor`: gets the setup from the running daemon or from a configuration file, runs the
+//! checks and prints them.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use api::ProbedPaths;
+use client::Client;
+use config::Config;
+use doctor::{Check, Daemon, Report, Setup, Status};
+use hyper::Method;
+use protocols::path_probe::{self, PathResult};
+use serde_json::json;
+
+use super::args::{CONFIG, Doctor};
+use super::show::pretty;
+use super::{Failure, print};
+
+pub(super) fn run(api: &Path, options: &Doctor) -> Result<(), Failure> {
+    let mut checks = Vec::new();
+    if let Some((setup, daemon)) = gather(api, options.config.as_deref(), &mut checks)? {
+        let found = doctor::run(&setup, &daemon);
+        checks.extend(found.map_err(|error| Failure::failed(format!("cannot check: {error}")))?);
+    }
+    let report = Report { checks };
+    let printed = if options.json { print(pretty(&json!(report))?) } else { print(&report) };
+    // A reader that closes the output early does not turn a failure into a success.
+    match printed {
+        Err(error) if error != Failure::enough() => Err(error),
+        _ if report.count(Status::Failed) > 0 => Err(Failure::shown()),
+        _ => Ok(()),
+    }
+}
+
+/// Finds the input of the checks, and adds lines about its source to `checks`. `None` if there is
+/// nothing to check.
+fn gather(
+    api: &Path,
+    file: Option<&Path>,
+    checks: &mut Vec<Check>,
+) -> Result<Option<(Setup, Daemon)>, Failure> {
+    let error = match ask(api, checks) {
+        Ok(found) => return Ok(found),
+        Err(error) => error,
+    };
+    let path = file.unwrap_or(Path::new(CONFIG));
+    let of_file = Check::new("config", path.display());
+    let (config, of_file, is_assumed) = match std::fs::File::open(path) {
+        Err(error) if file.is_none() => {
+            let assumed = format!("{error}; assuming defaults and the default route's device");
+            (doctor::assumed_config(), of_file.skip(assumed), true)
+        }
+        _ => {
+            let valid = "valid; objects created at run time are checked only while heddle runs";
+            (Config::load(path)?, of_file.ok(valid), false)
+        }
+    };
+    let (api, error) = match is_absent(&error) && !is_assumed && config.host.api != api {
+        true => match ask(&config.host.api, checks) {
+            Ok(found) => return Ok(found),
+            Err(error) => (&*config.host.api, error),
+        },
+        false => (api, error),
+    };
+    checks.push(unavailable(api, &error));
+    let model = match doctor::plan(&config) {
+        Ok(model) => model,
+        Err(errors) => {
+            let fix = "correct the file; heddle does not start with it on this host";
+            checks.extend(errors.iter().map(|error| of_file.clone().fail(error, fix)));
+            return Ok(None);
+        }
+    };
+    checks.push(of_file);
+    let daemon = match is_absent(&error) {
+        true => Daemon::Stopped(path_probe::Path::all(&model)),
+        false => Daemon::Inaccessible,
+    };
+    let setup = Setup::predicted(&config, &model, is_assumed);
+    Ok(Some((setup.map_err(|error| Failure::failed(error.to_string()))?, daemon)))
+}
+
+/// Gets the setup and the results of path probes from the daemon at `api`.
+fn ask(api: &Path, checks: &mut Vec<Check>) -> Result<Option<(Setup, Daemon)>, client::Error> {
+    let (client, check) = (Client::new(api)?, Check::new("daemon", api.display()));
+    let setup: Setup = serde_json::from_value(client.fetch(PATH)?)?;
+    if setup.netns != Setup::current_netns() {
+        checks.push(check.fail("runs in another network namespace", "run `heddle doctor` there"));
+        return Ok(None);
+    }
+    checks.push(check.ok("running; its objects are checked in place of the file"));
+    let paths = probe(&client).map_err(|error| format!("cannot send probes: {error}"));
+    Ok(Some((setup, Daemon::Running(paths))))
+}
+
+fn probe(client: &Client) -> Result<Vec<PathResult>, client::Error> {
+    Ok(serde_json::from_value::<ProbedPaths>(client.call(Method::POST, PATH, None)?)?.paths)
+}
+
+fn unavailable(api: &Path, error: &client::Error) -> Check {
+    let check = Check::new("daemon", api.display());
+    match error {
+        _ if is_absent(error) => check.skip("not running"),
+        client::Error::Unreachable { .. } => check.skip(error),
+        client::Error::Rejected { status, .. } if *status == hyper::StatusCode::FORBIDDEN => {
+            check.skip(error)
+        }
+        _ if error.is_not_found() => check.warn("runs an earlier version", "heddle upgrade"),
+        _ => check.fail(error, "see `journalctl -u heddle`"),
+    }
+}
+
+fn is_absent(error: &client::Error) -> bool {
+    matches!(error, client::Error::Unreachable { source, .. }
+        if matches!(source.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused))
+}
+
+const PATH: &str = "/v1/doctor";
