@@ -76,6 +76,11 @@ impl Host {
         &self.choice
     }
 
+    /// The setup that is applied, if there is one.
+    pub fn setup(&self) -> Option<&Setup> {
+        self.setup.as_ref()
+    }
+
     /// Chooses the subnets that get a route through `device`. Returns whether those have changed.
     pub fn choose_routes(
         &mut self,

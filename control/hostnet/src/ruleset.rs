@@ -12,7 +12,7 @@ use dataplane::device::netlink::nftables::{
 use dataplane::wire::protocol::{TCP, UDP};
 use ipnet::IpNet;
 
-use crate::Setup;
+use crate::{Publication, Setup};
 
 /// `NF_IP_PRI_NAT_DST`, `NF_IP_PRI_FILTER` and `NF_IP_PRI_NAT_SRC`.
 const DNAT: i32 = -100;
@@ -34,7 +34,7 @@ const MIN_RANGE: usize = 256;
 
 /// The table for NAT, and for what may be forwarded into the device.
 pub(crate) fn nat(setup: &Setup) -> Table {
-    let (port_sets, published) = published(setup);
+    let (mut port_sets, published) = published(setup);
     // The kernel cannot forward these. The proxy serves them.
     let dnat = |loopback| {
         let unroutable = [Match::Destination(loopback), Match::Source(LINK_LOCAL)];
@@ -51,7 +51,37 @@ pub(crate) fn nat(setup: &Setup) -> Table {
         chains.push(chain("prerouting", ChainKind::Nat, Hook::Prerouting, DNAT, dnat(LOOPBACK_V4)));
         chains.push(chain("output", ChainKind::Nat, Hook::Output, DNAT, dnat(LOOPBACK_V6)));
     }
+    let proxied = proxy_filter(setup, &mut port_sets);
+    if !proxied.is_empty() {
+        chains.push(chain("input", ChainKind::Filter, Hook::Input, FILTER, proxied));
+    }
     Table { name: setup.device.clone(), port_sets, chains }
+}
+
+/// Keeps internal networks from the proxy, which would connect them to other networks.
+fn proxy_filter(setup: &Setup, sets: &mut PortSets) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for subnet in setup.subnets.iter().filter(|subnet| subnet.is_internal) {
+        let gateway = subnet.gateway;
+        for protocol in [TCP, UDP] {
+            let is_proxied = |one: &&Publication| {
+                one.overlaps(protocol, (gateway, *one.ports.start()).into())
+                    && !one.dnat_targets().any(|target| target.is_ipv4() == gateway.is_ipv4())
+            };
+            let ports: Vec<_> =
+                setup.publications.iter().filter(is_proxied).map(|one| one.ports.clone()).collect();
+            if !ports.is_empty() {
+                let name = format!("proxied-{}", sets.len());
+                let (from, to) =
+                    (Match::Source(prefix(subnet.prefix)), Match::DestinationPortIn(name.clone()));
+                rules.push(
+                    Rule::new([from, Match::Protocol(protocol), to], Action::Drop).unless(KNOWN),
+                );
+                sets.push((name, ports));
+            }
+        }
+    }
+    rules
 }
 
 /// The name of the [`guard`] table.

@@ -84,7 +84,7 @@ impl Setup {
     }
 
     /// The DNAT target of a new connection to a local address.
-    pub(crate) fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
+    pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
         let is_exempt = |&(own, socket): &(u8, SocketAddr)| {
             (own, socket.port()) == (protocol, to.port()) && receives(socket.ip(), to.ip())
         };

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use config::service::{BackendTarget, Listener, Mode};
 use config::{
-    Config, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, Report, Rule, Sa, Transport,
-    Trunk, UnknownNeighbor, Workers,
+    Config, Firewall, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, Report, Rule, Sa,
+    Transport, Trunk, UnknownNeighbor, Workers,
 };
 use dataplane::ids::{Mtu, SegmentId};
 use ipnet::IpNet;
@@ -64,7 +64,7 @@ impl fmt::Display for Summary {
             .iter()
             .try_for_each(|underlay| show_underlay(f, underlay, model, &config.sas))?;
         if model.endpoints.contains_key(OUTSIDE) {
-            show_egress(f, &config.outside)?;
+            show_egress(f, &config.outside, model.leads_out())?;
         }
         let networks = model.networks.values().map(|network| (network.id, &*network.spec.name));
         let networks = networks.collect();
@@ -158,10 +158,25 @@ fn unseen() -> Link {
 }
 
 /// Prints what egress NAT sets up on the host.
-fn show_egress(f: &mut fmt::Formatter<'_>, outside: &Outside) -> fmt::Result {
+fn show_egress(f: &mut fmt::Formatter<'_>, outside: &Outside, has_egress: bool) -> fmt::Result {
     let Outside { device, subnets, .. } = outside;
-    writeln!(f, "\negress NAT through device {device} ({})", joined(subnets))?;
-    writeln!(f, "  masquerading with nftables table inet {device}; IP forwarding will be enabled")
+    let purpose = if has_egress { "egress NAT" } else { "link to the host" };
+    writeln!(
+        f,
+        "
+{purpose} through device {device} ({})",
+        joined(subnets)
+    )?;
+    match outside.firewall {
+        Firewall::Off => writeln!(f, "  no nftables rules; IP forwarding stays as it is"),
+        _ if has_egress => {
+            writeln!(
+                f,
+                "  masquerading with nftables table inet {device}; IP forwarding will be enabled"
+            )
+        }
+        _ => writeln!(f, "  nftables table inet {device}"),
+    }
 }
 
 /// What leads to other hosts, and what they have.

@@ -3,20 +3,22 @@
 
 mod setup;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use config::{OUTSIDE, Outside};
 use dataplane::device::netlink::Netlink;
-use hostnet::routes::{Candidate, Conflict};
+use hostnet::routes::{self, Candidate, Conflict};
 use hostnet::{Host, Setup};
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
 use model::{Change, Model};
 use pipelines::tables::conntrack::snat::SNAT_PORTS;
 
+use crate::adjacency::PeerPaths;
 use crate::plane::{Device, Port, PublishedPort};
 use crate::{Switch, SwitchError, compile};
 
@@ -48,6 +50,11 @@ impl HostNetwork {
     /// Whether the host has a route to a subnet of a network.
     pub fn has_route(&self, network: &str, prefix: IpNet) -> bool {
         self.host.choice().routed.get(&prefix).is_some_and(|own| own == network)
+    }
+
+    /// What is applied to the kernel.
+    pub fn applied(&self) -> Option<&Setup> {
+        self.host.setup()
     }
 
     /// Applies what the model needs, if heddle's device `is_there`.
@@ -165,8 +172,8 @@ impl Switch {
     /// Returns whether other subnets are routed than before.
     fn choose_routes(&mut self, model: &Model) -> bool {
         let HostNetwork { host, settings, .. } = &mut self.host_network;
-        let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();
-        let has_changed = host.choose_routes(&settings.device, &setup::candidates(model), &peers);
+        let has_changed =
+            host.choose_routes(&settings.device, &setup::candidates(model), &peers(model));
         self.ways.host_routes = Arc::new(host.choice().routed.clone());
         has_changed
     }
@@ -200,6 +207,18 @@ impl Switch {
             underlay.is_some_and(Port::is_raw),
         )
     }
+}
+
+/// The setup that a model would get on a host without routes of its own. Its routes are added to `ways`.
+pub fn planned(model: &Model, ways: &mut PeerPaths) -> Option<Setup> {
+    let routed =
+        routes::choose(&setup::candidates(model), &BTreeMap::new(), &[], &peers(model)).routed;
+    ways.host_routes = Arc::new(routed);
+    setup::of(model, &Outside::default(), &ways.host_routes)
+}
+
+fn peers(model: &Model) -> Vec<IpAddr> {
+    model.peers.values().flat_map(|peer| peer.spec.addresses()).collect()
 }
 
 /// Whether a change can alter the host's setup.

@@ -26,7 +26,7 @@ use pipelines::tables::groups::Snooping;
 use pipelines::tables::maps::Neighbor;
 use pipelines::tables::policy::{Policy, Rule, Rules};
 use pipelines::tables::rate_limit::RateLimiter;
-use pipelines::tables::routes::Routes;
+use pipelines::tables::routes::{Routes, Subnet};
 use pipelines::tables::sa::Inbound;
 use pipelines::tables::services::{Backend, Listener, Service, Services, Settings};
 use pipelines::tables::snat::KernelEgress;
@@ -470,6 +470,11 @@ fn lead_out(tables: &mut Tables) {
         addresses: vec![[10, 0, 9, 1].into(), v6(1).into()],
         host: vec![[10, 0, 9, 14].into(), v6(14).into()],
     }));
+    // The host has routes to half of the first network's IPv4 addresses, and to its IPv6 addresses.
+    let subnets =
+        [([10, 0, 9, 0].into(), 25, [10, 0, 9, 1].into()), (v6(0).into(), 64, v6(1).into())];
+    let route = |(at, length, gateway)| (Subnet::new((at, length), Some(gateway)), SegmentId(1));
+    Arc::make_mut(&mut tables.host).routes = Arc::new(subnets.map(route).into());
 }
 
 /// Makes the first network an overlay of this host and two others.

@@ -45,7 +45,10 @@ fn known_as(sites: &Sites) -> Option<IpAddr> {
     let own = stream.local_addr().unwrap();
     let shown = sites.show(HOST, "connections");
     let mut connections = shown["connections"].as_array().unwrap().iter();
-    let it = connections.find(|one| one["client"] == own.to_string())?;
+    // The kernel masquerades a routed connection, of which heddle has no entry.
+    let Some(it) = connections.find(|one| one["client"] == own.to_string()) else {
+        return Some(own.ip());
+    };
     let outside: std::net::SocketAddr = it["service"].as_str().unwrap().parse().unwrap();
     Some(outside.ip())
 }

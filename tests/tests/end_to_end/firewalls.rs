@@ -134,7 +134,7 @@ fn drop_policy(backend: &str) {
     world.launch();
     wait_for_traffic(&world, &there);
     let (passes, text) = explain(&world, THERE[1]);
-    assert!(passes && text.contains("the host's kernel routes and filters it next"), "{text}");
+    assert!(passes && text.contains("the host's kernel routes and filters it"), "{text}");
 
     on_host(&world, &format!("iptables-{backend} -w -F; ip6tables-{backend} -w -F"));
     wait_for_rules(&world, backend, 2);
@@ -165,6 +165,9 @@ fn the_setting_and_the_last_network_remove_the_allow_rules() {
     let (passes, text) = explain(&world, THERE[0]);
     assert!(!passes && text.contains(policy), "{text}");
     assert!(!reaches(world.netns("a"), THERE[0], PORT));
+    let text = world.call(&["explain", "tcp", THERE[0], &format!("{HOST}:{PUBLISHED}")]).unwrap();
+    assert!(text.contains("result: not delivered") && text.contains(policy), "{text}");
+    assert!(!reaches(there.netns(), HOST, PUBLISHED));
 
     world.reload(plan("auto"));
     wait_for_traffic(&world, &there);

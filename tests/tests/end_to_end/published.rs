@@ -256,7 +256,7 @@ fn refusals(client: &Netns, entry: SocketAddr) -> [Option<ErrorKind>; 2] {
     let tcp = connect(client, (&entry.ip().to_string(), entry.port())).err();
     let any = if entry.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = client.run(|| UdpSocket::bind(any)).unwrap().unwrap();
-    socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
+    socket.set_read_timeout(Some(PATIENCE / 5)).unwrap();
     socket.connect(entry).unwrap();
     socket.send(b"who?").unwrap();
     [tcp, socket.recv(&mut [0; 67]).err()].map(|error| error.map(|error| error.kind()))

@@ -1,4 +1,4 @@
-//! The last step of a packet that heddle hands to the host's kernel: its routing and its firewall.
+//! The step of a packet through the host's kernel, to heddle or from it: routing and the firewall.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -47,6 +47,16 @@ impl Write for Handed {
 }
 
 impl KernelStep {
+    /// The step of a client's packet for a published port, after DNAT.
+    pub(super) fn inbound(flow: &Flow, device: &str) -> Self {
+        match flow.inbound(device) {
+            Ok(outcome) => {
+                Self::filtered(&format!("its route is via {device}"), &[("it", &outcome)])
+            }
+            Err(error) => Self::passing(&format!("its rules cannot be read: {error}")),
+        }
+    }
+
     fn of(onward: &Onward, is_new: bool) -> Self {
         match onward {
             Onward::Local(outcome) => Self::filtered("it is for the host", &[("it", outcome)]),
@@ -88,7 +98,7 @@ impl KernelStep {
     }
 
     fn passing(detail: &str) -> Self {
-        Self { text: format!("the host's kernel routes and filters it next; {detail}"), drop: None }
+        Self { text: format!("the host's kernel routes and filters it; {detail}"), drop: None }
     }
 
     fn dropping(reason: &str, sentence: &str, remedy: String) -> Self {

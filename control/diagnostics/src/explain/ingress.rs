@@ -211,7 +211,7 @@ fn from_outside(underlay: &Underlay, flow: &Flow, begins: bool) -> Result<Arriva
 }
 
 /// Both ends with their ports.
-fn sockets(
+pub(super) fn sockets(
     flow: &Flow,
     [source, destination]: [IpAddr; 2],
 ) -> Result<[SocketAddr; 2], RequestError> {
@@ -221,7 +221,11 @@ fn sockets(
     Ok([source, SocketAddr::new(destination, port.ok_or_else(no_port)?)])
 }
 
-fn made(flow: &Flow, ends: [SocketAddr; 2], begins: bool) -> Result<(u16, Vec<u8>), RequestError> {
+pub(super) fn made(
+    flow: &Flow,
+    ends: [SocketAddr; 2],
+    begins: bool,
+) -> Result<(u16, Vec<u8>), RequestError> {
     let made = packet(flow.protocol, ends, flow.payload, begins);
     made.ok_or(RequestError::Versions(ends[0].ip(), ends[1].ip()))
 }

@@ -8,6 +8,7 @@
 //! treated as idle.
 
 mod explanation;
+mod from_host;
 mod host_kernel;
 mod ingress;
 mod packet;
@@ -25,6 +26,7 @@ use dataplane::port::pcap::{Capture, ReplayClock};
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::Nanos;
 use dataplane::wire::protocol;
+use hostnet::Setup;
 use model::Model;
 use pipelines::context::state::WorkerState;
 use pipelines::packet::address::Socket;
@@ -32,12 +34,13 @@ use pipelines::tables::conntrack::Connection;
 use pipelines::tables::{Tables, conntrack, fdb};
 use switch::adjacency::PeerPaths;
 use switch::plane::{Device, PlaneError};
-use switch::{Switch, compile};
+use switch::{Switch, compile, host_network};
 use thiserror::Error as ThisError;
 
 use crate::replay::engine::{OfflineEngine, SEED, left_by};
 use crate::trace::Names;
-use host_kernel::Handed;
+use from_host::HostView;
+use host_kernel::{Handed, KernelStep};
 use ingress::{Arrival, arrive};
 
 pub use explanation::{Dropped, Explanation};
@@ -72,6 +75,8 @@ const DNS_PORT: u16 = 53;
 pub struct Simulator {
     model: Model,
     ways: PeerPaths,
+    /// What the host's kernel does for heddle, if anything.
+    host: Option<Setup>,
     /// Ports that have a device.
     served: Vec<PortId>,
     now: Nanos,
@@ -112,6 +117,7 @@ impl Simulator {
         Self {
             model: model.clone(),
             ways: switch.ways().rehearsal(model),
+            host: switch.host_network.applied().cloned(),
             served: served.map(|(id, _)| *id).collect(),
             now: plane.now(),
             live: Some(live),
@@ -127,8 +133,9 @@ impl Simulator {
         let model::check::Summary { model, .. } = model::check::check(path)?;
         let peers: Vec<PortId> = model.peers.values().map(|peer| peer.id).collect();
         let served = model.ports().map(|(id, _)| id).filter(|id| !peers.contains(id)).collect();
-        let ways = PeerPaths::planned(&model);
-        Ok(Self { model, ways, served, now: Nanos::SECOND, live: None })
+        let mut ways = PeerPaths::planned(&model);
+        let host = host_network::planned(&model, &mut ways);
+        Ok(Self { model, ways, host, served, now: Nanos::SECOND, live: None })
     }
 
     /// Says what becomes of a packet.
@@ -137,7 +144,7 @@ impl Simulator {
     ///
     /// [`enum@Error`].
     pub fn explain(&self, question: &Question) -> Result<Explanation, Error> {
-        let mut arrival = arrive(&self.model, question, true)?;
+        let (mut arrival, before) = self.arrive(question, true)?;
         let live = self.live.as_ref();
         let copy = |table| self.copy(table, &arrival);
         let known = ConntrackCopies {
@@ -147,7 +154,7 @@ impl Simulator {
         if let Some((known, ends)) = known.connections.as_ref().zip(arrival.ends)
             && known.iter(self.now.tick()).any(|(one, phase)| !phase.is_over() && is_of(&one, ends))
         {
-            arrival = arrive(&self.model, question, false)?;
+            arrival = self.arrive(question, false)?.0;
         }
         let mut stage = self.stage(&arrival, known)?;
         let tape = Arc::new(ReplayClock::default());
@@ -167,7 +174,22 @@ impl Simulator {
         let kernel = host_device
             .filter(|(port, _)| left_by(&story.told).contains(port) && *port != arrival.port)
             .and_then(|(_, device)| handed.step(device, live.is_some()));
-        Ok(Explanation::of(&story, &Names::of(&self.model), arrival.note, kernel))
+        Ok(Explanation::of(&story, &Names::of(&self.model), arrival.note, before.or(kernel)))
+    }
+
+    /// The frame that a question is about, and what the host's kernel does with it first.
+    fn arrive(
+        &self,
+        question: &Question,
+        begins: bool,
+    ) -> Result<(Arrival, Option<KernelStep>), RequestError> {
+        if let Some(setup) = &self.host {
+            let host = HostView { model: &self.model, setup, is_live: self.live.is_some() };
+            if let Some(arrival) = host.arrive(question, begins)? {
+                return Ok(arrival);
+            }
+        }
+        Ok((arrive(&self.model, question, begins)?, None))
     }
 
     /// The port that leads to the host's kernel, and the name of its device.

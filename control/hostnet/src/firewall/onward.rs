@@ -1,4 +1,4 @@
-//! What the host's kernel does with a packet that heddle hands to it.
+//! What the host's kernel does with a packet that heddle hands to it, or that it forwards to heddle.
 
 use std::fs;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use super::blocker::Outcome;
 use super::packet::{Connection, Device, Packet, Version};
 use super::ruleset::Ruleset;
 
-/// The headers of a packet as it leaves heddle.
+/// The headers of a packet between heddle and the kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
     /// Its source address.
@@ -52,17 +52,7 @@ impl Flow {
     /// As [`Ruleset::load`].
     pub fn onward(&self, device: &str) -> Result<Onward, Error> {
         let version = Version::of(self.destination);
-        let mut packet = Packet {
-            version,
-            input: Device::named(device),
-            output: None,
-            source: Some(self.source),
-            destination: Some(self.destination),
-            protocol: self.protocol,
-            source_port: self.ports.map(|(source, _)| source),
-            destination_port: self.ports.map(|(_, destination)| destination),
-            connection: if self.is_new { Connection::New } else { Connection::Reply },
-        };
+        let mut packet = self.packet(device);
         if is_local(self.destination)? {
             return Ok(Onward::Local(Ruleset::load(device)?.evaluate(&packet)));
         }
@@ -84,6 +74,33 @@ impl Flow {
             request: ruleset.evaluate(&packet),
             reply: ruleset.evaluate(&packet.reply()),
         })
+    }
+
+    /// Evaluates the foreign rules for a client's packet that was DNATed to an address behind `device`.
+    ///
+    /// # Errors
+    /// As [`Ruleset::load`].
+    pub fn inbound(&self, device: &str) -> Result<Outcome, Error> {
+        Ok(Ruleset::load(device)?.evaluate(&Packet {
+            input: Device::towards(self.source).unwrap_or_default(),
+            output: Some(Device::named(device)),
+            connection: Connection::Dnat,
+            ..self.packet(device)
+        }))
+    }
+
+    fn packet(&self, input: &str) -> Packet {
+        Packet {
+            version: Version::of(self.destination),
+            input: Device::named(input),
+            output: None,
+            source: Some(self.source),
+            destination: Some(self.destination),
+            protocol: self.protocol,
+            source_port: self.ports.map(|(source, _)| source),
+            destination_port: self.ports.map(|(_, destination)| destination),
+            connection: if self.is_new { Connection::New } else { Connection::Reply },
+        }
     }
 }
 

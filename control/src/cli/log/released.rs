@@ -36,8 +36,7 @@ fn current(target: &str) -> Option<(&'static str, &str)> {
 }
 
 /// The crates that `control` was split into.
-const CRATES: &str =
-    "api base client cluster config control daemon diagnostics keys model plugins protocols switch";
+const CRATES: &str = "api base client cluster config control daemon diagnostics doctor hostnet keys model plugins protocols switch";
 
 /// Released modules below `control`, sorted, and their current targets: all top-level modules that
 /// moved, and those submodules that log and were renamed.
@@ -81,7 +80,7 @@ const MODULES: &[(&str, &str)] = &[
     ("model", "model"),
     ("names", "protocols::dns"),
     ("names::homes", "protocols::dns::netns_listeners"),
-    ("outside", "switch::host_network"),
+    ("outside", "switch::host_network hostnet"),
     ("plane", "switch::plane"),
     ("plane::attend", "switch::plane::reconcile"),
     ("plane::below", "switch::plane::xdp_stats"),

@@ -115,7 +115,8 @@ impl PortReservations {
         let has_bound = self.bind_missing();
         let is_due = self.scanned.is_none_or(|scanned| now >= scanned + SCAN_INTERVAL);
         let is_open = !self.conflicts.is_empty() || !self.missing.is_empty();
-        (has_bound || is_due && is_open) && self.scan() || has_bound
+        let has_other_conflicts = (has_bound || is_due && is_open) && self.scan();
+        has_bound || has_other_conflicts
     }
 
     /// The sockets of local programs at published ports.

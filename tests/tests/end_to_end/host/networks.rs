@@ -1,6 +1,6 @@
 //! The host as a member of its networks, and the isolation of those networks.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use tests::{Family, Plan, greeter};
 
 use super::probe::Source::{Address, Host};
@@ -49,6 +49,22 @@ fn an_internal_network_reaches_the_host_only_at_its_gateway() {
         probe("a", HOST, PORT).by(Tcp).reaches("host", Address(address(1, 2))),
         probe("d", HOST, PORT).is_blocked(),
         probe("d", gateway(1), PORT).is_blocked(),
+    ]);
+}
+
+#[test]
+fn the_proxy_serves_the_ip_version_that_a_backend_lacks_except_to_internal_networks() {
+    let mut site = Site::start(plan());
+    let ports = ["tcp", "udp"]
+        .map(|protocol| json!({ "target": PORT, "protocol": protocol, "published": 8080 }));
+    let backends = json!([{ "address": address(1, 2)[0] }]);
+    let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
+    site.world.api().create("services", &service).unwrap();
+    site.check(&[
+        probe("outside", HOST, 8080).over(Family::V4).reaches("a", Address(OUTSIDE)),
+        probe("outside", HOST, 8080).over(Family::V6).reaches("a", Host),
+        probe("c", gateway(2), 8080).reaches("a", Host),
+        probe("d", gateway(3), 8080).is_blocked(),
     ]);
 }
 
