@@ -15,7 +15,7 @@ use ipnet::IpNet;
 
 use crate::firewall::{Access, Watcher};
 use crate::record::Record;
-use crate::routes::{self, Candidate, Choice};
+use crate::routes::{self, Candidate, Choice, Conflict};
 use crate::{Setup, forwarding, link, ruleset, stale};
 
 /// Interval at which the tables and sysctls are checked, and failed steps are repeated.
@@ -102,8 +102,16 @@ impl Host {
                 );
             }
         }
+        self.set_choice(choice)
+    }
+
+    fn set_choice(&mut self, choice: Choice) -> bool {
         if self.record.routed != choice.routed {
-            self.record.routed = choice.routed.clone();
+            let before = std::mem::replace(&mut self.record.routed, choice.routed.clone());
+            let lost = before
+                .into_iter()
+                .filter(|(prefix, network)| choice.routed.get(prefix) != Some(network));
+            self.stale.subnets.extend(lost.map(|(prefix, _)| prefix));
             let saved = self.save();
             self.report("write host.json", saved);
         }
@@ -115,14 +123,13 @@ impl Host {
         if self.setup.as_ref() == Some(&setup) {
             return;
         }
-        let targets = |setup: &Setup| -> BTreeSet<IpAddr> {
-            setup.publications.iter().flat_map(|one| one.targets.iter().copied()).collect()
-        };
         let is_same_link = self.setup.as_ref().is_some_and(|old| {
-            (&old.device, old.mac, &old.transits, &old.subnets, targets(old))
-                == (&setup.device, setup.mac, &setup.transits, &setup.subnets, targets(&setup))
+            (&old.device, old.mac, &old.transits, &old.subnets, old.targets())
+                == (&setup.device, setup.mac, &setup.transits, &setup.subnets, setup.targets())
         });
-        self.stale.targets.extend(self.setup.iter().flat_map(targets).chain(targets(&setup)));
+        self.stale
+            .targets
+            .extend(self.setup.iter().flat_map(Setup::targets).chain(setup.targets()));
         let access = Access::of(&setup);
         self.setup = Some(setup);
         self.configure_kernel();
@@ -151,6 +158,8 @@ impl Host {
     /// Like [`Host::release`], and waits until the allow rules in other firewalls are removed.
     pub fn close(&mut self) {
         self.release();
+        self.set_choice(Choice::default());
+        self.end_handover();
         self.firewalls.close();
     }
 
@@ -169,22 +178,32 @@ impl Host {
         }
     }
 
-    /// Ends the connections of a removed endpoint's address soon, and at the latest when it is
-    /// [reused](Host::reuse_address).
-    pub fn release_address(&mut self, address: IpAddr) {
-        if self
-            .setup
-            .iter()
-            .flat_map(|setup| &setup.subnets)
-            .any(|one| one.prefix.contains(&address))
-        {
+    /// Ends the connections of an address that an endpoint of `network` no longer has: soon, and at
+    /// the latest when the address is [reused](Host::reuse_address).
+    pub fn release_address(&mut self, network: &str, address: IpAddr) {
+        // The subnets are disjoint, so only the last one that starts at or before it can have it.
+        let route = self.record.routed.range(..=IpNet::from(address)).next_back();
+        if route.is_some_and(|(prefix, own)| prefix.contains(&address) && own == network) {
             self.stale.released.insert(address);
         }
     }
 
-    /// Prepares for a new endpoint at this address.
+    /// Notes that an endpoint is about to get this address.
     pub fn reuse_address(&mut self, address: IpAddr) {
-        if self.stale.released.contains(&address) {
+        self.stale.is_reused |= self.stale.released.contains(&address);
+    }
+
+    /// Ends the connections of addresses and subnets that change their owner. Call it before the
+    /// tables name the new owner, who would get the replies.
+    pub fn begin_handover(&mut self) {
+        if self.stale.has_handover() {
+            self.delete_stale();
+        }
+    }
+
+    /// The same afterwards, for connections that the old owner has opened meanwhile.
+    pub fn end_handover(&mut self) {
+        if self.stale.has_handover() {
             self.clean_conntrack();
         }
     }
@@ -249,7 +268,8 @@ impl Host {
             .iter()
             .filter_map(|(address, length)| IpNet::new(*address, *length).ok());
         // IPv4 routes go with their device's carrier or address, without an event of their own.
-        let may_be_free = !changes.links.is_empty() && !self.choice.conflicts.is_empty();
+        let may_be_free = !changes.links.is_empty()
+            && self.choice.conflicts.values().any(|why| matches!(why, Conflict::Route(_)));
         let link = self.index.is_some_and(|index| changes.links.contains(&index));
         (link, changes.any_route || may_be_free || routes.any(concerns))
     }
@@ -388,13 +408,21 @@ impl Host {
     }
 
     fn clean_conntrack(&mut self) {
-        let changes = std::mem::take(&mut self.stale);
-        let Some(setup) = &self.setup else { return };
-        self.stale.targets =
-            setup.publications.iter().flat_map(|one| one.targets.iter().copied()).collect();
-        let mut is_local = stale::local_addresses();
-        let keep = |entry: &Entry| !changes.outdates(setup, entry, &mut is_local);
-        let cleaned = Conntrack::open().and_then(|mut conntrack| conntrack.retain(keep));
+        self.delete_stale();
+        let targets = self.setup.iter().flat_map(Setup::targets).collect();
+        self.stale = stale::Changes { targets, ..stale::Changes::default() };
+    }
+
+    fn delete_stale(&mut self) {
+        let none = Setup::default();
+        let mut filter = stale::Filter::new(
+            &self.stale,
+            self.setup.as_ref().unwrap_or(&none),
+            stale::local_addresses(),
+        );
+        let cleaned = Conntrack::open()
+            .and_then(|mut conntrack| conntrack.retain(|entry| !filter.is_stale(entry)));
+        drop(filter);
         self.report("delete outdated conntrack entries", cleaned);
     }
 

@@ -72,7 +72,12 @@ pub fn choose(
         let prefix = candidate.prefix;
         let route = foreign.iter().find(|route| overlap(**route, prefix));
         let peer = || peers.iter().find(|peer| prefix.contains(*peer));
-        let network = || choice.routed.iter().find(|(other, _)| overlap(**other, prefix));
+        let network = || {
+            // Routed subnets are disjoint: only the two next to it in order can overlap it.
+            let next =
+                [choice.routed.range(..prefix).next_back(), choice.routed.range(prefix..).next()];
+            next.into_iter().flatten().find(|(other, _)| overlap(**other, prefix))
+        };
         let conflict = route
             .map(|route| Conflict::Route(*route))
             .or_else(|| Some(Conflict::Peer(*peer()?)))

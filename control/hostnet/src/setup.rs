@@ -1,5 +1,6 @@
 //! The desired state of the host's network stack.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
@@ -16,7 +17,7 @@ pub struct Setup {
     pub mac: MacAddr,
     /// One for each IP version in use.
     pub transits: Vec<Transit>,
-    /// The subnets that the host has routes to.
+    /// The subnets that the host has routes to, sorted.
     pub subnets: Vec<RoutedSubnet>,
     /// The published ports.
     pub publications: Vec<Publication>,
@@ -77,6 +78,11 @@ impl Setup {
         };
         self.transit(is_v4).is_some_and(|transit| transit.has_egress)
             || self.publications.iter().any(is_reachable)
+    }
+
+    /// The DNAT targets of all published ports.
+    pub(crate) fn targets(&self) -> BTreeSet<IpAddr> {
+        self.publications.iter().flat_map(|one| one.targets.iter().copied()).collect()
     }
 
     pub(crate) fn transit(&self, is_v4: bool) -> Option<&Transit> {

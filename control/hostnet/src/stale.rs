@@ -2,11 +2,12 @@
 //! packet, so a UDP flow that never pauses would otherwise keep the old decision for ever.
 
 use std::collections::{BTreeSet, HashMap};
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use dataplane::device::netlink::conntrack::Entry;
 use dataplane::device::netlink::nftables::status;
 use dataplane::wire::protocol;
+use ipnet::IpNet;
 
 use crate::Setup;
 
@@ -19,48 +20,86 @@ pub(crate) struct Changes {
     pub targets: BTreeSet<IpAddr>,
     /// Addresses of endpoints that were removed. Their next owners must not get their replies.
     pub released: BTreeSet<IpAddr>,
+    /// Whether one of those is about to get its next owner.
+    pub is_reused: bool,
+    /// Subnets whose network has lost their route, which another may get.
+    pub subnets: Vec<IpNet>,
 }
 
 impl Changes {
     pub(crate) fn is_empty(&self) -> bool {
-        !self.rules && self.released.is_empty()
+        !self.rules && self.released.is_empty() && self.subnets.is_empty()
     }
 
-    /// Whether an entry is outdated. `is_local` tells the host's own addresses.
-    pub(crate) fn outdates(
-        &self,
-        setup: &Setup,
-        entry: &Entry,
-        mut is_local: impl FnMut(IpAddr) -> bool,
-    ) -> bool {
+    pub(crate) fn has_handover(&self) -> bool {
+        self.is_reused || !self.subnets.is_empty()
+    }
+}
+
+/// Judges the entries of one pass over the table.
+pub(crate) struct Filter<'a, F> {
+    changes: &'a Changes,
+    setup: &'a Setup,
+    /// Tells the host's own addresses.
+    is_local: F,
+    /// By port number: whether any protocol or address has it published.
+    is_published: Vec<bool>,
+    targets: HashMap<(u8, SocketAddr), Option<IpAddr>>,
+}
+
+impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
+    pub(crate) fn new(changes: &'a Changes, setup: &'a Setup, is_local: F) -> Self {
+        let mut is_published = vec![false; 1 << u16::BITS];
+        for ports in setup.publications.iter().map(|one| &one.ports) {
+            is_published[usize::from(*ports.start())..=usize::from(*ports.end())].fill(true);
+        }
+        Self { changes, setup, is_local, is_published, targets: HashMap::new() }
+    }
+
+    pub(crate) fn is_stale(&mut self, entry: &Entry) -> bool {
+        let Changes { released, subnets, rules, .. } = self.changes;
+        let (source, responder) = (entry.original[0].ip(), entry.reply[0].ip());
+        released.contains(&source)
+            || released.contains(&responder)
+            || subnets.iter().any(|subnet| subnet.contains(&source)) && !(self.is_local)(source)
+            || *rules && self.is_translated_wrongly(entry)
+    }
+
+    fn is_translated_wrongly(&mut self, entry: &Entry) -> bool {
         let ([source, destination], responder) = (entry.original, entry.reply[0].ip());
-        if self.released.contains(&source.ip()) || self.released.contains(&responder) {
-            return true;
-        }
-        if !self.rules {
-            return false;
-        }
-        let target = || setup.target(entry.protocol, destination);
         if entry.status & status::DNAT != 0 {
-            return self.targets.contains(&responder) && target() != Some(responder);
+            return self.changes.targets.contains(&responder)
+                && self.target(entry) != Some(responder);
         }
         if entry.status & status::SNAT != 0 {
             return false;
         }
         // It began while the rules were missing.
-        let is_inside = |address: IpAddr| {
-            setup.transits.iter().any(|transit| transit.heddle == address)
-                || setup.subnets.iter().any(|subnet| subnet.prefix.contains(&address))
-        };
-        if is_inside(source.ip()) && !is_local(source.ip()) && !is_local(destination.ip()) {
+        if self.is_inside(source.ip())
+            && !(self.is_local)(source.ip())
+            && !(self.is_local)(destination.ip())
+        {
             return true;
         }
         // The proxy serves `::1`.
         let is_proxied = destination.is_ipv6() && destination.ip().is_loopback();
         entry.protocol == protocol::UDP
             && !is_proxied
-            && target().is_some()
-            && is_local(destination.ip())
+            && self.target(entry).is_some()
+            && (self.is_local)(destination.ip())
+    }
+
+    fn target(&mut self, entry: &Entry) -> Option<IpAddr> {
+        let key @ (protocol, to) = (entry.protocol, entry.original[1]);
+        self.is_published[usize::from(to.port())].then_some(())?;
+        *self.targets.entry(key).or_insert_with(|| self.setup.target(protocol, to))
+    }
+
+    fn is_inside(&self, address: IpAddr) -> bool {
+        let Setup { transits, subnets, .. } = self.setup;
+        let before = &subnets[..subnets.partition_point(|subnet| subnet.prefix.addr() <= address)];
+        before.last().is_some_and(|subnet| subnet.prefix.contains(&address))
+            || transits.iter().any(|transit| transit.heddle == address)
     }
 }
 
@@ -93,7 +132,7 @@ mod tests {
         let [from, to, by] = [from, to, by].map(|socket| socket.parse().unwrap());
         let entry = Entry { protocol, original: [from, to], reply: [by, from], status };
         let local = ["192.0.2.1", "10.0.9.1"].map(|address| address.parse::<IpAddr>().unwrap());
-        changes.outdates(&setup, &entry, |address| local.contains(&address))
+        Filter::new(changes, &setup, |address| local.contains(&address)).is_stale(&entry)
     }
 
     #[test]

@@ -34,6 +34,7 @@ impl Switch {
         self.remove(&going, next.model())?;
         self.add(&coming, next.model())?;
         self.inventory = next;
+        self.end_handover();
         if concerns_host {
             self.update_host();
         }
@@ -55,6 +56,7 @@ impl Switch {
         }
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.ways);
         let tables = self.follow_listeners(tables, model);
+        self.begin_handover(&[]);
         self.plane.publish(tables)?;
         // Nobody may be sent copies whose port's number is another's next.
         self.ports.aim(&self.plane, model)?;
@@ -93,6 +95,7 @@ impl Switch {
         }
         self.replug(changes, model)?;
         self.follow(changes, model);
+        self.begin_handover(changes);
         let rerouted = self.scout.find(&self.ports, model, &mut self.ways);
         let rerouted = rerouted.and(self.ways.secure(model, &self.manual, since_epoch()));
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.ways);

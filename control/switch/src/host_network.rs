@@ -83,6 +83,28 @@ impl HostNetwork {
         }
     }
 
+    /// Tells the host which addresses lose their endpoint, and then which get one.
+    fn note_addresses(&mut self, changes: &[Change]) {
+        let pairs = || {
+            changes.iter().filter_map(|change| match change {
+                Change::EndpointAdded(new) => Some((None, Some(new))),
+                Change::EndpointRemoved(old) => Some((Some(old), None)),
+                Change::EndpointChanged { old, new } => Some((Some(old), Some(new))),
+                _ => None,
+            })
+        };
+        for (old, new) in pairs().filter_map(|(old, new)| Some((old?, new))) {
+            let lost = old.addresses.iter().map(IpNet::addr);
+            let is_kept = |address: &IpAddr| {
+                new.is_some_and(|new| new.addresses.iter().any(|own| own.addr() == *address))
+            };
+            lost.filter(|address| !is_kept(address))
+                .for_each(|address| self.host.release_address(&old.spec.network, address));
+        }
+        let gained = pairs().filter_map(|(_, new)| new).flat_map(|new| &new.addresses);
+        gained.for_each(|net| self.host.reuse_address(net.addr()));
+    }
+
     fn setup(&self, model: &Model) -> Option<Setup> {
         setup::of(model, &self.settings, &self.host.choice().routed)
     }
@@ -100,25 +122,42 @@ impl Switch {
     /// The part of a change that precedes the tables. Routes are chosen first: after a restart, a
     /// routed connection must not meet heddle's own SNAT.
     pub(crate) fn prepare_host(&mut self, changes: &[Change], model: &Model) {
-        if changes.iter().any(Change::is_of_sharing) {
+        // Before the routes change: an address counts only if its network had the route.
+        self.host_network.note_addresses(changes);
+        if changes.iter().any(concerns_routes) {
             self.choose_routes(model);
-        }
-        for change in changes {
-            let host = &mut self.host_network.host;
-            match change {
-                Change::EndpointRemoved(old) => {
-                    old.addresses.iter().for_each(|net| host.release_address(net.addr()));
-                }
-                Change::EndpointAdded(new) => {
-                    new.addresses.iter().for_each(|net| host.reuse_address(net.addr()));
-                }
-                _ => {}
-            }
         }
         if concerns_host(changes, model) {
             self.ports.publish(setup::publications(model));
             self.choose_bypassed(model);
         }
+    }
+
+    /// Ends the connections of addresses that change their owner, before the tables name the new one.
+    pub(crate) fn begin_handover(&mut self, added: &[Change]) {
+        let host = &mut self.host_network.host;
+        // At a start, a device that had to be created may replace an endpoint that went meanwhile.
+        if self.inventory.model().networks.is_empty() && !self.plane.is_heir() {
+            for change in added {
+                let Change::EndpointAdded(endpoint) = change else { continue };
+                let device = self.ports.port(endpoint.id).map(|port| &port.device);
+                if let Some(
+                    Device::Tap { adopted: false, .. } | Device::Driven { adopted: false, .. },
+                ) = device
+                {
+                    for address in endpoint.addresses.iter().map(IpNet::addr) {
+                        host.release_address(&endpoint.spec.network, address);
+                        host.reuse_address(address);
+                    }
+                }
+            }
+        }
+        host.begin_handover();
+    }
+
+    /// The same after the tables have changed.
+    pub(crate) fn end_handover(&mut self) {
+        self.host_network.host.end_handover();
     }
 
     /// Applies the current model to the host's kernel.
@@ -146,7 +185,9 @@ impl Switch {
         let is_rerouted = self.host_network.host.maintain(now) && self.choose_routes(&model);
         if is_rerouted {
             let tables = compile::update_host_routes(&self.plane.tables(), &model, &self.ways);
+            self.host_network.host.begin_handover();
             self.plane.publish(tables)?;
+            self.end_handover();
         }
         let is_due = self.host_network.next_bypass.is_some_and(|next| now >= next);
         let has_changed =
@@ -221,6 +262,14 @@ fn peers(model: &Model) -> Vec<IpAddr> {
     model.peers.values().flat_map(|peer| peer.spec.addresses()).collect()
 }
 
+/// Whether a change can alter which subnets are routed.
+fn concerns_routes(change: &Change) -> bool {
+    match change {
+        Change::PeerChanged { old, new } => !old.spec.addresses().eq(new.spec.addresses()),
+        other => other.is_of_sharing(),
+    }
+}
+
 /// Whether a change can alter the host's setup.
 pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
     let follows_backends = |service: &Arc<model::Service>| {
@@ -236,7 +285,7 @@ pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
             }
             Change::ServiceAdded(one) | Change::ServiceRemoved(one) => is_published(one),
             Change::ServiceChanged { old, new } => is_published(old) || is_published(new),
-            other => !other.is_of_remote(),
+            other => concerns_routes(other),
         })
 }
 

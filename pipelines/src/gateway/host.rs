@@ -43,6 +43,9 @@ pub fn enter<T: Trace>(
 ) -> Step {
     let address = Address::from(destination);
     let Some(&(_, segment)) = tables.host.route(address) else { return Continue(()) };
+    if is_from_endpoint(tables, packet) {
+        return Break(Verdict::Drop(drops::NO_ROUTE));
+    }
     let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
     // A remote endpoint would reply to its own host, which has the same address.
     let local = locate(tables, Neighbor { segment, address })
@@ -56,6 +59,18 @@ pub fn enter<T: Trace>(
     }
     state.tell::<T>(|| TraceEvent::Returned(IcmpCause::NoHost));
     Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }))
+}
+
+/// Whether the kernel has routed an endpoint's packet back. Its rules forbid that, but networks stay
+/// apart without them too.
+fn is_from_endpoint(tables: &Tables, packet: &Packet) -> bool {
+    addresses(packet).is_none_or(|Ends { source, .. }| {
+        let own = IpAddr::from(source.address);
+        match tables.host.route(source.address) {
+            Some((subnet, _)) => subnet.gateway != Some(own),
+            None => tables.exit.as_ref().is_some_and(|exit| exit.addresses.contains(&own)),
+        }
+    })
 }
 
 /// Hands an endpoint's packet to the host.

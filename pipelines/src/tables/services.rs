@@ -47,6 +47,8 @@ pub struct Service {
     more: u16,
     /// `None` if at most one of them takes new connections.
     ring: Option<Ring>,
+    /// Whether it is that of another port.
+    is_shared: bool,
     /// How many connections each has: what control has counted, and those that have begun since.
     loads: Box<[AtomicU32]>,
 }
@@ -192,20 +194,33 @@ impl Service {
         backends: Vec<Backend>,
         settings: Settings,
     ) -> Self {
-        let share = |backend: &Backend| (backend.socket.address, backend.weight);
-        let is_alike =
-            |other: &&Self| other.backends.iter().map(share).eq(backends.iter().map(share));
         let candidate = |backend: &Backend| Candidate {
             identity: backend.socket.identity(),
             weight: backend.weight,
         };
-        let ring = match others.into_iter().find(is_alike) {
+        let alike = Self::alike(others, &backends);
+        let ring = match alike {
             Some(other) => other.ring.clone(),
             None if backends.iter().filter(|backend| backend.weight > 0).count() < 2 => None,
             None => Ring::new(&backends.iter().map(candidate).collect::<Vec<_>>()),
         };
         let loads = backends.iter().map(|_| AtomicU32::new(0)).collect();
-        Self { backends, settings, first: 0, more: 0, ring, loads }
+        Self { backends, settings, first: 0, more: 0, ring, is_shared: alike.is_some(), loads }
+    }
+
+    /// Whether [`Service::beside`] would give it the ring that it has.
+    pub fn has_ring_beside<'s>(&self, others: impl IntoIterator<Item = &'s Self>) -> bool {
+        Self::alike(others, &self.backends).map_or(!self.is_shared, |other| other.ring == self.ring)
+    }
+
+    fn alike<'s>(
+        others: impl IntoIterator<Item = &'s Self>,
+        backends: &[Backend],
+    ) -> Option<&'s Self> {
+        let share = |backend: &Backend| (backend.socket.address, backend.weight);
+        others
+            .into_iter()
+            .find(|other| other.backends.iter().map(share).eq(backends.iter().map(share)))
     }
 
     /// The same for a range of ports, of which backends' own ports stand for the first.

@@ -126,3 +126,12 @@ fn the_host_reaches_no_remote_endpoint_and_endpoints_forge_no_tunnel_packets() {
         assert!(ports == expected && !ports.contains(&UNDERLAY.0), "{port}: {ports:?}");
     }
 }
+
+#[test]
+fn what_the_kernel_routes_from_one_network_to_another_is_dropped() {
+    let mut bench = bench();
+    for source in [address(1, false), ip(OWN[0])] {
+        let sent = packet([mac(HOST), GATEWAY], [(source, 67), (address(0, false), 80)], TCP, b"");
+        assert_eq!(bench.send(HOST.into(), &sent).ports(), [0_u16; 0], "{source}");
+    }
+}

@@ -122,26 +122,29 @@ pub(super) fn put<'m>(
     let (had, before) = (before.is_some(), before.unwrap_or_default());
     // The ports of a service share their Maglev rings.
     let rings = RefCell::new(HashMap::<&str, Vec<Arc<Service>>>::new());
-    let make =
-        |service: &'m model::Service, port: &Listening, (v4, first, is_local), same: Same| {
-            if let Some(same) = same.filter(|_| !may_differ(service)) {
-                return Arc::clone(same);
+    let make = |service: &'m model::Service,
+                port: &Listening,
+                (v4, first, is_local),
+                same: Same| {
+        if let Some(same) = same.filter(|_| !may_differ(service)) {
+            return Arc::clone(same);
+        }
+        let backends = backends(model, service, (v4, port.port), is_local);
+        let settings = settings(&service.spec.sharing, port.protocol);
+        let ports = Listening { port: first, ..*port }.ports();
+        let mut rings = rings.borrow_mut();
+        let others = rings.entry(&service.spec.name).or_default();
+        let same = same.filter(|same| same.is_made_of(&backends, settings, &ports));
+        let made = match same.filter(|same| same.has_ring_beside(others.iter().map(|one| &**one))) {
+            Some(same) => Arc::clone(same),
+            None => {
+                let made = Service::beside(others.iter().map(|one| &**one), backends, settings);
+                Arc::new(made.for_ports(&ports))
             }
-            let backends = backends(model, service, (v4, port.port), is_local);
-            let settings = settings(&service.spec.sharing, port.protocol);
-            let ports = Listening { port: first, ..*port }.ports();
-            let mut rings = rings.borrow_mut();
-            let others = rings.entry(&service.spec.name).or_default();
-            let made = match same.filter(|same| same.is_made_of(&backends, settings, &ports)) {
-                Some(same) => Arc::clone(same),
-                None => {
-                    let made = Service::beside(others.iter().map(|one| &**one), backends, settings);
-                    Arc::new(made.for_ports(&ports))
-                }
-            };
-            others.push(Arc::clone(&made));
-            made
         };
+        others.push(Arc::clone(&made));
+        made
+    };
     let ports = || all().flat_map(|service| service.ports.iter().map(move |p| (service, p)));
     let listeners = ports().flat_map(|(service, port)| {
         service.vips.iter().map(|&vip| {

@@ -41,6 +41,8 @@ pub(super) struct PortReservations {
     proxy: Option<Proxy>,
     /// Sockets of the old process in a hot restart.
     inherited: Vec<(Reservation, OwnedFd)>,
+    /// Whether sockets were bound in their place, which the next retry reports.
+    has_settled: bool,
 }
 
 /// Identifies a socket at a published port, also in a hot restart.
@@ -89,13 +91,18 @@ impl PortReservations {
         self.missing = sockets.collect();
         self.held.retain(|reservation, held| self.missing.get(reservation) == Some(&held.targets));
         self.missing.retain(|reservation, _| !self.held.contains_key(reservation));
-        let is_new_range =
-            |one: &Publication| one.ports.len() > MAX_RESERVED_RANGE && !self.wanted.contains(one);
-        let has_new_range = wanted.iter().any(is_new_range);
-        self.wanted = wanted;
+        let before = std::mem::replace(&mut self.wanted, wanted);
         self.bind_missing();
+        // The services are in order, so what is new lies between what is the same at both ends.
+        let same = before.iter().zip(&self.wanted).take_while(|(old, new)| old == new).count();
+        let (before, rest) = (&before[same..], &self.wanted[same..]);
+        let same =
+            before.iter().rev().zip(rest.iter().rev()).take_while(|(old, new)| old == new).count();
+        let new = rest[..rest.len() - same].iter().filter(|one| !before.contains(one));
+        let new: Vec<_> = new.cloned().collect();
+        let has_new_range = new.iter().any(|one| one.ports.len() > MAX_RESERVED_RANGE);
         if has_new_range || !self.missing.is_empty() || !self.conflicts.is_empty() {
-            self.scan();
+            self.scan(&new);
         }
     }
 
@@ -112,10 +119,10 @@ impl PortReservations {
 
     /// Tries the missing sockets again. Returns whether anything has changed.
     pub(super) fn retry(&mut self, now: Instant) -> bool {
-        let has_bound = self.bind_missing();
+        let has_bound = self.bind_missing() | std::mem::take(&mut self.has_settled);
         let is_due = self.scanned.is_none_or(|scanned| now >= scanned + SCAN_INTERVAL);
-        let is_open = !self.conflicts.is_empty() || !self.missing.is_empty();
-        let has_other_conflicts = (has_bound || is_due && is_open) && self.scan();
+        let has_other_conflicts =
+            (has_bound || is_due) && !self.conflicts.is_empty() && self.scan(&[]);
         has_bound || has_other_conflicts
     }
 
@@ -156,7 +163,7 @@ impl PortReservations {
     /// Closes the others, and binds what they were in the way of.
     pub(super) fn settle_in(&mut self) {
         self.inherited.clear();
-        self.bind_missing();
+        self.has_settled = self.bind_missing();
     }
 
     /// Returns whether any could be bound.
@@ -171,19 +178,26 @@ impl PortReservations {
         self.missing.len() < before
     }
 
-    /// Finds local programs at published ports. Returns whether they are others than before.
-    fn scan(&mut self) -> bool {
+    /// Finds local programs at the `new` ports, and those known ones that are still there. A program
+    /// that comes later does not get a published port. Returns whether they are others than before.
+    fn scan(&mut self, new: &[Publication]) -> bool {
         self.scanned = Some(Instant::now());
         let own = self.held.values().map(|held| &*held.socket);
         let own = own.chain(self.inherited.iter().map(|(_, socket)| socket));
         let own: BTreeSet<_> =
             own.filter_map(|socket| Some(rustix::fs::fstat(socket).ok()?.st_ino)).collect();
         let conflict = |listener: Listener| {
+            let overlaps = |one: &&Publication| one.overlaps(listener.protocol, listener.address);
+            let is_same = |known: &&Conflict| {
+                (known.listener.protocol, known.listener.address)
+                    == (listener.protocol, listener.address)
+            };
+            let known = self.conflicts.iter().find(is_same);
             let publication =
-                self.wanted.iter().find(|one| one.overlaps(listener.protocol, listener.address))?;
+                if known.is_some() { &self.wanted } else { new }.iter().find(overlaps)?;
             let at = listener.address.ip();
             let is_minor = at.is_loopback() && publication.address != Some(at);
-            let known = self.conflicts.iter().find(|known| known.listener == listener);
+            let known = known.filter(|known| known.listener == listener);
             let program = known.map_or_else(|| report(&listener), |known| known.program.clone());
             Some(Conflict { listener, program, is_minor })
         };
@@ -331,6 +345,10 @@ mod tests {
         reserved.hold(published(at.port()..=at.port(), None, &[TARGET]));
         assert!(reserved.exempt().contains(&(protocol::TCP, at)));
         assert_eq!(reserved.owner((protocol::TCP, at.port())), None);
+        // A program that comes later gets nothing, although heddle could not bind the port.
+        let late = TcpListener::bind((TARGET, at.port())).unwrap();
+        reserved.retry(Instant::now() + SCAN_INTERVAL);
+        assert!(!reserved.exempt().contains(&(protocol::TCP, late.local_addr().unwrap())));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Connections from containers to the outside.
 
+use std::net::{IpAddr, UdpSocket};
+
 use tests::{PATIENCE, Plan, eventually};
 
 use super::probe::Source::{Address, AddressAndPort};
@@ -58,6 +60,45 @@ fn check_published_source_ports(site: &mut Site) {
     site.check(&inbound);
     site.check(&ports.map(|port| outbound.source_port(port)));
     site.check(&inbound);
+}
+
+/// A server goes on sending to a UDP flow while the flow's address gets another owner.
+#[test]
+fn the_next_owner_of_an_address_gets_no_replies_of_the_last() {
+    type Change = fn(&mut Site, IpAddr);
+    let reused_in_its_network: Change = |site, address| {
+        site.world.api().remove("endpoints", "old").unwrap();
+        site.add_endpoint("first", "new", &[address]);
+    };
+    let route_goes_to_another_network: Change = |site, address| {
+        site.add_network("second", "new", &[address]);
+        site.world.api().remove("endpoints", "old").unwrap();
+        site.world.api().remove("networks", "first").unwrap();
+    };
+    for change in [reused_in_its_network, route_goes_to_another_network] {
+        let (mut site, address) = (Site::start(Plan::pair("")), [10, 201, 1, 67].into());
+        site.add_network("first", "old", &[address]);
+        let bind = |site: &Site, name, at: IpAddr| {
+            let socket = site.netns(name).run(|| UdpSocket::bind((at, 5060))).unwrap().unwrap();
+            socket.set_read_timeout(Some(PATIENCE)).unwrap();
+            socket
+        };
+        let server = bind(&site, "outside", OUTSIDE[0]);
+        bind(&site, "old", address).send_to(b"old", (OUTSIDE[0], 5060)).unwrap();
+        let (_, old) = server.recv_from(&mut [0; 8]).unwrap();
+        change(&mut site, address);
+        let new = bind(&site, "new", address);
+        server.send_to(b"for old", old).unwrap();
+        // A flow of its own follows by the same path, so a stray datagram would come first.
+        let other =
+            site.netns("outside").run(|| UdpSocket::bind((OUTSIDE[0], 5061))).unwrap().unwrap();
+        other.set_read_timeout(Some(PATIENCE)).unwrap();
+        new.send_to(b"new", (OUTSIDE[0], 5061)).unwrap();
+        other.send_to(b"for new", other.recv_from(&mut [0; 8]).unwrap().1).unwrap();
+        let mut received = [0; 7];
+        new.recv(&mut received).unwrap();
+        assert_eq!(String::from_utf8_lossy(&received), "for new");
+    }
 }
 
 const TFTP_HELPER: &str = r#"table inet helpers {

@@ -180,9 +180,14 @@ impl Site {
         let subnets: Vec<String> = subnets.collect();
         let network = json!({ "name": name, "driver": "bridge", "subnets": subnets });
         self.world.api().create("networks", &network).unwrap();
+        self.add_endpoint(name, container, addresses);
+    }
+
+    /// Creates an endpoint and its namespace. It may take an address that is in quarantine.
+    pub(super) fn add_endpoint(&mut self, network: &str, container: &str, addresses: &[IpAddr]) {
         self.add_namespace(container);
         let endpoint = json!({
-            "network": name, "name": container, "kind": "tap", "device": DEVICE,
+            "network": network, "name": container, "kind": "tap", "device": DEVICE, "reuse": true,
             "netns": self.container(container).netns_name(), "address": addresses,
         });
         self.world.api().create("endpoints", &endpoint).unwrap();
