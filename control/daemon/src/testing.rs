@@ -33,11 +33,13 @@ impl TestDaemon {
     }
 }
 
+/// The daemon runs in the test's own network namespace, and must leave it alone even if a port is
+/// published: its device's name is taken, and it has no transfer subnets.
 pub(crate) fn configure(directory: &TempDir, objects: &str) {
     let path = directory.path().display();
     let host = format!(
         "[host]\nstate = \"{path}/state\"\napi = \"{path}/heddle.sock\"\nmemory = \"64MiB\"\n\
-         [outside]\nmasquerade = false\n"
+         [outside]\nmasquerade = false\ndevice = \"lo\"\nsubnets = []\n"
     );
     fs::write(directory.path().join("heddle.toml"), format!("{host}{objects}")).unwrap();
 }

@@ -26,6 +26,8 @@ metrics = "127.0.0.1:9478"
 masquerade = true
 device     = "out"
 subnets    = ["169.254.104.0/30"]
+firewall   = "own"
+forward_other = true
 
 [underlay]
 device        = "eth0"

@@ -79,7 +79,11 @@ fn a_check_says_what_is_done_on_the_host() {
         check(&file).unwrap().to_string()
     };
     assert!(said("").contains("nftables table inet heddle-out"));
-    assert!(!said("internal = true\n").contains("nftables"));
+    let internal = said("internal = true\n");
+    assert!(
+        internal.contains("link to the host") && !internal.contains("forwarding"),
+        "{internal}"
+    );
     assert!(!said("[outside]\nmasquerade = false\n").contains("nftables"));
 }
 

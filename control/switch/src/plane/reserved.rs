@@ -51,7 +51,7 @@ pub(super) struct Reservation {
     /// The number of its transport protocol.
     protocol: u8,
     at: SocketAddr,
-    /// Whether the proxy serves it.
+    /// Whether the proxy serves it. Only the first release has sockets that it does not.
     is_served: bool,
     /// Whether a socket at `::` has IPv4 as well.
     #[serde(default)]
@@ -65,7 +65,7 @@ struct ReservedSocket {
     /// Whether it still has the filter that drops everything.
     is_closed: bool,
     socket: Arc<OwnedFd>,
-    _served: Option<Served>,
+    _served: Served,
 }
 
 /// A local program's socket at a published port.
@@ -84,7 +84,9 @@ impl PortReservations {
         if wanted == self.wanted {
             return;
         }
-        let reserved = wanted.iter().filter(|one| one.ports.len() <= MAX_RESERVED_RANGE);
+        let reserved = wanted
+            .iter()
+            .filter(|one| one.ports.len() <= MAX_RESERVED_RANGE && !one.targets.is_empty());
         let sockets = reserved.flat_map(|one| {
             one.ports.clone().map(move |port| (Reservation::of(one, port), one.targets.clone()))
         });
@@ -100,6 +102,12 @@ impl PortReservations {
             before.iter().rev().zip(rest.iter().rev()).take_while(|(old, new)| old == new).count();
         let new = rest[..rest.len() - same].iter().filter(|one| !before.contains(one));
         let new: Vec<_> = new.cloned().collect();
+        for Publication { ports, .. } in new.iter().filter(|one| one.targets.is_empty()) {
+            tracing::warn!(
+                ?ports,
+                "cannot publish: `outside.subnets` lacks the IP version of the service's backends"
+            );
+        }
         let has_new_range = new.iter().any(|one| one.ports.len() > MAX_RESERVED_RANGE);
         if has_new_range || !self.missing.is_empty() || !self.conflicts.is_empty() {
             self.scan(&new);
@@ -214,34 +222,26 @@ impl PortReservations {
     ) -> io::Result<ReservedSocket> {
         let inherited = self.inherited.iter().position(|(other, _)| *other == reservation);
         let inherited = inherited.map(|at| self.inherited.swap_remove(at).1);
-        let is_closed = reservation.is_served && inherited.is_none();
+        let is_closed = inherited.is_none();
         let socket = Arc::new(inherited.map_or_else(|| reservation.bind(), Ok)?);
-        let mut served = None;
-        if reservation.is_served {
-            let Reservation { protocol, at, .. } = reservation;
-            // The same IP version comes first.
-            let mut to: Vec<_> = targets.iter().map(|to| SocketAddr::new(*to, at.port())).collect();
-            to.sort_by_key(|to| to.is_ipv4() != at.is_ipv4());
-            let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
-            served = Some(self.proxy.insert(proxy).serve(protocol, Arc::clone(&socket), to));
-        }
+        let Reservation { protocol, at, .. } = reservation;
+        // The same IP version comes first.
+        let mut to: Vec<_> = targets.iter().map(|to| SocketAddr::new(*to, at.port())).collect();
+        to.sort_by_key(|to| to.is_ipv4() != at.is_ipv4());
+        let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
+        let served = self.proxy.insert(proxy).serve(protocol, Arc::clone(&socket), to);
         Ok(ReservedSocket { targets: targets.to_vec(), is_closed, socket, _served: served })
     }
 }
 
 impl Reservation {
     fn of(publication: &Publication, port: u16) -> Self {
-        let Publication { protocol, address, targets, .. } = publication;
+        let Publication { protocol, address, .. } = publication;
         let at = SocketAddr::new(address.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), port);
-        Self {
-            protocol: *protocol,
-            at,
-            is_served: !targets.is_empty(),
-            is_dual_stack: address.is_none(),
-        }
+        Self { protocol: *protocol, at, is_served: true, is_dual_stack: address.is_none() }
     }
 
-    /// A socket that is to be served drops everything at first; any other refuses its clients.
+    /// The socket drops everything at first.
     fn bind(self) -> Result<OwnedFd, Errno> {
         let is_tcp = self.protocol == protocol::TCP;
         let kind = if is_tcp { SocketType::STREAM } else { SocketType::DGRAM };
@@ -260,14 +260,11 @@ impl Reservation {
         }
         // The address may be added later.
         set_ip_freebind(&socket, true)?;
-        if self.is_served {
-            sockopt::deafen(&socket)?;
-        }
-        let listens = self.is_served && is_tcp;
+        sockopt::deafen(&socket)?;
         // Connections in TIME-WAIT must not keep the port.
-        set_socket_reuseaddr(&socket, listens)?;
+        set_socket_reuseaddr(&socket, is_tcp)?;
         bind(&socket, &self.at)?;
-        if listens {
+        if is_tcp {
             listen(&socket, BACKLOG)?;
         }
         Ok(socket)
@@ -308,18 +305,21 @@ mod tests {
 
     #[test]
     fn ports_that_programs_have_are_left_to_them() {
-        for targets in [&[][..], &[TARGET]] {
-            let program = TcpListener::bind((OWN, 0)).unwrap();
+        for address in [Some(OWN), None] {
+            let program =
+                TcpListener::bind((address.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), 0)).unwrap();
             let at = program.local_addr().unwrap();
             let mut reserved = PortReservations::default();
-            reserved.hold(published(at.port()..=at.port(), Some(OWN), targets));
-            assert_eq!(reserved.exempt(), [(protocol::TCP, at)]);
+            reserved.hold(published(at.port()..=at.port(), address, &[TARGET]));
+            let exempt =
+                |reserved: &PortReservations| reserved.exempt().contains(&(protocol::TCP, at));
+            assert!(exempt(&reserved));
             let owner = reserved.owner((protocol::TCP, at.port())).unwrap();
             assert!(owner.contains(&std::process::id().to_string()), "{owner}");
             assert!(!reserved.retry(Instant::now()));
             drop(program);
             assert!(reserved.retry(Instant::now()));
-            assert_eq!(reserved.exempt(), []);
+            assert!(!exempt(&reserved));
             assert!(TcpListener::bind(at).is_err(), "it is heddle's now");
             reserved.hold(Vec::new());
             TcpListener::bind(at).unwrap();

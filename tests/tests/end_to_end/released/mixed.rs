@@ -31,17 +31,20 @@ fn each_version_joins_a_cluster_of_the_other() {
     }
 }
 
-/// Objects, membership and an open TCP connection over the encrypted overlay survive each upgrade.
+/// Objects, membership and open TCP connections survive each upgrade: over the encrypted overlay,
+/// through published ports, and to the outside.
 fn upgrade_in_order(order: [usize; 2]) {
     let site = Site::new();
     let mut hosts = cluster(&site, &released(), &released());
     let mut stream = site.attach_client(&hosts[1]);
+    let mut through_hosts = site.connect_through_hosts();
     for upgraded in order {
         let before = hosts[0].objects().unwrap();
         let restarted = hosts[upgraded].upgrade(&heddle());
         assert!(restarted.is_empty(), "not taken over: {restarted:?}");
         speak(&mut stream);
         speak(&mut site.connect());
+        through_hosts.iter_mut().chain(&mut site.connect_through_hosts()).for_each(speak);
         retry("the objects", || differing(&before, &hosts[0].objects()?));
         hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
         if upgraded == order[0] {

@@ -162,6 +162,7 @@ impl Site {
     /// Creates an endpoint on the second host, and connects from it to the service `front` over the encrypted overlay.
     pub(crate) fn attach_client(&self, second: &Host<'_>) -> TcpStream {
         greeter::serve(&self.web, 80, 1);
+        greeter::serve(second.netns, 7000, 2);
         let netns = self.client.netns_name();
         second.run_until_accepted(&format!(
             "endpoint create client --network secure --netns {netns}"
@@ -178,6 +179,23 @@ impl Site {
         stream
     }
 
+    /// Opens connections through the hosts themselves: from each to the other's published port, and
+    /// from `web` to a server on the second. [`Site::attach_client`] comes first.
+    pub(crate) fn connect_through_hosts(&self) -> [TcpStream; 3] {
+        let [first, second] = self.hosts.each_ref().map(Container::netns);
+        let ends = [
+            (second, FIRST_ADDRESS, 8080),
+            (first, SECOND_ADDRESS, 8080),
+            (&self.web, SECOND_ADDRESS, 7000),
+        ];
+        ends.map(|(client, address, port)| {
+            let connect = || greeter::connect(client, (address, port)).map_err(|e| e.to_string());
+            let mut stream = retry(&format!("a connection to {address}:{port}"), connect);
+            greeter::greeted(&mut stream);
+            stream
+        })
+    }
+
     /// Has a second host join with a token and sends traffic, so that the first host has a sample of every metric.
     /// Returns the first host's metrics as soon as `missing` accepts them.
     pub(crate) fn metrics_in_use(
@@ -189,6 +207,10 @@ impl Site {
         let second = self.start_second("host-c", "192.0.2.13", &first.client);
         second.join(token, FIRST_ADDRESS);
         let _inbound = self.attach_client(&second);
+        first.run_until_accepted(&format!(
+            "endpoint create xdp --network plain --netns {} --kind veth --io af_xdp --device xdp0",
+            STORED_NAMESPACES[1]
+        ));
         let _local = retry("a connection on the first host", || {
             greeter::connect(&self.web, FRONT).map_err(|error| error.to_string())
         });
