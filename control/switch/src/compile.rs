@@ -24,13 +24,16 @@ use pipelines::tables::fdb::Key;
 use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::routes::{Routes, Subnet};
 use pipelines::tables::{Bars, HostStack, Identity, Limits, Port, Role, Segment, Tables, Unknown};
-use protocols::host_stack::quota::{DNS_QUERY_LIMIT, HOST_STACK_LIMIT};
+use protocols::host_stack::quota::{DNS_QUERY_LIMIT, HOST_STACK_LIMIT, SENDER_LIMIT};
 
 use crate::adjacency::{PeerPaths, Rerouted};
 
 pub use egress_nat::update_direct_egress;
 pub(crate) use host::{dnat_target, slot, update_routes as update_host_routes};
 pub use snooping::apply as listen;
+
+/// Ports whose numbers differ by a multiple of this share one [`SENDER_LIMIT`].
+const SENDER_SHARES: usize = 128;
 
 /// The tables of a whole model, whose peers are reached by `ways`. `seed` is to be random: see
 /// [`Map::new`](pipelines::tables::exact::Map::new).
@@ -235,7 +238,8 @@ fn gateway(network: &Network) -> Option<(Arc<Identity>, HostStack)> {
     let identity = Identity::new(network.gateway_mac, addresses);
     let limits = [DNS_QUERY_LIMIT, HOST_STACK_LIMIT, HOST_STACK_LIMIT].map(RateLimiter::new);
     let [questions, rest, refusals] = limits;
-    let limits = Arc::new(Limits { questions, rest, refusals });
+    let senders = (0..SENDER_SHARES).map(|_| RateLimiter::new(SENDER_LIMIT)).collect();
+    let limits = Arc::new(Limits { questions, rest, senders, refusals });
     Some((Arc::new(identity), HostStack { port: network.host, limits }))
 }
 

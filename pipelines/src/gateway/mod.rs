@@ -87,16 +87,17 @@ fn receive<T: Trace>(
     route::pass::<T>(state, tables, from, address, packet)
 }
 
-/// Gives the packet to the host stack, within the network's limit.
+/// Gives the packet to the host stack, within the limits of the network and the sender.
 fn punt(state: &WorkerState, from: &Origin<'_>, packet: &Packet) -> Verdict {
     let Some(host) = from.host else { return Verdict::Drop(NO_HOST_STACK) };
-    let Limits { questions, rest, .. } = &*host.limits;
-    let limit = if asks_for_name(packet) { questions } else { rest };
-    if limit.admits(state.now) {
-        Verdict::Punt(host.port)
+    let Limits { questions, rest, senders, .. } = &*host.limits;
+    let is_admitted = if asks_for_name(packet) {
+        questions.admits(state.now)
     } else {
-        Verdict::Drop(drops::PUNT_LIMIT)
-    }
+        let share = from.id.index().checked_rem(senders.len()).map(|place| &senders[place]);
+        share.is_none_or(|share| share.admits(state.now)) && rest.admits(state.now)
+    };
+    if is_admitted { Verdict::Punt(host.port) } else { Verdict::Drop(drops::PUNT_LIMIT) }
 }
 
 /// Whether it is a datagram for the port of DNS (RFC 1035, 4.2.1).

@@ -45,7 +45,7 @@ pub fn enter<T: Trace>(
     else {
         return Break(Verdict::Drop(drops::NO_BACKEND));
     };
-    if slot == 0 {
+    if slot == 0 && entry.address != target {
         subject.set_destination(entry.address, packet);
     }
     match published::lead::<T>(state, (tables, published), from, packet) {
@@ -109,6 +109,7 @@ impl Subject {
     /// An error's quoted packet went the other way, so it gets the mirrored change.
     fn change(self, change: impl Fn(Ends) -> Ends, packet: &mut Packet) {
         match self {
+            Self::Packet(_, ends) if change(ends) == ends => {}
             Self::Packet(headers, ends) => rewrite(packet, &headers, &ends, &change(ends)),
             Self::Error(error) => {
                 let quoted = change(error.quoted.reversed()).reversed();

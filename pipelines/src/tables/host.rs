@@ -27,6 +27,7 @@ pub struct Entry {
     /// The kernel's DNAT target for ports without a [slot](super::published::Frontend::slot).
     pub target: Address,
     /// The address that replaces it, by which peers return replies: the underlay's, or its [`alias`].
+    /// Without an underlay it is the target itself.
     pub address: Address,
 }
 

@@ -318,6 +318,9 @@ pub struct Limits {
     pub questions: RateLimiter,
     /// All other packets.
     pub rest: RateLimiter,
+    /// One sender's share of those, so that it leaves room for the network's others. A port has
+    /// the one at its number modulo their count; there may be none.
+    pub senders: Box<[RateLimiter]>,
     /// Refusals to clients outside whom nobody serves.
     pub refusals: RateLimiter,
 }

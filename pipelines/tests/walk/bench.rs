@@ -322,7 +322,8 @@ fn tables() -> Tables {
         }
         let row = tables.segments.row_mut(segment.index());
         let [rest, questions, refusals] = [PUNTS; 3].map(RateLimiter::new);
-        let limits = Arc::new(tables::Limits { questions, rest, refusals });
+        let limits =
+            Arc::new(tables::Limits { questions, rest, senders: Box::default(), refusals });
         let host = Some(tables::HostStack { port: HOST, limits });
         let (gateway, members) = (gateway.clone(), row.members.clone());
         *row = Segment { gateway, ageing: 10, host, members, ..Segment::default() };

@@ -4,8 +4,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use dataplane::wire::protocol::{TCP, UDP};
-use pipelines::tables::Tables;
+use pipelines::tables::rate_limit::RateLimiter;
 use pipelines::tables::routes::{Routes, Subnet};
+use pipelines::tables::{Limits, Tables};
 
 use crate::bench::{Bench, GATEWAY, GUARDED, UNDERLAY, mac};
 use crate::outside::{HOST, OWN, REMOTE, lead_out, port_of};
@@ -134,4 +135,21 @@ fn what_the_kernel_routes_from_one_network_to_another_is_dropped() {
         let sent = packet([mac(HOST), GATEWAY], [(source, 67), (address(0, false), 80)], TCP, b"");
         assert_eq!(bench.send(HOST.into(), &sent).ports(), [0_u16; 0], "{source}");
     }
+}
+
+#[test]
+fn one_endpoint_leaves_others_room_at_the_gateways_dns_over_tcp() {
+    let mut bench = bench();
+    bench.change(|tables| {
+        let [questions, rest, refusals, first, second] =
+            [100, 100, 100, 50, 50].map(RateLimiter::new);
+        let limits = Limits { questions, rest, senders: [first, second].into(), refusals };
+        tables.segments.row_mut(GUARDED.index()).host.as_mut().unwrap().limits = Arc::new(limits);
+    });
+    let mut punted = |port: u8| -> usize {
+        let ends = [(address(port, false), 67), (ip(GATEWAYS[0]), 53)];
+        let segment = packet([mac(port), GATEWAY], ends, TCP, b"");
+        bench.send_all(&vec![(port.into(), segment); 20]).punted
+    };
+    assert_eq!([punted(0), punted(1)], [5, 5]);
 }

@@ -429,7 +429,8 @@ fn tables() -> Tables {
         let members = members.into_iter().map(PortId).collect();
         let gateway = gateway.clone().filter(|_| segment != 3);
         let [rest, questions, refusals] = [67; 3].map(RateLimiter::new);
-        let limits = Arc::new(tables::Limits { questions, rest, refusals });
+        let limits =
+            Arc::new(tables::Limits { questions, rest, senders: Box::default(), refusals });
         let host = tables::HostStack { port: PortId(PORTS), limits };
         *tables.segments.row_mut(segment) = Segment {
             gateway,

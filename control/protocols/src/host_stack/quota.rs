@@ -54,5 +54,9 @@ impl Quotas {
 /// tenth of it at once.
 pub const HOST_STACK_LIMIT: u64 = 4000;
 
+/// Packets per second of those from one port. It is below the quota of TCP, so that one container
+/// cannot use that up.
+pub const SENDER_LIMIT: u64 = 1600;
+
 /// DNS queries per second that the host stack accepts in addition: they are cheap for it.
 pub const DNS_QUERY_LIMIT: u64 = 100_000;

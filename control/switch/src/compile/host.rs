@@ -56,7 +56,7 @@ pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAdd
 fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
     let Some(underlay) = &model.underlay else {
-        return Some(Entry { target, address: alias(target, is_v4) });
+        return Some(Entry { target, address: target });
     };
     // A peer that is known by one address probably knows this host by one.
     let knows_one = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
