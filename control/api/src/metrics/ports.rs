@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use dataplane::counters::PortCounters;
 use model::Model;
-use switch::plane::{CountersByWorker, Device, Port};
+use switch::plane::{CountersByWorker, Device, Owner, Port};
 
 use super::snapshot::MAX_OBJECTS_PER_KIND;
 use crate::show::counters::{Counts, counts, of_port};
@@ -48,13 +48,23 @@ pub(super) fn read<'p>(
             port: port.name().to_owned(),
             network: networks(&port.owner, model),
             served: is_served(port).into(),
-            counts: of_port(port),
+            counts: series(port),
         };
         return ports.map(row).collect();
     }
     let ports =
         ports.map(|port| (networks(&port.owner, model), is_served(port), port.counters.clone()));
     sums.get_or_insert_default().follow(ports)
+}
+
+/// The underlay has the XDP series in every I/O mode, since it changes its mode at run time.
+fn series(port: &Port) -> Counts {
+    let mut counts = of_port(port);
+    if matches!(port.owner, Owner::Underlay(_)) {
+        counts.xdp.get_or_insert_default();
+        counts.af_xdp.get_or_insert_default();
+    }
+    counts
 }
 
 impl Sums {

@@ -207,10 +207,6 @@ impl Site {
         let second = self.start_second("host-c", "192.0.2.13", &first.client);
         second.join(token, FIRST_ADDRESS);
         let _inbound = self.attach_client(&second);
-        first.run_until_accepted(&format!(
-            "endpoint create xdp --network plain --netns {} --kind veth --io af_xdp --device xdp0",
-            STORED_NAMESPACES[1]
-        ));
         let _local = retry("a connection on the first host", || {
             greeter::connect(&self.web, FRONT).map_err(|error| error.to_string())
         });
