@@ -58,7 +58,9 @@ impl HostView<'_> {
                 ports,
                 is_new: true,
             };
-            let step = self.is_live.then(|| KernelStep::inbound(&flow, &self.setup.device));
+            let is_forwarded = self.is_live && self.setup.firewall != config::Firewall::Off;
+            let step =
+                is_forwarded.then(|| KernelStep::inbound(&flow, &self.setup.device, service.ip()));
             (SocketAddr::new(target, service.port()), Some(note), step)
         } else if self
             .setup

@@ -1,11 +1,12 @@
 //! The step of a packet through the host's kernel, to heddle or from it: routing and the firewall.
 
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use dataplane::port::pcap::Reader;
 use etherparse::{NetSlice, SlicedPacket, TransportSlice};
-use hostnet::firewall::{Blocker, Flow, Onward, Outcome};
+use hostnet::firewall::{Blocker, Flow, Onward, Outcome, shell_word};
 
 use super::Dropped;
 
@@ -48,22 +49,21 @@ impl Write for Handed {
 
 impl KernelStep {
     /// The step of a client's packet for a published port, after DNAT.
-    pub(super) fn inbound(flow: &Flow, device: &str) -> Self {
-        match flow.inbound(device) {
-            Ok(outcome) => {
-                Self::filtered(&format!("its route is via {device}"), &[("it", &outcome)])
-            }
+    pub(super) fn inbound(flow: &Flow, device: &str, original: IpAddr) -> Self {
+        match flow.inbound(device, original) {
+            Ok(Some(onward)) => Self::of(&onward, false),
+            Ok(None) => Self::passing("its rules are not checked for the host's own packets"),
             Err(error) => Self::passing(&format!("its rules cannot be read: {error}")),
         }
     }
 
-    fn of(onward: &Onward, is_new: bool) -> Self {
+    fn of(onward: &Onward, has_reply: bool) -> Self {
         match onward {
             Onward::Local(outcome) => Self::filtered("it is for the host", &[("it", outcome)]),
             Onward::Forwarded { device, request, reply } => {
                 let outcomes = [("it", request), ("its reply", reply)];
                 let route = format!("its route is via {device}");
-                Self::filtered(&route, &outcomes[..=usize::from(is_new)])
+                Self::filtered(&route, &outcomes[..=usize::from(has_reply)])
             }
             Onward::NoRoute => Self::dropping(
                 "host_no_route",
@@ -72,8 +72,8 @@ impl KernelStep {
             ),
             Onward::NotForwarding(sysctl) => Self::dropping(
                 "host_not_forwarding",
-                "IP forwarding is disabled on the host",
-                format!("Run `sysctl -w {sysctl}=1`."),
+                "IP forwarding is disabled on the host, for it or for its reply",
+                format!("Run `sysctl -w {}=1`.", shell_word(sysctl)),
             ),
         }
     }
@@ -93,7 +93,9 @@ impl KernelStep {
         }
         Self::passing(&match doubt {
             Some((packet, blocker)) => format!("{route}, and {blocker} may block {packet}"),
-            None => format!("{route}, and no rule of another firewall blocks it"),
+            None => format!(
+                "{route}, and no rule of another firewall blocks it in the IP filter chains"
+            ),
         })
     }
 

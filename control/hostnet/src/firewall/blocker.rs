@@ -2,10 +2,13 @@
 
 use std::fmt;
 
+use dataplane::device::netlink::nftables::Hook;
 use dataplane::wire::protocol;
 
-use super::packet::{Connection, Packet};
+use super::names::{iptables_device, nft_device, nft_word, shell_word};
+use super::packet::{Connection, Original, Packet};
 use super::ruleset::Table;
+use super::stage::Stage;
 
 /// What foreign rules do with a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,25 +35,38 @@ pub struct Blocker {
 }
 
 impl Blocker {
-    pub(super) fn new(table: &Table, chain: &str, rule: Option<u64>, packet: &Packet) -> Self {
+    pub(super) fn new(
+        table: &Table,
+        chain: &str,
+        rule: Option<u64>,
+        packet: &Packet,
+        stage: &Stage,
+    ) -> Self {
         let (name, rule, fix) = if let Some(backend) = table.iptables {
             let (program, name) = (backend.program(packet.version), &table.name);
-            let option = if name == "filter" { String::new() } else { format!(" -t {name}") };
+            let option =
+                if name == "filter" { String::new() } else { format!(" -t {}", shell_word(name)) };
+            let (chain, matches) = (shell_word(chain), iptables_match(packet, stage));
             (
                 format!("{program} table {name}"),
                 rule.map(|number| format!("rule {number}")),
-                format!("{program}{option} -I {chain} {} -j ACCEPT", iptables_match(packet)),
+                format!("{program}{option} -I {chain} {matches} -j ACCEPT"),
             )
         } else {
             let family = table.version.map_or("inet", |version| version.select("ip", "ip6"));
-            let name = format!("{family} {}", table.name);
+            let (name, chain) = (nft_word(&table.name), nft_word(chain));
             (
-                format!("nftables table {name}"),
+                format!("nftables table {family} {}", table.name),
                 rule.map(|handle| format!("the rule with handle {handle}")),
-                format!("nft insert rule {name} {chain} {} accept", nft_match(packet)),
+                format!(
+                    "nft insert rule {family} {name} {chain} {} accept",
+                    nft_match(packet, stage)
+                ),
             )
         };
-        let is_zoned = table.is_firewalld() && packet.connection == Connection::New;
+        let is_zoned = table.is_firewalld()
+            && matches!(stage.hook, Hook::Input | Hook::Forward)
+            && packet.connection == Connection::New;
         let fix = if is_zoned { firewalld_fix(packet) } else { fix };
         Self { table: name, chain: chain.to_owned(), rule, fix }
     }
@@ -63,44 +79,99 @@ impl fmt::Display for Blocker {
     }
 }
 
-fn iptables_match(packet: &Packet) -> String {
-    match (&packet.output, packet.connection, service(packet)) {
-        (None, _, Some((protocol, port))) => format!("-p {protocol} --dport {port}"),
-        (None, ..) => format!("-p {}", packet.protocol),
-        (_, Connection::New, _) => format!("-i {}", packet.input.name),
-        (Some(output), ..) => {
-            format!("-o {} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT", output.name)
-        }
+/// The packets that a suggested rule accepts.
+enum Scope {
+    /// All from the input device.
+    Input,
+    /// Those for the host's port or protocol.
+    Service,
+    /// Replies and published ports that leave by the output device.
+    Output,
+    /// Before routing: replies.
+    Replies,
+    /// Before routing: those from the input device for the host's addresses, by protocol and port.
+    Arriving,
+}
+
+fn scope(packet: &Packet, stage: &Stage) -> Scope {
+    let is_early = matches!(stage.hook, Hook::Prerouting);
+    match (&packet.output, packet.connection) {
+        (None, _) if packet.subnet.is_some() => Scope::Input,
+        (Some(_), Connection::New) => Scope::Input,
+        (None, _) if !is_early => Scope::Service,
+        _ if !is_early => Scope::Output,
+        (_, Connection::Reply) if stage.is_tracked() => Scope::Replies,
+        (Some(_), _) if packet.original == Original::Same => Scope::Input,
+        _ => Scope::Arriving,
     }
 }
 
-fn nft_match(packet: &Packet) -> String {
-    match (&packet.output, packet.connection, service(packet)) {
-        (None, _, Some((protocol, port))) => format!("{protocol} dport {port}"),
-        (None, ..) => format!("meta l4proto {}", packet.protocol),
-        (_, Connection::New, _) => format!("iifname {}", packet.input.name),
-        (Some(output), Connection::Dnat, _) => format!("oifname {} ct status dnat", output.name),
-        (Some(output), Connection::Reply, _) => {
-            format!("oifname {} ct state established,related", output.name)
+fn iptables_match(packet: &Packet, stage: &Stage) -> String {
+    let input = format!("-i {}", iptables_device(&packet.input.name));
+    let output = iptables_device(&packet.output.clone().unwrap_or_default().name);
+    let service = match service(packet) {
+        Some((protocol, side, port)) => format!("-p {protocol} --{side} {port}"),
+        None => format!("-p {}", packet.protocol),
+    };
+    match scope(packet, stage) {
+        // iptables refuses `-i` in `POSTROUTING`.
+        Scope::Input if matches!(stage.hook, Hook::Postrouting) => {
+            let source = packet.subnet.or(packet.source.map(Into::into));
+            source.map_or(input, |source| format!("-s {source}"))
         }
+        Scope::Input => input,
+        Scope::Service => service,
+        Scope::Output => format!("-o {output} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT"),
+        Scope::Replies => format!("{input} -m conntrack --ctstate RELATED,ESTABLISHED"),
+        Scope::Arriving if stage.is_after_dnat(packet) => {
+            format!("{input} -m conntrack --ctstate DNAT")
+        }
+        Scope::Arriving => format!("{input} {service} -m addrtype --dst-type LOCAL"),
+    }
+}
+
+fn nft_match(packet: &Packet, stage: &Stage) -> String {
+    let input = nft_device("iif", &packet.input);
+    let output = nft_device("oif", &packet.output.clone().unwrap_or_default());
+    let service = match service(packet) {
+        Some((protocol, side, port)) => format!("{protocol} {side} {port}"),
+        None => format!("meta l4proto {}", packet.protocol),
+    };
+    match scope(packet, stage) {
+        Scope::Input => input,
+        Scope::Service => service,
+        Scope::Output if packet.connection == Connection::Dnat => {
+            format!("{output} ct status dnat")
+        }
+        Scope::Output => format!("{output} ct state established,related"),
+        Scope::Replies => format!("{input} ct state established,related"),
+        Scope::Arriving if stage.is_after_dnat(packet) => format!("{input} ct status dnat"),
+        Scope::Arriving => format!("{input} {service} fib daddr type local"),
     }
 }
 
 fn firewalld_fix(packet: &Packet) -> String {
-    match (&packet.output, service(packet)) {
-        (None, Some((protocol, port))) => format!("firewall-cmd --add-port={port}/{protocol}"),
-        (None, None) => format!("firewall-cmd --add-protocol={}", packet.protocol),
-        _ => format!("firewall-cmd --zone=trusted --change-interface={}", packet.input.name),
+    let is_for_host = packet.output.is_none() && packet.subnet.is_none();
+    match (is_for_host, service(packet)) {
+        (true, Some((protocol, _, port))) => format!("firewall-cmd --add-port={port}/{protocol}"),
+        (true, None) => format!("firewall-cmd --add-protocol={}", packet.protocol),
+        _ => {
+            let device = shell_word(&packet.input.name);
+            format!("firewall-cmd --zone=trusted --change-interface={device}")
+        }
     }
 }
 
-/// The name of the packet's protocol and its destination port, if it has one.
-fn service(packet: &Packet) -> Option<(&'static str, u16)> {
+/// The name of the packet's protocol, and the side and number of the server's port, if it has one.
+fn service(packet: &Packet) -> Option<(&'static str, &'static str, u16)> {
     let name = match packet.protocol {
         protocol::TCP => "tcp",
         protocol::UDP => "udp",
         protocol::SCTP => "sctp",
         _ => return None,
     };
-    Some((name, packet.destination_port?))
+    Some(match (&packet.output, packet.connection) {
+        (Some(_), Connection::Reply) => (name, "sport", packet.source_port?),
+        _ => (name, "dport", packet.destination_port?),
+    })
 }

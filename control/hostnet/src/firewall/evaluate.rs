@@ -5,27 +5,28 @@ use std::collections::HashMap;
 use dataplane::device::netlink::nftables::Hook;
 
 use super::blocker::{Blocker, Outcome};
-use super::packet::Packet;
-use super::ruleset::{Action, Condition, Rule, Ruleset, Table};
+use super::packet::{Connection, Packet};
+use super::ruleset::{Action, Chain, Condition, Rule, Ruleset, Table};
+use super::stage::Stage;
 
 impl Ruleset {
-    /// What the foreign chains of the packet's hook do with it.
+    /// What the foreign chains of all hooks on the packet's path do with it.
     pub fn evaluate(&self, packet: &Packet) -> Outcome {
-        let hook = if packet.output.is_some() { Hook::Forward } else { Hook::Input };
+        let hooks: &[Hook] = match packet.output {
+            Some(_) => &[Hook::Prerouting, Hook::Forward, Hook::Postrouting],
+            None => &[Hook::Prerouting, Hook::Input],
+        };
+        let applies = |table: &&Table| table.version.is_none_or(|own| own == packet.version);
         let mut outcome = Outcome::Passes;
-        for table in &self.tables {
-            if table.version.is_some_and(|version| version != packet.version) {
-                continue;
-            }
-            let mut evaluation = Evaluation { table, packet, visited: HashMap::new() };
-            for (name, chain) in &table.chains {
-                if chain.hook != Some(hook as u32) {
-                    continue;
-                }
-                match evaluation.base_chain(name, chain.drops) {
-                    blocked @ Outcome::Blocked(_) => return blocked,
-                    unknown @ Outcome::Unknown(_) => outcome = unknown,
-                    Outcome::Passes => {}
+        for &hook in hooks {
+            for table in self.tables.iter().filter(applies) {
+                let hooked = table.chains.iter().filter(|(_, one)| one.hook == Some(hook as u32));
+                for (name, chain) in hooked {
+                    match table.evaluate(name, chain, hook, packet) {
+                        blocked @ Outcome::Blocked(_) => return blocked,
+                        unknown @ Outcome::Unknown(_) => outcome = unknown,
+                        Outcome::Passes => {}
+                    }
                 }
             }
         }
@@ -33,9 +34,35 @@ impl Ruleset {
     }
 }
 
+impl Table {
+    fn evaluate(&self, name: &str, chain: &Chain, hook: Hook, packet: &Packet) -> Outcome {
+        let stage = |assumes| Stage::new(packet, hook, chain.priority, assumes);
+        let run = |stage: &Stage| {
+            let mut evaluation = Evaluation { table: self, packet, stage, visited: HashMap::new() };
+            evaluation.base_chain(name, chain.drops)
+        };
+        let certain = stage(false);
+        // The listing lacks the chain's type, and a NAT chain sees no replies.
+        let may_be_skipped = packet.connection == Connection::Reply
+            && (certain.is_at_nat()
+                || chain.rules.iter().any(|one| one.action == Action::Translate));
+        match run(&certain) {
+            Outcome::Blocked(blocker) if may_be_skipped => Outcome::Unknown(blocker),
+            // Rules for other addresses than the host's, such as Docker's in `raw`, do not apply.
+            Outcome::Unknown(_)
+                if matches!(hook, Hook::Prerouting) && run(&stage(true)) == Outcome::Passes =>
+            {
+                Outcome::Passes
+            }
+            outcome => outcome,
+        }
+    }
+}
+
 struct Evaluation<'a> {
     table: &'a Table,
     packet: &'a Packet,
+    stage: &'a Stage,
     /// Each chain is evaluated once, so the time is linear in the number of rules.
     visited: HashMap<&'a str, Exits<'a>>,
 }
@@ -56,7 +83,7 @@ impl<'a> Evaluation<'a> {
             exits.drops = Some((name, None));
         }
         let Some((chain, rule)) = exits.drops else { return Outcome::Passes };
-        let blocker = Blocker::new(self.table, chain, rule, self.packet);
+        let blocker = Blocker::new(self.table, chain, rule, self.packet, self.stage);
         let may_pass = exits.accepts || (exits.returns && !policy_drops);
         if may_pass { Outcome::Unknown(blocker) } else { Outcome::Blocked(blocker) }
     }
@@ -75,7 +102,7 @@ impl<'a> Evaluation<'a> {
     fn rules(&mut self, name: &'a str) -> Exits<'a> {
         let mut exits = Exits::default();
         for rule in self.table.chains.get(name).into_iter().flat_map(|chain| &chain.rules) {
-            let matches = rule.matches(self.packet);
+            let matches = rule.matches(self.stage);
             if matches == Some(false) {
                 continue;
             }
@@ -95,7 +122,7 @@ impl<'a> Evaluation<'a> {
         let (none, drops) = (Exits::default(), Some((chain, Some(rule.number))));
         match &rule.action {
             Action::Continue => (none, true),
-            Action::Accept => (Exits { accepts: true, ..none }, false),
+            Action::Accept | Action::Translate => (Exits { accepts: true, ..none }, false),
             Action::Drop => (Exits { drops, ..none }, false),
             Action::Return => (Exits { returns: true, ..none }, false),
             Action::Unknown => (Exits { accepts: true, drops, ..none }, true),
@@ -110,10 +137,10 @@ impl<'a> Evaluation<'a> {
 
 impl Rule {
     /// Whether all conditions hold; `None` if that is unknown.
-    fn matches(&self, packet: &Packet) -> Option<bool> {
+    fn matches(&self, stage: &Stage) -> Option<bool> {
         let mut result = Some(true);
         for condition in &self.conditions {
-            match condition.holds(packet) {
+            match condition.holds(stage) {
                 Some(false) => return Some(false),
                 Some(true) => {}
                 None => result = None,
@@ -125,12 +152,12 @@ impl Rule {
 
 impl Condition {
     /// `None` if the result is unknown.
-    pub(super) fn holds(&self, packet: &Packet) -> Option<bool> {
+    pub(super) fn holds(&self, stage: &Stage) -> Option<bool> {
         match self {
             Self::Constant(result) => Some(*result),
             Self::Unknown => None,
             Self::Test { field, mask, ranges, negated } => {
-                let mut value = packet.load(*field)?;
+                let mut value = stage.load(*field)?;
                 value.iter_mut().zip(mask).for_each(|(byte, mask)| *byte &= mask);
                 for range in ranges {
                     let value = value.get(..range.start().len())?;

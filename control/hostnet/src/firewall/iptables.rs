@@ -68,7 +68,8 @@ fn apply(edit: Edit, rule: &str, backend: Backend, version: Version) -> Result<(
     let arguments = |command| -> Vec<&str> {
         ["-w", LOCK_WAIT_SECONDS, command, FORWARD].into_iter().chain(rule.split(' ')).collect()
     };
-    // After `nft -f` of a saved ruleset, only iptables itself recognises the rule's comment.
+    // After `nft -f` of a saved ruleset, a comment may be in a form that only iptables reads. With
+    // iptables 1.8.9 it is lost instead: neither recognises that rule, and a new one is added.
     if edit == Edit::Add && program.run(&arguments("-C")).is_ok() {
         return Ok(());
     }

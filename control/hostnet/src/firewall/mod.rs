@@ -10,12 +10,14 @@ mod blocker;
 mod evaluate;
 mod firewalld;
 mod iptables;
+mod names;
 mod onward;
 mod packet;
 mod program;
 mod read;
 mod report;
 mod ruleset;
+mod stage;
 mod warnings;
 mod watcher;
 
@@ -26,8 +28,9 @@ use dataplane::device::netlink;
 
 pub use access::Access;
 pub use blocker::{Blocker, Outcome};
-pub use onward::{Flow, Onward};
-pub use packet::{Connection, Device, Packet, Version};
+pub use names::{shell_word, unusable_name};
+pub use onward::{Flow, Onward, disabled_ipv4_forwarding};
+pub use packet::{Connection, Device, Original, Packet, Version};
 pub use program::ProgramError;
 pub use report::{Forwarding, Kind, Report, Traffic, inspect};
 pub use ruleset::Ruleset;

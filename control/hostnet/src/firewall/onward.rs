@@ -7,7 +7,7 @@ use dataplane::device::netlink::Netlink;
 
 use super::Error;
 use super::blocker::Outcome;
-use super::packet::{Connection, Device, Packet, Version};
+use super::packet::{Connection, Device, Original, Packet, Version};
 use super::ruleset::Ruleset;
 
 /// The headers of a packet between heddle and the kernel.
@@ -28,20 +28,20 @@ pub struct Flow {
 /// The path of a packet through the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Onward {
-    /// It is for the host itself, with this outcome in the input hook.
+    /// It is for the host itself, with this outcome in the prerouting and input hooks.
     Local(Outcome),
     /// It is routed.
     Forwarded {
         /// The name of the output device.
         device: String,
-        /// The outcome in the forward hook.
+        /// The outcome in the prerouting, forward and postrouting hooks.
         request: Outcome,
         /// The outcome for a reply to it.
         reply: Outcome,
     },
     /// The host has no route to the destination.
     NoRoute,
-    /// IP forwarding is disabled by this sysctl.
+    /// IP forwarding is disabled by this sysctl, for the packet or for its reply.
     NotForwarding(String),
 }
 
@@ -56,17 +56,13 @@ impl Flow {
         if is_local(self.destination)? {
             return Ok(Onward::Local(Ruleset::load(device)?.evaluate(&packet)));
         }
-        let sysctl = version
-            .select(
-                format!("net/ipv4/conf/{device}/forwarding").as_str(),
-                "net/ipv6/conf/all/forwarding",
-            )
-            .to_owned();
-        if fs::read_to_string(format!("/proc/sys/{sysctl}")).is_ok_and(|value| value.trim() == "0")
-        {
+        if let Some(sysctl) = disabled_forwarding(version, device) {
             return Ok(Onward::NotForwarding(sysctl));
         }
         let Some(output) = Device::towards(self.destination) else { return Ok(Onward::NoRoute) };
+        if let Some(sysctl) = disabled_forwarding(version, &output.name).filter(|_| self.is_new) {
+            return Ok(Onward::NotForwarding(sysctl));
+        }
         packet.output = Some(output.clone());
         let ruleset = Ruleset::load(device)?;
         Ok(Onward::Forwarded {
@@ -76,17 +72,29 @@ impl Flow {
         })
     }
 
-    /// Evaluates the foreign rules for a client's packet that was DNATed to an address behind `device`.
+    /// The path of a client's packet that was DNATed from `original` to an address behind `device`.
+    /// Its reply is not evaluated. `None` if the client is on this host, whose packets pass other
+    /// hooks.
     ///
     /// # Errors
     /// As [`Ruleset::load`].
-    pub fn inbound(&self, device: &str) -> Result<Outcome, Error> {
-        Ok(Ruleset::load(device)?.evaluate(&Packet {
-            input: Device::towards(self.source).unwrap_or_default(),
+    pub fn inbound(&self, device: &str, original: IpAddr) -> Result<Option<Onward>, Error> {
+        if is_local(self.source)? {
+            return Ok(None);
+        }
+        let input = Device::towards(self.source).unwrap_or_default();
+        let disabled = |device| disabled_forwarding(Version::of(self.destination), device);
+        if let Some(sysctl) = disabled(&input.name).or_else(|| disabled(device)) {
+            return Ok(Some(Onward::NotForwarding(sysctl)));
+        }
+        let request = Ruleset::load(device)?.evaluate(&Packet {
+            input,
             output: Some(Device::named(device)),
             connection: Connection::Dnat,
+            original: Original::Known(original),
             ..self.packet(device)
-        }))
+        });
+        Ok(Some(Onward::Forwarded { device: device.to_owned(), request, reply: Outcome::Passes }))
     }
 
     fn packet(&self, input: &str) -> Packet {
@@ -100,8 +108,25 @@ impl Flow {
             source_port: self.ports.map(|(source, _)| source),
             destination_port: self.ports.map(|(_, destination)| destination),
             connection: if self.is_new { Connection::New } else { Connection::Reply },
+            original: Original::Same,
+            subnet: None,
         }
     }
+}
+
+/// The sysctl that disables IPv4 forwarding on `device` or on the device of the default route.
+pub fn disabled_ipv4_forwarding(device: Option<&str>) -> Option<String> {
+    let uplink = Device::towards(Version::V4.remote()).map(|uplink| uplink.name);
+    let mut devices = uplink.as_deref().into_iter().chain(device);
+    devices.find_map(|device| disabled_forwarding(Version::V4, device))
+}
+
+/// The sysctl that keeps the kernel from forwarding what `device` receives, if one does.
+fn disabled_forwarding(version: Version, device: &str) -> Option<String> {
+    let (family, device) = version.select(("ipv4", device), ("ipv6", "all"));
+    let sysctl = format!("net/{family}/conf/{device}/forwarding");
+    let value = fs::read_to_string(format!("/proc/sys/{sysctl}")).ok()?;
+    (value.trim() == "0").then_some(sysctl)
 }
 
 fn is_local(address: IpAddr) -> Result<bool, Error> {

@@ -1,14 +1,15 @@
 //! The packet that rules are evaluated for, and the values that rules load from it.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use dataplane::device::netlink::Netlink;
 use dataplane::wire::{ethernet, protocol};
+use ipnet::IpNet;
 use rustix::net::{AddressFamily, SocketType, netdevice, socket};
 
-/// A packet in the forward or input hook. Rules that test a field which is `None` may or may not
-/// match.
+/// A packet as the forward or input hook sees it. Rules that test a field which is `None` may or
+/// may not match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet {
     /// Its IP version.
@@ -29,6 +30,34 @@ pub struct Packet {
     pub destination_port: Option<u16>,
     /// Its conntrack state.
     pub connection: Connection,
+    /// Its destination address when it arrives.
+    pub original: Original,
+    /// The subnet of endpoints whose connections it represents.
+    pub subnet: Option<IpNet>,
+}
+
+/// The destination address of a packet before DNAT, or before masquerading is reversed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Original {
+    /// It is not translated.
+    Same,
+    /// This address of the host.
+    Known(IpAddr),
+    /// An address of the host, probably this one. A rule for it may block the packet.
+    Probably(Option<IpAddr>),
+}
+
+impl Original {
+    /// Probably the address from which the host reaches `remote`. Nothing is sent.
+    pub(super) fn facing(remote: IpAddr) -> Self {
+        let any: IpAddr =
+            Version::of(remote).select(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
+        let own = UdpSocket::bind((any, 0)).and_then(|socket| {
+            socket.connect((remote, 9))?;
+            socket.local_addr()
+        });
+        Self::Probably(own.ok().map(|own| own.ip()))
+    }
 }
 
 /// An IP version.
@@ -83,6 +112,10 @@ pub(super) enum Field {
     XtState,
     /// The route type of the destination (`RTN_*`).
     DestinationType,
+    /// The index of the device that has the route to the source. It is taken to be the input device.
+    ReverseIndex,
+    /// Whether that route exists.
+    HasReversePath,
 }
 
 impl Version {
@@ -154,6 +187,8 @@ impl Packet {
             source_port: None,
             destination_port: None,
             connection: Connection::New,
+            original: Original::Same,
+            subnet: None,
         }
     }
 
@@ -175,6 +210,8 @@ impl Packet {
             Field::OutputName => output.padded_name(),
             Field::InputIndex => number(self.input.index),
             Field::OutputIndex => number(output.index),
+            Field::ReverseIndex => number(self.input.index.max(1)),
+            Field::HasReversePath => vec![1, 0, 0, 0],
             Field::Family => vec![self.version.family()],
             Field::EtherType => {
                 self.version.select(ethernet::IPV4, ethernet::IPV6).to_be_bytes().to_vec()

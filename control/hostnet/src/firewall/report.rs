@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::Error;
 use super::blocker::Outcome;
-use super::packet::{Connection, Device, Packet, Version};
+use super::packet::{Connection, Device, Original, Packet, Version};
 use super::ruleset::{Backend, Ruleset, Table};
 
 /// Reads the host's firewalls, and evaluates them for endpoints in `subnets` behind `device`. It
@@ -28,17 +28,18 @@ pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
     };
     let forwarding = probes(device, subnets).into_iter().map(evaluate).collect();
     let firewalls: BTreeSet<Kind> = ruleset.tables.iter().flat_map(Kind::of).collect();
-    Ok(Report { firewalls: firewalls.into_iter().collect(), forwarding, ruleset })
+    Ok(Report { firewalls: firewalls.into_iter().collect(), forwarding, ruleset, allowed })
 }
 
 /// The result of [`inspect`].
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// The firewalls that filter in the forward or input hook.
+    /// The firewalls that have chains for received or forwarded packets.
     pub firewalls: Vec<Kind>,
     /// One entry per subnet and kind of traffic.
     pub forwarding: Vec<Forwarding>,
     ruleset: Ruleset,
+    allowed: Ruleset,
 }
 
 /// A firewall. `Display` gives its name.
@@ -83,7 +84,7 @@ pub enum Traffic {
 }
 
 impl Report {
-    /// What the input hook does with a new connection to this host from `peer`, or from the
+    /// What the rules do with a new connection to this host from `peer`, or from the
     /// Internet. `port` is `None` for a protocol without ports, such as ESP.
     pub fn inbound(
         &self,
@@ -103,6 +104,24 @@ impl Report {
             source_port: port.map(|_| CLIENT_PORT),
             destination_port: port,
             connection: Connection::New,
+            original: Original::facing(source),
+            subnet: None,
+        })
+    }
+
+    /// What the rules do with a TCP connection from an endpoint in `subnet` to the host, at a port
+    /// that has no rule of its own. With `is_allowed`, heddle's allow rules count as present.
+    pub fn to_gateway(&self, device: &str, subnet: IpNet, is_allowed: bool) -> Outcome {
+        let ruleset = if is_allowed { &self.allowed } else { &self.ruleset };
+        ruleset.evaluate(&Packet {
+            version: Version::of(subnet.addr()),
+            source: Some(endpoint(&subnet)),
+            source_port: Some(CLIENT_PORT),
+            destination_port: Some(UNASSIGNED_PORT),
+            input: Device::named(device),
+            original: Original::Probably(subnet.hosts().find(|one| *one != subnet.network())),
+            subnet: Some(subnet),
+            ..Packet::from_device(device)
         })
     }
 }
@@ -115,17 +134,18 @@ pub(super) fn probes(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Traffic, Pa
     let of_subnet = |subnet: &IpNet| {
         let version = Version::of(subnet.addr());
         let uplink = version.select(&uplink_v4, &uplink_v6);
-        let endpoint = subnet.hosts().nth(2).unwrap_or(subnet.addr());
         let egress = Packet {
             version,
             input: device.clone(),
             output: Some(uplink.clone()),
-            source: Some(endpoint),
+            source: Some(endpoint(subnet)),
             destination: Some(version.remote()),
             protocol: protocol::TCP,
             source_port: Some(CLIENT_PORT),
             destination_port: Some(SERVER_PORT),
             connection: Connection::New,
+            original: Original::Same,
+            subnet: Some(*subnet),
         };
         let reply = egress.reply();
         let published = Packet {
@@ -141,8 +161,12 @@ pub(super) fn probes(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Traffic, Pa
     subnets.iter().flat_map(of_subnet).collect()
 }
 
+fn endpoint(subnet: &IpNet) -> IpAddr {
+    subnet.hosts().nth(2).unwrap_or(subnet.addr())
+}
+
 impl Packet {
-    /// The reply to a forwarded packet.
+    /// The reply to a masqueraded packet.
     pub(super) fn reply(&self) -> Self {
         Self {
             input: self.output.clone().unwrap_or_default(),
@@ -152,6 +176,7 @@ impl Packet {
             source_port: self.destination_port,
             destination_port: self.source_port,
             connection: Connection::Reply,
+            original: self.destination.map_or(Original::Probably(None), Original::facing),
             ..*self
         }
     }
@@ -197,3 +222,4 @@ impl fmt::Display for Traffic {
 
 const CLIENT_PORT: u16 = 49_152;
 const SERVER_PORT: u16 = 443;
+const UNASSIGNED_PORT: u16 = 49_151;

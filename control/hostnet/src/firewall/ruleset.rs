@@ -5,9 +5,11 @@ use std::ops::RangeInclusive;
 
 use dataplane::device::netlink::nftables::Hook;
 
+use super::names::is_plain;
 use super::packet::{ESTABLISHED, Field, Packet, Version, XT_DNAT};
+use super::stage::Stage;
 
-/// A snapshot of the foreign tables that filter in the forward or input hook.
+/// A snapshot of the foreign tables that filter received or forwarded packets.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ruleset {
     pub(super) tables: Vec<Table>,
@@ -34,6 +36,8 @@ pub(super) enum Backend {
 pub(super) struct Chain {
     /// The [`Hook`] of a base chain.
     pub hook: Option<u32>,
+    /// Its priority in that hook.
+    pub priority: i32,
     /// Whether the policy is drop.
     pub drops: bool,
     pub rules: Vec<Rule>,
@@ -57,6 +61,8 @@ pub(super) enum Action {
     Accept,
     /// Drop or reject.
     Drop,
+    /// A NAT statement, which also accepts.
+    Translate,
     Return,
     Jump(String),
     Goto(String),
@@ -88,11 +94,15 @@ impl Ruleset {
             Condition::any_bit(Field::XtState, ESTABLISHED | XT_DNAT),
         ]);
         let mut allowed = self.clone();
+        if !is_plain(device) {
+            return allowed;
+        }
+        let zoned = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
         for table in &mut allowed.tables {
             let joins_zone = table.is_firewalld() && !table.has_zone(device);
             let is_filter = table.iptables_forward().is_some();
             for (name, chain) in &mut table.chains {
-                if joins_zone && chain.hook.is_some() {
+                if joins_zone && zoned.contains(&chain.hook) {
                     chain.rules.insert(0, egress.clone());
                 }
                 if is_filter && name == FORWARD && chain.drops {
@@ -122,13 +132,13 @@ impl Table {
 
     /// Whether a rule of firewalld that dispatches by zone matches this input device.
     pub(super) fn has_zone(&self, device: &str) -> bool {
-        let packet = Packet::from_device(device);
+        let stage = Stage::new(&Packet::from_device(device), Hook::Input, 0, false);
         let is_dispatch =
             |name: &str| name.ends_with("INPUT_ZONES") || name.ends_with("INPUT_POLICIES");
         let dispatch = self.chains.iter().filter(|(name, _)| is_dispatch(name));
         let rules = dispatch.flat_map(|(_, chain)| &chain.rules);
         rules.flat_map(|rule| &rule.conditions).any(|condition| {
-            condition.tests(Field::InputName) && condition.holds(&packet) == Some(true)
+            condition.tests(Field::InputName) && condition.holds(&stage) == Some(true)
         })
     }
 }

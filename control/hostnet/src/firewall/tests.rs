@@ -13,6 +13,9 @@ use dataplane::wire::protocol;
 use super::watcher::Reconciler;
 use super::*;
 
+mod hooks;
+mod names;
+
 const BACKENDS: [&str; 2] = ["nft", "legacy"];
 const SUBNETS: [&str; 2] = ["10.0.9.0/24", "fd00:9::/64"];
 const ALLOW: [&str; 2] = [

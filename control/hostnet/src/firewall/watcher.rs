@@ -1,7 +1,7 @@
 //! The `firewall` thread: it keeps heddle's allow rules in place and logs the rules that block.
 //!
 //! Each second it reads the nftables generation, and reads the rules only if that has changed.
-//! Legacy iptables has no generation, so its table is listed every five seconds while it exists.
+//! Legacy iptables has no generation, so its tables are listed every five seconds while they exist.
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use dataplane::device::netlink::nftables::Nftables;
 
 use super::access::Access;
+use super::names::{is_plain, unusable_name};
 use super::packet::Version;
 use super::ruleset::{Backend, Ruleset, Table};
 use super::warnings::Warnings;
@@ -35,6 +36,14 @@ impl Watcher {
     pub fn follow(&mut self, access: Option<Access>) {
         if access == self.access {
             return;
+        }
+        let obstacle = |access: &Option<Access>| {
+            unusable_name(&access.as_ref().filter(|access| access.adds_rules)?.device)
+        };
+        if let Some(cause) =
+            obstacle(&access).filter(|_| obstacle(&access) != obstacle(&self.access))
+        {
+            tracing::warn!("firewall: {cause}; change outside.device");
         }
         if self.thread.is_none() {
             let ((sender, changes), state) = (channel(), self.state.clone());
@@ -187,7 +196,7 @@ impl Reconciler {
     /// Brings heddle's rules into line with `access`. Returns whether any edit was attempted.
     fn edit(&mut self) -> bool {
         let Access { device, subnets, adds_rules, .. } = &self.access;
-        let in_use = subnets.iter().filter(|_| *adds_rules);
+        let in_use = subnets.iter().filter(|_| *adds_rules && is_plain(device));
         let versions: Vec<_> = in_use.map(|subnet| Version::of(subnet.addr())).collect();
         let edit = |table| Ok(iptables::reconcile(table, device, &versions)?);
         let mut results: Vec<_> = self.ruleset.tables.iter().map(edit).collect();

@@ -1,4 +1,4 @@
-//! Reads the `filter` tables of legacy iptables from the output of `iptables-legacy-save`.
+//! Reads the tables of legacy iptables from the output of `iptables-legacy-save`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,29 +14,35 @@ use super::xtables;
 
 /// The tables that exist. Listing an absent one would create it and load its module.
 pub(in super::super) fn tables() -> Result<Vec<Table>, ProgramError> {
-    let exists = |version: &Version| {
+    let mut tables = Vec::new();
+    for version in [Version::V4, Version::V6] {
         let file = format!("/proc/thread-self/net/{}_tables_names", version.select("ip", "ip6"));
-        fs::read_to_string(file).is_ok_and(|names| names.lines().any(|name| name == "filter"))
-    };
-    // Unlike `iptables -S`, this does not take the xtables lock, so it never fails another program.
-    let read = |version| {
-        let text = Program::iptables(Backend::Legacy, version, "-save")?.run(&["-t", "filter"])?;
-        Ok(parse(&text, version))
-    };
-    [Version::V4, Version::V6].into_iter().filter(exists).map(read).collect()
+        let names = fs::read_to_string(file).unwrap_or_default();
+        for table in TABLES.into_iter().filter(|(name, _)| names.lines().any(|one| one == *name)) {
+            // Unlike `iptables -S`, this takes no xtables lock, so it never fails another program.
+            let save = Program::iptables(Backend::Legacy, version, "-save")?;
+            tables.push(parse(&save.run(&["-t", table.0])?, version, table));
+        }
+    }
+    Ok(tables)
 }
 
-fn parse(text: &str, version: Version) -> Table {
+/// The tables that can drop, with the priority of their chains.
+const TABLES: [(&str, i32); 4] = [("filter", 0), ("raw", -300), ("mangle", -150), ("security", 50)];
+
+fn parse(text: &str, version: Version, (table, priority): (&str, i32)) -> Table {
     let mut chains = BTreeMap::new();
     for line in text.lines() {
         match words(line).as_slice() {
             [name, policy, ..] if name.starts_with(':') => {
                 let hook = match &name[1..] {
+                    "PREROUTING" => Some(Hook::Prerouting as u32),
+                    "POSTROUTING" => Some(Hook::Postrouting as u32),
                     "INPUT" => Some(Hook::Input as u32),
                     FORWARD => Some(Hook::Forward as u32),
                     _ => None,
                 };
-                let chain = Chain { hook, drops: policy == "DROP", rules: Vec::new() };
+                let chain = Chain { hook, priority, drops: policy == "DROP", rules: Vec::new() };
                 chains.insert(name[1..].to_owned(), chain);
             }
             [command, name, options @ ..] if command == "-A" => {
@@ -48,7 +54,7 @@ fn parse(text: &str, version: Version) -> Table {
             _ => {}
         }
     }
-    let name = "filter".to_owned();
+    let name = table.to_owned();
     Table { iptables: Some(Backend::Legacy), version: Some(version), name, chains }
 }
 
@@ -87,6 +93,12 @@ fn rule(options: &[String], version: Version, chains: &BTreeMap<String, Chain>) 
                 rule.conditions
                     .push(Condition::masked(field, vec![mask], vec![set]).negated_if(negated));
             }
+            // Evaluated packets arrive by the route to their source.
+            "-m" if value == "rpfilter" => {
+                let is_inverted = options.iter().any(|option| option == "--invert");
+                rule.conditions.push(Condition::Constant(!is_inverted));
+            }
+            "--invert" | "--loose" | "--validmark" | "--accept-local" => {}
             "-m" if DECODED_MATCHES.contains(&value) => {}
             _ => {
                 let condition = condition(option, value, version).unwrap_or(Condition::Unknown);
@@ -193,7 +205,7 @@ mod tests {
     fn a_comment_is_not_read_as_options() {
         let text =
             ":FORWARD DROP [0:0]\n-A FORWARD -m comment --comment \"-j \\\"DROP\\\"\" -j ACCEPT";
-        let table = parse(text, Version::V4);
+        let table = parse(text, Version::V4, TABLES[0]);
         let comment = Some("-j \"DROP\"".to_owned());
         let rule = Rule { number: 1, conditions: vec![], action: Action::Accept, comment };
         assert_eq!(table.iptables_forward().unwrap().rules, [rule]);

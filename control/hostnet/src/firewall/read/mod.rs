@@ -14,8 +14,8 @@ pub(super) use legacy::tables as legacy_tables;
 pub(super) use nft::tables as nft_tables;
 
 impl Ruleset {
-    /// Reads all nftables tables except those that heddle names after `device`, and the `filter`
-    /// tables of legacy iptables. It runs `iptables-legacy-save` only if such a table exists.
+    /// Reads all nftables tables except those that heddle names after `device`, and the tables of
+    /// legacy iptables that can drop. `iptables-legacy-save` runs only for a table that exists.
     ///
     /// # Errors
     /// [`enum@Error`], for example without `CAP_NET_ADMIN`.

@@ -11,7 +11,7 @@ use super::super::packet::{Field, Version};
 use super::super::ruleset::{Action, Backend, Chain, Condition, Rule, Table};
 use super::{sets, xtables};
 
-/// The tables with a chain in the forward or input hook, except heddle's own.
+/// The tables with a chain for received or forwarded packets, except heddle's own.
 pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<Vec<Table>, Error> {
     let own = [device.to_owned(), format!("{device}-guard")];
     let mut tables = BTreeMap::new();
@@ -31,13 +31,15 @@ pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<
         if version.is_some() && hook.is_some() && is_of_iptables(&table.name, &id.name) {
             table.iptables = Some(Backend::Nft);
         }
+        let priority = hook.map_or(0, |(_, priority)| priority);
         let hook = hook.map(|(hook, _)| hook);
-        table.chains.insert(id.name, Chain { hook, drops, rules: Vec::new() });
+        table.chains.insert(id.name, Chain { hook, priority, drops, rules: Vec::new() });
     }
-    let hooks = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
+    let hooks = [Hook::Prerouting, Hook::Input, Hook::Forward, Hook::Postrouting]
+        .map(|hook| Some(hook as u32));
     tables.retain(|(_, name), table| {
-        // The `nat` table of iptables has an input chain, but cannot drop.
-        let is_nat = name == "nat" && table.chains.contains_key("INPUT");
+        // The `nat` table of iptables cannot drop.
+        let is_nat = name == "nat" && BUILT_IN.iter().any(|one| table.chains.contains_key(*one));
         !is_nat && table.chains.values().any(|chain| hooks.contains(&chain.hook))
     });
     if tables.is_empty() {
@@ -54,8 +56,11 @@ pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<
 }
 
 fn is_of_iptables(table: &str, base_chain: &str) -> bool {
-    ["filter", "mangle", "security"].contains(&table) && ["INPUT", "FORWARD"].contains(&base_chain)
+    ["filter", "mangle", "raw", "security"].contains(&table) && BUILT_IN.contains(&base_chain)
 }
+
+/// The chains of iptables in the hooks that are evaluated.
+const BUILT_IN: [&str; 4] = ["PREROUTING", "INPUT", "FORWARD", "POSTROUTING"];
 
 /// The register that was written last. Comparisons of other registers, as in concatenations, are
 /// unknown.
@@ -91,6 +96,7 @@ fn decode(listed: &ListedRule, number: u64) -> Vec<Rule> {
                 rule.action = verdict(data.nested(2));
             }
             "reject" => rule.action = Action::Drop,
+            "nat" | "masq" | "redir" => rule.action = Action::Translate,
             "queue" | "synproxy" => rule.action = Action::Unknown,
             "match" => xtables::add_match(&mut rule, data),
             "target" => rule.action = xtables::target(&data.text(1).unwrap_or_default()),
@@ -121,6 +127,9 @@ fn field(expression: &str, data: Attributes<'_>) -> Option<Field> {
         ("payload", 2) => Field::Transport(size(3)?, size(4)?),
         // `fib daddr type`.
         ("fib", 3) if data.number(3) == Some(2) => Field::DestinationType,
+        // `fib saddr oif`, by `NFTA_FIB_F_SADDR` and `NFTA_FIB_F_PRESENT`.
+        ("fib", 1) if data.number(3)? & 0x21 == 0x21 => Field::HasReversePath,
+        ("fib", 1) if data.number(3)? & 0x01 != 0 => Field::ReverseIndex,
         _ => return None,
     })
 }

@@ -71,6 +71,8 @@ fn conditions(name: &str, revision: u32, info: Info<'_>) -> Option<Vec<Condition
         ("addrtype", 1) if info.short(0)? == 0 && info.word(4)? & !2 == 0 => {
             destination_type(info.short(2)?).negated_if(info.word(4)? != 0)
         }
+        // Evaluated packets arrive by the route to their source. The flag is `XT_RPFILTER_INVERT`.
+        ("rpfilter", 0) => Condition::Constant(info.byte(0)? & 8 == 0),
         // Evaluated packets have no IPv6 routing header.
         ("rt", _) => Condition::Constant(false),
         _ => return None,

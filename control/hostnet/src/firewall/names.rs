@@ -1,0 +1,51 @@
+//! Names of devices, tables and chains in other programs' rules and in suggested commands.
+
+/// Whether a name matches `[A-Za-z0-9_][A-Za-z0-9_.-]*`, and so is no pattern, option or syntax.
+pub(super) fn is_plain(name: &str) -> bool {
+    !name.is_empty() && !name.starts_with(['.', '-']) && name.chars().all(is_plain_character)
+}
+
+/// Why heddle adds no allow rules for `device`, if its name is the obstacle.
+pub fn unusable_name(device: &str) -> Option<String> {
+    (!is_plain(device)).then(|| {
+        format!(
+            "no allow rules are added for the device {device:?}: other firewalls may read a name \
+             outside [A-Za-z0-9_][A-Za-z0-9_.-]* as a pattern or an option"
+        )
+    })
+}
+
+/// `text` as one word of a shell command.
+pub fn shell_word(text: &str) -> String {
+    if !text.is_empty() && text.chars().all(|one| is_plain_character(one) || one == '/') {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', r"'\''"))
+}
+
+/// The argument of `-i` or `-o`. iptables reads a final `+` as a wildcard and has no escape, so
+/// the closest match is the whole name as a prefix.
+pub(super) fn iptables_device(name: &str) -> String {
+    shell_word(&format!("{name}{}", if name.ends_with('+') { "+" } else { "" }))
+}
+
+/// A table or chain as an argument of `nft`, which parses its arguments again. Its syntax has no
+/// escape for a double quote.
+pub(super) fn nft_word(name: &str) -> String {
+    let is_bare = is_plain(&name.replace('/', "_"))
+        && name.starts_with(|first: char| first.is_ascii_alphabetic() || first == '_');
+    if is_bare { name.to_owned() } else { shell_word(&format!("\"{}\"", name.replace('"', "?"))) }
+}
+
+/// The match of `nft` for a device; `side` is `iif` or `oif`. The index replaces a name that has
+/// a wildcard or cannot be quoted.
+pub(super) fn nft_device(side: &str, device: &super::Device) -> String {
+    if device.name.contains(['"', '*', '\\']) {
+        return format!("{side} {}", device.index);
+    }
+    format!("{side}name {}", nft_word(&device.name))
+}
+
+const fn is_plain_character(character: char) -> bool {
+    character.is_ascii_alphanumeric() || matches!(character, '_' | '.' | '-')
+}

@@ -1,0 +1,83 @@
+//! A packet as one base chain sees it: before or after conntrack, routing and NAT.
+
+use dataplane::device::netlink::nftables::Hook;
+
+use super::packet::{Connection, Field, LOCAL, Original, Packet};
+
+/// `NF_IP_PRI_CONNTRACK`, `NF_IP_PRI_NAT_DST` and `NF_IP_PRI_NAT_SRC`. The order of chains with
+/// equal priorities is undefined.
+const CONNTRACK: i32 = -200;
+const DNAT: i32 = -100;
+const SNAT: i32 = 100;
+
+/// The fields of a packet at one priority of one hook.
+pub(super) struct Stage {
+    pub hook: Hook,
+    priority: i32,
+    packet: Packet,
+    /// The destination's route type; `None` if it is unknown.
+    destination_type: Option<Vec<u8>>,
+    /// Whether the NAT bits of the conntrack entry are known.
+    knows_nat: bool,
+}
+
+impl Stage {
+    /// With `assumes`, a probable original destination counts as known.
+    pub(super) fn new(routed: &Packet, hook: Hook, priority: i32, assumes: bool) -> Self {
+        let mut packet = routed.clone();
+        let mut destination_type = routed.load(Field::DestinationType);
+        let mut knows_nat = true;
+        if matches!(hook, Hook::Prerouting) {
+            packet.output = None;
+            let is_translated = routed.output.is_some() && routed.original != Original::Same;
+            let original = match routed.original {
+                Original::Same => routed.destination,
+                Original::Known(address) => Some(address),
+                Original::Probably(address) => address.filter(|_| assumes),
+            };
+            if !is_translated {
+                packet.destination = original;
+            } else if priority <= DNAT {
+                let is_before = priority < DNAT;
+                packet.destination = original.filter(|_| is_before);
+                destination_type = is_before.then(|| LOCAL.to_ne_bytes().to_vec());
+                match routed.connection {
+                    // Masquerading keeps the port only if it is free.
+                    Connection::Reply if !assumes => packet.destination_port = None,
+                    Connection::Dnat if is_before => packet.connection = Connection::New,
+                    Connection::Dnat => knows_nat = false,
+                    _ => {}
+                }
+            }
+        } else if matches!(hook, Hook::Postrouting) && priority >= SNAT {
+            (packet.source, packet.source_port) = (None, None);
+            knows_nat = routed.connection == Connection::Reply;
+        }
+        Self { hook, priority, packet, destination_type, knows_nat }
+    }
+
+    /// Whether conntrack has seen the packet.
+    pub(super) fn is_tracked(&self) -> bool {
+        !matches!(self.hook, Hook::Prerouting) || self.priority > CONNTRACK
+    }
+
+    /// Whether `routed` is for a published port, and has its new destination here.
+    pub(super) fn is_after_dnat(&self, routed: &Packet) -> bool {
+        routed.connection == Connection::Dnat && self.priority > DNAT
+    }
+
+    /// Whether NAT chains have this priority by convention.
+    pub(super) fn is_at_nat(&self) -> bool {
+        matches!((self.hook, self.priority), (Hook::Prerouting, DNAT) | (Hook::Postrouting, SNAT))
+    }
+
+    /// The value of a field, if it is known.
+    pub(super) fn load(&self, field: Field) -> Option<Vec<u8>> {
+        match field {
+            Field::State | Field::Status | Field::XtState if !self.is_tracked() => None,
+            Field::Status | Field::XtState if !self.knows_nat => None,
+            Field::DestinationType => self.destination_type.clone(),
+            _ => self.packet.load(field),
+        }
+    }
+}

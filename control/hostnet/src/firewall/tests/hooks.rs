@@ -1,0 +1,94 @@
+//! The prerouting and postrouting hooks, forwarding per device, and the gateway.
+
+use super::*;
+
+#[test]
+fn iptables_rules_before_and_after_routing_are_evaluated() {
+    let cases = [
+        ("raw", "PREROUTING -i out -j DROP", "bpp"),
+        ("raw", "PREROUTING -i uplink -j DROP", "pbb"),
+        ("raw", "PREROUTING -m conntrack --ctstate NEW -j DROP", "???"),
+        ("raw", "PREROUTING -d 192.0.2.1 -j DROP", "p??"),
+        ("raw", "PREROUTING -d 10.0.9.0/24 -j DROP", "ppp"),
+        ("raw", "PREROUTING -d 172.17.0.2 ! -i docker0 -j DROP", "ppp"),
+        ("raw", "PREROUTING -m rpfilter --validmark --invert -j DROP", "ppp"),
+        ("mangle", "PREROUTING -m conntrack --ctstate INVALID,DNAT -j DROP", "ppp"),
+        ("mangle", "PREROUTING -j DROP", "bbb"),
+        ("mangle", "POSTROUTING -s 10.0.9.0/24 -j DROP", "bpp"),
+        ("mangle", "POSTROUTING -o out -j DROP", "pbb"),
+    ];
+    for backend in BACKENDS {
+        on_host(|_| {
+            for (table, rule, expected) in cases {
+                let iptables = format!("iptables-{backend} -w -t {table}");
+                sh(&format!("{iptables} -A {rule}"));
+                assert_eq!(outcomes(), format!("{expected}ppp"), "{backend}: {rule}");
+                assert_fixes_work(rule);
+                sh(&format!("{iptables} -F"));
+            }
+        });
+    }
+}
+
+#[test]
+fn native_rules_see_the_packet_of_their_priority() {
+    let cases = [
+        ("prerouting priority 10", "fib saddr . mark . iif oif missing drop", "pppppp"),
+        ("prerouting priority -300", "fib saddr . iif oif 0 drop", "pppppp"),
+        ("prerouting priority -300", "drop", "bbbbbb"),
+        ("prerouting priority 0", "drop", "bbbbbb"),
+        ("prerouting priority 0", "oifname out drop", "pppppp"),
+        ("prerouting priority 0", "ip daddr 10.0.9.0/24 drop", "pb?ppp"),
+        ("postrouting priority 0", "ip saddr 10.0.9.0/24 drop", "bppppp"),
+        ("postrouting priority 200", "oif uplink ip saddr 10.0.9.0/24 drop", "?ppppp"),
+    ];
+    on_host(|_| {
+        for (hook, rule, expected) in cases {
+            sh(&format!(
+                "nft 'flush ruleset; add table inet own
+                 add chain inet own edge {{ type filter hook {hook}; }}; add rule inet own edge {rule}'"
+            ));
+            assert_eq!(outcomes(), expected, "{hook}: {rule}");
+            assert_fixes_work(rule);
+        }
+    });
+}
+
+fn assert_fixes_work(rule: &str) {
+    for one in report().forwarding {
+        if let Outcome::Blocked(blocker) = one.now {
+            sh(&blocker.fix);
+        }
+    }
+    assert!(!outcomes().contains('b'), "{rule}");
+}
+
+#[test]
+fn the_uplink_has_to_forward_replies_and_clients() {
+    on_host(|_| {
+        let (endpoint, remote) = ([10, 0, 9, 2].into(), [198, 51, 100, 1].into());
+        let (protocol, ports) = (protocol::TCP, Some((6000, 80)));
+        let egress = Flow { source: endpoint, destination: remote, protocol, ports, is_new: true };
+        let client = Flow { source: remote, destination: endpoint, ..egress };
+        let sysctl = "net/ipv4/conf/uplink/forwarding";
+        sh("echo 0 >/proc/sys/net/ipv4/ip_forward; echo 1 >/proc/sys/net/ipv4/ip_forward");
+        assert_eq!(disabled_ipv4_forwarding(Some("out")), None);
+        sh(&format!("echo 0 >/proc/sys/{sysctl}"));
+        let expected = Onward::NotForwarding(sysctl.to_owned());
+        assert_eq!(egress.onward("out").unwrap(), expected);
+        assert_eq!(client.inbound("out", [192, 0, 2, 1].into()).unwrap(), Some(expected));
+        assert_eq!(disabled_ipv4_forwarding(Some("out")).as_deref(), Some(sysctl));
+    });
+}
+
+#[test]
+fn the_input_hook_can_close_the_gateway() {
+    on_host(|_| {
+        let outcome = || report().to_gateway("out", SUBNETS[0].parse().unwrap(), true);
+        sh("iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p tcp --dport 443 -j ACCEPT");
+        let Outcome::Blocked(blocker) = outcome() else { panic!() };
+        assert_eq!(blocker.fix, "iptables-nft -I INPUT -i out -j ACCEPT");
+        sh(&blocker.fix);
+        assert_eq!(outcome(), Outcome::Passes);
+    });
+}
