@@ -31,17 +31,31 @@ pub(crate) async fn check(setup: &Setup) -> Vec<Check> {
             Err(error) => checks.push(file().skip(error)),
         }
     }
+    let of_file = servers.clone();
+    let lists: Vec<_> = own().flatten().chain([&of_file]).map(Vec::as_slice).collect();
     for server in own().flatten().flatten() {
         if !servers.contains(server) {
             servers.push(*server);
         }
     }
-    let ask = |server| async move { judge(server, query(server).await) };
-    checks.extend(concurrently(servers.into_iter().map(ask)).await);
+    let responses = concurrently(servers.iter().copied().map(query)).await;
+    let results = || servers.iter().copied().zip(&responses);
+    let working = results().filter(|(_, response)| matches!(response, Ok(0 | 3)));
+    let working: Vec<_> = working.map(|(server, _)| server).collect();
+    checks.extend(
+        results().map(|(one, response)| judge(one, response, is_spare(one, &lists, &working))),
+    );
     checks
 }
 
-fn judge(server: SocketAddr, response: io::Result<u8>) -> Check {
+/// Whether a `working` server precedes `server` in every list that has it.
+fn is_spare(server: SocketAddr, lists: &[&[SocketAddr]], working: &[SocketAddr]) -> bool {
+    lists.iter().filter(|list| list.contains(&server)).all(|list| {
+        list.iter().take_while(|one| **one != server).any(|earlier| working.contains(earlier))
+    })
+}
+
+fn judge(server: SocketAddr, response: &io::Result<u8>, is_spare: bool) -> Check {
     let check = Check::new("resolver", server);
     let fix = "repair the server, or remove it from /etc/resolv.conf or from dns.upstreams";
     match response {
@@ -54,6 +68,9 @@ fn judge(server: SocketAddr, response: io::Result<u8>) -> Check {
                 other => format!("RCODE {other}"),
             };
             check.warn(format!("answers {code} for the root zone; public names may fail"), fix)
+        }
+        Err(error) if is_spare => {
+            check.warn(format!("does not answer, but an earlier server does: {error}"), fix)
         }
         Err(error) => check.fail(format!("does not answer: {error}"), fix),
     }
@@ -82,5 +99,19 @@ async fn response(socket: &UdpSocket) -> io::Result<u8> {
         if length == header.len() && header[..2] == QUERY[..2] && is_response {
             return Ok(header[3] & 0x0f);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_is_spare_only_behind_a_working_one_in_every_list() {
+        let [good, dead] = [1, 2].map(|last| SocketAddr::from(([192, 0, 2, last], 53)));
+        assert!(is_spare(dead, &[&[good, dead], &[good]], &[good]));
+        assert!(!is_spare(dead, &[&[dead, good]], &[good]));
+        assert!(!is_spare(dead, &[&[good, dead], &[dead]], &[good]));
+        assert!(!is_spare(dead, &[&[good, dead]], &[]));
     }
 }
