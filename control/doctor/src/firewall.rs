@@ -1,5 +1,6 @@
-//! Foreign firewall rules that block forwarded traffic or the ports that peers connect to.
+//! Foreign firewall rules that block forwarded traffic, or connections to the host.
 
+use std::fs;
 use std::net::IpAddr;
 
 use dataplane::wire::protocol;
@@ -17,21 +18,71 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         return vec![rules.skip("the check needs CAP_NET_ADMIN")];
     }
     let device = setup.host_device.clone().unwrap_or_else(|| config::Outside::default().device);
-    let report = match firewall::inspect(&device, &setup.egress_subnets()) {
+    let report = match firewall::inspect(&device, &setup.forwarded_subnets()) {
         Ok(report) => report,
         Err(error) => return vec![rules.skip(format!("cannot read the rules: {error}"))],
     };
+    let name = firewall::unusable_name(&device).filter(|_| setup.adds_allow_rules);
+    let name =
+        name.map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
     if report.firewalls.is_empty() {
-        return vec![rules.ok("no other firewall filters input or forwarded traffic")];
+        let rules =
+            rules.ok("no other firewall has IP filter chains for input or forwarded traffic");
+        return [rules].into_iter().chain(name).collect();
     }
     let names: Vec<_> = report.firewalls.iter().map(ToString::to_string).collect();
-    let rules = rules.ok(format!("read those of {}", names.join(", ")));
-    let is_published = setup.ports.iter().any(|port| port.purpose == Purpose::Published);
+    let mut checks = vec![rules.ok(format!("read those of {}", names.join(", ")))];
+    checks.extend(name);
+    let (egress, published) = (setup.egress_subnets(), setup.published_subnets());
     let will_allow = setup.adds_allow_rules && !daemon.is_running();
-    let of_subnet = report.forwarding.chunk_by(|one, next| one.subnet == next.subnet);
-    let forwarding = of_subnet.map(|all| forwarding(all, will_allow, is_published));
-    let inbound = setup.ports.iter().filter_map(|port| inbound(&report, setup, port));
-    [rules].into_iter().chain(forwarding).chain(inbound).collect()
+    for all in report.forwarding.chunk_by(|one, next| one.subnet == next.subnet) {
+        let subnet = all[0].subnet;
+        let is_used =
+            |one: &&Forwarding| one.traffic == Traffic::Published || egress.contains(&subnet);
+        let used: Vec<_> = all.iter().filter(is_used).cloned().collect();
+        checks.push(forwarding(&used, will_allow, published.contains(&subnet)));
+    }
+    let members = setup.networks.iter().filter(|one| one.includes_host && one.unrouted.is_empty());
+    for &subnet in members.flat_map(|network| &network.subnets) {
+        let outcome = report.to_gateway(&device, subnet, will_allow);
+        let traffic = "connections to the host's servers, except at ports with a rule of their own";
+        checks.extend(warning(format!("gateway {subnet}"), &outcome, traffic));
+    }
+    checks.extend(setup.ports.iter().filter_map(|port| inbound(&report, setup, port)));
+    let has_ipv6 = has_global_ipv6(&device);
+    for port in &setup.ports {
+        checks.extend(proxied(&report, setup, port, Version::V4));
+        checks.extend(has_ipv6.then(|| proxied(&report, setup, port, Version::V6)).flatten());
+    }
+    checks
+}
+
+/// A warning if a rule blocks a published port that the proxy serves. Of a range, both ends count.
+fn proxied(report: &Report, setup: &Setup, port: &Port, version: Version) -> Option<Check> {
+    let is_ipv4 = version == Version::V4;
+    let has_backends = port.backend_subnets.iter().any(|net| net.addr().is_ipv4() == is_ipv4);
+    if !port.is_exposed(is_ipv4) || (setup.installs_nat && has_backends) {
+        return None;
+    }
+    let number = if port.is_tcp { protocol::TCP } else { protocol::UDP };
+    let ends = [port.last, port.first].map(|end| report.inbound(version, None, number, Some(end)));
+    let outcome = ends.into_iter().max_by_key(rank)?;
+    let traffic = format!("{version} clients of this published port, which the proxy serves");
+    warning(format!("{port} {}", version.to_string().to_lowercase()), &outcome, &traffic)
+}
+
+/// Whether a device other than heddle's has an IPv6 address of global scope.
+fn has_global_ipv6(own: &str) -> bool {
+    let addresses = fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
+    addresses.lines().any(|line| {
+        let columns: Vec<_> = line.split_whitespace().collect();
+        matches!(columns[..], [_, _, _, "00", _, device] if device != own)
+    })
+}
+
+fn warning(subject: String, outcome: &Outcome, traffic: &str) -> Option<Check> {
+    let check = || judge(Check::new("firewall", subject), outcome, traffic, false, "");
+    (*outcome != Outcome::Passes).then(check)
 }
 
 /// The worst outcome of one subnet's kinds of traffic.
@@ -43,8 +94,10 @@ fn forwarding(all: &[Forwarding], will_allow: bool, is_published: bool) -> Check
     });
     let worst = outcomes.rev().max_by_key(|(outcome, _, matters)| (rank(outcome), *matters));
     let passes = match all.iter().all(|one| one.now == Outcome::Passes) {
-        true => "forwarded",
-        false => "forwarded once heddle has added its allow rules",
+        true => "no IP filter chain blocks the evaluated traffic",
+        false => {
+            "no IP filter chain blocks the evaluated traffic once heddle has added its allow rules"
+        }
     };
     match worst {
         Some((outcome, traffic, matters)) => judge(check, outcome, traffic, matters, passes),
@@ -66,7 +119,7 @@ fn inbound(report: &Report, setup: &Setup, port: &Port) -> Option<Check> {
     let source = from.map_or_else(|| "other hosts".to_owned(), |address| address.to_string());
     let (check, traffic) = (Check::new("firewall", port), port.purpose.name());
     // Without a peer, rules that admit only certain addresses cannot be told from a block.
-    let passes = format!("{traffic} is accepted");
+    let passes = format!("no IP filter chain blocks incoming {traffic}");
     Some(judge(check, &outcome, format!("{traffic} from {source}"), from.is_some(), &passes))
 }
 

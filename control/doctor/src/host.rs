@@ -3,6 +3,7 @@
 use std::fs;
 
 use dataplane::device::netlink::Netlink;
+use hostnet::firewall::{disabled_ipv4_forwarding, shell_word};
 
 use crate::{Check, Daemon, Device, Setup};
 
@@ -12,9 +13,11 @@ pub(crate) fn devices(setup: &Setup) -> Vec<Check> {
         let link = Netlink::open().and_then(|mut netlink| netlink.link(name)).ok().flatten();
         let fix = "correct the device, or its settings in the configuration";
         match (link, problem) {
-            (Some(link), _) if !link.up => {
-                check.problem(is_used, format!("{kind}: down"), format!("ip link set {name} up"))
-            }
+            (Some(link), _) if !link.up => check.problem(
+                is_used,
+                format!("{kind}: down"),
+                format!("ip link set {} up", shell_word(name)),
+            ),
             (Some(link), _) if !link.carrier => {
                 check.problem(is_used, format!("{kind}: no carrier"), "check the link's other end")
             }
@@ -30,16 +33,28 @@ pub(crate) fn devices(setup: &Setup) -> Vec<Check> {
 }
 
 pub(crate) fn forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
-    let subnets = setup.egress_subnets();
+    let (subnets, egress) = (setup.forwarded_subnets(), setup.egress_subnets());
     let check = |(is_ipv4, version, setting): (bool, &str, &str)| {
         subnets.iter().find(|subnet| subnet.addr().is_ipv4() == is_ipv4)?;
         let check = Check::new("forwarding", version);
         let fix = format!("sysctl -w {setting}=1");
-        let disabled = "disabled, so endpoints cannot reach the outside";
+        let disabled = match egress.iter().any(|subnet| subnet.addr().is_ipv4() == is_ipv4) {
+            true => "disabled, so endpoints cannot reach the outside",
+            false => "disabled, so other hosts cannot reach published ports",
+        };
         let value = fs::read_to_string(format!("/proc/sys/{}", setting.replace('.', "/")));
         Some(match (value, daemon) {
             (Err(error), _) => check.skip(format!("cannot read {setting}: {error}")),
-            (Ok(value), _) if value.trim() != "0" => check.ok("enabled"),
+            (Ok(value), _) if value.trim() != "0" => {
+                match disabled_ipv4_forwarding(setup.host_device.as_deref()).filter(|_| is_ipv4) {
+                    Some(sysctl) => check.problem(
+                        !setup.is_assumed,
+                        format!("{sysctl} is 0, so what that device receives is not forwarded"),
+                        format!("sysctl -w {}=1", shell_word(&sysctl)),
+                    ),
+                    None => check.ok("enabled"),
+                }
+            }
             (_, Daemon::Stopped(_)) if setup.installs_nat => {
                 check.ok("disabled; heddle enables it when a network needs it")
             }
@@ -51,7 +66,13 @@ pub(crate) fn forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     };
     let settings =
         [(true, "ipv4", "net.ipv4.ip_forward"), (false, "ipv6", "net.ipv6.conf.all.forwarding")];
-    settings.into_iter().filter_map(check).collect()
+    let masquerading = (!setup.installs_nat && !egress.is_empty()).then(|| {
+        Check::new("forwarding", "masquerading").warn(
+            "not checked: with firewall = \"off\", the administrator has to set it up",
+            "masquerade what comes from outside.device, or set firewall = \"auto\" in [outside]",
+        )
+    });
+    settings.into_iter().filter_map(check).chain(masquerading).collect()
 }
 
 pub(crate) fn subnets(setup: &Setup) -> Vec<Check> {

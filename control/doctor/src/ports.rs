@@ -5,8 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::{fmt, fs};
 
 use base::host_listeners::{Listener, listeners};
+use config::service::{Backend, BackendTarget};
 use config::{CLUSTER_PORT, Config};
 use dataplane::wire::{esp, protocol};
+use ipnet::IpNet;
 use model::Model;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -35,6 +37,10 @@ pub struct Port {
     pub is_required: bool,
     /// The other program that has the port, and its address.
     pub taken_by: Option<String>,
+    /// For a published port, the subnets in which the service's backends can have an address.
+    #[serde(default)]
+    #[schemars(with = "Vec<String>")]
+    pub backend_subnets: Vec<IpNet>,
 }
 
 /// What a port is for.
@@ -81,7 +87,17 @@ pub(crate) fn of(config: &Config, model: &Model, is_raw: bool, is_member: bool) 
     let mut add = |purpose, is_tcp, at: SocketAddr, is_required| {
         let (address, first, last) = (Some(at.ip()), at.port(), at.port());
         let (service, taken_by) = (None, None);
-        ports.push(Port { purpose, service, is_tcp, address, first, last, is_required, taken_by });
+        ports.push(Port {
+            purpose,
+            service,
+            is_tcp,
+            address,
+            first,
+            last,
+            is_required,
+            taken_by,
+            backend_subnets: Vec::new(),
+        });
     };
     if let Some(underlay) = &model.underlay {
         let at = |port| SocketAddr::new(underlay.address, port);
@@ -100,6 +116,10 @@ pub(crate) fn of(config: &Config, model: &Model, is_raw: bool, is_member: bool) 
     }
     config.host.metrics.into_iter().for_each(|at| add(Purpose::Metrics, true, at, true));
     for service in model.services.values() {
+        let subnets = model.networks.get(&service.spec.network).map(|one| &one.spec.subnets);
+        let prefixes = subnets.into_iter().flatten().map(|subnet| subnet.prefix);
+        let backend_subnets: Vec<_> =
+            prefixes.filter(|net| may_serve(&service.spec, net)).collect();
         ports.extend(service.ports.iter().filter_map(|listener| {
             let is_here =
                 |one: &config::service::Published| !one.is_local || service.has_backend_here(model);
@@ -114,10 +134,20 @@ pub(crate) fn of(config: &Config, model: &Model, is_raw: bool, is_member: bool) 
                 last: *range.end(),
                 is_required: true,
                 taken_by: None,
+                backend_subnets: backend_subnets.clone(),
             })
         }));
     }
     ports
+}
+
+/// Whether a service's backends can have the IP version of `subnet`.
+fn may_serve(service: &config::Service, subnet: &IpNet) -> bool {
+    let may_have = |backend: &Backend| match backend.place {
+        BackendTarget::Endpoint(_) => true,
+        BackendTarget::Address(address, _) => address.is_ipv4() == subnet.addr().is_ipv4(),
+    };
+    service.backends.is_empty() || service.backends.iter().any(may_have)
 }
 
 /// One line per port, except that the published ports without a conflict share one.
@@ -141,6 +171,12 @@ pub(crate) fn check(ports: &[Port]) -> Vec<Check> {
 }
 
 impl Port {
+    /// Whether it is published for other hosts in an IP version.
+    pub(crate) fn is_exposed(&self, is_ipv4: bool) -> bool {
+        self.purpose == Purpose::Published
+            && self.address.is_none_or(|own| own.is_ipv4() == is_ipv4 && !own.is_loopback())
+    }
+
     /// `accepts_ipv4` is asked about a listener at `::` if the answer depends on it.
     fn collides(&self, other: &Listener, accepts_ipv4: impl Fn(&Listener) -> bool) -> bool {
         let theirs = other.address.ip();
@@ -209,7 +245,17 @@ mod tests {
     fn tcp(address: Option<&str>, first: u16, last: u16) -> Port {
         let (purpose, address) = (Purpose::Published, address.map(|text| text.parse().unwrap()));
         let (service, taken_by) = (None, None);
-        Port { purpose, service, is_tcp: true, address, first, last, is_required: true, taken_by }
+        Port {
+            purpose,
+            service,
+            is_tcp: true,
+            address,
+            first,
+            last,
+            is_required: true,
+            taken_by,
+            backend_subnets: Vec::new(),
+        }
     }
 
     #[test]

@@ -207,7 +207,24 @@ impl Setup {
         Some(Netns::current().ok()?.identity().ok()?.inode)
     }
 
-    /// The subnets whose traffic the host forwards.
+    /// The subnets to which the host forwards clients of published ports.
+    pub(crate) fn published_subnets(&self) -> BTreeSet<IpNet> {
+        let ports = self.ports.iter().filter(|_| self.installs_nat);
+        let pairs = ports.flat_map(|port| port.backend_subnets.iter().map(move |net| (port, *net)));
+        pairs
+            .filter(|(port, net)| port.is_exposed(net.addr().is_ipv4()))
+            .map(|(_, net)| net)
+            .collect()
+    }
+
+    /// The subnets whose traffic the host forwards, in either direction.
+    pub(crate) fn forwarded_subnets(&self) -> Vec<IpNet> {
+        let mut subnets = self.published_subnets();
+        subnets.extend(self.egress_subnets());
+        subnets.into_iter().collect()
+    }
+
+    /// The subnets whose connections the host forwards to the outside.
     pub(crate) fn egress_subnets(&self) -> Vec<IpNet> {
         let networks = self.networks.iter().filter(|network| network.has_egress);
         let assumed = ASSUMED_SUBNET.parse().ok().filter(|_| self.is_assumed);

@@ -303,4 +303,26 @@ fn faults_of_the_host_fail_with_and_without_a_daemon() {
     assert!(hosts.sites.command(0, &create).output().unwrap().status.success());
     let later = [("subnets later", Failed), ("firewall 10.200.1.192/27", Failed)];
     hosts.expect(&[&expected[..], &later].concat());
+
+    // Further faults, with the daemon stopped so that only the file counts.
+    hosts.sites.end(0, End::Stopped);
+    hosts.write("resolv.conf", &format!("{RESOLVER}nameserver 127.0.0.54\n"));
+    hosts.sites.run(0, "ip route del 10.200.1.192/26 dev underlay");
+    hosts.drop_input(0, "tcp dport { 8080 , 49151 }");
+    let file = hosts.sites.topology().configuration(0);
+    let with = |settings| hosts.write("heddle.toml", &file.replace("firewall = \"own\"", settings));
+    let common = [
+        ("port tcp/8080", Failed),
+        ("firewall 10.200.1.0/24", Failed),
+        ("resolver 127.0.0.54:53", Warning),
+    ];
+    with("firewall = \"own\"\nmasquerade = false");
+    hosts.expect(&[&common[..], &[("forwarding ipv4", Passed)]].concat());
+    with("firewall = \"off\"");
+    let unmanaged = [
+        ("forwarding masquerading", Warning),
+        ("firewall gateway 10.200.1.0/24", Warning),
+        ("firewall tcp/8080 ipv4", Warning),
+    ];
+    hosts.expect(&[&common[..], &unmanaged].concat());
 }
