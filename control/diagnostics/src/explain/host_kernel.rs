@@ -51,7 +51,7 @@ impl KernelStep {
     /// The step of a client's packet for a published port, after DNAT.
     pub(super) fn inbound(flow: &Flow, device: &str, original: IpAddr) -> Self {
         match flow.inbound(device, original) {
-            Ok(Some(onward)) => Self::of(&onward, false),
+            Ok(Some(onward)) => Self::of(&onward, flow.is_new),
             Ok(None) => Self::passing("its rules are not checked for the host's own packets"),
             Err(error) => Self::passing(&format!("its rules cannot be read: {error}")),
         }

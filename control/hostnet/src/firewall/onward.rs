@@ -73,8 +73,7 @@ impl Flow {
     }
 
     /// The path of a client's packet that was DNATed from `original` to an address behind `device`.
-    /// Its reply is not evaluated. `None` if the client is on this host, whose packets pass other
-    /// hooks.
+    /// `None` if the client is on this host, whose packets pass other hooks.
     ///
     /// # Errors
     /// As [`Ruleset::load`].
@@ -87,14 +86,19 @@ impl Flow {
         if let Some(sysctl) = disabled(&input.name).or_else(|| disabled(device)) {
             return Ok(Some(Onward::NotForwarding(sysctl)));
         }
-        let request = Ruleset::load(device)?.evaluate(&Packet {
+        let packet = Packet {
             input,
             output: Some(Device::named(device)),
             connection: Connection::Dnat,
             original: Original::Known(original),
             ..self.packet(device)
-        });
-        Ok(Some(Onward::Forwarded { device: device.to_owned(), request, reply: Outcome::Passes }))
+        };
+        let ruleset = Ruleset::load(device)?;
+        Ok(Some(Onward::Forwarded {
+            device: device.to_owned(),
+            request: ruleset.evaluate(&packet),
+            reply: ruleset.evaluate(&Packet { original: Original::Same, ..packet.reply() }),
+        }))
     }
 
     fn packet(&self, input: &str) -> Packet {

@@ -76,7 +76,7 @@ pub enum Connection {
     New,
     /// The first packet of a connection whose destination was translated.
     Dnat,
-    /// A reply on a masqueraded connection.
+    /// A reply on a masqueraded connection; with [`Original::Same`], one from a published port.
     Reply,
 }
 
@@ -202,6 +202,9 @@ impl Packet {
             Connection::Dnat => number(dnat),
             Connection::Reply => number(reply),
         };
+        let is_published_reply = self.connection == Connection::Reply
+            && self.original == Original::Same
+            && self.output.is_some();
         let part = |header: Vec<Option<u8>>, offset: usize, length| {
             header.get(offset..)?.get(..length)?.iter().copied().collect()
         };
@@ -222,6 +225,8 @@ impl Packet {
                 return part(self.transport_header(), offset, length);
             }
             Field::State => by_connection(NEW, NEW, ESTABLISHED),
+            Field::Status if is_published_reply => number(STATUS_REPLY | STATUS_DNAT),
+            Field::XtState if is_published_reply => number(ESTABLISHED | XT_DNAT),
             Field::Status => by_connection(0, STATUS_DNAT, STATUS_MASQUERADED_REPLY),
             Field::XtState => by_connection(NEW, NEW | XT_DNAT, ESTABLISHED | XT_SNAT),
             Field::DestinationType => number(if self.output.is_some() { UNICAST } else { LOCAL }),
@@ -283,8 +288,10 @@ pub(super) const XT_SNAT: u32 = 1 << 6;
 pub(super) const XT_DNAT: u32 = 1 << 7;
 /// `IPS_DST_NAT`.
 const STATUS_DNAT: u32 = 1 << 5;
-/// `IPS_SEEN_REPLY | IPS_CONFIRMED | IPS_SRC_NAT`.
-const STATUS_MASQUERADED_REPLY: u32 = 1 << 1 | 1 << 3 | 1 << 4;
+/// `IPS_SEEN_REPLY | IPS_CONFIRMED`.
+const STATUS_REPLY: u32 = 1 << 1 | 1 << 3;
+/// The same with `IPS_SRC_NAT`.
+const STATUS_MASQUERADED_REPLY: u32 = STATUS_REPLY | 1 << 4;
 /// `RTN_UNICAST` and `RTN_LOCAL`.
 pub(super) const UNICAST: u32 = 1;
 pub(super) const LOCAL: u32 = 2;

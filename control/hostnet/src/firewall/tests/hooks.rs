@@ -82,6 +82,24 @@ fn the_uplink_has_to_forward_replies_and_clients() {
 }
 
 #[test]
+fn the_reply_of_a_published_port_is_evaluated() {
+    on_host(|_| {
+        let (source, destination) = ([198, 51, 100, 1].into(), [240, 0, 0, 1].into());
+        let (protocol, ports) = (protocol::TCP, Some((6000, 80)));
+        let client = Flow { source, destination, protocol, ports, is_new: true };
+        let letters = || match client.inbound("out", [192, 0, 2, 1].into()).unwrap() {
+            Some(Onward::Forwarded { request, reply, .. }) => [letter(&request), letter(&reply)],
+            other => panic!("{other:?}"),
+        };
+        sh("echo 1 >/proc/sys/net/ipv4/ip_forward; iptables-nft -P FORWARD DROP
+            iptables-nft -A FORWARD -m conntrack --ctstate DNAT -j ACCEPT");
+        assert_eq!(letters(), ['p', 'p']);
+        sh("iptables-nft -t raw -A PREROUTING -i out -j DROP");
+        assert_eq!(letters(), ['p', 'b']);
+    });
+}
+
+#[test]
 fn the_input_hook_can_close_the_gateway() {
     on_host(|_| {
         let outcome = || report().to_gateway("out", SUBNETS[0].parse().unwrap(), true);
