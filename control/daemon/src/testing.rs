@@ -39,7 +39,7 @@ pub(crate) fn configure(directory: &TempDir, objects: &str) {
     let path = directory.path().display();
     let host = format!(
         "[host]\nstate = \"{path}/state\"\napi = \"{path}/heddle.sock\"\nmemory = \"64MiB\"\n\
-         [outside]\nmasquerade = false\ndevice = \"lo\"\nsubnets = []\n"
+         [outside]\ndevice = \"lo\"\nsubnets = []\nmasquerade = false\n"
     );
     fs::write(directory.path().join("heddle.toml"), format!("{host}{objects}")).unwrap();
 }

@@ -1,5 +1,5 @@
 //! IP routing by the gateway (RFC 1812, 5.2; RFC 8200, 3): to another subnet of the same network,
-//! or to an external host: through the [host](super::host), or by [SNAT](snat).
+//! or to an external host: through the [host], or by [SNAT](snat).
 
 use std::net::IpAddr;
 use std::ops::ControlFlow::Break;

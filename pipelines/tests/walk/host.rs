@@ -149,7 +149,7 @@ fn one_endpoint_leaves_others_room_at_the_gateways_dns_over_tcp() {
     let mut punted = |port: u8| -> usize {
         let ends = [(address(port, false), 67), (ip(GATEWAYS[0]), 53)];
         let segment = packet([mac(port), GATEWAY], ends, TCP, b"");
-        bench.send_all(&vec![(port.into(), segment); 20]).punted
+        (0..20).map(|_| bench.send(port.into(), &segment).punted).sum()
     };
     assert_eq!([punted(0), punted(1)], [5, 5]);
 }
