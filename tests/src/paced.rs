@@ -57,7 +57,7 @@ impl Paced {
         Self { stop, sent, sender, receiver }
     }
 
-    /// Ends the flow, and waits for what is still on its way.
+    /// Sends a last datagram, and waits for those in flight.
     pub fn stop(self) -> Arrivals {
         self.stop.0.set();
         self.sender.join().unwrap();
@@ -134,7 +134,9 @@ fn connected(address: SocketAddr) -> UdpSocket {
 fn send(client: &UdpSocket, interval: Duration, sent: &AtomicU64, stop: &Flag) {
     let started = Instant::now();
     let mut due = Duration::ZERO;
-    while !stop.is_set() {
+    let mut is_last = false;
+    while !is_last {
+        is_last = stop.is_set();
         let now = started.elapsed();
         if let Some(early) = due.checked_sub(now) {
             thread::sleep(early);

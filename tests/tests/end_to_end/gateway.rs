@@ -50,7 +50,15 @@ fn a_datagram_to_a_closed_port_is_refused() {
 
 #[test]
 fn a_network_that_floods_its_gateway_costs_others_nothing() {
-    let world = World::start(two_networks());
+    // With a host route the kernel receives the flood. Without one, heddle's own stack does.
+    flood_gateway(&World::start(two_networks()));
+    let world = World::start(two_networks().host("[outside]\nsubnets = []"));
+    flood_gateway(&world);
+    eventually("the flood is seen", PATIENCE, || (world.drops("punt_limit") > 0).then_some(()));
+}
+
+/// Floods the gateway of one network, and asserts that the other's still responds at once.
+fn flood_gateway(world: &World) {
     let to = SocketAddr::new(world.plan().gateway(1, Family::V4), 67);
     let flood = || {
         let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
@@ -58,8 +66,7 @@ fn a_network_that_floods_its_gateway_costs_others_nothing() {
     };
     let sent = world.netns("a").run(flood).unwrap();
     assert!(sent > 2500, "{sent} datagrams sent");
-    assert_refused_at_once(&world, "d", world.plan().gateway(2, Family::V4));
-    eventually("the flood is seen", PATIENCE, || (world.drops("punt_limit") > 0).then_some(()));
+    assert_refused_at_once(world, "d", world.plan().gateway(2, Family::V4));
 }
 
 #[test]
