@@ -165,10 +165,13 @@ fn at_rest(mut look: impl FnMut() -> Holdings) -> Holdings {
 /// Waits until heddle holds what it held before.
 fn settle(before: &Holdings, mut now: impl FnMut() -> Holdings) {
     let deadline = Instant::now() + PATIENCE;
-    while now() != *before && Instant::now() < deadline {
+    // The matching sample is the result: a later one can include a periodic check's socket.
+    let mut held = now();
+    while held != *before && Instant::now() < deadline {
         thread::sleep(Duration::from_millis(20));
+        held = now();
     }
-    assert_eq!(now(), *before);
+    assert_eq!(held, *before);
 }
 
 /// The store knows nothing of the guests any more but which addresses they had, since these rest.

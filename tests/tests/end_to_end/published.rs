@@ -145,7 +145,7 @@ fn publish_between(plan: Plan) {
             let (lost, gap) = (flow.lost().len(), flow.longest_gap(began, Instant::now()).unwrap());
             let (sent, how) = (flow.sent, plan.encryption);
             println!("figure: {what}, {how:?}: {lost} of {sent} lost, the longest gap is {gap:?}");
-            assert!(lost == 0 && gap < PAUSE);
+            assert!(lost == 0 && gap < PAUSE, "lost datagrams: {:?}", flow.lost());
         }
     };
     interrupt("the first port", &mut |sites, host| {
