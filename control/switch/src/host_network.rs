@@ -72,8 +72,8 @@ impl HostNetwork {
         self.host.close();
     }
 
-    /// Removes the rules that an earlier run has left for its device, unless another instance has
-    /// that device by now.
+    /// Removes the rules that an earlier run left for its device, unless another instance owns
+    /// that device.
     pub fn clear(&self, device: &DeviceLocation) {
         let found = Netlink::open().and_then(|mut netlink| netlink.link(&device.name));
         if found

@@ -114,8 +114,8 @@ impl PortReservations {
         }
     }
 
-    /// Lets clients in at the new sockets. The DNAT rules have to be in place by now: backends see
-    /// the host's address for a client of the proxy.
+    /// Starts accepting clients on the new sockets. Install the DNAT rules first: for a proxied
+    /// client, backends see the host's address.
     pub(super) fn open(&mut self) {
         for held in self.held.values_mut().filter(|held| held.is_closed) {
             held.is_closed = false;
