@@ -60,6 +60,7 @@ impl Api {
             let is_open = matches!(ask, AllocRequest::Publish { port: None, .. });
             if let Grant::Port { protocol, port, .. } = self.ask(ask).await?
                 && is_open
+                && let port = self.daemon.borrow().outside_ranges(protocol, port)
                 && let Some(published) = publish(body, protocol, port)
             {
                 *body = published;

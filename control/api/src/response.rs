@@ -127,7 +127,6 @@ impl From<Error> for ApiResponse {
                 Self::refusal(StatusCode::NOT_FOUND, text)
             }
             Error::Exists { .. }
-            | Error::IngressRange { .. }
             | Error::Occupied { .. }
             | Error::OwnedByFile { .. }
             | Error::OwnedByCluster(_)

@@ -53,19 +53,6 @@ pub enum Error {
         /// Whom the other one belongs to.
         origin: Origin,
     },
-    /// A service in a cluster network has more ports in ingress-mode ranges than managers allocate.
-    #[error(
-        "service `{service}` publishes ranges of {ports} ports in ingress mode, and the limit in a \
-         cluster network is {limit}: use mode = \"host\", or publish fewer ports"
-    )]
-    IngressRange {
-        /// The service's name.
-        service: String,
-        /// The number of ports in its ingress-mode ranges.
-        ports: usize,
-        /// The most that are allowed.
-        limit: usize,
-    },
     /// A program of this host listens to a port that is to be published.
     #[error("host port {port} is in use by {program}: stop it, or publish another port")]
     Occupied {

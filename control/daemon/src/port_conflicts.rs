@@ -14,12 +14,10 @@ use super::{Daemon, Error};
 const MAX_OWNER_SEARCHES: usize = 4;
 
 impl Daemon {
-    /// Refuses a service with a published port that a program of this host uses, or with more
-    /// ports than the cluster allocates.
+    /// Refuses a service with a published port that a program of this host uses.
     pub(crate) fn check_ports(&self, object: &Stored) -> Result<(), Error> {
         let Stored::Service(body) = object else { return Ok(()) };
         let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
-        self.check_ingress_ranges(&service)?;
         let services = &self.switch.inventory.model().services;
         let before = services.get(&service.name).map_or(&[][..], |old| &old.ports);
         let is_new = |port: &&Listener| port.published_ports().is_some() && !before.contains(port);

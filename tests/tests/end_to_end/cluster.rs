@@ -454,6 +454,25 @@ fn every_host_leads_to_a_service_that_is_published() {
     let words = ["service", "create", "db", "--network", "app", "--port", &again];
     let taken = refusal(&sites, 1, &[&words[..], &backends[..]].concat());
     assert!(taken.contains("published for the service `web`"), "{taken}");
+
+    // A range that has the next ports which managers would choose.
+    let create = |name, port| {
+        [&["service", "create", name, "--network", "app", "--port", port], &backends[..]].concat()
+    };
+    let (first, last) = (port + 1, port + 2000);
+    let range = format!("{first}-{last}:10001-12000");
+    run(&sites, 0, &create("rtp", &range));
+    [0, 1].into_iter().for_each(|host| serve(sites.container(host).netns(), 12_000, 7));
+    for entry in (0..3).map(|host| plan.host_address(host).to_string()) {
+        let mut stream =
+            eventually("the range answers", PATIENCE, || connect(&outside, (&entry, last)).ok());
+        assert_eq!(greeted(&mut stream).0, 7);
+    }
+    let inside = format!("{}:80", first + 67);
+    let taken = refusal(&sites, 1, &create("db", &inside));
+    assert!(taken.contains("`rtp`"), "{taken}");
+    let made: Value = serde_json::from_str(&run(&sites, 1, &create("db", "auto:80"))).unwrap();
+    assert_eq!(made["ports"][0]["published"], last + 1);
 }
 
 /// Where one host takes another one to be.

@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
-use super::ingress_ports::{MAX_RANGE_PORTS, to_allocate};
+use super::ingress_ports::to_allocate;
 use super::networks::{creation, is_used};
 use super::services::settled;
 use super::{Daemon, Kind};
@@ -50,8 +50,6 @@ impl Daemon {
             }
             Kind::Service => {
                 let service = config::Service::from_json(body.clone()).ok()?;
-                // Nothing is allocated for a service that will be refused.
-                self.check_ingress_ranges(&service).ok()?;
                 if let Some(ask) =
                     self.unpublished(&service, &self.cluster.thread.held().ports).next()
                 {
@@ -258,9 +256,8 @@ impl Daemon {
         }
         let is_awaited = self.cluster.supplies.returned.is_awaited();
         let held = self.cluster.thread.held().ports;
-        let (mut ports, mut unpublished, mut oversized) = (held.clone(), Vec::new(), Vec::new());
+        let (mut ports, mut unpublished) = (held.clone(), Vec::new());
         for service in model.services.values().filter_map(|service| settled(service)) {
-            oversized.extend(self.exceeds_range_limit(&service).then(|| service.title()));
             unpublished.extend(self.unpublished(&service, &held));
             let own = to_allocate(&service).filter_map(|(protocol, port)| Some((protocol, port?)));
             let own: Vec<_> = own.collect();
@@ -276,12 +273,6 @@ impl Daemon {
         }));
         asks.extend(unpublished);
         idle.extend(slices.into_values().flatten());
-        for service in oversized {
-            self.warn_once(format!(
-                "{service} has more than {MAX_RANGE_PORTS} ports in ingress-mode ranges: managers \
-                 reserve only the first port of each range; use mode = \"host\""
-            ));
-        }
         for name in others {
             self.warn_once(format!(
                 "the cluster has a network `{name}` with different subnets: this host's network of \

@@ -1,76 +1,52 @@
 //! The published ports that managers allocate: those in ingress mode, in a cluster network.
 //!
-//! Cluster protocol 1 allocates one port per request, so the ranges of a service are limited.
+//! Managers allocate only the first port of a range, which makes every host enter the service's
+//! network and apply the service. Each host's model then refuses what overlaps the rest of it.
 
-use config::service::Listener;
+use std::ops::RangeInclusive;
 
-use super::{Daemon, Error};
+use super::Daemon;
 
-/// Maximum ports in all ingress-mode ranges of one service in a cluster network.
-pub(super) const MAX_RANGE_PORTS: usize = 64;
+/// The ports that managers choose from.
+const AUTOMATIC: RangeInclusive<u16> = 30_000..=32_767;
 
 impl Daemon {
-    /// Refuses ranges beyond [`MAX_RANGE_PORTS`], unless the service already has them.
-    pub(crate) fn check_ingress_ranges(&self, service: &config::Service) -> Result<(), Error> {
-        let old = self.switch.inventory.model().services.get(&service.name).map(|old| &old.spec);
-        let is_unchanged =
-            old.is_some_and(|old| old.ports == service.ports && old.network == service.network);
-        if is_unchanged || !self.exceeds_range_limit(service) {
-            return Ok(());
-        }
-        let (ports, limit) = (range_ports(service), MAX_RANGE_PORTS);
-        Err(Error::IngressRange { service: service.name.clone(), ports, limit })
-    }
-
-    /// Whether a service is in a cluster network and has ranges beyond [`MAX_RANGE_PORTS`].
-    pub(super) fn exceeds_range_limit(&self, service: &config::Service) -> bool {
-        range_ports(service) > MAX_RANGE_PORTS && self.shared(&service.network).is_some()
+    /// A port for `published = "auto"`: the one that managers have `chosen`, unless a range has it.
+    /// Then it is the next one that no service has, which still has to be allocated.
+    pub fn outside_ranges(&self, protocol: u8, chosen: u16) -> u16 {
+        let services = self.switch.inventory.model().services.values();
+        let listeners = services.flat_map(|service| &service.ports);
+        let own = listeners.filter(|listener| listener.protocol == protocol);
+        let taken: Vec<_> = own.filter_map(|listener| listener.published_ports()).collect();
+        let mut candidates = (chosen..=*AUTOMATIC.end()).chain(*AUTOMATIC.start()..chosen);
+        candidates.find(|port| !taken.iter().any(|ports| ports.contains(port))).unwrap_or(chosen)
     }
 }
 
 /// The protocol and number of each port to allocate; `None` is a port for managers to choose.
-///
-/// A service from the configuration file, or from before its host joined, may exceed the limit.
-/// Only the first port of each range is allocated then, which still makes all hosts publish it.
 pub(super) fn to_allocate(service: &config::Service) -> impl Iterator<Item = (u8, Option<u16>)> {
-    let per_range = if range_ports(service) > MAX_RANGE_PORTS { 1 } else { MAX_RANGE_PORTS };
-    ingress(service).flat_map(move |listener| {
-        let fixed = listener.published_ports();
-        let automatic = fixed.is_none().then_some(None);
-        let ports = fixed.into_iter().flatten().take(per_range).map(Some).chain(automatic);
-        ports.map(move |port| (listener.protocol, port))
+    service.ports.iter().filter_map(|listener| {
+        let published = listener.published.filter(|published| !published.is_local)?;
+        Some((listener.protocol, published.port))
     })
-}
-
-fn range_ports(service: &config::Service) -> usize {
-    ingress(service).map(|listener| usize::from(listener.count)).filter(|count| *count > 1).sum()
-}
-
-fn ingress(service: &config::Service) -> impl Iterator<Item = &Listener> {
-    service.ports.iter().filter(|port| port.published.is_some_and(|one| !one.is_local))
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
+    use serde_json::json;
 
     use super::*;
 
-    fn allocated(ports: &Value) -> Vec<Option<u16>> {
-        let body = json!({ "name": "a", "network": "web", "ports": ports });
-        to_allocate(&config::Service::from_json(body).unwrap()).map(|(_, port)| port).collect()
-    }
-
     #[test]
-    fn ingress_ranges_are_allocated_port_by_port_up_to_the_limit() {
+    fn an_ingress_range_takes_one_allocation() {
         let ports = json!([
-            { "target": "80-81", "published": "8080-8081" },
+            { "target": "20000-29999", "published": "20000-29999" },
             { "target": 90, "published": "auto" },
             { "target": "10000-19999", "published": "10000-19999", "mode": "host" },
         ]);
-        assert_eq!(allocated(&ports), [Some(8080), Some(8081), None]);
-        let range = |ports: &str| json!([{ "target": ports, "published": ports }]);
-        assert_eq!(allocated(&range("1-64")).len(), MAX_RANGE_PORTS);
-        assert_eq!(allocated(&range("1-65")), [Some(1)]);
+        let body = json!({ "name": "a", "network": "web", "ports": ports });
+        let service = config::Service::from_json(body).unwrap();
+        let allocated: Vec<_> = to_allocate(&service).map(|(_, port)| port).collect();
+        assert_eq!(allocated, [Some(20_000), None]);
     }
 }

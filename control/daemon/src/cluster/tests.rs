@@ -11,8 +11,8 @@ use cluster::{ClusterEvent, HostId, Liveness, NodeInfo, Role};
 use config::{CLUSTER_PORT, Fingerprint};
 use serde_json::json;
 
+use crate::Kind;
 use crate::testing::TestDaemon;
-use crate::{Error, Kind};
 
 /// An underlay that waits for its device, a network over it, and an endpoint.
 pub(super) const FAR: &str = "[underlay]\ndevice = \"nowhere\"\naddress = \"192.0.2.1\"\n\
@@ -497,22 +497,4 @@ fn a_host_that_is_no_peer_costs_nothing() {
     assert!(remotes(&world).is_empty() && world.daemon.cluster.unfit.is_empty());
     world.daemon.fit_in();
     assert!(!world.daemon.cluster.is_stale, "nothing is tried again before something changes");
-}
-
-#[test]
-fn a_long_ingress_range_is_refused_before_any_allocation() {
-    let mut world = TestDaemon::new(FAR);
-    let view = with_networks(view(&world, &[1, 2]), &[("far", 5000, "10.9.0.0/24")]);
-    world.daemon.follow_cluster([view]);
-    let service = |range: &str, mode: &str| {
-        let port = json!({ "target": range, "published": range, "mode": mode });
-        json!({ "name": "rtp", "network": "far", "mode": "dnsrr", "ports": [port] })
-    };
-    let first = world.daemon.needs(Kind::Service, &service("10000-10063", "ingress"));
-    assert!(matches!(first, Some(AllocRequest::Publish { port: Some(10_000), .. })), "{first:?}");
-    let long = service("10000-10064", "ingress");
-    assert_eq!(world.daemon.needs(Kind::Service, &long), None);
-    let refused = world.daemon.create(Kind::Service, long);
-    assert!(matches!(refused, Err(Error::IngressRange { ports: 65, .. })), "{refused:?}");
-    assert_eq!(world.daemon.needs(Kind::Service, &service("10000-19999", "host")), None);
 }
