@@ -262,7 +262,7 @@ fn read_the_wire(sites: &Sites) {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("wire.pcap");
     pcap::write(&file, &frames);
-    assert_eq!(echoes(&file, directory.path()), 0);
+    assert_eq!(echoes(sites, &file, directory.path()), 0);
     let keys = directory.path().join("esp_sa");
     let capture = ["capture", "all", "--count", "1", "--keys", keys.to_str().unwrap()];
     let mut capture = sites.command(0, &capture).stderr(Stdio::null()).spawn().unwrap();
@@ -272,7 +272,7 @@ fn read_the_wire(sites: &Sites) {
     });
     assert_eq!(std::fs::metadata(&keys).unwrap().permissions().mode() & 0o777, 0o600);
     // Three questions of each family, and their answers.
-    assert_eq!(echoes(&file, directory.path()), 12);
+    assert_eq!(echoes(sites, &file, directory.path()), 12);
     exchange(sites, 0);
 }
 
@@ -296,12 +296,18 @@ fn exchange(sites: &Sites, associations: usize) {
     }
 }
 
-/// The echo messages that Wireshark's tshark finds with the keys in its configuration, which is there.
-fn echoes(file: &Path, configuration: &Path) -> usize {
+/// The number of the first container's echo messages that tshark finds with the keys in its
+/// configuration directory. The hosts' own path MTU probes are echo messages too.
+fn echoes(sites: &Sites, file: &Path, configuration: &Path) -> usize {
+    let [four, six] = sites.topology().plan().addresses(0);
+    let filter = format!(
+        "(icmp.type in {{0, 8}} && ip.addr == {four}) \
+         || (icmpv6.type in {{128, 129}} && ipv6.addr == {six})"
+    );
     let mut command = Command::new("tshark");
     command.env("WIRESHARK_CONFIG_DIR", configuration);
     command.arg("-r").arg(file).args(["-T", "fields", "-e", "icmp.type", "-e", "icmpv6.type"]);
-    command.args(["-Y", "icmp.type in {0, 8} || icmpv6.type in {128, 129}"]);
+    command.args(["-Y", &filter]);
     command.args(["-o", "esp.enable_encryption_decode:TRUE"]);
     let output = command.output().expect("tshark");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
