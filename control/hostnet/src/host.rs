@@ -127,9 +127,7 @@ impl Host {
             (&old.device, old.mac, &old.transits, &old.subnets, old.targets())
                 == (&setup.device, setup.mac, &setup.transits, &setup.subnets, setup.targets())
         });
-        self.stale
-            .targets
-            .extend(self.setup.iter().flat_map(Setup::targets).chain(setup.targets()));
+        self.setup.iter().chain([&setup]).for_each(|setup| self.stale.note(setup));
         let access = Access::of(&setup);
         self.setup = Some(setup);
         self.configure_kernel();
@@ -409,8 +407,8 @@ impl Host {
 
     fn clean_conntrack(&mut self) {
         self.delete_stale();
-        let targets = self.setup.iter().flat_map(Setup::targets).collect();
-        self.stale = stale::Changes { targets, ..stale::Changes::default() };
+        self.stale = stale::Changes::default();
+        self.setup.iter().for_each(|setup| self.stale.note(setup));
     }
 
     fn delete_stale(&mut self) {

@@ -34,24 +34,38 @@ const MIN_RANGE: usize = 256;
 
 /// The table for NAT, and for what may be forwarded into the device.
 pub(crate) fn nat(setup: &Setup) -> Table {
-    let (mut port_sets, published) = published(setup);
+    let mut port_sets = Vec::new();
+    let published = published(setup, &mut port_sets);
     // The kernel cannot forward these. The proxy serves them.
+    let unroutable = |loopback| {
+        [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
+            .map(|condition| Rule::new([condition], Action::Accept))
+    };
     let dnat = |loopback| {
-        let unroutable = [Match::Destination(loopback), Match::Source(LINK_LOCAL)];
-        let unroutable = unroutable.map(|condition| Rule::new([condition], Action::Accept));
-        unroutable.into_iter().chain(published.iter().cloned()).collect()
+        let dnat =
+            published.iter().map(|one| Rule::new(one.conditions(), Action::Dnat(one.target)));
+        exempt(setup).chain(redirections(setup)).chain(unroutable(loopback)).chain(dnat).collect()
     };
     let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
     let mut chains = vec![
         chain("forward", ChainKind::Filter, Hook::Forward, FILTER, forward(setup)),
         chain("postrouting", ChainKind::Nat, Hook::Postrouting, SNAT, snat(setup)),
     ];
-    if !published.is_empty() {
+    if !published.is_empty() || !setup.redirected.is_empty() {
         // DNAT precedes the check that drops packets for 127.0.0.1 from a link.
         chains.push(chain("prerouting", ChainKind::Nat, Hook::Prerouting, DNAT, dnat(LOOPBACK_V4)));
         chains.push(chain("output", ChainKind::Nat, Hook::Output, DNAT, dnat(LOOPBACK_V6)));
     }
-    let proxied = proxy_filter(setup, &mut port_sets);
+    let mut proxied = proxy_filter(setup, &mut port_sets);
+    // A UDP flow from before the rules has a conntrack entry without NAT, until that is deleted. A
+    // reply of the proxy would create it again.
+    let untranslated = published.iter().filter(|one| one.protocol == UDP);
+    let untranslated: Vec<_> =
+        untranslated.map(|one| Rule::new(one.conditions(), Action::Drop)).collect();
+    if !untranslated.is_empty() {
+        proxied.push(Rule::new([Match::IsReply], Action::Accept));
+        proxied.extend(exempt(setup).chain(unroutable(LOOPBACK_V6)).chain(untranslated));
+    }
     if !proxied.is_empty() {
         chains.push(chain("input", ChainKind::Filter, Hook::Input, FILTER, proxied));
     }
@@ -169,7 +183,7 @@ fn snat(setup: &Setup) -> Vec<Rule> {
         for protocol in [TCP, UDP] {
             let ports = [Match::Protocol(protocol), Match::SourcePorts(PROBE_PORTS)];
             let conditions = [output(), version.clone()].into_iter().chain(ports);
-            let action = Action::SourcePorts { is_v4, ports: EPHEMERAL_PORTS };
+            let action = Action::SourcePorts(EPHEMERAL_PORTS);
             rules.push(Rule::new(conditions.chain([Match::FromLocal]), action));
         }
     }
@@ -214,8 +228,25 @@ fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16
 
 type PortSets = Vec<(String, Vec<RangeInclusive<u16>>)>;
 
-/// The DNAT rules: one for each protocol, host address and target, with the set of its ports.
-fn published(setup: &Setup) -> (PortSets, Vec<Rule>) {
+/// The published ports of one protocol, host address and DNAT target.
+struct PortGroup {
+    protocol: u8,
+    address: Option<IpAddr>,
+    target: IpAddr,
+    /// The name of the set of its ports.
+    set: String,
+}
+
+impl PortGroup {
+    fn conditions(&self) -> [Match; 4] {
+        let ports = Match::DestinationPortIn(self.set.clone());
+        let address = destination(self.address, self.target.is_ipv4());
+        [address, Match::Protocol(self.protocol), ports, Match::ToLocal]
+    }
+}
+
+/// Groups the ports that DNAT serves, and adds their sets.
+fn published(setup: &Setup, sets: &mut PortSets) -> Vec<PortGroup> {
     let mut groups: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for one in &setup.publications {
         let address = one.address.filter(|address| !address.is_unspecified());
@@ -223,32 +254,56 @@ fn published(setup: &Setup) -> (PortSets, Vec<Rule>) {
             groups.entry((one.protocol, address, target)).or_default().push(one.ports.clone());
         }
     }
-    let exempt = setup.exempt.iter().filter(|_| !groups.is_empty()).map(|(protocol, socket)| {
+    let group = |((protocol, address, target), ports)| {
+        let set = format!("published-{}", sets.len());
+        sets.push((set.clone(), ports));
+        PortGroup { protocol, address, target, set }
+    };
+    groups.into_iter().map(group).collect()
+}
+
+/// Leaves local programs at published ports their traffic.
+fn exempt(setup: &Setup) -> impl Iterator<Item = Rule> {
+    setup.exempt.iter().map(|(protocol, socket)| {
         let address = match socket.ip() {
-            IpAddr::V4(any) if any.is_unspecified() => Some(Match::IsIpv4(true)),
             IpAddr::V6(any) if any.is_unspecified() => None,
-            address => Some(Match::Destination(prefix(address.into()))),
+            address => Some(destination(Some(address), address.is_ipv4())),
         };
         let port =
             [Match::Protocol(*protocol), Match::DestinationPorts(socket.port()..=socket.port())];
         Rule::new(address.into_iter().chain(port), Action::Accept)
-    });
-    let (mut sets, mut rules) = (Vec::new(), exempt.collect::<Vec<_>>());
-    for ((protocol, address, target), ports) in groups {
-        let name = format!("published-{}", sets.len());
-        let address = address.map_or(Match::IsIpv4(target.is_ipv4()), |address| {
-            Match::Destination(prefix(address.into()))
-        });
-        let conditions = [
-            address,
-            Match::Protocol(protocol),
-            Match::DestinationPortIn(name.clone()),
-            Match::ToLocal,
-        ];
-        rules.push(Rule::new(conditions, Action::Dnat(target)));
-        sets.push((name, ports));
+    })
+}
+
+/// Leads the proxy's clients at a long range to its first port.
+fn redirections(setup: &Setup) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for one in &setup.redirected {
+        let (port, last) = one.ports.clone().into_inner();
+        let has_version = |is_v4: &bool| one.address.is_none_or(|own| own.is_ipv4() == *is_v4);
+        for is_v4 in [true, false].into_iter().filter(has_version) {
+            let clients = match one.dnat_targets().any(|target| target.is_ipv4() == is_v4) {
+                false => vec![None],
+                true if is_v4 => Vec::new(),
+                true => {
+                    vec![Some(Match::Destination(LOOPBACK_V6)), Some(Match::Source(LINK_LOCAL))]
+                }
+            };
+            rules.extend(clients.into_iter().map(|client| {
+                let ports = Match::DestinationPorts(port.saturating_add(1)..=last);
+                let at = [destination(one.address, is_v4), Match::Protocol(one.protocol), ports];
+                let conditions = at.into_iter().chain(client).chain([Match::ToLocal]);
+                Rule::new(conditions, Action::DestinationPort(port))
+            }));
+        }
     }
-    (sets, rules)
+    rules
+}
+
+/// The condition for one host address, or for all of an IP version.
+fn destination(address: Option<IpAddr>, is_v4: bool) -> Match {
+    let address = address.filter(|address| !address.is_unspecified());
+    address.map_or(Match::IsIpv4(is_v4), |address| Match::Destination(prefix(address.into())))
 }
 
 /// The conditions that a packet comes from heddle's device, and that it goes there.

@@ -21,6 +21,9 @@ pub struct Setup {
     pub subnets: Vec<RoutedSubnet>,
     /// The published ports.
     pub publications: Vec<Publication>,
+    /// Those of them whose proxy has a socket only at the first port. Its other clients are
+    /// redirected there.
+    pub redirected: Vec<Publication>,
     /// Sockets of local programs at published ports, with their protocols. They keep their traffic.
     pub exempt: Vec<(u8, SocketAddr)>,
     /// Ports that an XDP program takes before the kernel sees them, with their protocols.
@@ -91,18 +94,40 @@ impl Setup {
 
     /// The DNAT target of a new connection to a local address.
     pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
-        let is_exempt = |&(own, socket): &(u8, SocketAddr)| {
-            (own, socket.port()) == (protocol, to.port()) && receives(socket.ip(), to.ip())
-        };
-        let at_port =
-            |one: &&Publication| one.protocol == protocol && one.ports.contains(&to.port());
-        let at_address = |one: &&Publication| {
-            one.address.is_none_or(|address| address == to.ip() || address.is_unspecified())
-        };
-        let publications = self.publications.iter().filter(at_port).filter(at_address);
+        let publications = self.serving(&self.publications, protocol, to);
         let mut targets = publications.flat_map(Publication::dnat_targets);
-        let target = targets.find(|target| target.is_ipv4() == to.is_ipv4());
-        target.filter(|_| !self.exempt.iter().any(is_exempt))
+        targets.find(|target| target.is_ipv4() == to.is_ipv4())
+    }
+
+    /// The port to which a new connection to a local address is redirected if DNAT cannot serve it.
+    pub(crate) fn redirection(&self, protocol: u8, to: SocketAddr) -> Option<u16> {
+        let first = *self.serving(&self.redirected, protocol, to).next()?.ports.start();
+        (first != to.port()).then_some(first)
+    }
+
+    /// The ports to which clients are redirected.
+    pub(crate) fn proxy_ports(&self) -> BTreeSet<u16> {
+        self.redirected.iter().map(|one| *one.ports.start()).collect()
+    }
+
+    fn serving<'a>(
+        &self,
+        publications: &'a [Publication],
+        protocol: u8,
+        to: SocketAddr,
+    ) -> impl Iterator<Item = &'a Publication> {
+        let is_exempt = self.exempt.iter().any(|&(own, socket)| {
+            (own, socket.port()) == (protocol, to.port()) && receives(socket.ip(), to.ip())
+        });
+        publications.iter().filter(move |one| {
+            let has_address = |own: IpAddr| {
+                own == to.ip() || own.is_unspecified() && own.is_ipv4() == to.is_ipv4()
+            };
+            !is_exempt
+                && one.protocol == protocol
+                && one.ports.contains(&to.port())
+                && one.address.is_none_or(has_address)
+        })
     }
 }
 

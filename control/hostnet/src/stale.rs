@@ -18,6 +18,8 @@ pub(crate) struct Changes {
     pub rules: bool,
     /// The DNAT targets of the rules before.
     pub targets: BTreeSet<IpAddr>,
+    /// The ports to which those redirected clients of the proxy.
+    pub proxy_ports: BTreeSet<u16>,
     /// Addresses of endpoints that were removed. Their next owners must not get their replies.
     pub released: BTreeSet<IpAddr>,
     /// Whether one of those is about to get its next owner.
@@ -27,6 +29,12 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
+    /// Notes where the rules of a setup lead.
+    pub(crate) fn note(&mut self, setup: &Setup) {
+        self.targets.extend(setup.targets());
+        self.proxy_ports.extend(setup.proxy_ports());
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         !self.rules && self.released.is_empty() && self.subnets.is_empty()
     }
@@ -67,6 +75,11 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
 
     fn is_translated_wrongly(&mut self, entry: &Entry) -> bool {
         let ([source, destination], responder) = (entry.original, entry.reply[0].ip());
+        let redirection = self.setup.redirection(entry.protocol, destination);
+        if entry.status & status::DNAT != 0 && responder == destination.ip() {
+            let port = entry.reply[0].port();
+            return self.changes.proxy_ports.contains(&port) && redirection != Some(port);
+        }
         if entry.status & status::DNAT != 0 {
             return self.changes.targets.contains(&responder)
                 && self.target(entry) != Some(responder);
@@ -84,8 +97,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         // The proxy serves `::1`.
         let is_proxied = destination.is_ipv6() && destination.ip().is_loopback();
         entry.protocol == protocol::UDP
-            && !is_proxied
-            && self.target(entry).is_some()
+            && (redirection.is_some() || !is_proxied && self.target(entry).is_some())
             && (self.is_local)(destination.ip())
     }
 

@@ -166,6 +166,7 @@ impl Switch {
         let seen @ (is_there, is_raw) = self.host_devices();
         let setup = self.host_network.setup(model).map(|mut setup| {
             setup.exempt = self.ports.exempt();
+            setup.redirected = self.ports.redirected();
             if is_raw {
                 let port = |&(protocol, port): &PublishedPort| (protocol, port..=port);
                 setup.bypassed.extend(self.ports.bypassed().iter().map(port));

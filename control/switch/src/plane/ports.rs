@@ -158,6 +158,11 @@ impl Ports {
         self.reserved.exempt()
     }
 
+    /// The long ranges that the proxy serves at their first port.
+    pub(crate) fn redirected(&self) -> Vec<Publication> {
+        self.reserved.redirected()
+    }
+
     /// The published ports that AF_XDP could take at the underlay's address.
     pub(crate) fn bypassable(&self, underlay: &Underlay) -> BTreeSet<PublishedPort> {
         let is_possible = |((_, port), targets): &(PublishedPort, &[IpAddr])| {

@@ -2,11 +2,13 @@
 //! `::1` or a link-local address, and those of an IP version that the backends lack. It connects to
 //! the DNAT target as a local client would. It has its own thread.
 
+mod backends;
 mod datagram;
 
 use std::collections::HashMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, mpsc as blocking};
 use std::time::Duration;
@@ -21,6 +23,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
+use backends::{Backends, OriginalPorts};
 use datagram::Client;
 
 /// Concurrent clients per socket. Further connections wait; further datagrams are dropped.
@@ -45,6 +48,8 @@ const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct Proxy {
     runtime: Handle,
     room: Arc<Semaphore>,
+    /// Started with the first long range.
+    original_ports: Option<OriginalPorts>,
     /// Closing it ends the thread.
     _end: oneshot::Sender<()>,
 }
@@ -76,12 +81,27 @@ impl Proxy {
         };
         std::thread::Builder::new().name("proxy".to_owned()).spawn(work)?;
         let runtime = heard.recv().map_err(io::Error::other)??;
-        Ok(Self { runtime, room: Arc::new(Semaphore::new(MAX_TOTAL_CLIENTS)), _end: end })
+        let room = Arc::new(Semaphore::new(MAX_TOTAL_CLIENTS));
+        Ok(Self { runtime, room, original_ports: None, _end: end })
     }
 
-    /// Passes on what comes to a bound socket, which listens if it is one of TCP: to the first place of `to`, or if that
-    /// takes no connections, to another one.
-    pub(super) fn serve(&self, protocol: u8, socket: Arc<OwnedFd>, to: Vec<SocketAddr>) -> Served {
+    /// Serves a bound UDP socket or a TCP listener. Clients go to the first of `targets` that
+    /// accepts them. `redirected` are the ports whose clients also arrive at this socket.
+    ///
+    /// # Errors
+    ///
+    /// If conntrack cannot be searched for those.
+    pub(super) fn serve(
+        &mut self,
+        protocol: u8,
+        socket: Arc<OwnedFd>,
+        targets: Vec<SocketAddr>,
+        redirected: Option<RangeInclusive<u16>>,
+    ) -> io::Result<Served> {
+        if redirected.is_some() && self.original_ports.is_none() {
+            self.original_ports = Some(OriginalPorts::start()?);
+        }
+        let to = Backends { protocol, targets, range: redirected.zip(self.original_ports.clone()) };
         let (open, closed) = blocking::channel();
         let room = Arc::clone(&self.room);
         // Before the first datagram is queued.
@@ -91,13 +111,13 @@ impl Proxy {
             let _open = open;
             let served = match protocol {
                 protocol::TCP => pass_streams(socket, &to, room).await,
-                _ => pass_datagrams(socket, to[0], room).await,
+                _ => pass_datagrams(socket, &to, room).await,
             };
             if let Err(error) = prepared.and(served) {
-                tracing::error!(%error, ?to, "the proxy cannot serve a published port");
+                tracing::error!(%error, to = ?to.targets, "the proxy cannot serve a published port");
             }
         });
-        Served { task: task.abort_handle(), closed }
+        Ok(Served { task: task.abort_handle(), closed })
     }
 }
 
@@ -109,11 +129,7 @@ impl Drop for Served {
     }
 }
 
-async fn pass_streams(
-    socket: Arc<OwnedFd>,
-    to: &[SocketAddr],
-    room: Arc<Semaphore>,
-) -> io::Result<()> {
+async fn pass_streams(socket: Arc<OwnedFd>, to: &Backends, room: Arc<Semaphore>) -> io::Result<()> {
     let listener = TcpListener::from_std(socket.try_clone()?.into())?;
     let mut open = JoinSet::new();
     loop {
@@ -125,7 +141,7 @@ async fn pass_streams(
                     continue;
                 };
                 if let Ok(permit) = Arc::clone(&room).try_acquire_owned() {
-                    let passed = pass_stream(client, to.to_vec());
+                    let passed = pass_stream(client, to.clone());
                     open.spawn(async move { (passed.await, permit) });
                 }
             }
@@ -135,8 +151,9 @@ async fn pass_streams(
 
 /// Passes on both directions of a connection until both have ended, each by itself. The one end is told what becomes of
 /// the other: where that fails, the client's is reset.
-async fn pass_stream(mut client: TcpStream, to: Vec<SocketAddr>) {
+async fn pass_stream(mut client: TcpStream, to: Backends) {
     let passed = async {
+        let to = to.of(client.local_addr()?, client.peer_addr()?).await;
         let mut server = timeout(CONNECT_TIMEOUT, TcpStream::connect(&*to)).await??;
         for stream in [&client, &server] {
             stream.set_nodelay(true)?;
@@ -152,18 +169,21 @@ async fn pass_stream(mut client: TcpStream, to: Vec<SocketAddr>) {
 
 async fn pass_datagrams(
     socket: Arc<OwnedFd>,
-    to: SocketAddr,
+    backends: &Backends,
     room: Arc<Semaphore>,
 ) -> io::Result<()> {
     let readable = UdpSocket::from_std(socket.try_clone()?.into())?;
+    let own = readable.local_addr()?;
     let receive = || read(|bytes| datagram::receive(&socket, bytes));
-    let (mut clients, mut open) = (HashMap::<Client, mpsc::Sender<_>>::new(), JoinSet::new());
+    let (mut clients, mut open) = (HashMap::<_, mpsc::Sender<_>>::new(), JoinSet::new());
     loop {
         tokio::select! {
             Some(_) = open.join_next() => clients.retain(|_, client| !client.is_closed()),
             received = readable.async_io(Interest::READABLE, receive) => {
                 let Ok((datagram, client)) = received else { continue };
-                let known = clients.get(&client).filter(|client| !client.is_closed()).cloned();
+                let (local, remote) = client.ends(own);
+                let to = backends.of(local, remote).await[0];
+                let known = clients.get(&(client, to)).filter(|client| !client.is_closed()).cloned();
                 let Some(way) = known.or_else(|| {
                     let permit = Arc::clone(&room).try_acquire_owned().ok();
                     let permit = permit.filter(|_| open.len() < MAX_CLIENTS)?;
@@ -175,7 +195,7 @@ async fn pass_datagrams(
                     continue;
                 };
                 let _ = way.try_send(datagram);
-                clients.insert(client, way);
+                clients.insert((client, to), way);
             }
         }
     }
@@ -229,8 +249,8 @@ mod tests {
     use super::*;
 
     fn served<S: Into<OwnedFd>>(protocol: u8, socket: S, to: SocketAddr) -> (Proxy, Served) {
-        let proxy = Proxy::start().unwrap();
-        let served = proxy.serve(protocol, Arc::new(socket.into()), vec![to]);
+        let mut proxy = Proxy::start().unwrap();
+        let served = proxy.serve(protocol, Arc::new(socket.into()), vec![to], None).unwrap();
         (proxy, served)
     }
 

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +23,7 @@ use super::proxy::{Proxy, Served};
 /// A transport protocol and port number.
 pub(crate) type PublishedPort = (u8, u16);
 
-/// Longer ranges get no sockets, so that their cost does not grow with their length.
+/// A longer range gets a socket only at its first port, so that its cost does not grow with its length.
 const MAX_RESERVED_RANGE: usize = 128;
 /// Connections that wait until the proxy accepts them.
 const BACKLOG: i32 = 1024;
@@ -34,8 +35,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct PortReservations {
     wanted: Vec<Publication>,
     held: BTreeMap<Reservation, ReservedSocket>,
-    /// The sockets that could not be bound, with their proxy targets.
-    missing: BTreeMap<Reservation, Vec<IpAddr>>,
+    /// The sockets that could not be bound.
+    missing: BTreeMap<Reservation, Purpose>,
     conflicts: Vec<Conflict>,
     scanned: Option<Instant>,
     proxy: Option<Proxy>,
@@ -58,10 +59,18 @@ pub(super) struct Reservation {
     is_dual_stack: bool,
 }
 
+/// What the proxy does at a socket.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Purpose {
+    targets: Vec<IpAddr>,
+    /// The long range whose first port it has.
+    range: Option<RangeInclusive<u16>>,
+}
+
 /// A socket that reserves a published port until it is dropped.
 #[derive(Debug)]
 struct ReservedSocket {
-    targets: Vec<IpAddr>,
+    purpose: Purpose,
     /// Whether it still has the filter that drops everything.
     is_closed: bool,
     socket: Arc<OwnedFd>,
@@ -84,14 +93,14 @@ impl PortReservations {
         if wanted == self.wanted {
             return;
         }
-        let reserved = wanted
-            .iter()
-            .filter(|one| one.ports.len() <= MAX_RESERVED_RANGE && !one.targets.is_empty());
-        let sockets = reserved.flat_map(|one| {
-            one.ports.clone().map(move |port| (Reservation::of(one, port), one.targets.clone()))
+        let sockets = wanted.iter().filter(|one| !one.targets.is_empty()).flat_map(|one| {
+            let range = is_long(one).then(|| one.ports.clone());
+            let ports = one.ports.clone().take(if is_long(one) { 1 } else { MAX_RESERVED_RANGE });
+            let purpose = Purpose { targets: one.targets.clone(), range };
+            ports.map(move |port| (Reservation::of(one, port), purpose.clone()))
         });
         self.missing = sockets.collect();
-        self.held.retain(|reservation, held| self.missing.get(reservation) == Some(&held.targets));
+        self.held.retain(|reservation, held| self.missing.get(reservation) == Some(&held.purpose));
         self.missing.retain(|reservation, _| !self.held.contains_key(reservation));
         let before = std::mem::replace(&mut self.wanted, wanted);
         self.bind_missing();
@@ -108,7 +117,7 @@ impl PortReservations {
                 "cannot publish: `outside.subnets` lacks the IP version of the service's backends"
             );
         }
-        let has_new_range = new.iter().any(|one| one.ports.len() > MAX_RESERVED_RANGE);
+        let has_new_range = new.iter().any(is_long);
         if has_new_range || !self.missing.is_empty() || !self.conflicts.is_empty() {
             self.scan(&new);
         }
@@ -147,10 +156,16 @@ impl PortReservations {
 
     /// The ports that heddle holds at every address, with their DNAT targets.
     pub(super) fn held_everywhere(&self) -> impl Iterator<Item = (PublishedPort, &[IpAddr])> {
-        let held = self.held.iter().filter(|(reservation, _)| reservation.is_dual_stack);
-        held.map(|(Reservation { protocol, at, .. }, held)| {
-            ((*protocol, at.port()), &*held.targets)
-        })
+        let held = self.held.iter().map(|(reservation, held)| (reservation, &held.purpose));
+        held.filter(|(reservation, purpose)| reservation.is_dual_stack && purpose.range.is_none())
+            .map(|(own, purpose)| ((own.protocol, own.at.port()), &*purpose.targets))
+    }
+
+    /// The long ranges whose first port heddle holds.
+    pub(super) fn redirected(&self) -> Vec<Publication> {
+        let is_held =
+            |one: &&Publication| self.held.contains_key(&Reservation::of(one, *one.ports.start()));
+        self.wanted.iter().filter(|one| is_long(one)).filter(is_held).cloned().collect()
     }
 
     /// Whether a port from `first` up is published.
@@ -177,10 +192,10 @@ impl PortReservations {
     /// Returns whether any could be bound.
     fn bind_missing(&mut self) -> bool {
         let before = self.missing.len();
-        for (reservation, targets) in std::mem::take(&mut self.missing) {
-            match self.reserve(reservation, &targets) {
+        for (reservation, purpose) in std::mem::take(&mut self.missing) {
+            match self.reserve(reservation, &purpose) {
                 Ok(held) => _ = self.held.insert(reservation, held),
-                Err(_) => _ = self.missing.insert(reservation, targets),
+                Err(_) => _ = self.missing.insert(reservation, purpose),
             }
         }
         self.missing.len() < before
@@ -218,7 +233,7 @@ impl PortReservations {
     fn reserve(
         &mut self,
         reservation: Reservation,
-        targets: &[IpAddr],
+        purpose: &Purpose,
     ) -> io::Result<ReservedSocket> {
         let inherited = self.inherited.iter().position(|(other, _)| *other == reservation);
         let inherited = inherited.map(|at| self.inherited.swap_remove(at).1);
@@ -226,11 +241,13 @@ impl PortReservations {
         let socket = Arc::new(inherited.map_or_else(|| reservation.bind(), Ok)?);
         let Reservation { protocol, at, .. } = reservation;
         // The same IP version comes first.
-        let mut to: Vec<_> = targets.iter().map(|to| SocketAddr::new(*to, at.port())).collect();
+        let mut to: Vec<_> =
+            purpose.targets.iter().map(|to| SocketAddr::new(*to, at.port())).collect();
         to.sort_by_key(|to| to.is_ipv4() != at.is_ipv4());
         let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
-        let served = self.proxy.insert(proxy).serve(protocol, Arc::clone(&socket), to);
-        Ok(ReservedSocket { targets: targets.to_vec(), is_closed, socket, _served: served })
+        let (proxy, range) = (self.proxy.insert(proxy), purpose.range.clone());
+        let served = proxy.serve(protocol, Arc::clone(&socket), to, range)?;
+        Ok(ReservedSocket { purpose: purpose.clone(), is_closed, socket, _served: served })
     }
 }
 
@@ -271,6 +288,10 @@ impl Reservation {
     }
 }
 
+fn is_long(publication: &Publication) -> bool {
+    publication.ports.len() > MAX_RESERVED_RANGE
+}
+
 /// Warns of a program at a published port, and returns its name.
 fn report(listener: &Listener) -> String {
     let program = listener.owner().unwrap_or_else(|| "another program".to_owned());
@@ -282,7 +303,6 @@ fn report(listener: &Listener) -> String {
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
-    use std::ops::RangeInclusive;
 
     use super::*;
 
@@ -352,12 +372,13 @@ mod tests {
     }
 
     #[test]
-    fn a_long_range_has_no_sockets_and_still_spares_programs() {
+    fn a_long_range_has_one_socket_per_protocol_and_still_spares_programs() {
         let program = TcpListener::bind((OWN, 0)).unwrap();
         let at = program.local_addr().unwrap();
         let mut reserved = PortReservations::default();
         reserved.hold(published(1024..=u16::MAX, Some(OWN), &[TARGET]));
-        assert_eq!(reserved.copies().count(), 0);
+        assert_eq!(reserved.copies().count(), 2);
+        assert_eq!(reserved.redirected(), reserved.wanted);
         assert!(reserved.exempt().contains(&(protocol::TCP, at)));
     }
 }

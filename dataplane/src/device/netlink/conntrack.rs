@@ -1,11 +1,11 @@
-//! Lists and deletes entries of the kernel's conntrack table (`linux/netfilter/nfnetlink_conntrack.h`).
+//! Finds, lists and deletes entries of the kernel's conntrack table (`linux/netfilter/nfnetlink_conntrack.h`).
 
 use std::net::{IpAddr, SocketAddr};
 
 use rustix::io::Errno;
 
 use super::address::unless;
-use super::netfilter::{ANY_FAMILY, Attributes, Message, attribute, nested};
+use super::netfilter::{ANY_FAMILY, Attributes, IPV4, IPV6, Message, attribute, nested};
 use super::{Error, Netlink, Subject};
 
 /// `NFNL_SUBSYS_CTNETLINK` in the upper byte.
@@ -42,6 +42,22 @@ impl Conntrack {
     /// [`Error::Open`].
     pub fn open() -> Result<Self, Error> {
         Netlink::open_netfilter().map(Self)
+    }
+
+    /// The connection whose replies have this source and destination, if there is one.
+    pub fn find_by_reply(&mut self, protocol: u8, reply: [SocketAddr; 2]) -> Option<Entry> {
+        let subject = Subject { operation: "search", device: "the conntrack table" };
+        let address = |index: u16| match reply[usize::from(index)].ip() {
+            IpAddr::V4(v4) => attribute(1 + index, &v4.octets()),
+            IpAddr::V6(v6) => attribute(3 + index, &v6.octets()),
+        };
+        let port =
+            |index: u16| attribute(2 + index, &reply[usize::from(index)].port().to_be_bytes());
+        let transport = nested(2, &[attribute(1, &[protocol]), port(0), port(1)]);
+        let tuple = nested(REPLY, &[nested(1, &[address(0), address(1)]), transport]);
+        let family = if reply[0].is_ipv4() { IPV4 } else { IPV6 };
+        let found = self.0.query(subject, Message::new(GET, family, tuple)).ok()??;
+        entry(Attributes(&found.attributes))
     }
 
     /// Visits every entry, and deletes those for which `keep` returns false. Returns their number.

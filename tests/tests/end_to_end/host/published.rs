@@ -1,17 +1,21 @@
 //! Published ports on a single host, without an underlay.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::process::{Child, Command};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use perf::lab::process::Identity;
+use serde_json::json;
 use tests::Family::{V4, V6};
 use tests::{Holdings, Memory, PATIENCE, Plan, eventually};
 
 use super::probe::Source::{Address, Host};
 use super::probe::Transport::Udp;
 use super::probe::probe;
+use super::server;
 use super::site::{
-    Addresses, HOST, LOOPBACK, OUTSIDE, PORT, Publication, Site, compare, gateway, on_link,
+    Addresses, HOST, LOOPBACK, OUTSIDE, PORT, Publication, Site, address, compare, gateway, on_link,
 };
 
 #[test]
@@ -125,6 +129,62 @@ fn a_port_answers_at_the_ipv6_loopback_address() {
         probe("host", LOOPBACK, 8081).over(V4).is_blocked(),
         probe("outside", HOST, 8081).is_blocked(),
     ]);
+}
+
+/// Such a range has one socket for each protocol.
+#[test]
+fn the_proxy_serves_every_port_of_a_long_range() {
+    let mut site = Site::start(Plan::pair(""));
+    let ports = ["tcp", "udp"].map(|protocol| {
+        json!({ "target": "10000-19999", "protocol": protocol, "published": "20000-29999" })
+    });
+    let backends = json!([{ "address": address(1, 2)[0] }]);
+    let service = json!({ "name": "four", "network": "web", "ports": ports, "backends": backends });
+    // This flow's conntrack entry is older than the rules.
+    let early = probe("outside", HOST, 29_999).by(Udp).over(V6).source_port(5060);
+    site.check(&[early]);
+    site.world.api().create("services", &service).unwrap();
+    let range = Publication { backend: "b", address: None, ports: 1000..=1999, target: 1000 };
+    site.publish_ports(&range);
+    site.servers.start(site.netns("b"), 1067, "b");
+    for (name, offset) in [("first", 0), ("second", 1), ("last", 9999)] {
+        site.servers.start(site.netns("a"), 10_000 + offset, name);
+        // The same source port each time.
+        let external = probe("outside", HOST, 20_000 + offset).source_port(5060);
+        site.check(&[
+            external.over(V4).reaches(name, Address(OUTSIDE)),
+            external.over(V6).reaches(name, Host),
+            probe("host", LOOPBACK, 20_000 + offset).reaches(name, Host),
+        ]);
+    }
+    site.check(&[
+        probe("host", LOOPBACK, 1067).reaches("b", Host),
+        probe("outside", HOST, 1067).reaches("b", Address(OUTSIDE)),
+        probe("outside", HOST, 30_000).is_blocked(),
+    ]);
+    // Administrators save the ruleset as text.
+    site.run("host", "nft list ruleset | unshare --net nft -f -");
+}
+
+/// A reply of the proxy would leave a conntrack entry without NAT for as long as the flow lasts.
+#[test]
+fn a_busy_udp_client_keeps_its_address_when_its_port_is_published() {
+    let mut site = Site::start(Plan::pair(""));
+    let client = site.netns("outside").run(|| UdpSocket::bind((OUTSIDE[0], 0))).unwrap().unwrap();
+    client.set_read_timeout(Some(Duration::from_millis(1))).unwrap();
+    let deadline = Instant::now() + PATIENCE;
+    let first_reply = thread::spawn(move || {
+        while Instant::now() < deadline {
+            client.send_to(server::request(0).as_bytes(), (HOST[0], 5060)).unwrap();
+            if let Ok((reply, _)) = server::receive(&client, false) {
+                return reply;
+            }
+        }
+        panic!("no reply");
+    });
+    site.publish("a", None, 5060);
+    let reply = first_reply.join().unwrap();
+    assert_eq!(server::parse_reply(&reply).map(|(_, seen, _)| seen), Some(OUTSIDE[0]));
 }
 
 #[test]

@@ -24,6 +24,18 @@ enum Local {
     V6([u8; 16]),
 }
 
+impl Client {
+    /// The local and the remote address, for a socket that is bound to `own`.
+    pub(super) fn ends(self, own: SocketAddr) -> (SocketAddr, SocketAddr) {
+        let local = match self.local {
+            Some(Local::V4(address)) => address.to_ne_bytes().into(),
+            Some(Local::V6(address)) => address.into(),
+            None => own.ip(),
+        };
+        (SocketAddr::new(local, own.port()), self.remote)
+    }
+}
+
 /// Has the socket report the local address of each datagram.
 pub(super) fn prepare(socket: &OwnedFd) -> io::Result<()> {
     let set = setsockopt(socket, Ipv6RecvPacketInfo, &true);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
-use super::super::netfilter::{IPV4, IPV6, attribute, nested, number, text};
+use super::super::netfilter::{INET, IPV4, IPV6, attribute, nested, number, text};
 
 /// The bits of [`Match::State`].
 pub mod state {
@@ -54,6 +54,8 @@ pub enum Match {
     State(u32),
     /// The connection has one of these [`status`] bits.
     Status(u32),
+    /// The packet is in the reply direction of its connection.
+    IsReply,
     /// The source address is one of this host's.
     FromLocal,
     /// The destination address is one of this host's.
@@ -73,15 +75,12 @@ pub enum Action {
     Masquerade(Option<RangeInclusive<u16>>),
     /// SNAT to an address.
     Snat(IpAddr),
-    /// SNAT of the port alone.
-    SourcePorts {
-        /// The IP version that the rule matches.
-        is_v4: bool,
-        /// The new port is one of these.
-        ports: RangeInclusive<u16>,
-    },
+    /// SNAT of the port alone, to one of these.
+    SourcePorts(RangeInclusive<u16>),
     /// DNAT to an address, at the same port.
     Dnat(IpAddr),
+    /// DNAT of the port alone.
+    DestinationPort(u16),
 }
 
 /// Conditions, each possibly negated, and an action.
@@ -150,6 +149,9 @@ impl Match {
             }
             Self::State(states) => bits(0, *states),
             Self::Status(status) => bits(2, *status),
+            Self::IsReply => {
+                vec![expression("ct", &[number(1, FIRST), number(2, 1)]), compare(&[1], holds)]
+            }
             Self::FromLocal => address_type(1, LOCAL),
             Self::ToLocal => address_type(2, LOCAL),
             Self::ToUnicast => address_type(2, UNICAST),
@@ -172,6 +174,13 @@ impl Action {
             let nat = [number(1, kind), number(2, family(to.is_ipv4()).into()), number(3, FIRST)];
             vec![load(FIRST, &octets(*to)), expression("nat", &nat)]
         };
+        // With an IP version, `nft list ruleset` prints a rule that `nft` cannot read.
+        let port_nat = |kind, ports: &RangeInclusive<u16>| {
+            let nat =
+                [number(1, kind), number(2, INET.into()), number(5, FIRST), number(6, SECOND)];
+            let (first, last) = (ports.start().to_be_bytes(), ports.end().to_be_bytes());
+            vec![load(FIRST, &first), load(SECOND, &last), expression("nat", &nat)]
+        };
         match self {
             Self::Accept => vec![verdict(1)],
             Self::Drop => vec![expression("counter", &[]), verdict(0)],
@@ -181,14 +190,8 @@ impl Action {
                 load(SECOND, &ports.end().to_be_bytes()),
                 expression("masq", &[number(1, WITH_PORTS), number(2, FIRST), number(3, SECOND)]),
             ],
-            Self::SourcePorts { is_v4, ports } => {
-                let kind = [number(1, 0), number(2, family(*is_v4).into())].concat();
-                vec![
-                    load(FIRST, &ports.start().to_be_bytes()),
-                    load(SECOND, &ports.end().to_be_bytes()),
-                    expression("nat", &[kind, number(5, FIRST), number(6, SECOND)]),
-                ]
-            }
+            Self::SourcePorts(ports) => port_nat(0, ports),
+            Self::DestinationPort(port) => port_nat(1, &(*port..=*port)),
             Self::Snat(to) => nat(0, to),
             Self::Dnat(to) => nat(1, to),
         }

@@ -1,0 +1,67 @@
+//! Where the proxy connects to for a client. A long range has one socket, to which nftables
+//! redirects its other ports; conntrack knows the port that the client has asked for.
+
+use std::io;
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+
+use base::privileges::confine_to_firewall;
+use dataplane::device::netlink::conntrack::Conntrack;
+use tokio::sync::{mpsc, oneshot};
+
+/// Look-ups that wait for the thread. Further clients wait for room.
+const QUEUE_LEN: usize = 64;
+
+/// The DNAT targets of one socket.
+#[derive(Debug, Clone)]
+pub(super) struct Backends {
+    pub protocol: u8,
+    /// In order of preference, at the socket's own port.
+    pub targets: Vec<SocketAddr>,
+    /// The ports that are redirected to the socket.
+    pub range: Option<(RangeInclusive<u16>, OriginalPorts)>,
+}
+
+/// A thread that searches conntrack, which needs a capability that the proxy's thread lacks. It
+/// ends with the last clone.
+#[derive(Debug, Clone)]
+pub(super) struct OriginalPorts(mpsc::Sender<Query>);
+
+/// A connection's protocol and reply tuple, and where its original destination port goes.
+type Query = (u8, [SocketAddr; 2], oneshot::Sender<Option<u16>>);
+
+impl Backends {
+    /// The targets for a client, at the port that it has asked for.
+    pub(super) async fn of(&self, local: SocketAddr, remote: SocketAddr) -> Vec<SocketAddr> {
+        let mut targets = self.targets.clone();
+        if let Some((ports, original)) = &self.range
+            && let Some(port) = original.find(self.protocol, [local, remote]).await
+            && ports.contains(&port)
+        {
+            targets.iter_mut().for_each(|target| target.set_port(port));
+        }
+        targets
+    }
+}
+
+impl OriginalPorts {
+    pub(super) fn start() -> io::Result<Self> {
+        let mut conntrack = Conntrack::open().map_err(io::Error::other)?;
+        let (sender, mut queries) = mpsc::channel::<Query>(QUEUE_LEN);
+        std::thread::Builder::new().name("proxy-conntrack".to_owned()).spawn(move || {
+            confine_to_firewall();
+            while let Some((protocol, reply, answer)) = queries.blocking_recv() {
+                let entry = conntrack.find_by_reply(protocol, reply);
+                let _ = answer.send(entry.map(|entry| entry.original[1].port()));
+            }
+        })?;
+        Ok(Self(sender))
+    }
+
+    async fn find(&self, protocol: u8, reply: [SocketAddr; 2]) -> Option<u16> {
+        let reply = reply.map(|end| SocketAddr::new(end.ip().to_canonical(), end.port()));
+        let (sender, answer) = oneshot::channel();
+        self.0.send((protocol, reply, sender)).await.ok()?;
+        answer.await.ok()?
+    }
+}
