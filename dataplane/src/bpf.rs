@@ -1,5 +1,5 @@
 //! An assembler and the bpf(2) commands for small programs that are built at run time. The XDP
-//! programs are compiled from C and loaded with `aya` instead.
+//! and tc programs are compiled from C and loaded with `aya` instead.
 //!
 //! Numbers and layouts are those of `linux/bpf.h` and `linux/bpf_common.h`.
 #![allow(unsafe_code)]
@@ -136,6 +136,24 @@ pub(crate) fn link_sk_lookup(
     unsafe { create(LINK_CREATE, &[program, netns, ATTACH_SK_LOOKUP]) }
 }
 
+/// Runs a tc program on a frame that it does not lengthen. Returns its result and the frame.
+pub(crate) fn test_run(program: BorrowedFd<'_>, frame: &[u8]) -> Result<(u32, Vec<u8>), Errno> {
+    let mut output = vec![0; frame.len()];
+    let length = u32::try_from(frame.len()).map_err(|_| Errno::INVAL)?;
+    let mut attributes = TestAttributes {
+        program: program.as_raw_fd().cast_unsigned(),
+        result: 0,
+        lengths: [length; 2],
+        input: address(frame.as_ptr()),
+        output: address(output.as_mut_ptr()),
+        repeat_and_duration: [0; 2],
+    };
+    let (pointer, size) = (&raw mut attributes, size_of::<TestAttributes>());
+    // SAFETY: the kernel reads and writes the attributes, and at most `length` bytes of each buffer.
+    let failed = unsafe { libc::syscall(libc::SYS_bpf, PROG_TEST_RUN, pointer, size) } < 0;
+    if failed { Err(crate::sockopt::last_error()) } else { Ok((attributes.result, output)) }
+}
+
 /// # Safety
 ///
 /// As for [`call`], and `command` must return a new descriptor.
@@ -187,6 +205,17 @@ struct UpdateAttributes {
     value: u64,
 }
 
+/// The start of `union bpf_attr` for `BPF_PROG_TEST_RUN`.
+#[repr(C)]
+struct TestAttributes {
+    program: u32,
+    result: u32,
+    lengths: [u32; 2],
+    input: u64,
+    output: u64,
+    repeat_and_duration: [u32; 2],
+}
+
 pub(crate) const R0: u8 = 0;
 pub(crate) const R1: u8 = 1;
 
@@ -203,6 +232,7 @@ const PSEUDO_MAP_FD: u8 = 1;
 const MAP_CREATE: libc::c_long = 0;
 const MAP_UPDATE_ELEM: libc::c_long = 2;
 const PROG_LOAD: libc::c_long = 5;
+const PROG_TEST_RUN: libc::c_long = 10;
 const LINK_CREATE: libc::c_long = 28;
 const MAP_TYPE_SOCKMAP: u32 = 15;
 const PROG_TYPE_SOCKET_FILTER: u32 = 1;

@@ -13,6 +13,7 @@
 //! | `memory/frame.rs` | the bytes of a slot | a frame is the only token of its slot, and is never copied |
 //! | `memory/packet.rs` | the bytes of a packet without a bounds check; moves packets out of a batch | `start + len` stays inside the slot |
 //! | `shm.rs` | maps lines of atomics | a file sealed against resizing, mapped until the value goes |
+//! | `flows/table.rs` | maps the flow table, which is all atomics | a BPF array keeps its size, and is mapped until the value goes |
 //! | `port/tap/device.rs` | ioctls of `/dev/net/tun` | arguments outlive the call |
 //! | `port/af_xdp/socket.rs` | maps the rings of a socket; one socket option | offsets checked against the mapping, which lives as long as its view |
 //! | `sockopt.rs` | options of sockets | arguments outlive the call, lengths are those of what they point to |
@@ -38,6 +39,7 @@ pub mod cpu;
 pub mod device;
 pub mod drops;
 pub mod engine;
+pub mod flows;
 #[cfg(not(loom))]
 pub mod forwarder;
 pub mod ids;

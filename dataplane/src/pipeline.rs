@@ -93,6 +93,9 @@ pub trait Pipeline {
     /// port, and is for what would have to wait for bytes that emitting has only just written.
     fn complete(&mut self, _packets: &mut [Packet]) {}
 
+    /// Is called when all packets so far have been handed to their ports.
+    fn flushed(&mut self) {}
+
     /// Is told of a packet that goes no further although it was decided, or emitted, otherwise:
     /// there was no way, or no memory for it.
     fn lost<T: Trace>(&mut self, _reason: Reason, _packet: &Packet) {}

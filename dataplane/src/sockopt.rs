@@ -28,6 +28,18 @@ pub(crate) fn attach_filter(socket: impl AsFd, program: &[sock_filter]) -> Resul
     unsafe { set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program) }
 }
 
+/// Attaches a BPF socket filter in place of the filter before.
+///
+/// # Errors
+///
+/// The kernel's.
+pub fn attach_program(socket: impl AsFd, program: impl AsFd) -> Result<(), Errno> {
+    /// `asm-generic/socket.h`.
+    const SO_ATTACH_BPF: c_int = 50;
+    // SAFETY: the value is a descriptor, and holds no address.
+    unsafe { set(socket, libc::SOL_SOCKET, SO_ATTACH_BPF, &program.as_fd().as_raw_fd()) }
+}
+
 /// Has a socket hear nothing until [`hear`]: what comes meanwhile is lost, and who asks for a connection asks again.
 ///
 /// # Errors

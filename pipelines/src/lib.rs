@@ -1,12 +1,13 @@
 //! heddle's forwarding decisions: the packet pipeline ([`walk`]), its stages, and their tables.
 //!
-//! Nothing here does I/O, reads a clock, draws a random number, allocates, locks or logs.
+//! Nothing here does I/O, reads a clock, draws a random number, allocates per packet, locks or logs.
 //!
 //! Start at [`walk`]. Each module imports only from those below it:
 //!
 //! | module | contents |
 //! |---|---|
 //! | [`worker`], [`switch`] | the entry points of the worker loop, and the passes over a batch |
+//! | [`offload`] | decisions that the kernel repeats |
 //! | [`walk`] | the steps of one packet, in order |
 //! | [`overlay`] | VXLAN decapsulation and encapsulation |
 //! | [`ipsec`] | ESP decryption and encryption |
@@ -32,6 +33,7 @@ pub mod icmp;
 pub mod ipsec;
 pub mod nat;
 pub mod observe;
+pub mod offload;
 pub mod overlay;
 pub mod packet;
 pub mod switch;

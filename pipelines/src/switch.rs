@@ -17,6 +17,7 @@ use crate::context::state::WorkerState;
 use crate::observe::capture::Recorder;
 use crate::observe::observers::Observers;
 use crate::observe::trace::Tracer;
+use crate::offload::Installer;
 use crate::packet::parse::MacAddresses;
 use crate::tables::Tables;
 use crate::{bridge, walk};
@@ -29,13 +30,19 @@ type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
 pub struct Switch {
     state: WorkerState,
     tables: Subscriber<Tables>,
+    installer: Option<Box<Installer>>,
 }
 
 impl Switch {
     /// Decides by `tables` from now on.
     pub fn new(state: WorkerState, tables: Subscriber<Tables>) -> Self {
         let state = WorkerState { worker: tables.worker(), ..state };
-        Self { state, tables }
+        Self { state, tables, installer: None }
+    }
+
+    /// What offloads flows to the kernel, if anything does.
+    pub fn installer(&mut self) -> &mut Option<Box<Installer>> {
+        &mut self.installer
     }
 
     /// What the worker keeps.
@@ -58,6 +65,10 @@ impl Switch {
         let watch = self.state.watch.get_or_insert_default();
         let result = change(watch);
         self.state.watch.take_if(|watch| watch.is_empty());
+        // Observers see every packet: a worker that has one installs no flows.
+        if let Some(installer) = self.installer.as_ref().filter(|_| self.state.watch.is_some()) {
+            installer.revoke_all();
+        }
         result
     }
 
@@ -178,7 +189,11 @@ impl Pipeline for Switch {
     #[inline(always)]
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         // All packets of a part come in by one port.
-        let sealed = part.first().is_some_and(|first| self.tables.current().opens(first.in_port));
+        let Some(port) = part.first().map(|first| first.in_port) else { return };
+        if let Some(installer) = self.installer.as_mut().filter(|own| !T::ON && own.covers(port)) {
+            return installer.decide(&mut self.state, self.tables.current(), part, verdicts);
+        }
+        let sealed = self.tables.current().opens(port);
         let mut part = part;
         loop {
             let (run, refused) = if sealed { self.open::<T>(part) } else { (part, None) };
@@ -204,6 +219,13 @@ impl Pipeline for Switch {
             // Encrypting after the whole batch has its headers saves about 75 cycles per short
             // packet: the cipher does not wait for stores that are still in flight.
             overlay::complete(&mut self.state, self.tables.current(), packets);
+        }
+    }
+
+    #[inline(always)]
+    fn flushed(&mut self) {
+        if let Some(installer) = &mut self.installer {
+            installer.flushed();
         }
     }
 

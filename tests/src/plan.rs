@@ -174,6 +174,14 @@ impl Plan {
         self
     }
 
+    /// Makes all ports so far of this kind.
+    #[must_use]
+    pub fn all_of(mut self, kind: Kind) -> Self {
+        let ports = self.networks.iter_mut().flat_map(|network| &mut network.ports);
+        ports.for_each(|port| port.kind = kind);
+        self
+    }
+
     /// The names of all ports, which are also those of their containers.
     pub fn ports(&self) -> impl Iterator<Item = &str> {
         self.networks.iter().flat_map(|network| &network.ports).map(|port| &*port.name)

@@ -151,6 +151,7 @@ fn view(topic: Topic) -> Value {
         Topic::Services => schema::<show::services::View>(),
         Topic::Connections => schema::<show::connections::View>(),
         Topic::Duplicates => schema::<show::duplicates::View>(),
+        Topic::Flows => schema::<show::flows::View>(),
         Topic::Dns => schema::<show::dns::View>(),
         Topic::Drops => schema::<show::drops::View>(),
         Topic::Counters => schema::<show::counters::View>(),
@@ -170,6 +171,7 @@ fn shown(topic: Topic) -> Call {
             | Topic::Rules
             | Topic::Connections
             | Topic::Dns
+            | Topic::Flows
     ) {
         call.query = vec![("limit", "Maximum number of rows. Default: 10000.", number(0))];
     }

@@ -208,7 +208,9 @@ impl<'a> Target<'a> {
 
 fn show(daemon: &Daemon, topic: Topic, asked: Option<&str>) -> Result<ApiResponse, ApiResponse> {
     let switch = daemon.switch();
+    switch.plane.sweep_flows();
     Ok(match topic {
+        Topic::Flows => ApiResponse::ok(show::flows::View::of(switch, limit(asked)?)),
         Topic::Ports => ApiResponse::ok(show::ports::View::of(switch)),
         Topic::Networks => ApiResponse::ok(show::networks::View::of(daemon)),
         Topic::Fdb => ApiResponse::ok(show::fdb::View::of(switch, limit(asked)?)),

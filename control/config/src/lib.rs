@@ -53,7 +53,7 @@ pub use filter::{FilterError, parse_filter};
 pub use host::cluster::Cluster;
 pub use host::outside::{Firewall, OUTSIDE, Outside};
 pub use host::seed::{BadSeed, CLUSTER_PORT, Seed, UnresolvedSeeds, resolve_seeds};
-pub use host::{Host, MEMORY_FLOOR, Workers};
+pub use host::{Host, MEMORY_FLOOR, Offload, Workers};
 pub use network::acl::{BadRule, Rule, RuleTarget};
 pub use network::dns::Dns;
 pub use network::driver::Driver;

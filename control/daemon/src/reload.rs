@@ -131,6 +131,7 @@ fn differences(old: &Host, new: &Host) -> Vec<String> {
         ("host.netns", old.netns != new.netns),
         ("host.docker", old.docker != new.docker),
         ("host.swarm", old.swarm != new.swarm),
+        ("host.offload", old.offload != new.offload),
     ];
     keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| (*key).to_owned()).collect()
 }

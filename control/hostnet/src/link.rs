@@ -49,6 +49,8 @@ pub(crate) fn configure(
         netlink.remove_route(*prefix, index)?;
     }
     let Some(transit) = setup.transit(is_v4) else { return Ok(()) };
+    // Offloaded flows go on while heddle is down, and cannot answer ARP.
+    netlink.set_neighbor(index, transit.heddle, setup.heddle_mac)?;
     let missing = routes.into_iter().filter(|(prefix, _)| !found.contains(prefix));
     let added =
         missing.map(|(to, source)| netlink.add_route_from(to, (transit.heddle, index), source));

@@ -15,6 +15,8 @@ pub struct Setup {
     pub device: String,
     /// The MAC address to which heddle sends frames there.
     pub mac: MacAddr,
+    /// heddle's own MAC address there.
+    pub heddle_mac: MacAddr,
     /// One for each IP version in use.
     pub transits: Vec<Transit>,
     /// The subnets that the host has routes to, sorted.

@@ -59,6 +59,8 @@ pub(super) enum TopicName {
     Duplicates,
     /// DNS names of all networks, and query counters.
     Dns,
+    /// Flows that the kernel forwards without the workers.
+    Flows,
     /// Dropped frames by reason and port.
     Drops,
     /// All counters.
@@ -84,6 +86,7 @@ impl From<TopicName> for Topic {
             TopicName::Connections => Self::Connections,
             TopicName::Duplicates => Self::Duplicates,
             TopicName::Dns => Self::Dns,
+            TopicName::Flows => Self::Flows,
             TopicName::Drops => Self::Drops,
             TopicName::Counters => Self::Counters,
             TopicName::Workers => Self::Workers,

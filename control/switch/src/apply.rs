@@ -28,12 +28,16 @@ impl Switch {
             services.extend(self.examined.services_elsewhere());
         }
         let named = changes.clone();
+        let concerns_ports = changes.iter().any(|one| !one.is_of_remote() && !one.is_of_service());
         let concerns_host = concerns_host(&changes, next.model());
         self.prepare_host(&changes, next.model());
         let (going, coming): (Vec<_>, Vec<_>) = changes.into_iter().partition(Change::is_removal);
         self.remove(&going, next.model())?;
         self.add(&coming, next.model())?;
         self.inventory = next;
+        if concerns_ports {
+            self.plane.follow_ports(&mut self.ports, false)?;
+        }
         self.end_handover();
         if concerns_host {
             self.update_host();

@@ -45,6 +45,7 @@ impl Switch {
     /// [`SwitchError`] when a worker is gone or stuck.
     pub fn settle_in(&mut self) -> Result<(), SwitchError> {
         self.ports.settle_in(&mut self.plane)?;
+        self.plane.follow_ports(&mut self.ports, false)?;
         self.ports.open();
         Ok(())
     }

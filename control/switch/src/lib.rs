@@ -114,6 +114,7 @@ impl Switch {
             memory: usize::try_from(config.host.memory.0).unwrap_or(usize::MAX),
             linger: Duration::from_micros(20),
             netns: config.host.netns.clone(),
+            offload: config.host.offload,
         };
         let tables = compile::compile_all(&Model::default(), &PeerPaths::default(), random()?);
         let plane = Plane::start(&settings, tables, [random()?, random()?], legacy)?;

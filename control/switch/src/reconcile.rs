@@ -34,6 +34,8 @@ impl Switch {
     /// [`SwitchError`] when a worker is gone or stuck.
     pub fn look_after(&mut self) -> Result<bool, SwitchError> {
         let heard = self.ports.look_after(&self.plane)?;
+        self.plane.follow_ports(&mut self.ports, heard)?;
+        self.plane.sweep_flows();
         self.maintain_host()?;
         self.ports.open();
         self.sound_anew();

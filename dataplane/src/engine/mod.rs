@@ -218,6 +218,7 @@ impl<P: Pipeline> Engine<P> {
             }
         }
         self.neighbours.ring();
+        self.pipeline.flushed();
     }
 
     #[inline(always)]

@@ -157,6 +157,13 @@ impl Services {
             || self.ranges.iter().any(|(first, more)| first.spans(*more, at))
     }
 
+    /// Whether a backend has this address, at any port.
+    pub(crate) fn has_backend_at(&self, protocol: u8, address: Address) -> bool {
+        let first = Listener { protocol, socket: Socket { address, port: 0 } };
+        let next = self.backends.get(self.backends.partition_point(|one| *one < first));
+        next.is_some_and(|one| (one.protocol, one.socket.address) == (protocol, address))
+    }
+
     /// Whether these are the same objects at the same places.
     pub fn is_same(&self, other: &Self) -> bool {
         let listener =

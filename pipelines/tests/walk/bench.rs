@@ -167,6 +167,21 @@ impl Bench {
         self.tables.publish(Arc::new(next));
     }
 
+    /// The tables in force.
+    pub(crate) fn tables(&self) -> Arc<Tables> {
+        self.tables.current()
+    }
+
+    /// The pipeline.
+    pub(crate) fn switch(&mut self) -> &mut Switch {
+        self.engine.pipeline()
+    }
+
+    /// The worker's time.
+    pub(crate) const fn now(&self) -> Nanos {
+        self.now
+    }
+
     /// Puts another device in a port's place, which settles this by itself.
     pub(crate) fn replace(&mut self, port: PortId, takes: Capabilities) {
         self.engine.close(port);

@@ -13,6 +13,7 @@ mod frames;
 mod groups;
 mod host;
 mod mss;
+mod offload;
 mod outside;
 mod overlay;
 mod policy;

@@ -22,7 +22,7 @@ use crate::{frames, vlan};
 /// The reason that is met here.
 pub(crate) const REASONS: [&str; 1] = ["denied"];
 
-const ANY: Rule =
+pub(crate) const ANY: Rule =
     Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
 
 fn host(address: impl Into<IpAddr>) -> Option<Ranges> {
@@ -31,7 +31,7 @@ fn host(address: impl Into<IpAddr>) -> Option<Ranges> {
 }
 
 /// Gives a port's endpoint rules; with none of them nothing is allowed.
-fn rule(tables: &mut Tables, port: u8, rules: &[Rule]) {
+pub(crate) fn rule(tables: &mut Tables, port: u8, rules: &[Rule]) {
     let rules = Some(Arc::new(Rules::new(rules.to_vec())));
     tables.ports.row_mut(port.into()).policy = Some(Arc::new(Policy { rules, marking: None }));
 }

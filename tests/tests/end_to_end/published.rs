@@ -145,7 +145,8 @@ fn publish_between(plan: Plan) {
             let (lost, gap) = (flow.lost().len(), flow.longest_gap(began, Instant::now()).unwrap());
             let (sent, how) = (flow.sent, plan.encryption);
             println!("figure: {what}, {how:?}: {lost} of {sent} lost, the longest gap is {gap:?}");
-            assert!(lost == 0 && gap < PAUSE, "lost datagrams: {:?}", flow.lost());
+            let counters = || [0, 1].map(|host| sites.show(host, "counters").to_string());
+            assert!(lost == 0 && gap < PAUSE, "lost {:?}: {:#?}", flow.lost(), counters());
         }
     };
     interrupt("the first port", &mut |sites, host| {

@@ -12,6 +12,7 @@ pub mod dns;
 pub mod drops;
 pub mod duplicates;
 pub mod fdb;
+pub mod flows;
 pub mod groups;
 pub mod keys;
 pub mod neighbors;
@@ -67,11 +68,13 @@ pub enum Topic {
     Counters,
     /// How the workers' time goes.
     Workers,
+    /// Flows that the kernel forwards.
+    Flows,
 }
 
 impl Topic {
     /// Every topic.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::Ports,
         Self::Networks,
         Self::Fdb,
@@ -89,6 +92,7 @@ impl Topic {
         Self::Drops,
         Self::Counters,
         Self::Workers,
+        Self::Flows,
     ];
 
     /// Its name, on the command line and in the API's paths.
@@ -111,6 +115,7 @@ impl Topic {
             Self::Drops => "drops",
             Self::Counters => "counters",
             Self::Workers => "workers",
+            Self::Flows => "flows",
         }
     }
 
@@ -144,6 +149,7 @@ impl Topic {
             Self::Drops => Counts(read::<drops::View>(body)?.table()),
             Self::Counters => Counts(read::<counters::View>(body)?.table()),
             Self::Workers => Counts(read::<workers::View>(body)?.table()),
+            Self::Flows => Text(read::<flows::View>(body)?.text()),
         })
     }
 }

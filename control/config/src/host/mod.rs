@@ -42,7 +42,21 @@ pub struct Host {
     pub docker: Option<PathBuf>,
     /// The socket of a Docker Engine that manages a swarm, whose services with labels are heddle's; `None` is for none.
     pub swarm: Option<PathBuf>,
+    /// Whether the kernel forwards established flows.
+    pub offload: Offload,
 }
+
+/// Whether flows are offloaded to the kernel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Offload {
+    /// Wherever the kernel and the ports allow it.
+    #[default]
+    Auto,
+    /// Workers forward every packet.
+    Off,
+}
+
+const OFFLOADS: &[(&str, Offload)] = &[("auto", Offload::Auto), ("off", Offload::Off)];
 
 /// The cores that workers are pinned to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,6 +80,7 @@ impl Default for Host {
             netns: "heddle".to_owned(),
             docker: None,
             swarm: None,
+            offload: Offload::Auto,
         }
     }
 }
@@ -92,6 +107,7 @@ impl Host {
             netns: fields.optional("netns", values::name).unwrap_or(default.netns),
             docker: fields.optional("docker", values::path),
             swarm: fields.optional("swarm", values::path),
+            offload: fields.optional("offload", values::choice(OFFLOADS)).unwrap_or_default(),
         }
     }
 }

@@ -62,6 +62,13 @@ pub(crate) const HOST: Schema = Schema::new(
             "Socket of a Docker Engine that is a swarm manager, normally /run/docker.sock. heddle \
              serves the swarm services that have the label `heddle.port`.",
         ),
+        Key::new(
+            "offload",
+            Shape::Words(&["auto", "off"]),
+            "Whether the kernel forwards established flows of veth endpoints. With off, workers \
+             forward every packet.",
+        )
+        .or("\"auto\""),
     ],
 );
 

@@ -18,6 +18,7 @@ const REST: &str = r#"
 [host]
 docker = "/run/docker/plugins/heddle.sock"
 swarm  = "/run/docker.sock"
+offload = "off"
 netns  = "heddle-2"
 viewers = ["prometheus"]
 metrics = "127.0.0.1:9478"

@@ -51,6 +51,7 @@ pub(super) fn of(
     Some(Setup {
         device: name.clone(),
         mac: port.mac,
+        heddle_mac: link.gateway_mac,
         transits: port.addresses.iter().filter_map(transit).collect(),
         subnets,
         publications,

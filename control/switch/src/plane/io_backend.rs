@@ -13,6 +13,7 @@ mod state;
 mod xdp_backend;
 
 use std::net::IpAddr;
+use std::os::fd::BorrowedFd;
 
 use dataplane::device::netlink::{Link, netdev};
 use dataplane::device::netns::Netns;
@@ -205,7 +206,13 @@ fn packet_sockets(
     let is_needed = frames != Frames::Nothing && task.link.kind.as_deref() != Some("veth");
     let membership = if is_needed { Membership::Promiscuous } else { Membership::None };
     let options = Options { sockets, frames, membership, ..Options::default() };
-    Ok(task.netns.run(|| socket::open(task.link.index, &options))??)
+    let filter = offload_filter(task);
+    Ok(task.netns.run(|| socket::open_filtered(task.link.index, &options, filter))??)
+}
+
+/// The socket filter for a veth that heddle has made, which keeps offloaded packets from workers.
+fn offload_filter<'a>(task: &OpenRequest<'a>) -> Option<BorrowedFd<'a>> {
+    task.made.then(|| task.backstage.offload().load()?.socket_filter().ok())?
 }
 
 #[cfg(test)]

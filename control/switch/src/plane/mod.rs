@@ -8,6 +8,7 @@
 //! | `reconcile` | devices that disappear, are renamed, or change their queues or MTU |
 //! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
 //! | `published`, `reserved`, `proxy` | published ports |
+//! | `offload`, `offload_programs` | flows that the kernel forwards |
 //! | `handoff`, `pause`, `takeover`, `inherit` | hot restart |
 //!
 //! The store records a device before it is created and until it is gone, so a leftover device is
@@ -29,6 +30,8 @@ mod io_backend;
 mod limits;
 mod mirror;
 mod mtu_mismatch;
+mod offload;
+mod offload_programs;
 mod offloads;
 mod packets;
 mod pause;
@@ -74,6 +77,7 @@ pub use handoff::monotonic;
 
 pub use handoff::{PlaneHandoff, PlaneHandoffError};
 pub use io_backend::IoBackend;
+pub use offload_programs::OffloadPrograms;
 pub use private_netns::{PortResources, PortResourcesError};
 pub(crate) use saved_counters::SavedCounters;
 pub use xdp_stats::XskStats;
@@ -105,6 +109,8 @@ pub struct Settings {
     pub linger: Duration,
     /// The name of heddle's own namespace.
     pub netns: String,
+    /// Whether flows are offloaded to the kernel.
+    pub offload: config::Offload,
 }
 
 /// Why there is no data plane, or why it can't do what it is asked.
@@ -154,6 +160,7 @@ pub struct Plane {
     balancing: Vec<Arc<Balancing>>,
     duplicates: Vec<Arc<DuplicateLog>>,
     backstage: PortResources,
+    offload: Option<offload::Offload>,
     origin: Instant,
     /// What the heddle before this one has left, until that has ended.
     heritage: Option<InheritedState>,
@@ -190,7 +197,11 @@ impl Plane {
         let left = legacy.as_mut().and_then(|(legacy, files)| legacy.packets(files, geometry));
         let PacketMemory { mut pools, ledger, umem } =
             left.map_or_else(|| PacketMemory::create(geometry), Ok)?;
-        let backstage = PortResources::new(settings.netns.clone(), ledger, umem, count);
+        let backstage =
+            PortResources::new(settings.netns.clone(), ledger, umem, count, settings.offload);
+        if legacy.is_none() {
+            backstage.offload().adopt();
+        }
         let host_pool = pools.pop().ok_or(ArenaError::Owners(owners))?;
         let seats = pools.iter().map(|pool| WorkerSlot::new(pool.owner()));
         let seats: Vec<WorkerSlot> = seats.collect::<Result<_, _>>()?;
@@ -248,6 +259,7 @@ impl Plane {
             balancing,
             duplicates,
             backstage,
+            offload: None,
             origin,
             heritage,
         };
@@ -318,7 +330,8 @@ impl Plane {
     }
 
     /// Puts tables in force, and waits until every worker has taken them up: from then on nothing
-    /// refers to what they no longer contain, connections to backends that are gone included.
+    /// refers to what they no longer contain, connections to backends that are gone and offloaded
+    /// flows included.
     ///
     /// # Errors
     ///
@@ -332,6 +345,7 @@ impl Plane {
             self.connections.retain(self.now().tick(), |connection| tables.serves(connection));
             self.served = tables.served;
         }
+        self.revalidate_flows();
         Ok(())
     }
 

@@ -25,6 +25,7 @@ use super::frame_match::{FrameMatch, MissingAddress};
 use super::io_backend::{self, IoBackend, IoBackendError, OpenRequest};
 use super::mirror::MirrorTarget;
 use super::mtu_mismatch::MtuMismatch;
+use super::offload::PortOffload;
 use super::port_spec::PortSpec;
 use super::xdp_stats::XskStats;
 use super::{CountersByWorker, Plane, engine_device, limits, only_owner, tap, veth};
@@ -50,6 +51,7 @@ pub struct Port {
     pub(super) closed: Option<XskStats>,
     /// Of an underlay: a peer whose route AF_XDP cannot follow, with the reason.
     pub(super) detour: Option<String>,
+    pub(super) offload: PortOffload,
 }
 
 /// Whose a port is.
@@ -187,6 +189,7 @@ impl Port {
             wish,
             closed: None,
             detour: None,
+            offload: PortOffload::default(),
         }
     }
 

@@ -18,6 +18,7 @@ use thiserror::Error;
 
 use super::bindings::Bindings;
 use super::fill::{Budget, Grant};
+use super::offload_programs::OffloadPrograms;
 
 /// The private namespace and other resources shared by socket-backed ports, each created on first
 /// use.
@@ -29,6 +30,7 @@ pub struct PortResources {
     netns: OnceCell<Netns>,
     umem: OnceCell<Umem>,
     pins: OnceCell<Pins>,
+    offload: OffloadPrograms,
     /// Of that namespace.
     near: RefCell<Option<Monitor>>,
     /// Of the one that heddle was started in.
@@ -77,11 +79,18 @@ impl PortResources {
         ledger: Arc<Ledger>,
         umem: Option<Umem>,
         workers: usize,
+        offload: config::Offload,
     ) -> Self {
+        let offload = OffloadPrograms::new(name.clone(), offload);
         let (bindings, netns, pins, near, host) = Default::default();
         let fill = Budget::new(ledger.arena().geometry().small * workers / 4 * 3, workers);
         let umem = umem.map(OnceCell::from).unwrap_or_default();
-        Self { name, ledger, fill, bindings, netns, umem, pins, near, host }
+        Self { name, ledger, fill, bindings, netns, umem, pins, offload, near, host }
+    }
+
+    /// The programs of flow offload.
+    pub fn offload(&self) -> &OffloadPrograms {
+        &self.offload
     }
 
     /// What of the packet memory is where.
@@ -177,6 +186,7 @@ impl PortResources {
     ///
     /// [`PortResourcesError`].
     pub fn sweep(&mut self) -> Result<(), PortResourcesError> {
+        self.offload.adopt();
         if Path::new(MOUNT_POINT).join(OURS).join(&self.name).exists() {
             self.pins()?.sweep()?;
         }
@@ -195,6 +205,9 @@ impl PortResources {
         (self.umem, self.near) = Default::default();
         if let Some(pins) = self.pins.take() {
             pins.close()?;
+        }
+        if self.offload.loaded().is_some() {
+            self.offload.discard();
         }
         self.remove_netns()
     }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourExtFlags, NeighbourFlags, NeighbourMessage,
@@ -163,6 +163,19 @@ impl Netlink {
             }
         }
         Ok(count)
+    }
+
+    /// Adds a permanent entry, which the kernel keeps while the device has no carrier.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn set_neighbor(&mut self, index: u32, address: IpAddr, mac: MacAddr) -> Result<(), Error> {
+        let name = format!("{address} on device {index}");
+        let subject = Subject { operation: "set neighbour", device: &name };
+        let mut entry = message(index, address);
+        entry.header.state = NeighbourState::Permanent;
+        entry.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
+        self.change(subject, RouteNetlinkMessage::NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     fn neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {

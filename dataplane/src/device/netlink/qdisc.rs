@@ -1,9 +1,15 @@
-//! Sets a device's queueing discipline (qdisc).
+//! Sets a device's queueing discipline (qdisc) and its tc classifier.
 
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
+use std::os::fd::{AsRawFd, BorrowedFd};
+
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
+use netlink_packet_route::tc::{
+    TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcMessage, TcOption,
+};
+use rustix::io::Errno;
 
+use super::address::unless;
 use super::{Error, Netlink, Subject};
 
 /// The kernel's word for no queue at all.
@@ -32,6 +38,52 @@ impl Netlink {
     /// As [`Netlink::links`].
     pub fn add_queue(&mut self, index: u32) -> Result<(), Error> {
         self.set_discipline("set a FIFO qdisc on", index, FIFO)
+    }
+
+    /// Attaches a direct-action BPF classifier to a device's ingress or egress, or replaces the one
+    /// that this method has attached. It stays until the device goes.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`]; `ENOENT` if the kernel lacks `clsact` or `cls_bpf`.
+    pub fn set_classifier(
+        &mut self,
+        index: u32,
+        is_ingress: bool,
+        program: BorrowedFd<'_>,
+        name: &str,
+    ) -> Result<(), Error> {
+        /// After filters that `tc` adds with its default priority, so that those see every packet.
+        const PRIORITY: u32 = 0xc100;
+        const ETH_P_ALL: u16 = 3;
+        let unnamed = format!("device {index}");
+        let subject = Subject { operation: "attach a tc program to", device: &unnamed };
+        let message = |parent, handle, attributes| {
+            let mut message = TcMessage::default();
+            message.header.index = index.cast_signed();
+            (message.header.parent, message.header.handle) = (parent, handle);
+            message.attributes = attributes;
+            message
+        };
+        let hook = |minor| TcHandle { major: TcHandle::CLSACT.major, minor };
+        let qdisc =
+            message(TcHandle::CLSACT, hook(0), vec![TcAttribute::Kind("clsact".to_owned())]);
+        let qdisc = RouteNetlinkMessage::NewQueueDiscipline(qdisc);
+        unless(Errno::EXIST, self.change(subject, qdisc, NLM_F_CREATE | NLM_F_EXCL))?;
+        let options = [
+            TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
+            TcFilterBpfOption::ProgName(name.to_owned()),
+            TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+        ];
+        let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
+        let parent = hook(if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS });
+        let mut filter =
+            message(parent, 1.into(), vec![TcAttribute::Kind("bpf".to_owned()), options]);
+        filter.header.info = PRIORITY << 16 | u32::from(ETH_P_ALL.to_be());
+        self.change(
+            subject,
+            RouteNetlinkMessage::NewTrafficFilter(filter),
+            NLM_F_CREATE | NLM_F_REPLACE,
+        )
     }
 
     fn set_discipline(

@@ -57,6 +57,11 @@ impl Pins {
         Ok(Self { root, loader: Arc::new(Mutex::new(EbpfLoader::new())) })
     }
 
+    /// The directory of this heddle's pins.
+    pub fn path(&self) -> &Path {
+        &self.root
+    }
+
     /// Removes what nobody holds: the pins of devices that are gone, and, once a starting heddle
     /// has adopted what it wants, of devices that it doesn't want any more. Their programs end.
     /// Answers the names of the directories.

@@ -92,6 +92,19 @@ pub struct Socket {
 ///
 /// [`SocketError`] names the step that the kernel refused.
 pub fn open(index: u32, options: &Options) -> Result<Vec<Socket>, SocketError> {
+    open_filtered(index, options, None)
+}
+
+/// The same with a BPF socket filter, which then selects the frames.
+///
+/// # Errors
+///
+/// As [`open`].
+pub fn open_filtered(
+    index: u32,
+    options: &Options,
+    program: Option<BorrowedFd<'_>>,
+) -> Result<Vec<Socket>, SocketError> {
     let failed = |step| move |source| SocketError { index, step, source };
     let sockets: Vec<Socket> =
         (0..options.sockets).map(|_| bound(index, options)).collect::<Result<_, _>>()?;
@@ -99,8 +112,11 @@ pub fn open(index: u32, options: &Options) -> Result<Vec<Socket>, SocketError> {
         fanout::join(&sockets).map_err(failed("PACKET_FANOUT"))?;
     }
     for socket in &sockets {
-        sockopt::attach_filter(socket, &filter::of(options.frames))
-            .map_err(failed("SO_ATTACH_FILTER"))?;
+        match program {
+            Some(program) => sockopt::attach_program(socket, program),
+            None => sockopt::attach_filter(socket, &filter::of(options.frames)),
+        }
+        .map_err(failed("attach a filter"))?;
     }
     Ok(sockets)
 }

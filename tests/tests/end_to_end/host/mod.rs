@@ -7,6 +7,7 @@ mod bridges;
 mod egress;
 mod forwarding;
 mod networks;
+mod offload;
 mod probe;
 mod published;
 mod repair;

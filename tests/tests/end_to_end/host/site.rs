@@ -18,7 +18,7 @@ use dataplane::device::netns::Netns;
 use ipnet::IpNet;
 use perf::lab::host::Container;
 use serde_json::{Value, json};
-use tests::{DEVICE, Family, PATIENCE, Plan, World, greeter};
+use tests::{DEVICE, Family, Kind, PATIENCE, Plan, World, greeter};
 
 use super::bridges;
 use super::probe::{self, Probe};
@@ -56,16 +56,23 @@ pub(super) struct Publication {
     pub(super) target: u16,
 }
 
-/// Runs a situation on Linux bridges and on heddle, and compares the outcomes of its probes.
+/// Runs a situation on Linux bridges, on heddle's workers and with flow offload, and compares the
+/// outcomes of its probes.
 pub(super) fn compare(situation: fn(&mut Site)) {
-    let [kernel, heddle] = [Driver::Bridges, Driver::Heddle].map(|driver| {
-        let mut site = Site { driver, ..Site::prepare(plan()) };
+    let runs = [
+        (Driver::Bridges, Kind::Tap),
+        (Driver::Heddle, Kind::Tap),
+        (Driver::Heddle, Kind::VethPacket),
+    ];
+    let [kernel, workers, offloaded] = runs.map(|(driver, kind)| {
+        let mut site = Site { driver, ..Site::prepare(plan().all_of(kind)) };
         site.launch();
         situation(&mut site);
         site.outcomes
     });
     assert!(!kernel.is_empty());
-    assert_eq!(kernel, heddle);
+    assert_eq!(kernel, workers);
+    assert_eq!(kernel, offloaded);
 }
 
 /// The networks of the diagram above.

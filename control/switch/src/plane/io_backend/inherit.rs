@@ -12,6 +12,7 @@ use dataplane::port::af_xdp::{AfXdp, Mode};
 use dataplane::port::udp::socket::Sockets;
 use dataplane::port::udp::{self, Both};
 use dataplane::port::{Port, af_packet};
+use dataplane::sockopt;
 use dataplane::wire::esp::UDP_PORT;
 
 use super::bind::settings;
@@ -21,6 +22,7 @@ use super::spread::{self, Spread};
 use super::xdp_backend::Receivers;
 use super::{
     BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, choose, esp,
+    offload_filter,
 };
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::handoff::Queue;
@@ -219,5 +221,7 @@ fn queue(
         }
     };
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
+    // Without flows for the device it passes every frame, so the old process can go on with it.
+    offload_filter(task).map(|filter| sockopt::attach_program(&socket, filter)).transpose().ok()?;
     Some(Box::new(af_packet::Queue::new(task.port, Socket::taken_over(socket, frames))))
 }

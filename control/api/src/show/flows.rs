@@ -1,0 +1,125 @@
+//! `show flows`: the flows that the kernel forwards without the workers.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::atomic::Ordering::Relaxed;
+
+use config::service::protocol_name;
+use dataplane::flows::{self, Decision, DeviceId, Entry};
+use serde::{Deserialize, Serialize};
+use switch::Switch;
+
+use super::table::{Align, Table};
+
+/// The body of `/v1/flows`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct View {
+    /// Flows in no particular order, up to the limit.
+    pub flows: Vec<Flow>,
+    /// The number of all offloaded flows.
+    pub total: usize,
+    /// The most that there can be.
+    pub capacity: usize,
+    /// The ports whose flows can be offloaded.
+    pub ports: Vec<String>,
+    /// Why no flow is offloaded, if offload is off or the kernel lacks a feature.
+    pub unavailable: Option<String>,
+}
+
+/// One direction of an offloaded flow.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Flow {
+    /// The port by which its packets arrive.
+    pub from: String,
+    /// The port by which they leave.
+    pub to: String,
+    /// `tcp` or `udp`.
+    pub protocol: String,
+    /// Their source and destination on arrival.
+    pub matched: [FlowEnd; 2],
+    /// Their source and destination after NAT, if there is any.
+    pub translated: Option<[FlowEnd; 2]>,
+    /// Packets that the kernel has forwarded.
+    pub packets: u64,
+    /// Their bytes.
+    pub bytes: u64,
+}
+
+/// A source or destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct FlowEnd {
+    /// The IP address.
+    pub address: IpAddr,
+    /// The port; null if the flow is for any ports.
+    pub port: Option<u16>,
+}
+
+impl View {
+    /// What there is now, with so many flows at most.
+    pub fn of(switch: &Switch, limit: usize) -> Self {
+        let unavailable = switch.plane.backstage().offload().obstacle().map(str::to_owned);
+        let (flows, ports) = Default::default();
+        let mut view = Self { flows, total: 0, capacity: flows::SLOTS, ports, unavailable };
+        let Some(sweeper) = switch.plane.offloaded() else { return view };
+        let (devices, tables) = (sweeper.devices(), switch.plane.tables());
+        let name = |device| Some(switch.ports.port(devices.find(device)?.port)?.name().to_owned());
+        let open = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port));
+        view.ports = open.filter_map(|row| name(row.id)).collect();
+        let live = || sweeper.table().entries().filter(Entry::is_live);
+        view.total = live().count();
+        view.flows = live().filter_map(|entry| Flow::of(entry, name)).take(limit).collect();
+        view
+    }
+
+    /// The same for people.
+    pub fn text(&self) -> String {
+        if let Some(reason) = &self.unavailable {
+            return format!("no flows are offloaded: {reason}\n");
+        }
+        let columns =
+            ["from", "to", "protocol", "flow", "translated"].map(|name| (name, Align::Left));
+        let counts = ["packets", "bytes"].map(|name| (name, Align::Right));
+        let mut table = Table::new(&[&columns[..], &counts].concat(), "no flows");
+        for Flow { from, to, protocol, matched, translated, packets, bytes } in &self.flows {
+            let (flow, translated) = (ends(*matched), translated.map(ends).unwrap_or_default());
+            let (packets, bytes) = (packets.to_string(), bytes.to_string());
+            table.row([
+                from.clone(),
+                to.clone(),
+                protocol.clone(),
+                flow,
+                translated,
+                packets,
+                bytes,
+            ]);
+        }
+        let more = if self.total > self.flows.len() { "; raise --limit to show all" } else { "" };
+        let (total, capacity, ports) = (self.total, self.capacity, self.ports.len());
+        format!("{table}\n{total} of {capacity} flows, {ports} ports with offload{more}\n")
+    }
+}
+
+impl Flow {
+    fn of(entry: Entry<'_>, name: impl Fn(DeviceId) -> Option<String>) -> Option<Self> {
+        let decision @ Decision { matched, result, .. } = entry.decision();
+        let end = |socket: SocketAddr| FlowEnd {
+            address: socket.ip(),
+            port: matched.has_ports().then_some(socket.port()),
+        };
+        Some(Self {
+            from: name(matched.device)?,
+            to: name(result.device)?,
+            protocol: protocol_name(matched.protocol).to_owned(),
+            matched: matched.sockets().map(end),
+            translated: decision.translates().then(|| result.sockets().map(end)),
+            packets: entry.notes().packets.load(Relaxed),
+            bytes: entry.notes().bytes.load(Relaxed),
+        })
+    }
+}
+
+fn ends(ends: [FlowEnd; 2]) -> String {
+    let text = |FlowEnd { address, port }| {
+        port.map_or_else(|| address.to_string(), |port| SocketAddr::new(address, port).to_string())
+    };
+    ends.map(text).join(" > ")
+}

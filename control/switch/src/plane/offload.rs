@@ -1,0 +1,213 @@
+//! Flow offload on the control thread: attaches the tc programs to the ports that can have them,
+//! tells the workers which those are, and runs the sweeper.
+
+mod transit;
+
+use std::cell::{Ref, RefCell};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use config::OUTSIDE;
+use dataplane::counters::PortCounters;
+use dataplane::device::netlink::Netlink;
+use dataplane::flows::{self, DeviceId, Hook, Programs};
+use dataplane::memory::{Arena, Geometry};
+use dataplane::port::tap::device as tap_device;
+use dataplane::time::Nanos;
+use pipelines::context::state::WorkerState;
+use pipelines::offload::{self, Devices, Installer, Prober, Sweeper};
+
+use super::port::{Device, Owner, Port};
+use super::port_spec::PortSpec;
+use super::private_netns::PortResourcesError;
+use super::{IoBackend, Plane, PlaneError, Ports, monotonic};
+
+/// The state of offload, once a port has a program.
+pub(super) struct Offload {
+    sweeper: RefCell<Sweeper>,
+    /// Whether the transit veth is ready; `None` if that has to be found out.
+    has_transit: Option<bool>,
+}
+
+/// A port's part in offload.
+#[derive(Debug, Default)]
+pub(super) struct PortOffload {
+    /// Which [serving](Port::served) of the port the program was attached for, and its device. That
+    /// is `None` if the kernel refused.
+    attached: Option<(u32, Option<DeviceId>)>,
+    /// It is among the port's counters.
+    counters: Option<Arc<PortCounters>>,
+}
+
+/// Why a device gets no program.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum AttachError {
+    #[error(transparent)]
+    Program(#[from] flows::Error),
+    #[error(transparent)]
+    Namespace(#[from] PortResourcesError),
+    #[error(transparent)]
+    Netns(#[from] dataplane::device::netns::Error),
+    #[error(transparent)]
+    Netlink(#[from] dataplane::device::netlink::Error),
+    #[error("the device is gone")]
+    Gone,
+}
+
+impl Plane {
+    /// Offloads the flows of the ports as they are now, and revokes those of all others.
+    /// `has_link_events` says that devices of the host have changed.
+    ///
+    /// # Errors
+    ///
+    /// [`PlaneError`] when a worker is gone, or there is no memory for probes.
+    pub fn follow_ports(
+        &mut self,
+        ports: &mut Ports,
+        has_link_events: bool,
+    ) -> Result<(), PlaneError> {
+        // The old process of a hot restart still sweeps.
+        if self.is_heir() {
+            return Ok(());
+        }
+        let Some(programs) = self.backstage.offload().loaded() else { return Ok(()) };
+        let (programs, is_first) = (Arc::clone(programs), self.offload.is_none());
+        let mut offload = match self.offload.take() {
+            Some(offload) => offload,
+            None => self.start_offload(&programs)?,
+        };
+        offload.has_transit.take_if(|is_ready| *is_ready && has_link_events);
+        let devices = self.attach_programs(&programs, ports, &mut offload.has_transit);
+        let is_same = offload.sweeper.get_mut().devices().rows() == devices;
+        self.offload = Some(offload);
+        if is_same && !is_first {
+            return Ok(());
+        }
+        let devices = Arc::new(Devices::new(devices));
+        if let Some(mut sweeper) = self.offload.as_ref().map(|own| own.sweeper.borrow_mut()) {
+            sweeper.set_devices(Arc::clone(&devices));
+            if is_first {
+                sweeper.restore_connections(&self.tables(), self.now());
+            }
+        }
+        for worker in &self.workers {
+            let devices = Arc::clone(&devices);
+            worker.ask(move |worker| {
+                let installer = worker.engine().pipeline().installer();
+                installer.iter_mut().for_each(|own| own.set_devices(Arc::clone(&devices)));
+            })?;
+        }
+        self.revalidate_flows();
+        Ok(())
+    }
+
+    /// Brings counters and conntrack up to date with the offloaded packets, and expires flows.
+    pub fn sweep_flows(&self) {
+        if let Some(Offload { sweeper, .. }) = &self.offload {
+            sweeper.borrow_mut().sweep(&self.tables(), self.now(), Nanos::from(monotonic()));
+        }
+    }
+
+    /// What keeps the offloaded flows, if any port can have some.
+    pub fn offloaded(&self) -> Option<Ref<'_, Sweeper>> {
+        self.offload.as_ref().map(|offload| offload.sweeper.borrow())
+    }
+
+    /// Revokes the flows that the tables in force decide differently.
+    pub(super) fn revalidate_flows(&self) {
+        if let Some(Offload { sweeper, .. }) = &self.offload {
+            sweeper.borrow_mut().revalidate(&self.tables(), self.now(), Nanos::from(monotonic()));
+        }
+    }
+
+    fn start_offload(&self, programs: &Programs) -> Result<Offload, PlaneError> {
+        let owners = u16::try_from(self.workers.len() + 1).unwrap_or(u16::MAX);
+        let pools = Arena::create(Geometry { owners, small: 1, runs: 1 })?;
+        let mut probers: Vec<_> = pools.into_iter().map(Prober::new).collect();
+        let (connections, flows) = (Arc::clone(&self.connections), Arc::clone(&self.flows));
+        let state = WorkerState { connections, flows, ..WorkerState::new(Arc::clone(&self.fdb)) };
+        let sweeper = Sweeper::new(Arc::clone(programs.table()), probers.remove(0), state);
+        for (worker, prober) in self.workers.iter().zip(probers) {
+            let installer = Box::new(Installer::new(Arc::clone(programs.table()), prober));
+            worker.ask(move |worker| *worker.engine().pipeline().installer() = Some(installer))?;
+        }
+        Ok(Offload { sweeper: RefCell::new(sweeper), has_transit: None })
+    }
+
+    /// Attaches the programs that are missing, and returns the devices that have one.
+    fn attach_programs(
+        &self,
+        programs: &Programs,
+        ports: &mut Ports,
+        has_transit: &mut Option<bool>,
+    ) -> Vec<offload::Device> {
+        let (tables, mut devices) = (self.tables(), Vec::new());
+        for (&id, port) in &mut ports.ports {
+            let Some((hook, served)) = port.hook().zip(port.served()) else { continue };
+            if hook == Hook::HostLink
+                && !*has_transit.get_or_insert_with(|| transit::prepare(&self.backstage, programs))
+            {
+                continue;
+            }
+            if port.offload.attached.is_none_or(|(known, _)| known != served) {
+                let attached = port.attach_program(self, programs, hook).inspect_err(|error| {
+                    tracing::warn!(port = port.name(), %error, "workers forward all its flows");
+                });
+                port.offload.attached = Some((served, attached.ok()));
+            }
+            let Some((_, Some(device))) = port.offload.attached else { continue };
+            let counters = port
+                .offload
+                .counters
+                .get_or_insert_with(|| port.counters.push_mut(Arc::default()).clone());
+            let (counters, generation) = (Arc::clone(counters), tables.port(id).generation);
+            let is_open = !port.needs_workers();
+            devices.push(offload::Device { port: id, generation, id: device, is_open, counters });
+        }
+        devices
+    }
+}
+
+impl Port {
+    /// The program that the port's device can have.
+    fn hook(&self) -> Option<Hook> {
+        match (&self.device, &self.wish) {
+            (
+                Device::Driven { drive: IoBackend::Packet(_), .. },
+                PortSpec::Veth(..) | PortSpec::Handover(..),
+            ) => Some(Hook::Veth),
+            (Device::Tap { .. }, _) if self.name() == OUTSIDE => Some(Hook::HostLink),
+            _ => None,
+        }
+    }
+
+    /// Whether it is rate-limited or mirrored.
+    fn needs_workers(&self) -> bool {
+        let Owner::Endpoint(endpoint) = &self.owner else { return true };
+        let limits = endpoint.spec.limits;
+        limits.egress.is_some() || limits.ingress.is_some() || self.aim.is_some()
+    }
+
+    fn attach_program(
+        &self,
+        plane: &Plane,
+        programs: &Programs,
+        hook: Hook,
+    ) -> Result<DeviceId, AttachError> {
+        match &self.device {
+            Device::Driven { link, .. } => {
+                let mut netlink = plane.backstage.netns()?.run(Netlink::open)??;
+                programs.attach(&mut netlink, link.index, hook)?;
+                Ok(DeviceId::private(link.index))
+            }
+            Device::Tap { carrier, .. } => {
+                let name = tap_device::name(carrier.as_fd()).ok_or(AttachError::Gone)?;
+                let mut netlink = Netlink::open()?;
+                let index = netlink.link(&name)?.ok_or(AttachError::Gone)?.index;
+                programs.attach(&mut netlink, index, hook)?;
+                Ok(DeviceId::on_host(index))
+            }
+            Device::Memory(_) | Device::Waiting { .. } => Err(AttachError::Gone),
+        }
+    }
+}

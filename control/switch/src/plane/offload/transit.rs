@@ -1,0 +1,40 @@
+//! The transit veth between heddle's namespace and the host's. tc cannot redirect into another
+//! namespace except through a veth, so offloaded packets to and from the host take this one.
+
+use dataplane::device::netlink::{Link, Netlink};
+use dataplane::flows::{Hook, Programs};
+
+use super::AttachError;
+use crate::plane::PortResources;
+
+/// Creates the veth or repairs it. Returns whether it is ready.
+pub(super) fn prepare(resources: &PortResources, programs: &Programs) -> bool {
+    let prepared = try_prepare(resources, programs);
+    let warn =
+        |error: &AttachError| tracing::warn!(%error, "workers forward all flows of the host");
+    prepared.inspect_err(warn).is_ok()
+}
+
+fn try_prepare(resources: &PortResources, programs: &Programs) -> Result<(), AttachError> {
+    let (name, netns) = (resources.offload().transit_name(), resources.netns()?);
+    let (mut host, mut private) = (Netlink::open()?, netns.run(Netlink::open)??);
+    let (outer, inner) = (host.link(&name)?, private.link(&name)?);
+    if outer.is_none() || inner.is_none() {
+        outer.map(|link| host.delete(link.index)).transpose()?;
+        inner.map(|link| private.delete(link.index)).transpose()?;
+        host.add_veth(&name, &name, 1, Some(netns))?;
+        // The host is to have no address there. A kernel without IPv6 lacks the file.
+        let _ = std::fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
+    }
+    let start = |netlink: &mut Netlink, hook| {
+        let Link { index, up, .. } = netlink.link(&name)?.ok_or(AttachError::Gone)?;
+        programs.attach(netlink, index, hook)?;
+        if !up {
+            netlink.set_up(index)?;
+        }
+        Ok::<_, AttachError>(index)
+    };
+    let ends = [start(&mut private, Hook::TransitInner)?, start(&mut host, Hook::TransitOuter)?];
+    programs.table().set_transit(ends);
+    Ok(())
+}

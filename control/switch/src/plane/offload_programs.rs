@@ -1,0 +1,85 @@
+//! The offload programs of this process: loaded with the first veth, and removed with all devices.
+
+use std::cell::OnceCell;
+use std::hash::{BuildHasher, RandomState};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use base::hash::fnv1a;
+use config::Offload;
+use dataplane::device::netlink::Netlink;
+use dataplane::device::xdp::{MOUNT_POINT, OURS, Pins};
+use dataplane::flows::Programs;
+
+/// The programs, or why there are none.
+#[derive(Debug)]
+pub struct OffloadPrograms {
+    /// The name of heddle's namespace and of its directory of pins.
+    owner: String,
+    setting: Offload,
+    loaded: OnceCell<Result<Arc<Programs>, String>>,
+}
+
+impl OffloadPrograms {
+    pub(super) fn new(owner: String, setting: Offload) -> Self {
+        Self { owner, setting, loaded: OnceCell::new() }
+    }
+
+    /// Why no flow is offloaded, whatever its ports.
+    pub fn obstacle(&self) -> Option<&str> {
+        match self.setting {
+            Offload::Off => Some("`host.offload` is \"off\""),
+            Offload::Auto => self.loaded.get()?.as_ref().err().map(String::as_str),
+        }
+    }
+
+    /// Takes over the flows that an earlier process has left, or ends them if offload is off.
+    pub(super) fn adopt(&self) {
+        if Programs::are_pinned(&self.pins()) && self.load().is_none() {
+            self.discard();
+        }
+    }
+
+    /// Loads the programs on first use.
+    pub(super) fn load(&self) -> Option<&Arc<Programs>> {
+        let load = || {
+            let pins = Pins::open(MOUNT_POINT, &self.owner).map_err(|error| error.to_string())?;
+            let programs = Programs::load(Some(&pins), RandomState::new().hash_one(0));
+            programs.map(Arc::new).map_err(|error| error.to_string())
+        };
+        let warn = |error: &String| {
+            tracing::warn!(error, "flow offload is unavailable, so workers forward every packet");
+        };
+        (self.setting == Offload::Auto).then_some(())?;
+        self.loaded.get_or_init(|| load().inspect_err(warn)).as_ref().ok()
+    }
+
+    /// The programs, if they are loaded.
+    pub(super) fn loaded(&self) -> Option<&Arc<Programs>> {
+        self.loaded.get()?.as_ref().ok()
+    }
+
+    /// The name of both ends of the transit veth.
+    pub(super) fn transit_name(&self) -> String {
+        format!("heddle-{:08x}", fnv1a(self.owner.bytes()) >> 32)
+    }
+
+    /// Ends all flows, and removes the pins and the transit veth.
+    pub(super) fn discard(&self) {
+        let remove_transit = || {
+            let mut netlink = Netlink::open()?;
+            netlink.link(&self.transit_name())?.map_or(Ok(()), |link| netlink.delete(link.index))
+        };
+        if let Err(error) =
+            Programs::discard(&self.pins()).and(remove_transit().map_err(Into::into))
+        {
+            tracing::warn!(%error, "cannot remove the offloaded flows");
+        }
+        // It stays if it has other pins.
+        let _ = std::fs::remove_dir(self.pins());
+    }
+
+    fn pins(&self) -> PathBuf {
+        Path::new(MOUNT_POINT).join(OURS).join(&self.owner)
+    }
+}

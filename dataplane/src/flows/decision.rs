@@ -1,0 +1,253 @@
+//! The description of a forwarding decision: the header fields that it depends on, and their values
+//! on the way out.
+
+use std::net::{IpAddr, SocketAddr};
+
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+use crate::ids::MacAddr;
+use crate::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
+
+/// A kernel device, in heddle's private namespace or in the host's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable)]
+#[repr(transparent)]
+pub struct DeviceId(pub(super) u32);
+
+impl DeviceId {
+    const ON_HOST: u32 = 1 << 31;
+
+    /// The near end of a veth, by its index.
+    pub const fn private(index: u32) -> Self {
+        Self(index)
+    }
+
+    /// A device of the host, by its index.
+    pub const fn on_host(index: u32) -> Self {
+        Self(index | Self::ON_HOST)
+    }
+}
+
+/// A device and the header fields of a TCP or UDP packet there. It has the layout of `union fields`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub struct Fields {
+    /// Where the packet arrives or leaves.
+    pub device: DeviceId,
+    /// Source and destination port. All zeroes stand for any ports.
+    ports: [[u8; 2]; 2],
+    /// Destination and source MAC address.
+    macs: [[u8; 6]; 2],
+    is_v6: u8,
+    /// TCP or UDP.
+    pub protocol: u8,
+    dscp: u8,
+    zero: u8,
+    /// Source and destination. An IPv4 address is followed by zeroes.
+    addresses: [[u8; 16]; 2],
+}
+
+/// A packet that the kernel programs can match.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Segment {
+    /// Its flow.
+    pub fields: Fields,
+    /// Its TTL or hop limit.
+    pub ttl: u8,
+    /// Zero for UDP.
+    pub tcp_flags: u8,
+}
+
+/// What happens to the packets of a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Decision {
+    /// The packets that it applies to.
+    pub matched: Fields,
+    /// Where they leave, and their headers there.
+    pub result: Fields,
+    /// Longer IP packets or segments are left to the workers.
+    pub mtu: u16,
+    /// Whether the packets are routed.
+    pub decrements_ttl: bool,
+    /// Whether a SYN may need a lower MSS, and is left to the workers.
+    pub clamps_mss: bool,
+}
+
+impl Fields {
+    /// Source and destination. The ports of a flow for any ports are zero.
+    pub fn sockets(&self) -> [SocketAddr; 2] {
+        [0, 1].map(|end| {
+            let octets @ [a, b, c, d, ..] = self.addresses[end];
+            let address = if self.is_v6 == 0 { IpAddr::from([a, b, c, d]) } else { octets.into() };
+            SocketAddr::new(address, u16::from_be_bytes(self.ports[end]))
+        })
+    }
+
+    /// Source and destination MAC address.
+    pub fn stations(&self) -> [MacAddr; 2] {
+        [MacAddr(self.macs[1]), MacAddr(self.macs[0])]
+    }
+
+    /// Whether it names one connection, rather than any ports.
+    pub fn has_ports(&self) -> bool {
+        self.ports != [[0; 2]; 2]
+    }
+
+    /// The same for any ports.
+    #[must_use]
+    pub const fn any_ports(self) -> Self {
+        self.with_ports([0, 0])
+    }
+
+    /// The same with another source and destination port.
+    #[must_use]
+    pub const fn with_ports(self, [source, destination]: [u16; 2]) -> Self {
+        Self { ports: [source.to_be_bytes(), destination.to_be_bytes()], ..self }
+    }
+
+    /// Those of a reply that is not marked.
+    #[must_use]
+    pub fn reversed(mut self) -> Self {
+        self.ports.reverse();
+        self.macs.reverse();
+        self.addresses.reverse();
+        Self { dscp: 0, ..self }
+    }
+
+    pub(super) fn words(self) -> [u64; 7] {
+        zerocopy::transmute!(self)
+    }
+
+    pub(super) fn port_word(self) -> u64 {
+        let word: u32 = zerocopy::transmute!(self.ports);
+        word.into()
+    }
+}
+
+impl Segment {
+    /// The length of [`Segment::write`]'s longest frame.
+    pub const MAX_LEN: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + tcp::HEADER_LEN;
+
+    /// Parses a frame exactly as `parse` in `flows.c` does. `None` for what that leaves to workers.
+    pub fn parse(device: DeviceId, frame: &[u8]) -> Option<Self> {
+        let (l2, ip) = ethernet::Header::ref_from_prefix(frame).ok()?;
+        let mut addresses = [[0; 16]; 2];
+        let is_v6 = l2.ethertype == ethernet::IPV6;
+        let (protocol, class, ttl, transport) = if is_v6 {
+            let (header, rest) = ipv6::Header::ref_from_prefix(ip).ok()?;
+            let is_whole = usize::from(header.payload_length.get()) == rest.len();
+            (header.is_version_6() && is_whole).then_some(())?;
+            addresses = [header.source_address, header.destination_address];
+            (header.next_header, header.class(), header.hop_limit, rest)
+        } else {
+            let (header, rest) = ipv4::Header::ref_from_prefix(ip).ok()?;
+            let is_whole = usize::from(header.total_length.get()) == ip.len();
+            let is_plain = l2.ethertype == ethernet::IPV4 && header.version_ihl == 0x45;
+            (is_plain && is_whole && !header.is_fragment()).then_some(())?;
+            addresses[0][..4].copy_from_slice(&header.source_address);
+            addresses[1][..4].copy_from_slice(&header.destination_address);
+            (header.protocol, header.type_of_service, header.time_to_live, rest)
+        };
+        let tcp_flags = match protocol {
+            protocol::TCP => {
+                let (header, _) = tcp::Header::ref_from_prefix(transport).ok()?;
+                (header.length()? <= transport.len()).then_some(header.flags)?
+            }
+            protocol::UDP if transport.len() >= udp::HEADER_LEN => 0,
+            _ => return None,
+        };
+        let (ports, _) = FromBytes::read_from_prefix(transport).ok()?;
+        let (macs, is_v6, dscp) = ([l2.destination.0, l2.source.0], is_v6.into(), class >> 2);
+        let fields = Fields { device, ports, macs, is_v6, protocol, dscp, zero: 0, addresses };
+        (ttl > 1 && fields.has_ports()).then_some(Self { fields, ttl, tcp_flags })
+    }
+
+    /// Writes such a frame, without payload or checksums, and returns it.
+    pub fn write<'b>(&self, buffer: &'b mut [u8; Self::MAX_LEN]) -> &'b [u8] {
+        let Self { fields: Fields { ports, macs, protocol, dscp, addresses, .. }, ttl, .. } = *self;
+        let mut length = 0;
+        let mut put = |bytes: &[u8]| {
+            buffer[length..length + bytes.len()].copy_from_slice(bytes);
+            length += bytes.len();
+        };
+        let transport = if protocol == protocol::TCP { 20 } else { 8 };
+        put(macs.as_flattened());
+        if self.fields.is_v6 == 0 {
+            put(&ethernet::IPV4.to_be_bytes());
+            put(&[0x45, dscp << 2, 0, 20 + transport, 0, 0, 0, 0, ttl, protocol, 0, 0]);
+            addresses.iter().for_each(|address| put(&address[..4]));
+        } else {
+            put(&ethernet::IPV6.to_be_bytes());
+            put(&[0x60 | dscp >> 2, dscp << 6, 0, 0, 0, transport, protocol, ttl]);
+            put(addresses.as_flattened());
+        }
+        put(ports.as_flattened());
+        if protocol == protocol::TCP {
+            put(&[0, 0, 0, 0, 0, 0, 0, 0, 0x50, self.tcp_flags, 0, 0, 0, 0, 0, 0]);
+        } else {
+            put(&[0, transport, 0, 0]);
+        }
+        &buffer[..length]
+    }
+}
+
+/// The start of `struct flow`.
+#[derive(FromBytes, IntoBytes)]
+#[repr(C)]
+struct Encoded {
+    matched: Fields,
+    result: Fields,
+    mtu: u32,
+    flags: u32,
+    address_sum: u32,
+    port_sum: u32,
+}
+
+const REWRITES: u32 = 1;
+const TRANSLATES: u32 = 2;
+const DECREMENTS_TTL: u32 = 4;
+const CLAMPS_MSS: u32 = 8;
+
+impl Decision {
+    /// Whether it changes an IP address or a port.
+    pub fn translates(&self) -> bool {
+        (self.matched.addresses, self.matched.ports) != (self.result.addresses, self.result.ports)
+    }
+
+    pub(super) fn encode(self) -> [u64; 16] {
+        let Self { matched, result, mtu, decrements_ttl, clamps_mss } = self;
+        let rewrites = decrements_ttl || Fields { device: matched.device, ..result } != matched;
+        let flags = [
+            (rewrites, REWRITES),
+            (self.translates(), TRANSLATES),
+            (decrements_ttl, DECREMENTS_TTL),
+            (clamps_mss, CLAMPS_MSS),
+        ];
+        zerocopy::transmute!(Encoded {
+            matched,
+            result,
+            mtu: mtu.into(),
+            flags: flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).sum(),
+            address_sum: change(matched.addresses.as_flattened(), result.addresses.as_flattened()),
+            port_sum: change(matched.ports.as_flattened(), result.ports.as_flattened()),
+        })
+    }
+
+    pub(super) fn decode(words: [u64; 16]) -> Self {
+        let Encoded { matched, result, mtu, flags, .. } = zerocopy::transmute!(words);
+        Self {
+            matched,
+            result,
+            mtu: u16::try_from(mtu).unwrap_or(0),
+            decrements_ttl: flags & DECREMENTS_TTL != 0,
+            clamps_mss: flags & CLAMPS_MSS != 0,
+        }
+    }
+}
+
+/// What replacing `old` by `new` adds to a ones' complement sum in the CPU's byte order. It has at
+/// most 21 bits.
+fn change(old: &[u8], new: &[u8]) -> u32 {
+    let word = |bytes: &[u8; 2]| u16::from_ne_bytes(*bytes);
+    let words = old.as_chunks().0.iter().zip(new.as_chunks().0);
+    words.map(|(old, new)| u32::from(!word(old)) + u32::from(word(new))).sum()
+}

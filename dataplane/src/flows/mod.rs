@@ -1,0 +1,13 @@
+//! Flow offload: a table of forwarding [`Decision`]s that tc programs execute in the kernel.
+//!
+//! The pipeline decides; the programs (`dataplane/xdp/flows.c`) match headers, rewrite them and
+//! redirect. The [`Table`] is a BPF array that heddle maps into its memory, so a worker installs a
+//! flow, and the control thread revokes one, without a system call.
+
+mod decision;
+mod programs;
+mod table;
+
+pub use decision::{Decision, DeviceId, Fields, Segment};
+pub use programs::{Error, Hook, Programs};
+pub use table::{Admission, Entry, FlowHash, Notes, SLOTS, Table};

@@ -1,0 +1,298 @@
+//! The flow table, in memory that the kernel shares. It has the layout of `struct table` in
+//! `dataplane/xdp/flows.h`.
+//!
+//! A hash selects a bucket of eight slots. A full bucket takes no flow, so none is ever evicted.
+//!
+//! | change of a slot's tag | by |
+//! |---|---|
+//! | free to claimed, by compare-and-swap; then to live, after the decision is written | a worker |
+//! | live to retired | a worker or the sweeper |
+//! | retired to free, once no program can still be reading the slot | the sweeper |
+//!
+//! A packet must not overtake earlier ones that wait for a worker. So the programs count misses in
+//! a *backlog* by flow hash, workers count what they have sent on, and a new flow becomes active
+//! with the first packet that finds the two equal.
+#![allow(unsafe_code)]
+
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::ptr::{self, NonNull};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+
+use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+
+use super::decision::{Decision, Fields};
+use crate::time::Nanos;
+
+/// The most flows that the table holds.
+pub const SLOTS: usize = 1 << 16;
+const WAYS: usize = 8;
+const BACKLOG_ROWS: usize = 128;
+const BACKLOG_COLUMNS: usize = 256;
+
+/// A tag's state is in its lowest bits.
+const FREE: u64 = 0;
+const CLAIMED: u64 = 1;
+const LIVE: u64 = 2;
+const RETIRED: u64 = 3;
+const STATE_MASK: u64 = 3;
+
+/// The mapped table.
+#[derive(Debug)]
+pub struct Table(NonNull<Shared>);
+
+// SAFETY: the mapping consists of atomics, and belongs to no thread.
+unsafe impl Send for Table {}
+// SAFETY: as above.
+unsafe impl Sync for Table {}
+
+#[repr(C)]
+struct Shared {
+    lease_ns: AtomicU64,
+    seed: AtomicU64,
+    transit: [AtomicU64; 2],
+    _unused: [AtomicU64; 4],
+    tags: [AtomicU64; SLOTS],
+    backlogs: [Backlog; BACKLOG_ROWS * BACKLOG_COLUMNS],
+    slots: [Slot; SLOTS],
+}
+
+#[repr(C)]
+struct Backlog {
+    missed: AtomicU64,
+    forwarded: AtomicU64,
+}
+
+#[repr(C)]
+struct Slot {
+    decision: [AtomicU64; 16],
+    packets: AtomicU64,
+    bytes: AtomicU64,
+    admission: AtomicU64,
+    ending: AtomicU64,
+    notes: Notes,
+}
+
+/// What heddle records about a flow. It is zero at first, and lasts across a restart.
+#[derive(Debug)]
+#[repr(C)]
+pub struct Notes {
+    /// The packets that the sweeper has counted so far.
+    pub packets: AtomicU64,
+    /// Their bytes.
+    pub bytes: AtomicU64,
+    /// When the sweeper last saw a change, in nanoseconds of `CLOCK_MONOTONIC`.
+    pub changed_ns: AtomicU64,
+    /// Flags of the table's users.
+    pub flags: AtomicU64,
+}
+
+/// From when a new flow takes packets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Admission {
+    /// When no earlier packet of it waits for a worker.
+    AfterBacklog,
+    /// At once.
+    AtOnce,
+    /// At once, and its first packet may be a SYN-ACK. Otherwise a connection's SYNs are misses.
+    WithSynAck,
+}
+
+/// The hashes of a packet's flow for any ports, and with its own.
+#[derive(Debug, Clone, Copy)]
+pub struct FlowHash {
+    row: usize,
+    pair: u64,
+    exact: u64,
+}
+
+/// A slot that holds a flow, live or retired.
+#[derive(Clone, Copy)]
+pub struct Entry<'t> {
+    tag: &'t AtomicU64,
+    seen: u64,
+    slot: &'t Slot,
+}
+
+impl Table {
+    /// The size of the BPF array's only value.
+    pub(super) const BYTES: usize = size_of::<Shared>();
+
+    /// Maps a BPF array. A new one gets `seed`, which must be random.
+    pub(super) fn map(array: BorrowedFd<'_>, seed: u64) -> io::Result<Self> {
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
+        // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing. The kernel
+        // refuses one that is longer than the array.
+        let start =
+            unsafe { mmap(ptr::null_mut(), Self::BYTES, protection, MapFlags::SHARED, array, 0) }?;
+        let table = Self(NonNull::new(start.cast()).ok_or(io::ErrorKind::OutOfMemory)?);
+        let _ = table.shared().seed.compare_exchange(0, seed | 1, Relaxed, Relaxed);
+        Ok(table)
+    }
+
+    /// Lets the programs use the table until this time of `CLOCK_MONOTONIC`.
+    pub fn lease(&self, until: Nanos) {
+        self.shared().lease_ns.store(until.0, Release);
+    }
+
+    /// Names the transit veth's ends in heddle's namespace and in the host's, by their indices.
+    pub fn set_transit(&self, ends: [u32; 2]) {
+        self.shared()
+            .transit
+            .iter()
+            .zip(ends)
+            .for_each(|(own, end)| own.store(end.into(), Release));
+    }
+
+    /// Hashes the fields of a packet.
+    pub fn hash(&self, fields: &Fields) -> FlowHash {
+        let seed = self.shared().seed.load(Relaxed);
+        let pair = fields.any_ports().words().into_iter().fold(seed, mix);
+        let row = fields.device.0 as usize % BACKLOG_ROWS;
+        FlowHash { row, pair, exact: mix(pair, fields.port_word()) }
+    }
+
+    /// The live flow that matches a packet.
+    pub fn find(&self, fields: &Fields, hash: FlowHash) -> Option<Entry<'_>> {
+        let search = |fields: Fields, hash| {
+            let has_tag = |entry: &Entry<'_>| entry.seen >> 8 == hash << 8 >> 8 && entry.is_live();
+            let mut entries = bucket(hash).map(|index| self.entry(index)).filter(has_tag);
+            entries.find(|entry| entry.decision().matched == fields)
+        };
+        search(fields.any_ports(), hash.pair).or_else(|| search(*fields, hash.exact))
+    }
+
+    /// Adds a flow, unless its bucket is full.
+    pub fn insert(&self, decision: &Decision, admission: Admission) -> bool {
+        let FlowHash { pair, exact, .. } = self.hash(&decision.matched);
+        let hash = if decision.matched.has_ports() { exact } else { pair };
+        let Shared { tags, slots, .. } = self.shared();
+        let claim = |index: &usize| {
+            tags[*index].load(Relaxed) == FREE
+                && tags[*index].compare_exchange(FREE, CLAIMED, Acquire, Relaxed).is_ok()
+        };
+        let Some(index) = bucket(hash).find(claim) else { return false };
+        let Slot { packets, bytes, ending, notes, .. } = &slots[index];
+        let state =
+            [packets, bytes, ending, &notes.packets, &notes.bytes, &notes.changed_ns, &notes.flags];
+        state.into_iter().for_each(|word| word.store(0, Relaxed));
+        slots[index].admission.store(admission as u64, Relaxed);
+        let words = slots[index].decision.iter().zip(decision.encode());
+        words.for_each(|(word, value)| word.store(value, Relaxed));
+        tags[index].store(hash << 8 | ((index % WAYS) as u64) << 2 | LIVE, Release);
+        true
+    }
+
+    /// Counts a missed packet that a worker has sent on or dropped.
+    pub fn settle(&self, FlowHash { row, pair, exact }: FlowHash) {
+        for hash in [pair, exact] {
+            let column = (hash >> 56) as usize;
+            self.shared().backlogs[row * BACKLOG_COLUMNS + column].forwarded.fetch_add(1, Release);
+        }
+    }
+
+    /// Writes off each backlog that is the same as at the last call: a full socket has dropped those
+    /// packets, or there was none. `before` keeps the backlogs from call to call.
+    pub fn write_off(&self, before: &mut Vec<u64>) {
+        let backlogs = &self.shared().backlogs;
+        before.resize(backlogs.len(), 0);
+        for (Backlog { missed, forwarded }, before) in backlogs.iter().zip(before) {
+            let done = forwarded.load(Acquire);
+            let backlog = missed.load(Relaxed).wrapping_sub(done);
+            let is_negative = backlog > u64::MAX / 2;
+            if is_negative || backlog != 0 && backlog == *before {
+                forwarded.fetch_add(backlog, Relaxed);
+                *before = 0;
+            } else {
+                *before = backlog;
+            }
+        }
+    }
+
+    /// All flows, retired ones included.
+    pub fn entries(&self) -> impl Iterator<Item = Entry<'_>> {
+        (0..SLOTS).map(|index| self.entry(index)).filter(|entry| entry.seen & STATE_MASK >= LIVE)
+    }
+
+    /// Frees the slots that a killed process was writing. No worker may be inserting.
+    pub fn recover(&self) {
+        for tag in self.shared().tags.iter().filter(|tag| tag.load(Relaxed) == CLAIMED) {
+            tag.store(FREE, Relaxed);
+        }
+    }
+
+    #[inline]
+    fn entry(&self, index: usize) -> Entry<'_> {
+        let Shared { tags, slots, .. } = self.shared();
+        Entry { tag: &tags[index], seen: tags[index].load(Acquire), slot: &slots[index] }
+    }
+
+    #[inline]
+    fn shared(&self) -> &Shared {
+        // SAFETY: the mapping is page-aligned, has `BYTES` and lives as long as `self`; any bytes are
+        // valid atomics.
+        unsafe { self.0.as_ref() }
+    }
+}
+
+impl Drop for Table {
+    fn drop(&mut self) {
+        // SAFETY: `map` has mapped the range, and references into it borrow from `self`.
+        let _ = unsafe { munmap(self.0.as_ptr().cast(), Self::BYTES) };
+    }
+}
+
+impl<'t> Entry<'t> {
+    /// What the programs do with its packets.
+    pub fn decision(&self) -> Decision {
+        Decision::decode(self.slot.decision.each_ref().map(|word| word.load(Relaxed)))
+    }
+
+    /// Whether the programs could find it when it was looked up.
+    pub const fn is_live(&self) -> bool {
+        self.seen & STATE_MASK == LIVE
+    }
+
+    /// Returns the packets and bytes since the last call, and adds them to the notes.
+    pub fn take_counts(&self) -> (u64, u64) {
+        let take = |new: &AtomicU64, total: &AtomicU64| {
+            let count = if new.load(Relaxed) == 0 { 0 } else { new.swap(0, Relaxed) };
+            total.store(total.load(Relaxed) + count, Relaxed);
+            count
+        };
+        let Slot { packets, bytes, notes, .. } = self.slot;
+        (take(packets, &notes.packets), take(bytes, &notes.bytes))
+    }
+
+    /// The TCP flags FIN, if one has passed, and RST, if the last packet had it. A flow for any ports
+    /// has neither.
+    pub fn ending(&self) -> u8 {
+        self.slot.ending.load(Relaxed).to_le_bytes()[0]
+    }
+
+    /// What heddle has recorded.
+    pub const fn notes(&self) -> &'t Notes {
+        &self.slot.notes
+    }
+
+    /// Revokes the flow: further packets go to the workers.
+    pub fn retire(&self) {
+        let _ = self.tag.compare_exchange(self.seen, self.seen | RETIRED, Release, Relaxed);
+    }
+
+    /// Frees the slot of a retired flow.
+    pub fn free(self) {
+        self.tag.store(FREE, Release);
+    }
+}
+
+fn bucket(hash: u64) -> std::ops::Range<usize> {
+    let first = (hash >> 32) as usize & (SLOTS - WAYS);
+    first..first + WAYS
+}
+
+const fn mix(hash: u64, word: u64) -> u64 {
+    let hash = (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    hash ^ hash >> 32
+}

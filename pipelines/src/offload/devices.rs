@@ -1,0 +1,109 @@
+//! The ports whose devices have an offload program, and each one's share of the flow table.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use dataplane::counters::PortCounters;
+use dataplane::flows::{DeviceId, SLOTS};
+use dataplane::ids::PortId;
+
+use crate::tables::fdb::PortGeneration;
+use crate::tables::{Role, Tables};
+
+/// The device of one port.
+#[derive(Debug, Clone)]
+pub struct Device {
+    /// The port.
+    pub port: PortId,
+    /// The use of its number that this device belongs to.
+    pub generation: PortGeneration,
+    /// The device.
+    pub id: DeviceId,
+    /// Whether its packets may bypass the workers: not while it is rate-limited or mirrored.
+    pub is_open: bool,
+    /// Where the sweeper counts its offloaded packets.
+    pub counters: Arc<PortCounters>,
+}
+
+/// A snapshot of all such devices.
+#[derive(Debug, Default)]
+pub struct Devices {
+    /// Sorted by port.
+    rows: Vec<Device>,
+    /// Indices of `rows`, sorted by device.
+    by_id: Vec<usize>,
+    /// The slots taken by flows from each of `rows`, and by all.
+    slots: Vec<AtomicUsize>,
+    total: AtomicUsize,
+}
+
+impl PartialEq for Device {
+    fn eq(&self, other: &Self) -> bool {
+        let key = |one: &Self| (one.port, one.generation, one.id, one.is_open);
+        key(self) == key(other)
+    }
+}
+
+impl Devices {
+    /// The snapshot of these devices.
+    pub fn new(mut rows: Vec<Device>) -> Self {
+        rows.sort_by_key(|row| row.port);
+        let mut by_id: Vec<_> = (0..rows.len()).collect();
+        by_id.sort_by_key(|index| rows[*index].id);
+        let slots = rows.iter().map(|_| AtomicUsize::new(0)).collect();
+        Self { rows, by_id, slots, total: AtomicUsize::new(0) }
+    }
+
+    /// All of them, sorted by port.
+    pub fn rows(&self) -> &[Device] {
+        &self.rows
+    }
+
+    /// The device of a port.
+    pub fn of(&self, port: PortId) -> Option<&Device> {
+        self.index_of(port).map(|index| &self.rows[index])
+    }
+
+    /// The same, if its flows may be offloaded. Workers must see the frames of a port that learns.
+    pub fn open(&self, tables: &Tables, port: PortId) -> Option<&Device> {
+        let row = tables.port(port);
+        let is_endpoint = matches!(row.role, Role::Endpoint(_)) && !row.learns;
+        self.of(port).filter(|own| own.is_open && own.generation == row.generation && is_endpoint)
+    }
+
+    /// The row of a device.
+    pub fn find(&self, id: DeviceId) -> Option<&Device> {
+        self.position(id).map(|index| &self.rows[index])
+    }
+
+    /// Whether flows from a port may take another slot. A port gets at most half as many as are
+    /// free, so however many ports flood, the others find room.
+    pub(super) fn has_room(&self, port: PortId) -> bool {
+        let free = SLOTS.saturating_sub(self.total.load(Relaxed));
+        self.index_of(port).is_some_and(|index| self.slots[index].load(Relaxed) < free / 2)
+    }
+
+    /// Counts a slot that a flow from a port has taken.
+    pub(super) fn take_slot(&self, port: PortId) {
+        if let Some(index) = self.index_of(port) {
+            self.slots[index].fetch_add(1, Relaxed);
+            self.total.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Replaces the counts of slots: `slots` has one for each row.
+    pub(super) fn set_slots(&self, slots: &[usize], total: usize) {
+        self.slots.iter().zip(slots).for_each(|(own, count)| own.store(*count, Relaxed));
+        self.total.store(total, Relaxed);
+    }
+
+    pub(super) fn position(&self, id: DeviceId) -> Option<usize> {
+        let at = self.by_id.binary_search_by_key(&id, |index| self.rows[*index].id).ok()?;
+        Some(self.by_id[at])
+    }
+
+    fn index_of(&self, port: PortId) -> Option<usize> {
+        self.rows.binary_search_by_key(&port, |row| row.port).ok()
+    }
+}

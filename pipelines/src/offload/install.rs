@@ -1,0 +1,159 @@
+//! A worker's part of flow offload: installs the flows of the packets that the kernel has missed.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use dataplane::engine::BATCH;
+use dataplane::flows::Admission::{self, AfterBacklog, AtOnce, WithSynAck};
+use dataplane::flows::{Decision, Entry, Fields, FlowHash, Segment, Table};
+use dataplane::ids::PortId;
+use dataplane::memory::Packet;
+use dataplane::pipeline::Verdict;
+use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
+
+use super::devices::Devices;
+use super::flags::SUPERSEDED;
+use super::probe::{Prober, walk_one};
+use crate::context::state::WorkerState;
+use crate::tables::Tables;
+
+/// One worker's access to the flow table.
+pub struct Installer {
+    table: Arc<Table>,
+    devices: Arc<Devices>,
+    prober: Prober,
+    /// The missed packets that wait in transmit arrays.
+    unsent: Vec<FlowHash>,
+}
+
+impl Installer {
+    /// An installer that has no devices yet.
+    pub fn new(table: Arc<Table>, prober: Prober) -> Self {
+        Self { table, devices: Arc::default(), prober, unsent: Vec::with_capacity(BATCH) }
+    }
+
+    /// Installs flows between these devices from now on.
+    pub fn set_devices(&mut self, devices: Arc<Devices>) {
+        self.devices = devices;
+    }
+
+    /// Whether the packets of a port have passed an offload program.
+    #[inline(never)]
+    pub(crate) fn covers(&self, port: PortId) -> bool {
+        self.devices.of(port).is_some()
+    }
+
+    /// Decides about packets of such a port. Each is probed before the next is walked, so that
+    /// conntrack sees their flags in order.
+    #[inline(never)]
+    pub(crate) fn decide(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        part: &mut [Packet],
+        verdicts: &mut Vec<Verdict>,
+    ) {
+        for packet in part {
+            let missed = self
+                .devices
+                .of(packet.in_port)
+                .and_then(|own| Segment::parse(own.id, packet.data()));
+            let verdict = walk_one(state, tables, packet);
+            if let Some(missed) = missed {
+                self.check_reply(missed.fields, verdict, packet);
+                self.follow(state, tables, verdict, missed);
+            }
+            verdicts.push(verdict);
+        }
+    }
+
+    /// Tells the programs that the packets so far can no longer be overtaken.
+    #[inline(never)]
+    pub(crate) fn flushed(&mut self) {
+        self.unsent.drain(..).for_each(|hash| self.table.settle(hash));
+    }
+
+    /// Returns all flows to the workers.
+    pub(crate) fn revoke_all(&self) {
+        self.table.entries().for_each(|entry| entry.retire());
+    }
+
+    /// Revokes the flow of a packet's replies if it would not undo the packet's translation: the
+    /// packet has then begun another connection.
+    fn check_reply(&self, arrived: Fields, verdict: Verdict, packet: &Packet) {
+        if let Verdict::Forward(way) = verdict
+            && let Some(left) =
+                self.devices.of(way.port).and_then(|to| Segment::parse(to.id, packet.data()))
+            && let reply = left.fields.reversed()
+            && let Some(entry) = self.table.find(&reply, self.table.hash(&reply))
+            && let Decision { matched, result, .. } = entry.decision()
+            && matched.has_ports()
+            && result.sockets() != arrived.reversed().sockets()
+        {
+            supersede(entry);
+        }
+    }
+
+    fn follow(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        verdict: Verdict,
+        Segment { fields, tcp_flags, .. }: Segment,
+    ) {
+        if self.unsent.len() == BATCH {
+            self.flushed();
+        }
+        let hash = self.table.hash(&fields);
+        self.unsent.push(hash);
+        if !self.make_way(&fields, hash, tcp_flags)
+            || tcp_flags & (FIN | RST) != 0
+            || !matches!(verdict, Verdict::Forward(way) if self.covers(way.port))
+        {
+            return;
+        }
+        // What follows a SYN is sent only after that has arrived.
+        let admission = if tcp_flags & SYN == 0 { AfterBacklog } else { AtOnce };
+        let installed = self.install(state, tables, (fields, tcp_flags & (SYN | ACK)), admission);
+        // With its reply installed too, a new connection wakes a worker once.
+        if let Some(Decision { result, .. }) = installed.filter(|_| tcp_flags & (SYN | ACK) == SYN)
+            && result.has_ports()
+            && let reply = result.reversed()
+            && self.make_way(&reply, self.table.hash(&reply), SYN)
+        {
+            self.install(state, tables, (reply, SYN | ACK), WithSynAck);
+        }
+    }
+
+    /// Whether a packet that a worker has seen is without a flow. A SYN or RST ends its connection's.
+    fn make_way(&self, fields: &Fields, hash: FlowHash, tcp_flags: u8) -> bool {
+        let Some(entry) = self.table.find(fields, hash) else { return true };
+        let ends = tcp_flags & (SYN | RST) != 0 && entry.decision().matched.has_ports();
+        if ends {
+            supersede(entry);
+        }
+        ends
+    }
+
+    /// Probes a flow with these TCP flags, and installs its decision if there is room.
+    fn install(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        (fields, tcp_flags): (Fields, u8),
+        admission: Admission,
+    ) -> Option<Decision> {
+        let from = self.devices.find(fields.device)?.port;
+        self.devices.has_room(from).then_some(())?;
+        let decision = self.prober.decide(state, (tables, &self.devices), fields, tcp_flags)?;
+        // Other connections of the pair may have packets that wait.
+        let admission = if decision.matched.has_ports() { admission } else { AfterBacklog };
+        self.table.insert(&decision, admission).then(|| self.devices.take_slot(from))?;
+        Some(decision)
+    }
+}
+
+fn supersede(entry: Entry<'_>) {
+    entry.notes().flags.fetch_or(SUPERSEDED, Relaxed);
+    entry.retire();
+}

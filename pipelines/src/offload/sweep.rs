@@ -1,0 +1,185 @@
+//! The control thread's part of flow offload: counts, expires and revalidates the installed flows.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use dataplane::flows::{Decision, Entry, Table};
+use dataplane::time::Nanos;
+use dataplane::wire::tcp::{ACK, FIN, RST};
+
+use super::devices::Devices;
+use super::flags::{FINISHED, SUPERSEDED, SWEPT};
+use super::probe::Prober;
+use super::restore::restore;
+use crate::context::state::WorkerState;
+use crate::tables::Tables;
+
+const SECOND: u64 = Nanos::SECOND.0;
+/// How long the kernel forwards without a sweep.
+const LEASE_NS: u64 = 30 * SECOND;
+/// The idle timeout of a connection's flow. It is below the shortest one of conntrack, whose entry
+/// therefore outlasts the flow.
+const CONNECTION_IDLE_NS: u64 = 3 * SECOND;
+/// The idle timeout of a flow for any ports.
+const PAIR_IDLE_NS: u64 = 60 * SECOND;
+/// How long a flow stays after a FIN without a packet, and a retired slot stays untouched for
+/// programs that are still reading it.
+const LINGER_NS: u64 = SECOND / 10;
+/// A backlog that does not change for so long counts as lost.
+const WRITE_OFF_NS: u64 = SECOND;
+
+/// The one thread that sweeps the flow table.
+pub struct Sweeper {
+    table: Arc<Table>,
+    devices: Arc<Devices>,
+    prober: Prober,
+    /// It shares the workers' conntrack tables.
+    state: WorkerState,
+    backlogs: Vec<u64>,
+    next_write_off: Nanos,
+}
+
+/// The circumstances of one sweep.
+#[derive(Clone, Copy)]
+struct Pass<'t> {
+    tables: &'t Tables,
+    /// The time of `CLOCK_MONOTONIC`.
+    clock: Nanos,
+    /// Whether the tables or the devices have changed.
+    has_changed: bool,
+}
+
+impl Sweeper {
+    /// Takes over a table, with the flows of an earlier process. No worker may install flows yet.
+    pub fn new(table: Arc<Table>, prober: Prober, state: WorkerState) -> Self {
+        table.recover();
+        let (devices, backlogs) = Default::default();
+        Self { table, devices, prober, state, backlogs, next_write_off: Nanos(0) }
+    }
+
+    /// The flow table.
+    pub fn table(&self) -> &Table {
+        &self.table
+    }
+
+    /// The devices whose flows are kept.
+    pub fn devices(&self) -> &Devices {
+        &self.devices
+    }
+
+    /// Keeps only flows between these devices, from the next [`Sweeper::revalidate`] on.
+    pub fn set_devices(&mut self, devices: Arc<Devices>) {
+        self.devices = devices;
+    }
+
+    /// Recreates the conntrack entries of flows that have outlived a crash. `now` is the workers' time.
+    pub fn restore_connections(&mut self, tables: &Tables, now: Nanos) {
+        for entry in self.table.entries().filter(|entry| entry.is_live() && entry.ending() == 0) {
+            restore(
+                &self.state.connections,
+                (tables, &self.devices),
+                &entry.decision(),
+                now.tick(),
+            );
+        }
+    }
+
+    /// Brings counters and connection state up to date, removes idle flows, and renews the lease.
+    /// Call it several times a second. `clock` is the time of `CLOCK_MONOTONIC`.
+    pub fn sweep(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
+        self.run(Pass { tables, clock, has_changed: false }, now);
+    }
+
+    /// The same, and revokes every flow that these tables decide differently. All workers must have
+    /// switched to them.
+    pub fn revalidate(&mut self, tables: &Tables, now: Nanos, clock: Nanos) {
+        self.run(Pass { tables, clock, has_changed: true }, now);
+    }
+
+    fn run(&mut self, pass: Pass<'_>, now: Nanos) {
+        (self.state.now, self.state.tick) = (now, now.tick());
+        let (table, mut total) = (Arc::clone(&self.table), 0);
+        let mut slots = vec![0; self.devices.rows().len()];
+        for entry in table.entries() {
+            let decision = entry.decision();
+            if self.visit(pass, entry, &decision) {
+                total += 1;
+                self.devices.position(decision.matched.device).inspect(|row| slots[*row] += 1);
+            } else {
+                entry.free();
+            }
+        }
+        self.devices.set_slots(&slots, total);
+        if pass.clock >= self.next_write_off {
+            table.write_off(&mut self.backlogs);
+            self.next_write_off = Nanos(pass.clock.0 + WRITE_OFF_NS);
+        }
+        table.lease(Nanos(pass.clock.0 + LEASE_NS));
+    }
+
+    /// Returns whether the slot is still needed.
+    fn visit(&mut self, pass: Pass<'_>, entry: Entry<'_>, decision: &Decision) -> bool {
+        let (notes, is_used) = (entry.notes(), self.count(entry, decision));
+        let is_newly_retired =
+            !entry.is_live() && notes.flags.fetch_or(SWEPT, Relaxed) & SWEPT == 0;
+        if is_used || is_newly_retired || notes.changed_ns.load(Relaxed) == 0 {
+            notes.changed_ns.store(pass.clock.0, Relaxed);
+        }
+        let idle_ns = pass.clock.0.saturating_sub(notes.changed_ns.load(Relaxed));
+        let is_valid = if decision.matched.has_ports() {
+            self.follow_connection(pass, (entry, decision), is_used, idle_ns)
+        } else {
+            idle_ns < PAIR_IDLE_NS && (!pass.has_changed || self.holds(pass, decision, ACK))
+        };
+        if !is_valid {
+            entry.retire();
+        }
+        entry.is_live() || idle_ns < LINGER_NS
+    }
+
+    /// Shows the pipeline what has passed of one connection. Returns whether its flow stays.
+    fn follow_connection(
+        &mut self,
+        pass: Pass<'_>,
+        (entry, decision): (Entry<'_>, &Decision),
+        is_used: bool,
+        idle_ns: u64,
+    ) -> bool {
+        let (notes, ending) = (entry.notes(), entry.ending());
+        if notes.flags.load(Relaxed) & SUPERSEDED != 0 {
+            return false;
+        }
+        // A probe counts as a packet, so a change revokes a flow that has not just had one.
+        let is_busy = notes.packets.load(Relaxed) > 0 && ending == 0 && idle_ns < SECOND;
+        let is_probed = is_used || pass.has_changed && is_busy && entry.is_live();
+        let holds = if is_probed { self.holds(pass, decision, ACK) } else { !pass.has_changed };
+        if ending & FIN != 0 && notes.flags.fetch_or(FINISHED, Relaxed) & FINISHED == 0 {
+            self.holds(pass, decision, FIN | ACK);
+        }
+        if ending & RST != 0 {
+            self.holds(pass, decision, RST);
+            notes.flags.fetch_or(SUPERSEDED, Relaxed);
+            return false;
+        }
+        holds && idle_ns < if ending == 0 { CONNECTION_IDLE_NS } else { LINGER_NS }
+    }
+
+    /// Adds a flow's new packets to the counters of its ports. Returns whether it had any.
+    fn count(&self, entry: Entry<'_>, decision: &Decision) -> bool {
+        let (packets, bytes) = entry.take_counts();
+        if let Some(from) = self.devices.find(decision.matched.device) {
+            from.counters.rx_packets.add(packets);
+            from.counters.rx_bytes.add(bytes);
+        }
+        if let Some(to) = self.devices.find(decision.result.device) {
+            to.counters.tx_packets.add(packets);
+            to.counters.tx_bytes.add(bytes);
+        }
+        packets > 0
+    }
+
+    /// Probes a flow, and returns whether its decision is still the pipeline's.
+    fn holds(&mut self, pass: Pass<'_>, decision: &Decision, tcp_flags: u8) -> bool {
+        self.prober.confirms(&mut self.state, (pass.tables, &self.devices), decision, tcp_flags)
+    }
+}

@@ -1,0 +1,187 @@
+//! Random tables, changes and packets: whatever the kernel forwards, the pipeline must forward with
+//! the same bytes to the same port, and the counters must agree.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::ids::{MacAddr, Mtu};
+use dataplane::wire::protocol::{TCP, UDP};
+use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
+use pipelines::packet::class::Codepoint;
+use pipelines::tables::policy::{Direction, Policy, Rule};
+use pipelines::tables::{Bars, Identity, Tables};
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+
+use super::harness::Offloaded;
+use super::segment;
+use crate::bench::{Bench, GATEWAY, mac};
+use crate::policy::{ANY, rule};
+use crate::routing::{address, route};
+use crate::services::{VIPS, offer, service};
+
+#[derive(Debug, Clone)]
+enum Step {
+    /// A frame from a port, so many times.
+    Send(u16, Vec<u8>, usize),
+    Change(Change),
+    Wait(u64),
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Change {
+    /// Everything as at first.
+    Reset,
+    Services {
+        backend: u8,
+    },
+    Deny {
+        port: u8,
+        protocol: u8,
+    },
+    OnlyOutbound {
+        port: u8,
+    },
+    Mark {
+        port: u8,
+        dscp: u8,
+    },
+    Mtu {
+        port: u8,
+        bytes: u16,
+    },
+    Isolate,
+    Readdress {
+        port: u8,
+    },
+}
+
+#[test]
+fn the_kernel_forwards_as_the_pipeline_does() {
+    let hits = compare(Offloaded::change).unwrap();
+    assert!(hits > STEPS / 4, "only {hits} packets were offloaded");
+}
+
+#[test]
+fn the_comparison_fails_without_revocation() {
+    assert!(compare(Offloaded::change_without_revocation).is_err());
+}
+
+type Publish = fn(&mut Offloaded, Box<dyn FnOnce(&mut Tables)>);
+
+/// Returns the number of offloaded packets, or the first difference.
+fn compare(publish: Publish) -> Result<usize, String> {
+    let mut offloaded = Offloaded::new(Bench::with(route));
+    let (first, mut runner) = (offloaded.bench.tables(), TestRunner::deterministic());
+    let (steps, mut expected, mut hits) = (steps(), vec![[0; 4]; 3], 0);
+    for _ in 0..STEPS {
+        match steps.new_tree(&mut runner).unwrap().current() {
+            Step::Send(port, frame, times) => {
+                for _ in 0..times {
+                    let in_kernel = offloaded.run(port, &frame);
+                    let fate = offloaded.bench.send(port, &frame);
+                    let Some(in_kernel) = in_kernel else { continue };
+                    let [(to, ref in_pipeline, _)] = fate.out[..] else {
+                        return Err(format!(
+                            "{frame:02x?} is offloaded, but has the fate {fate:?}"
+                        ));
+                    };
+                    if in_kernel != *in_pipeline {
+                        return Err(format!("{frame:02x?}:\n{in_kernel:02x?}\n{in_pipeline:02x?}"));
+                    }
+                    for (port, column) in [(port, 0), (to, 2)] {
+                        expected[usize::from(port)][column] += 1;
+                        expected[usize::from(port)][column + 1] += frame.len() as u64;
+                    }
+                    hits += 1;
+                }
+            }
+            Step::Change(change) => {
+                let first = Arc::clone(&first);
+                publish(&mut offloaded, Box::new(move |tables| change.apply(tables, &first)));
+            }
+            Step::Wait(milliseconds) => offloaded.sweep_after(Duration::from_millis(milliseconds)),
+        }
+    }
+    offloaded.sweep_after(Duration::ZERO);
+    let counts = offloaded.counts();
+    if counts == expected { Ok(hits) } else { Err(format!("{counts:?}, expected {expected:?}")) }
+}
+
+impl Change {
+    fn apply(self, tables: &mut Tables, first: &Tables) {
+        match self {
+            Self::Reset => *tables = first.clone(),
+            Self::Services { backend } => {
+                let all = VIPS.into_iter().flat_map(|vip| [(vip, TCP), (vip, UDP)]);
+                offer(tables, all.map(|(vip, protocol)| service(vip, protocol, &[(backend, 1)])));
+            }
+            Self::Deny { port, protocol } => {
+                let (protocol, ports) = (Some(protocol), Some(80..=8080));
+                rule(tables, port, &[Rule { allows: false, protocol, ports, ..ANY }, ANY]);
+            }
+            Self::OnlyOutbound { port } => {
+                rule(tables, port, &[Rule { direction: Some(Direction::Sent), ..ANY }]);
+            }
+            Self::Mark { port, dscp } => {
+                let policy = Policy { rules: None, marking: Codepoint::new(dscp) };
+                tables.ports.row_mut(port.into()).policy = Some(Arc::new(policy));
+            }
+            Self::Mtu { port, bytes } => {
+                tables.ports.row_mut(port.into()).mtu = Mtu::new(bytes).unwrap()
+            }
+            Self::Isolate => {
+                (0..2).for_each(|port| tables.ports.row_mut(port).bars = Bars::ISOLATED)
+            }
+            Self::Readdress { port } => {
+                let identity = Identity::new(mac(port), [address(port, true)]);
+                tables.ports.row_mut(port.into()).identity = Some(Arc::new(identity));
+            }
+        }
+    }
+}
+
+fn steps() -> impl Strategy<Value = Step> {
+    let (port, protocol) = (|| 0..3_u8, prop::sample::select(&[TCP, UDP][..]));
+    let change = prop_oneof![
+        4 => Just(Change::Reset),
+        4 => (1..3_u8).prop_map(|backend| Change::Services { backend }),
+        1 => (port(), protocol).prop_map(|(port, protocol)| Change::Deny { port, protocol }),
+        1 => port().prop_map(|port| Change::OnlyOutbound { port }),
+        1 => (port(), 0..64_u8).prop_map(|(port, dscp)| Change::Mark { port, dscp }),
+        1 => (port(), 1280..1400_u16).prop_map(|(port, bytes)| Change::Mtu { port, bytes }),
+        1 => Just(Change::Isolate),
+        1 => port().prop_map(|port| Change::Readdress { port }),
+    ];
+    prop_oneof![
+        60 => (frames(), 1..4_usize).prop_map(|((port, frame), times)| Step::Send(port, frame, times)),
+        1 => change.prop_map(Step::Change),
+        1 => (0..1500_u64).prop_map(Step::Wait),
+    ]
+}
+
+/// Frames of few flows, so that they meet again. Some have one byte of their headers changed.
+fn frames() -> impl Strategy<Value = (u16, Vec<u8>)> {
+    let flags = prop::sample::select(&[ACK, ACK, ACK, ACK, SYN, SYN | ACK, FIN | ACK, RST][..]);
+    let flow = (0..2_u8, 0..3_u8, any::<[bool; 4]>());
+    let payload = prop_oneof![4 => 0..67_usize, 1 => 1200..1500_usize];
+    let damage = prop::option::weighted(0.3, (0..74_usize, any::<u8>()));
+    (flow, flags, payload, damage).prop_map(|((from, to, choices), flags, payload, damage)| {
+        let [is_v6, is_tcp, is_routed, is_reply] = choices;
+        let (station, destination): (MacAddr, _) = match (to == from, is_routed) {
+            (true, _) => (GATEWAY, (VIPS[usize::from(is_v6)].parse().unwrap(), 80)),
+            (false, true) => (GATEWAY, (address(to, is_v6), 8000)),
+            (false, false) => (mac(to), (address(to, is_v6), if is_reply { 40_000 } else { 8080 })),
+        };
+        let source = (address(from, is_v6), if destination.1 == 40_000 { 8080 } else { 40_000 });
+        let transport = is_tcp.then_some(flags);
+        let mut frame = segment([mac(from), station], [source, destination], transport, payload);
+        if let Some((at, value)) = damage.filter(|(at, _)| *at < frame.len()) {
+            frame[at] = value;
+        }
+        (from.into(), frame)
+    })
+}
+
+const STEPS: usize = 20_000;

@@ -1,0 +1,115 @@
+//! The test bench with the real tc programs in front of it (`BPF_PROG_TEST_RUN`).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::flows::{DeviceId, Entry, Hook, Programs};
+use dataplane::ids::PortId;
+use dataplane::memory::{Arena, Geometry};
+use dataplane::time::Nanos;
+use pipelines::context::state::WorkerState;
+use pipelines::offload::{Device, Devices, Installer, Prober, Sweeper};
+use pipelines::tables::Tables;
+use pipelines::tables::conntrack::Phase;
+
+use crate::bench::Bench;
+
+/// A test run has the loopback device, whose index is 1. So each program stands for one port.
+const HOOKS: [Hook; 2] = [Hook::Veth, Hook::HostLink];
+const DEVICES: [DeviceId; 3] = [DeviceId::private(1), DeviceId::on_host(1), DeviceId::private(67)];
+
+/// The sweeper's clock starts far ahead of the kernel's, so its lease never ends.
+const CLOCK: u64 = 1 << 62;
+
+/// Ports 0 and 1 send through the programs, and port 2 can receive from them.
+pub(super) struct Offloaded {
+    pub(super) bench: Bench,
+    pub(super) programs: Programs,
+    sweeper: Sweeper,
+}
+
+impl Offloaded {
+    pub(super) fn new(bench: Bench) -> Self {
+        Self::over(bench, Programs::load(None, 0x9e37_79b9_7f4a_7c15).unwrap())
+    }
+
+    /// A process that starts with these programs and their flows.
+    pub(super) fn over(mut bench: Bench, programs: Programs) -> Self {
+        let tables = bench.tables();
+        let device = |(port, id)| {
+            let (generation, counters) = (tables.port(port).generation, Arc::default());
+            Device { port, generation, id, is_open: true, counters }
+        };
+        let devices = Arc::new(Devices::new((0..).map(PortId).zip(DEVICES).map(device).collect()));
+        let mut pools = Arena::create(Geometry { owners: 2, small: 1, runs: 1 }).unwrap();
+        let mut prober = || Prober::new(pools.remove(0));
+        let mut installer = Installer::new(Arc::clone(programs.table()), prober());
+        installer.set_devices(Arc::clone(&devices));
+        *bench.switch().installer() = Some(Box::new(installer));
+        let WorkerState { connections, flows, fdb, .. } = bench.switch().state();
+        let (connections, flows) = (Arc::clone(connections), Arc::clone(flows));
+        let state = WorkerState { connections, flows, ..WorkerState::new(Arc::clone(fdb)) };
+        let mut sweeper = Sweeper::new(Arc::clone(programs.table()), prober(), state);
+        sweeper.set_devices(devices);
+        sweeper.restore_connections(&tables, bench.now());
+        let mut offloaded = Self { bench, programs, sweeper };
+        offloaded.revalidate();
+        offloaded
+    }
+
+    /// What the kernel makes of a frame, if it forwards it.
+    pub(super) fn run(&self, port: u16, frame: &[u8]) -> Option<Vec<u8>> {
+        self.programs.test_run(HOOKS[usize::from(port)], frame).unwrap()
+    }
+
+    /// Gives a frame to the kernel, and on a miss to the pipeline. Returns whether it was a hit.
+    pub(super) fn send(&mut self, port: u16, frame: &[u8]) -> bool {
+        let is_hit = self.run(port, frame).is_some();
+        if !is_hit {
+            self.bench.send(port, frame);
+        }
+        is_hit
+    }
+
+    /// Publishes changed tables as the control thread does.
+    pub(super) fn change(&mut self, change: impl FnOnce(&mut Tables)) {
+        self.change_without_revocation(change);
+        self.revalidate();
+    }
+
+    pub(super) fn change_without_revocation(&mut self, change: impl FnOnce(&mut Tables)) {
+        self.bench.change(change);
+        let (tables, now) = (self.bench.tables(), self.bench.now().tick());
+        self.bench.switch().state().connections.retain(now, |one| tables.serves(one));
+    }
+
+    /// Lets time pass, and sweeps.
+    pub(super) fn sweep_after(&mut self, time: Duration) {
+        self.bench.wait(time);
+        let now = self.bench.now();
+        self.sweeper.sweep(&self.bench.tables(), now, Nanos(CLOCK + now.0));
+    }
+
+    /// The offloaded packets and bytes that each port has received and sent, as of the last sweep.
+    pub(super) fn counts(&self) -> Vec<[u64; 4]> {
+        let counts = |Device { counters: own, .. }: &Device| {
+            [&own.rx_packets, &own.rx_bytes, &own.tx_packets, &own.tx_bytes].map(|one| one.read())
+        };
+        self.sweeper.devices().rows().iter().map(counts).collect()
+    }
+
+    pub(super) fn flows(&self) -> usize {
+        self.programs.table().entries().filter(Entry::is_live).count()
+    }
+
+    /// The phases of the connections to services.
+    pub(super) fn phases(&mut self) -> Vec<Phase> {
+        let now = self.bench.now().tick();
+        self.bench.switch().state().connections.iter(now).map(|(_, phase)| phase).collect()
+    }
+
+    fn revalidate(&mut self) {
+        let now = self.bench.now();
+        self.sweeper.revalidate(&self.bench.tables(), now, Nanos(CLOCK + now.0));
+    }
+}

@@ -1,0 +1,204 @@
+//! Flow offload, with the real tc programs. These tests need root.
+
+mod differential;
+mod harness;
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use dataplane::flows::SLOTS;
+use dataplane::ids::MacAddr;
+use dataplane::time::Nanos;
+use dataplane::wire::protocol::TCP;
+use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
+use etherparse::PacketBuilder;
+use pipelines::tables::conntrack::Phase;
+
+use crate::bench::{Bench, GATEWAY, mac};
+use crate::policy::{ANY, rule};
+use crate::services::{VIPS, offer, own, service};
+use harness::Offloaded;
+
+const TICK: Duration = Duration::from_millis(200);
+
+#[test]
+fn new_connections_between_plain_endpoints_need_no_miss() {
+    // The network has a service, with another endpoint as its backend.
+    let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
+    assert!(!offloaded.send(0, &direct(0, 40_000, SYN)));
+    for (port, flags) in (40_001..40_067).zip([SYN, ACK, FIN | ACK, RST].into_iter().cycle()) {
+        assert!(offloaded.send(0, &direct(0, port, flags)));
+    }
+    assert_eq!(offloaded.flows(), 1);
+}
+
+#[test]
+fn conntrack_follows_a_connection_of_which_workers_see_only_the_syn() {
+    let mut offloaded = connected();
+    assert_eq!(offloaded.phases(), [Phase::Answered]);
+    offloaded.sweep_after(TICK);
+    assert_eq!(offloaded.phases(), [Phase::Open]);
+    assert!(offloaded.send(0, &request(FIN | ACK)) && offloaded.send(1, &reply(FIN | ACK)));
+    assert!(offloaded.send(0, &request(ACK)));
+    offloaded.sweep_after(TICK);
+    assert_eq!(offloaded.phases(), [Phase::Closing]);
+    (0..3).for_each(|_| offloaded.sweep_after(TICK));
+    assert_eq!(offloaded.programs.table().entries().count(), 0);
+}
+
+#[test]
+fn a_reset_connection_stays_ended() {
+    let mut offloaded = connected();
+    offloaded.sweep_after(TICK);
+    assert!(offloaded.send(0, &request(ACK)) && offloaded.send(0, &request(RST)));
+    offloaded.sweep_after(TICK);
+    assert_eq!(offloaded.phases(), [Phase::ClientGone]);
+}
+
+#[test]
+fn a_forged_reset_or_a_second_syn_ack_has_the_same_effect_as_on_a_worker() {
+    let mut offloaded = connected();
+    assert!(offloaded.send(0, &request(RST)) && offloaded.send(0, &request(ACK)));
+    offloaded.sweep_after(TICK);
+    assert_eq!(offloaded.phases(), [Phase::Open]);
+    assert!(!offloaded.send(1, &reply(SYN | ACK)));
+    assert_eq!(offloaded.phases(), [Phase::Doubted]);
+}
+
+#[test]
+fn a_change_does_not_open_a_half_open_connection() {
+    let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
+    assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
+    offloaded.change(|_| ());
+    assert_eq!(offloaded.phases(), [Phase::Answered]);
+}
+
+#[test]
+fn offloaded_packets_keep_a_connection_beyond_its_idle_timeout() {
+    let mut offloaded = Offloaded::new(crate::services::bench());
+    let datagram = segment([mac(0), GATEWAY], [(own(0, false), 40_000), (vip(), 80)], None, 7);
+    assert!(!offloaded.send(0, &datagram));
+    for _ in 0..67 {
+        assert!(offloaded.send(0, &datagram));
+        offloaded.sweep_after(Duration::from_secs(2));
+        assert_eq!(offloaded.phases().len(), 1);
+    }
+    offloaded.sweep_after(Duration::from_secs(40));
+    assert_eq!((offloaded.flows(), offloaded.phases().len()), (0, 0));
+}
+
+#[test]
+fn a_connection_keeps_its_backend_when_conntrack_is_lost() {
+    let before = connected();
+    let translated = before.run(0, &request(ACK)).unwrap();
+    // New connections now go to the other backend.
+    let mut after = Offloaded::over(with_backends(&[(1, 0), (2, 1)]), before.programs);
+    assert_eq!(after.phases(), [Phase::Open]);
+    assert_eq!(after.run(0, &request(ACK)).as_ref(), Some(&translated));
+    assert_eq!(after.bench.send(0, &request(ACK)).only(1), translated);
+}
+
+#[test]
+fn a_packet_does_not_overtake_one_that_waits_for_a_worker() {
+    let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
+    assert_eq!([offloaded.run(0, &frame), offloaded.run(0, &frame)], [None, None]);
+    offloaded.bench.send(0, &frame);
+    assert_eq!((offloaded.flows(), offloaded.run(0, &frame)), (1, None));
+    offloaded.bench.send_all(&[(0, frame.clone()), (0, frame.clone())]);
+    assert!(offloaded.send(0, &frame));
+}
+
+#[test]
+fn a_missed_packet_that_was_lost_delays_its_flow_by_two_seconds_at_most() {
+    let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
+    assert_eq!(offloaded.run(0, &frame), None);
+    for _ in 0..2 {
+        assert!(!offloaded.send(0, &frame));
+        offloaded.sweep_after(Duration::from_secs(1));
+    }
+    assert!(offloaded.send(0, &frame));
+}
+
+#[test]
+fn a_scan_evicts_no_flow_and_leaves_room_for_other_ports() {
+    let mut offloaded = Offloaded::new(Bench::with(|tables| rule(tables, 1, &[ANY])));
+    let established = direct(0, 1, ACK);
+    assert!(!offloaded.send(0, &established));
+    for port in 2..40_000 {
+        assert_eq!(offloaded.bench.send(0, &direct(0, port, ACK)).ports(), [1]);
+    }
+    assert!((SLOTS / 4..=SLOTS / 3 + 1).contains(&offloaded.flows()), "{}", offloaded.flows());
+    assert!(offloaded.send(0, &established));
+    let is_offloaded = |port: &u16| [(); 2].map(|()| offloaded.send(1, &direct(1, *port, ACK)))[1];
+    assert!((1..=100).filter(is_offloaded).count() >= 95);
+}
+
+#[test]
+fn a_trace_and_the_end_of_the_lease_return_flows_to_the_workers() {
+    let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
+    assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
+    offloaded.programs.table().lease(Nanos(1));
+    assert_eq!(offloaded.run(0, &frame), None);
+    offloaded.sweep_after(TICK);
+    assert!(offloaded.send(0, &frame));
+    offloaded.bench.told(0, &frame);
+    assert_eq!((offloaded.flows(), offloaded.run(0, &frame)), (0, None));
+}
+
+/// A connection to a service whose handshake is complete.
+fn connected() -> Offloaded {
+    let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
+    assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
+    assert!(offloaded.send(0, &request(ACK)));
+    offloaded
+}
+
+fn with_backends(backends: &[(u8, u16)]) -> Bench {
+    Bench::with(|tables| offer(tables, [service(VIPS[0], TCP, backends)]))
+}
+
+fn vip() -> IpAddr {
+    VIPS[0].parse().unwrap()
+}
+
+/// From port 0 to the service.
+fn request(flags: u8) -> Vec<u8> {
+    segment([mac(0), GATEWAY], [(own(0, false), 40_000), (vip(), 80)], Some(flags), 0)
+}
+
+/// From its backend at port 1.
+fn reply(flags: u8) -> Vec<u8> {
+    segment([mac(1), mac(0)], [(own(1, false), 8080), (own(0, false), 40_000)], Some(flags), 0)
+}
+
+/// Between ports 0 and 1.
+fn direct(from: u8, port: u16, flags: u8) -> Vec<u8> {
+    let ends = [(own(from, false), port), (own(1 - from, false), 443)];
+    segment([mac(from), mac(1 - from)], ends, Some(flags), 0)
+}
+
+/// A TCP segment with these flags, or else a UDP datagram.
+fn segment(
+    macs: [MacAddr; 2],
+    ends: [(IpAddr, u16); 2],
+    flags: Option<u8>,
+    payload: usize,
+) -> Vec<u8> {
+    let [(from, source), (to, destination)] = ends;
+    let ethernet = PacketBuilder::ethernet2(macs[0].0, macs[1].0);
+    let ip = match (from, to) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => ethernet.ipv4(from.octets(), to.octets(), 64),
+        (IpAddr::V6(from), IpAddr::V6(to)) => ethernet.ipv6(from.octets(), to.octets(), 64),
+        other => panic!("{other:?}"),
+    };
+    let (mut frame, payload) = (Vec::new(), vec![7; payload]);
+    let Some(flags) = flags else {
+        ip.udp(source, destination).write(&mut frame, &payload).unwrap();
+        return frame;
+    };
+    let mut header = etherparse::TcpHeader::new(source, destination, 1, 2);
+    [header.syn, header.ack, header.fin, header.rst] =
+        [SYN, ACK, FIN, RST].map(|one| flags & one != 0);
+    ip.tcp_header(header).write(&mut frame, &payload).unwrap();
+    frame
+}
