@@ -7,7 +7,8 @@ use crate::document::{Better, Cost, PERCENTILE, Point};
 use crate::lab::cpu::{self, Meter};
 use crate::lab::network::Kind;
 use crate::lab::peers::{
-    Direction, Heddle, HostNat, Interface, LinuxBridge, OpenVSwitch, Subject, VirtualIp,
+    Direction, Heddle, HeddleOnTaps, HostNat, Interface, LinuxBridge, OpenVSwitch, Subject,
+    VirtualIp,
 };
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
@@ -25,8 +26,9 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
         "Kernel sockets in both containers, with separate threads for each end. Nothing is \
          pinned, as in a default installation. CPU seconds cover the whole machine.",
     );
-    let heddle = Heddle { kind: Kind::Tap, pinned: false };
-    let peers: [&dyn Subject; 3] = [&heddle, &LinuxBridge, &OpenVSwitch(Interface::System)];
+    let heddle = Heddle { kind: Kind::VethByPacketSockets, pinned: false };
+    let peers: [&dyn Subject; 4] =
+        [&heddle, &HeddleOnTaps, &LinuxBridge, &OpenVSwitch(Interface::System)];
     run_interleaved(lineup, table, &peers, &SocketWorkload::ALL)?;
     for (workload, ratio) in TARGETS {
         table.target(workload, THROUGHPUT, LinuxBridge.name(), ratio);
@@ -69,7 +71,9 @@ fn run_host_nat(
          CPU seconds cover the whole machine.",
     );
     let baseline = HostNat::Nftables(direction);
-    run_translated(lineup, table, &[&HostNat::Heddle(direction), &baseline], baseline.name())
+    let peers: [&dyn Subject; 3] =
+        [&HostNat::Heddle(direction), &HostNat::HeddleOnTaps(direction), &baseline];
+    run_translated(lineup, table, &peers, baseline.name())
 }
 
 /// Measures TCP over IPv4 through NAT. The target is to equal `baseline`.

@@ -26,6 +26,20 @@ impl Subject for Heddle {
     }
 }
 
+/// heddle with TAP ports, whose flows are never offloaded.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct HeddleOnTaps;
+
+impl Subject for HeddleOnTaps {
+    fn name(&self) -> &'static str {
+        "heddle, TAP ports"
+    }
+
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        Heddle { kind: Kind::Tap, pinned: false }.connect(site)
+    }
+}
+
 /// A heddle that connects a site.
 pub(crate) struct Running {
     pub(crate) host: Container,

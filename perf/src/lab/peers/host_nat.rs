@@ -6,7 +6,7 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::heddle::Running;
+use super::heddle::{HeddleOnTaps, Running};
 use super::nat::{SERVED, route, set};
 use super::{Connection, MTU, NETWORK, Subject, Testbed, VirtualIp};
 use crate::cancel::CANCEL_POLL_INTERVAL;
@@ -22,6 +22,7 @@ use crate::lab::{Error, process};
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HostNat {
     Heddle(Direction),
+    HeddleOnTaps(Direction),
     Nftables(Direction),
 }
 
@@ -38,19 +39,21 @@ impl Subject for HostNat {
     fn name(&self) -> &'static str {
         match self {
             Self::Heddle(_) => HEDDLE,
+            Self::HeddleOnTaps(_) => HeddleOnTaps.name(),
             Self::Nftables(_) => "Linux bridge, nftables",
         }
     }
 
     fn lacks(&self) -> Option<String> {
         match self {
-            Self::Heddle(_) => None,
+            Self::Heddle(_) | Self::HeddleOnTaps(_) => None,
             Self::Nftables(_) => VirtualIp::Nftables.lacks(),
         }
     }
 
     fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let (Self::Heddle(direction) | Self::Nftables(direction)) = *self;
+        let (Self::Heddle(direction) | Self::HeddleOnTaps(direction) | Self::Nftables(direction)) =
+            *self;
         let [client, server] = &site.containers;
         let (inside, outside, address) = match direction {
             Direction::Published => (server, client, OUTSIDE.gateways()[0]),
@@ -62,7 +65,12 @@ impl Subject for HostNat {
         let host = site.host()?;
         route(&host, outside, (&OUTSIDE, 0))?;
         let running = match self {
-            Self::Heddle(_) => Some(start_heddle(site, host, inside, direction)?),
+            Self::Heddle(_) => {
+                Some(start_heddle(site, host, (inside, Kind::VethByPacketSockets), direction)?)
+            }
+            Self::HeddleOnTaps(_) => {
+                Some(start_heddle(site, host, (inside, Kind::Tap), direction)?)
+            }
             Self::Nftables(_) => {
                 start_bridge(site, &host, inside)?;
                 None
@@ -89,7 +97,7 @@ impl Connection for Translated {
 fn start_heddle(
     site: &Testbed<'_>,
     host: Container,
-    container: &Container,
+    (container, kind): (&Container, Kind),
     direction: Direction,
 ) -> Result<Running, Error> {
     let (network, subnets) = (NETWORK.name, NETWORK.subnets());
@@ -98,7 +106,7 @@ fn start_heddle(
         "\n[underlay]\ndevice = \"{UPLINK}\"\n\
          \n[[network]]\nname = \"{network}\"\ndriver = \"bridge\"\nsubnets = {subnets}\n"
     );
-    configuration += &network::port(&NETWORK, Kind::Tap, 0, container);
+    configuration += &network::port(&NETWORK, kind, 0, container);
     if direction == Direction::Published {
         let port = |port| format!("{{ target = {port}, published = {port} }}");
         let ports = SERVED.map(port).collect::<Vec<_>>().join(", ");

@@ -26,6 +26,7 @@ use crate::machine::Worker;
 pub use bridge::LinuxBridge;
 pub use forwarder::BareForwarder;
 pub use heddle::Heddle;
+pub(crate) use heddle::HeddleOnTaps;
 pub(crate) use host_nat::{Direction, HostNat};
 pub use nat::VirtualIp;
 pub use ovs::{Interface, OpenVSwitch};

@@ -119,7 +119,7 @@ fn serve(site: &Testbed<'_>) -> Result<Serving, Error> {
         "\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
          ports = [{ports}]\nbackends = [{{ endpoint = \"{backend}\" }}]\n"
     );
-    let heddle = Heddle { kind: Kind::Tap, pinned: false };
+    let heddle = Heddle { kind: Kind::VethByPacketSockets, pinned: false };
     Ok(Serving { address, _running: heddle.start_with(site, &service)? })
 }
 
