@@ -48,6 +48,16 @@ pub struct Network {
 }
 
 impl Network {
+    /// Whether it is a bridge network without a parent, so that all its flows can be offloaded.
+    pub fn is_local(&self) -> bool {
+        self.driver == "bridge" && self.parent.is_none()
+    }
+
+    /// The device for a new container. Only a veth is offloaded, but workers serve a TAP faster.
+    pub fn endpoint_kind(&self) -> EndpointKind {
+        if self.is_local() { EndpointKind::Veth } else { EndpointKind::Tap }
+    }
+
     /// Decodes a network and keeps its keys.
     pub fn from_keys(keys: Keys) -> Result<Self, serde_json::Error> {
         let network = Self::deserialize(&keys)?;
@@ -131,6 +141,8 @@ pub enum EndpointKind {
     /// A TAP device.
     #[default]
     Tap,
+    /// A veth pair.
+    Veth,
     /// A device that a container engine moves into the container.
     Handover,
     /// No device.

@@ -166,6 +166,7 @@ fn attach(
     let spec = EndpointSpec {
         name: &name,
         network: &request.config.name,
+        kind: network.endpoint_kind(),
         netns: Some(&sandbox.netns),
         device: Some(&sandbox.device),
         address: Some(addresses),

@@ -153,6 +153,7 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniErr
     let spec = EndpointSpec {
         name: &name,
         network: &network.name,
+        kind: network.endpoint_kind(),
         netns: Some(netns),
         device: Some(&options.interface_name),
         address: Some(options.static_ips.iter().flatten().map(ToString::to_string).collect()),

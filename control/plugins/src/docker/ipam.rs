@@ -126,12 +126,12 @@ impl Driver {
 
     /// Maps a Docker network to the network that `pool` was offered from.
     pub(super) async fn share_network(&self, request: &CreateNetwork, pool: IpNet) -> Result<()> {
-        let has_veths = options::has_veths(request)?;
         if let Some((option, _)) = options::given(request).find(|(option, _)| *option != PORT) {
             return Err(DriverError::NeedsIpamOpt(option.clone()));
         }
         let name = self.network_with(pool).await?;
         let network = self.api().await.network(&name).await?.unwrap_or_default();
+        let has_veths = options::has_veths(request, network.is_local())?;
         if options::is_internal(request) && !network.internal {
             return Err(DriverError::NotInternal(name));
         }

@@ -110,11 +110,12 @@ pub(super) fn given(request: &CreateNetwork) -> impl Iterator<Item = (&String, &
     request.options.get(GENERIC).and_then(Value::as_object).into_iter().flatten()
 }
 
-/// Whether containers are to have veths on it.
-pub(super) fn has_veths(request: &CreateNetwork) -> Result<bool, OptionError> {
+/// Whether containers are to have veths on it. `default` applies without the option.
+pub(super) fn has_veths(request: &CreateNetwork, default: bool) -> Result<bool, OptionError> {
     let port = given(request).find(|(option, _)| *option == PORT);
     match port.map(|(_, port)| port.as_str()) {
-        None | Some(Some("tap")) => Ok(false),
+        None => Ok(default),
+        Some(Some("tap")) => Ok(false),
         Some(Some("veth")) => Ok(true),
         Some(_) => Err(OptionError::Port),
     }
