@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use base::descriptors::FdList;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
 use rustix::net::sockopt::socket_peercred;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -76,7 +77,9 @@ impl HandoffChannel {
             let mut control = SendAncillaryBuffer::new(&mut space);
             control.push(SendAncillaryMessage::ScmRights(some));
             // At least one byte has to go with them.
-            sendmsg(&self.0, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+            retry_on_intr(|| {
+                sendmsg(&self.0, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)
+            })?;
         }
         self.0.write_all(bytes)
     }
@@ -98,7 +101,7 @@ impl HandoffChannel {
             let before = files.len();
             let mut byte = [0];
             let vectors = &mut [IoSliceMut::new(&mut byte)];
-            recvmsg(&self.0, vectors, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+            retry_on_intr(|| recvmsg(&self.0, vectors, &mut control, RecvFlags::CMSG_CLOEXEC))?;
             for message in control.drain() {
                 if let RecvAncillaryMessage::ScmRights(some) = message {
                     files.extend(some);
@@ -125,7 +128,9 @@ impl HandoffChannel {
     /// Waits until nobody has the other end any more, and the process that has made the line has let go of all that it
     /// had. Answers whether that is so.
     pub(super) fn wait_for_end(&mut self) -> bool {
-        if !matches!(self.0.read(&mut [0]), Ok(0)) {
+        // A read with a timeout is interrupted even by an ignored SIGCHLD; `read_exact` tries again.
+        if !self.0.read_exact(&mut [0]).is_err_and(|end| end.kind() == io::ErrorKind::UnexpectedEof)
+        {
             return false;
         }
         // Its files are closed one by one, and then it has ended.
@@ -133,7 +138,8 @@ impl HandoffChannel {
         let patience = self.0.read_timeout().ok().flatten();
         let patience = patience.and_then(|patience| Timespec::try_from(patience).ok());
         process.is_none_or(|process| {
-            poll(&mut [PollFd::new(&process, PollFlags::IN)], patience.as_ref()) == Ok(1)
+            retry_on_intr(|| poll(&mut [PollFd::new(&process, PollFlags::IN)], patience.as_ref()))
+                == Ok(1)
         })
     }
 
