@@ -1,7 +1,7 @@
 //! Source-based routing: replies leave by the device of their source address, whatever the default
 //! route is.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::RouteNetlinkMessage;
@@ -48,6 +48,22 @@ impl Netlink {
             }
         }
         Ok(())
+    }
+
+    /// Makes the kernel split the namespace's local and main IPv4 tables, which it does for the
+    /// first rule. During the split, packets to local addresses are dropped (`fib4_rule_configure`
+    /// calls `fib_unmerge` before it sets `fib_has_custom_rules`), so this has to precede traffic.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn enable_source_routes(&mut self, index: u32) -> Result<(), Error> {
+        let unused = || rule(Ipv4Addr::BROADCAST.into(), TABLES + index, PRIORITY + 1);
+        let request = RouteNetlinkMessage::NewRule(unused());
+        let added = self.change_at("add a rule for", index, request, NLM_F_CREATE);
+        let request = RouteNetlinkMessage::DelRule(unused());
+        let removed = added.and_then(|()| self.change_at("remove a rule for", index, request, 0));
+        // A kernel without rules has nothing to split.
+        unless(Errno::OPNOTSUPP, removed)
     }
 
     /// Removes the rules that [`Netlink::set_source_routes`] made for a device: they would stay without it.
@@ -126,6 +142,14 @@ mod tests {
         };
         let both = [("192.0.2.1", "192.0.2.254"), ("2001:db8::1", "2001:db8::fe")];
         let routes = both.map(|(own, gateway)| (parse(own), parse(gateway)));
+        let rules = || {
+            let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
+            let subject = super::super::Subject { operation: "list the rules for", device: "all" };
+            guard.netns.run(|| Netlink::open().unwrap().dump(subject, &request).unwrap()).unwrap()
+        };
+        let before = rules();
+        guard.netns.run(|| Netlink::open().unwrap().enable_source_routes(index).unwrap()).unwrap();
+        assert_eq!(rules(), before, "no rule is left behind");
         for _ in 0..2 {
             set(&routes);
             assert_eq!(hop("203.0.113.1", Some(both[0].0)), Some(routes[0].1));
