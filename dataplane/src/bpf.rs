@@ -1,9 +1,10 @@
-//! An assembler and the bpf(2) commands for small programs that are built at run time. The XDP
-//! and tc programs are compiled from C and loaded with `aya` instead.
+//! The bpf(2) commands, and an assembler for small programs that are built at run time. The XDP
+//! programs are loaded with `aya` instead.
 //!
 //! Numbers and layouts are those of `linux/bpf.h` and `linux/bpf_common.h`.
 #![allow(unsafe_code)]
 
+use std::ffi::CStr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use rustix::io::Errno;
@@ -16,6 +17,13 @@ pub(crate) struct Instruction {
     registers: u8,
     offset: i16,
     immediate: i32,
+}
+
+impl From<&aya_obj::generated::bpf_insn> for Instruction {
+    fn from(one: &aya_obj::generated::bpf_insn) -> Self {
+        let registers = one.src_reg() << 4 | one.dst_reg();
+        Self { code: one.code, registers, offset: one.off, immediate: one.imm }
+    }
 }
 
 /// Collects instructions and resolves forward jumps to labels of type `L`.
@@ -85,12 +93,14 @@ impl<L: PartialEq> Assembler<L> {
 pub(crate) enum ProgramType {
     SocketFilter,
     SkLookup,
+    Classifier,
 }
 
 /// Loads a program. `bpftool` shows the first 15 bytes of `name`.
 pub(crate) fn load(kind: ProgramType, name: &str, code: &[Instruction]) -> Result<OwnedFd, Errno> {
     let (program_type, attach_type) = match kind {
         ProgramType::SocketFilter => (PROG_TYPE_SOCKET_FILTER, 0),
+        ProgramType::Classifier => (PROG_TYPE_SCHED_CLS, 0),
         ProgramType::SkLookup => (PROG_TYPE_SK_LOOKUP, ATTACH_SK_LOOKUP),
     };
     let mut attributes = LoadAttributes {
@@ -104,6 +114,28 @@ pub(crate) fn load(kind: ProgramType, name: &str, code: &[Instruction]) -> Resul
     attributes.name[..15].iter_mut().zip(name.bytes()).for_each(|(to, byte)| *to = byte);
     // SAFETY: the instructions and the licence outlive the call, which returns a new descriptor.
     unsafe { create(PROG_LOAD, &attributes) }
+}
+
+/// Creates a map that an object file defines.
+pub(crate) fn create_map(map: &aya_obj::Map) -> Result<OwnedFd, Errno> {
+    let attributes =
+        [map.map_type(), map.key_size(), map.value_size(), map.max_entries(), map.map_flags()];
+    // SAFETY: the attributes hold no address, and the call returns a new descriptor.
+    unsafe { create(MAP_CREATE, &attributes) }
+}
+
+/// Pins a map on a BPF file system.
+pub(crate) fn pin(map: BorrowedFd<'_>, path: &CStr) -> Result<(), Errno> {
+    let attributes =
+        PinAttributes { path: address(path.as_ptr()), object: map.as_raw_fd(), flags: 0 };
+    // SAFETY: the path outlives the call.
+    unsafe { call(OBJ_PIN, &attributes) }.map(drop)
+}
+
+/// Opens a pinned map.
+pub(crate) fn open_pinned(path: &CStr) -> Result<OwnedFd, Errno> {
+    // SAFETY: the path outlives the call, which returns a new descriptor.
+    unsafe { create(OBJ_GET, &PinAttributes { path: address(path.as_ptr()), object: 0, flags: 0 }) }
 }
 
 /// Creates a `BPF_MAP_TYPE_SOCKMAP` with these sockets at these indices. The kernel removes a socket
@@ -205,6 +237,14 @@ struct UpdateAttributes {
     value: u64,
 }
 
+/// The start of `union bpf_attr` for `BPF_OBJ_PIN` and `BPF_OBJ_GET`.
+#[repr(C)]
+struct PinAttributes {
+    path: u64,
+    object: i32,
+    flags: u32,
+}
+
 /// The start of `union bpf_attr` for `BPF_PROG_TEST_RUN`.
 #[repr(C)]
 struct TestAttributes {
@@ -232,9 +272,12 @@ const PSEUDO_MAP_FD: u8 = 1;
 const MAP_CREATE: libc::c_long = 0;
 const MAP_UPDATE_ELEM: libc::c_long = 2;
 const PROG_LOAD: libc::c_long = 5;
+const OBJ_PIN: libc::c_long = 6;
+const OBJ_GET: libc::c_long = 7;
 const PROG_TEST_RUN: libc::c_long = 10;
 const LINK_CREATE: libc::c_long = 28;
 const MAP_TYPE_SOCKMAP: u32 = 15;
 const PROG_TYPE_SOCKET_FILTER: u32 = 1;
+const PROG_TYPE_SCHED_CLS: u32 = 3;
 const PROG_TYPE_SK_LOOKUP: u32 = 30;
 const ATTACH_SK_LOOKUP: u32 = 36;

@@ -2,21 +2,26 @@
 //!
 //! Their maps are pinned, and a tc filter stays on its device, so flows outlive the process. The
 //! next process loads its own programs over the same maps.
+//!
+//! `aya`'s loader is not used: it parses the kernel's BTF first, which delays a restart by 0.1 s.
 
+use std::collections::{HashMap, HashSet};
+use std::ffi::CString;
 use std::fs::{self, File};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, io};
 
-use aya::maps::{Map, MapData, MapError};
-use aya::programs::{Program, ProgramError};
-use aya::{Ebpf, EbpfError, EbpfLoader, include_bytes_aligned};
+use aya::include_bytes_aligned;
+use aya_obj::Object;
 use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
 use thiserror::Error;
 
 use super::table::Table;
-use crate::bpf;
+use crate::bpf::{self, Instruction, ProgramType};
 use crate::device::netlink::{self, Netlink};
 use crate::device::xdp::Pins;
 use crate::time::Nanos;
@@ -24,14 +29,14 @@ use crate::time::Nanos;
 /// The directory of the pins. Another layout of the maps needs another number.
 const DIRECTORY: &str = "flows-1";
 const TABLE: &str = "table";
-const MAPS: [&str; 2] = [TABLE, "verdicts"];
 const FILTER: &str = "heddle_filter";
 
 static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 
 /// The loaded programs and their table.
+#[derive(Debug)]
 pub struct Programs {
-    ebpf: Ebpf,
+    programs: HashMap<String, OwnedFd>,
     table: Arc<Table>,
     /// Keeps [`Pins::sweep`] from removing the pins. Both processes of a hot restart hold it.
     _lock: Option<File>,
@@ -53,17 +58,14 @@ pub enum Hook {
 /// Why flows cannot be offloaded.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The kernel refused a map.
-    #[error("cannot create the flow table: {0}")]
-    Load(#[from] EbpfError),
-    /// A map is not as expected.
-    #[error("cannot open the flow table: {0}")]
-    Map(#[from] MapError),
+    /// The embedded object lacks this part, or it cannot be read.
+    #[error("the offload programs are damaged: {0}")]
+    Object(String),
     /// The kernel refused a program.
-    #[error("the kernel refuses the tc programs: {0}")]
-    Program(#[from] ProgramError),
-    /// Pinning or mapping failed.
-    #[error("cannot pin or map the flow table: {0}")]
+    #[error("the kernel refuses the BPF program `{0}`: {1}")]
+    Program(String, Errno),
+    /// The kernel refused a map, its pin or its mapping.
+    #[error("cannot create, pin or map the flow table: {0}")]
     Io(#[from] io::Error),
     /// The kernel lacks `clsact` or `cls_bpf`, or the device is gone.
     #[error(transparent)]
@@ -77,28 +79,30 @@ impl Programs {
     /// # Errors
     /// [`enum@Error`].
     pub fn load(pins: Option<&Pins>, seed: u64) -> Result<Self, Error> {
-        let (mut loader, mut lock) = (EbpfLoader::new(), None);
-        if let Some(directory) = pins.map(|pins| pins.path().join(DIRECTORY)) {
-            fs::create_dir_all(&directory)?;
-            flock(lock.insert(File::open(&directory)?), FlockOperation::LockShared)
-                .map_err(io::Error::from)?;
-            for name in MAPS {
-                loader.map_pin_path(name, directory.join(name));
-            }
+        let directory = pins.map(|pins| pins.path().join(DIRECTORY));
+        let lock = directory.as_deref().map(lock).transpose()?;
+        let mut object = Object::parse(OBJECT).map_err(|error| Error::Object(error.to_string()))?;
+        let mut maps = HashMap::new();
+        for (name, map) in std::mem::take(&mut object.maps) {
+            let pin = directory.as_ref().map(|directory| directory.join(&name));
+            maps.insert(name, (open_map(&map, pin.as_deref())?, map));
         }
-        let mut ebpf = loader.load(OBJECT)?;
-        for (_, program) in ebpf.programs_mut() {
-            match program {
-                Program::SocketFilter(filter) => filter.load()?,
-                Program::SchedClassifier(classifier) => classifier.load()?,
-                _ => return Err(ProgramError::UnexpectedProgramType.into()),
+        let descriptors = maps.iter().map(|(name, (fd, map))| (name.as_str(), fd.as_raw_fd(), map));
+        let relocated = object.relocate_maps(descriptors, &HashSet::new());
+        relocated.map_err(|error| Error::Object(error.to_string()))?;
+        let load = |function: &aya_obj::Function| {
+            let name = function.name.clone();
+            let kind =
+                if name == FILTER { ProgramType::SocketFilter } else { ProgramType::Classifier };
+            let code: Vec<_> = function.instructions.iter().map(Instruction::from).collect();
+            match bpf::load(kind, &name, &code) {
+                Ok(program) => Ok((name, program)),
+                Err(errno) => Err(Error::Program(name, errno)),
             }
-        }
-        let Some(Map::Array(array)) = ebpf.map(TABLE) else {
-            return Err(MapError::ElementNotFound.into());
         };
-        let table = Arc::new(Table::map(array.fd().as_fd(), seed)?);
-        Ok(Self { ebpf, table, _lock: lock })
+        let programs = object.functions.values().map(load).collect::<Result<_, _>>()?;
+        let (array, _) = maps.get(TABLE).ok_or_else(|| Error::Object(TABLE.to_owned()))?;
+        Ok(Self { programs, table: Arc::new(Table::map(array.as_fd(), seed)?), _lock: lock })
     }
 
     /// Whether an earlier process has left a table in a directory of [`Pins`].
@@ -113,8 +117,8 @@ impl Programs {
     /// [`enum@Error`].
     pub fn discard(pins: &Path) -> Result<(), Error> {
         if Self::are_pinned(pins) {
-            let array = MapData::from_pin(pinned_table(pins))?;
-            Table::map(array.fd().as_fd(), 0)?.lease(Nanos(0));
+            let array = bpf::open_pinned(&c_path(&pinned_table(pins))?).map_err(io::Error::from)?;
+            Table::map(array.as_fd(), 0)?.lease(Nanos(0));
             fs::remove_dir_all(pins.join(DIRECTORY))?;
         }
         Ok(())
@@ -128,7 +132,7 @@ impl Programs {
     /// The filter that keeps offloaded packets from a veth's packet sockets.
     ///
     /// # Errors
-    /// [`Error::Program`] if the object lacks it.
+    /// [`Error::Object`] if the object lacks it.
     pub fn socket_filter(&self) -> Result<BorrowedFd<'_>, Error> {
         self.program(FILTER)
     }
@@ -155,13 +159,7 @@ impl Programs {
     }
 
     fn program(&self, name: &str) -> Result<BorrowedFd<'_>, Error> {
-        Ok(self.ebpf.program(name).ok_or(ProgramError::NotLoaded)?.fd()?.as_fd())
-    }
-}
-
-impl fmt::Debug for Programs {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Programs").finish_non_exhaustive()
+        self.programs.get(name).map(AsFd::as_fd).ok_or_else(|| Error::Object(name.to_owned()))
     }
 }
 
@@ -178,4 +176,29 @@ impl Hook {
 
 fn pinned_table(pins: &Path) -> PathBuf {
     pins.join(DIRECTORY).join(TABLE)
+}
+
+/// Creates the directory of the pins, and takes a shared lock on it.
+fn lock(directory: &Path) -> io::Result<File> {
+    fs::create_dir_all(directory)?;
+    let file = File::open(directory)?;
+    flock(&file, FlockOperation::LockShared)?;
+    Ok(file)
+}
+
+/// The map at a pin, or a new one that is pinned there.
+fn open_map(map: &aya_obj::Map, pin: Option<&Path>) -> io::Result<OwnedFd> {
+    let Some(pin) = pin.map(c_path).transpose()? else { return Ok(bpf::create_map(map)?) };
+    match bpf::open_pinned(&pin) {
+        Err(Errno::NOENT) => {
+            let created = bpf::create_map(map)?;
+            bpf::pin(created.as_fd(), &pin)?;
+            Ok(created)
+        }
+        opened => Ok(opened?),
+    }
+}
+
+fn c_path(path: &Path) -> io::Result<CString> {
+    Ok(CString::new(path.as_os_str().as_bytes())?)
 }

@@ -7,7 +7,7 @@
 
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io};
 
 use aya::EbpfLoader;
@@ -35,7 +35,7 @@ const BPF_FS_MAGIC: u64 = 0xcafe_4a11;
 pub struct Pins {
     root: PathBuf,
     /// It reads the kernel's types when it is made, which takes longer than all else in loading.
-    loader: Arc<Mutex<EbpfLoader<'static>>>,
+    loader: Arc<OnceLock<Mutex<EbpfLoader<'static>>>>,
 }
 
 impl Pins {
@@ -54,7 +54,7 @@ impl Pins {
         create_directory(&ours).map_err(refused("create", &ours))?;
         let root = ours.join(owner);
         create_directory(&root).map_err(refused("create", &root))?;
-        Ok(Self { root, loader: Arc::new(Mutex::new(EbpfLoader::new())) })
+        Ok(Self { root, loader: Arc::default() })
     }
 
     /// The directory of this heddle's pins.
@@ -104,7 +104,7 @@ impl Pins {
     }
 
     pub(super) fn loader(&self) -> &Mutex<EbpfLoader<'static>> {
-        &self.loader
+        self.loader.get_or_init(|| Mutex::new(EbpfLoader::new()))
     }
 }
 
