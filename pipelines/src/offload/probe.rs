@@ -60,7 +60,7 @@ impl Prober {
         let mut packet = Packet::holding(&mut self.0, from, frame).ok()?;
         let left = leave(state, (tables, devices), &mut packet);
         self.0.give(packet.into_frame());
-        let (to, left) = left?;
+        let (to, left) = left.filter(|(to, _)| !could_bypass_acl(tables, [from, *to]))?;
         let mtu = tables.port(to).mtu;
         let decision = Decision {
             matched: fields,
@@ -98,6 +98,12 @@ fn leave(
     let device = devices.open(tables, way.port).filter(|_| way.port != packet.in_port)?;
     walk::emit::<Untraced>(state, tables, way, packet).continue_value()?;
     Some((way.port, Segment::parse(device.id, packet.data())?))
+}
+
+/// Whether the host would complete a partial checksum after the sender's ACL has seen the ports. A
+/// sender can put it in the place of a port, which a worker detects and a tc program cannot.
+fn could_bypass_acl(tables: &Tables, [from, to]: [PortId; 2]) -> bool {
+    tables.exit.as_ref().is_some_and(|exit| exit.port == to) && tables.port(from).policy.is_some()
 }
 
 /// Whether a stage on the way reads the ports or tracks the connection: NAT, ACLs, and the gateway

@@ -187,7 +187,11 @@ fn everything_that_is_there_is_compared_and_written_down() {
     assert_eq!(subjects("across hosts"), hosts, "{report}");
     assert!(subjects("virtual IP").contains(&"nftables DNAT"), "{report}");
     for table in ["published port", "to the outside"] {
-        assert_eq!(subjects(table), ["Linux bridge, nftables", HEDDLE], "{report}");
+        assert_eq!(
+            subjects(table),
+            ["Linux bridge, nftables", HEDDLE, "heddle, TAP ports"],
+            "{report}"
+        );
     }
     assert!(report.figures.iter().all(|figure| !figure.values.is_empty()));
     let page = std::fs::read_to_string(directory.path().join("report.html")).unwrap();

@@ -16,7 +16,8 @@ use tests::{End, Family, Kind, Plan, Turn, World, eventually};
 #[test]
 fn tcp_is_intact_over_two_queues() {
     for kind in Kind::ALL {
-        let world = World::start(plan_of(kind, "[0, 1]"));
+        let world =
+            World::start(plan_of(kind, "[0, 1]").host("workers = [0, 1]\noffload = \"off\""));
         transfer(&world);
         if kind.is_existing() && kind.is_xdp() {
             // It has one queue, which one worker serves: the other hands over what it has to send.

@@ -56,6 +56,7 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("get", "/v1/connections", "", ""),
     ("get", "/v1/duplicates", "", ""),
     ("get", "/v1/dns", "", ""),
+    ("get", "/v1/flows", "?limit=7", ""),
     ("get", "/v1/drops", "", ""),
     ("get", "/v1/counters", "", ""),
     ("get", "/v1/workers", "", ""),

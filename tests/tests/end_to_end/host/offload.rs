@@ -142,10 +142,28 @@ fn a_new_acl_is_in_force_when_it_is_acknowledged() {
     }
 }
 
+/// Only a worker detects a partial checksum in the place of a port.
+#[test]
+fn an_endpoint_with_an_acl_sends_to_the_host_through_the_workers() {
+    const EXCHANGES: u64 = 200;
+    let mut site = start(plan(""));
+    let mut stream = connect(&site, &("b", OUTSIDE[0].to_string(), ECHO));
+    let mut by_workers = |site: &Site| {
+        let count = || total(&site.world.show("workers"), "workers", "packets");
+        let before = count();
+        (0..EXCHANGES).for_each(|_| greeter::speak(&mut stream));
+        count() - before
+    };
+    assert!(by_workers(&site) < EXCHANGES);
+    reload(&mut site, plan("acl = [\"allow any to any\"]"));
+    assert!(by_workers(&site) >= EXCHANGES);
+}
+
 #[test]
 fn a_limited_or_mirrored_port_stays_with_the_workers() {
     let mut site = start(plan(""));
-    for settings in ["limits = { egress = { rate = \"100Mbps\" } }", "mirror = { port = \"a\" }"] {
+    for settings in ["limits = { egress = { rate = \"100Mbps\" } }", "mirror_to = { port = \"a\" }"]
+    {
         let mut streams = offloaded_streams(&site);
         reload(&mut site, plan(settings));
         streams.iter_mut().for_each(greeter::speak);
