@@ -70,10 +70,8 @@ mod tests {
     #[test]
     fn cpu_time_rises_with_work() {
         let before = cpu_time(std::process::id()).unwrap();
-        let mut spun = 0_u64;
-        while cpu_time(std::process::id()).unwrap() == before {
-            spun = std::hint::black_box(spun + 1);
-        }
-        assert!(spun > 0);
+        let later = std::iter::repeat_with(|| cpu_time(std::process::id()).unwrap());
+        let changed = later.take(10_000_000).find(|later| *later != before);
+        assert!(changed > Some(before));
     }
 }
