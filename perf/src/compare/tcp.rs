@@ -5,10 +5,9 @@ use super::table::{Reading, Table};
 use super::{Comparison, RunLength};
 use crate::document::{Better, Cost, PERCENTILE, Point};
 use crate::lab::cpu::{self, Meter};
-use crate::lab::network::Kind;
 use crate::lab::peers::{
-    Direction, Heddle, HeddleOnTaps, HostNat, Interface, LinuxBridge, OpenVSwitch, Subject,
-    VirtualIp,
+    Direction, DockerBridge, HostNat, Interface, LinuxBridge, OpenVSwitch, Service, Subject,
+    Variant, VirtualIp,
 };
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
@@ -16,6 +15,12 @@ use crate::lab::{Cancel, Error};
 
 /// What heddle is to reach beside the Linux bridge.
 const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 0.97), ("TCP v4, 8 streams", 1.15)];
+
+const THROUGH_NAT: [SocketWorkload; 3] = [
+    SocketWorkload::Bulk { streams: 1, v6: false },
+    SocketWorkload::Bulk { streams: 8, v6: false },
+    SocketWorkload::Connections,
+];
 
 /// Containers by their own addresses.
 ///
@@ -26,9 +31,14 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
         "Kernel sockets in both containers, with separate threads for each end. Nothing is \
          pinned, as in a default installation. CPU seconds cover the whole machine.",
     );
-    let heddle = Heddle { kind: Kind::VethByPacketSockets, pinned: false };
-    let peers: [&dyn Subject; 4] =
-        [&heddle, &HeddleOnTaps, &LinuxBridge, &OpenVSwitch(Interface::System)];
+    let peers: [&dyn Subject; 6] = [
+        &Variant::Default,
+        &Variant::OffloadOff,
+        &Variant::Taps,
+        &LinuxBridge,
+        &DockerBridge,
+        &OpenVSwitch(Interface::System),
+    ];
     run_interleaved(lineup, table, &peers, &SocketWorkload::ALL)?;
     for (workload, ratio) in TARGETS {
         table.target(workload, THROUGHPUT, LinuxBridge.name(), ratio);
@@ -41,8 +51,12 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
 /// # Errors
 /// As [`measure`].
 pub(super) fn services(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let peers: [&dyn Subject; 3] = [&VirtualIp::Heddle, &VirtualIp::Nftables, &VirtualIp::Ipvs];
-    run_translated(lineup, table, &peers, VirtualIp::Nftables.name())
+    let peers: [&dyn Subject; 4] =
+        [&VirtualIp::Heddle, &Service(Variant::OffloadOff), &VirtualIp::Nftables, &VirtualIp::Ipvs];
+    let works = [&THROUGH_NAT[..], &[SocketWorkload::RoundTrips]].concat();
+    run_interleaved(lineup, table, &peers, &works)?;
+    set_targets(table, VirtualIp::Nftables.name());
+    Ok(())
 }
 
 /// A container by a port that its host publishes.
@@ -71,28 +85,19 @@ fn run_host_nat(
          CPU seconds cover the whole machine.",
     );
     let baseline = HostNat::Nftables(direction);
-    let peers: [&dyn Subject; 3] =
-        [&HostNat::Heddle(direction), &HostNat::HeddleOnTaps(direction), &baseline];
-    run_translated(lineup, table, &peers, baseline.name())
+    let [veths, taps] =
+        [Variant::Default, Variant::Taps].map(|one| HostNat::Heddle(one, direction));
+    run_interleaved(lineup, table, &[&veths, &taps, &baseline], &THROUGH_NAT)?;
+    set_targets(table, baseline.name());
+    Ok(())
 }
 
-/// Measures TCP over IPv4 through NAT. The target is to equal `baseline`.
-fn run_translated(
-    lineup: &Comparison<'_>,
-    table: &mut Table<'_>,
-    peers: &[&dyn Subject],
-    baseline: &str,
-) -> Result<(), Error> {
-    let v4 = SocketWorkload::ALL
-        .into_iter()
-        .filter(|work| !work.is_v6() && *work != SocketWorkload::RoundTrips);
-    let works: Vec<_> = v4.collect();
-    run_interleaved(lineup, table, peers, &works)?;
-    for work in works {
+/// The target of TCP through NAT is to equal `baseline`.
+fn set_targets(table: &mut Table<'_>, baseline: &str) {
+    for work in THROUGH_NAT {
         let quantity = if work == SocketWorkload::Connections { CONNECTIONS } else { THROUGHPUT };
         table.target(work.name(), quantity, baseline, 1.0);
     }
-    Ok(())
 }
 
 fn run_interleaved(

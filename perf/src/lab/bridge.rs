@@ -1,6 +1,8 @@
 //! Connects containers to a Linux bridge with veth pairs, as container engines do. It is the
 //! baseline on one host, and the underlay between several.
 
+use std::path::Path;
+
 use dataplane::device::netlink::{self, Netlink};
 use ipnet::IpNet;
 
@@ -11,6 +13,8 @@ use super::host::{Container, Lab};
 pub(super) const BRIDGE: &str = "br0";
 /// The one beside it, while the wire is parted.
 const OTHER: &str = "br1";
+/// The settings of `br_netfilter`.
+const NETFILTER: &str = "/proc/sys/net/bridge";
 
 /// A container's place on the bridge.
 #[derive(Debug)]
@@ -35,8 +39,24 @@ pub fn connect(
     members: &[Member<'_>],
 ) -> Result<Container, Error> {
     let host = lab.container(name)?;
+    set_netfilter(&host, false)?;
     plug(lab, &host, mtu, members)?;
     Ok(host)
+}
+
+/// Whether `br_netfilter` is loaded.
+pub(super) fn has_netfilter() -> bool {
+    Path::new(NETFILTER).exists()
+}
+
+/// Sets whether a host's bridges pass IP packets to netfilter, which is the module's default.
+pub(super) fn set_netfilter(host: &Container, is_on: bool) -> Result<(), Error> {
+    for tool in ["iptables", "ip6tables"].into_iter().filter(|_| has_netfilter()) {
+        let path = Path::new(NETFILTER).join(format!("bridge-nf-call-{tool}"));
+        let written = host.netns().run(|| std::fs::write(&path, if is_on { "1" } else { "0" }))?;
+        written.map_err(|error| Error::file("write", &path, error))?;
+    }
+    Ok(())
 }
 
 /// Plugs containers into a new bridge of a host that is there, called [`BRIDGE`].

@@ -143,7 +143,7 @@ impl Container {
         loop {
             cancel.check()?;
             let found = self.netlink(|netlink| netlink.link(device))?;
-            match found.filter(|link| link.running) {
+            match found.filter(|link| link.running && link.carrier) {
                 Some(link) => return Ok(link),
                 None if Instant::now() > deadline => {
                     let (container, device) = (self.name.clone(), device.to_owned());

@@ -54,6 +54,15 @@ impl Network {
         format!("[\"10.200.{number}.0/24\", \"fd00:200:{number}::/64\"]")
     }
 
+    /// Its table in the configuration, and those of these containers' ports.
+    pub(crate) fn tables(&self, containers: &[Container]) -> String {
+        let (name, subnets) = (self.name, self.subnets());
+        let members = (0..).zip(containers.iter().zip(self.kinds));
+        let ports = members.map(|(member, (container, kind))| port(self, kind, member, container));
+        format!("\n[[network]]\nname = \"{name}\"\ndriver = \"bridge\"\nsubnets = {subnets}\n")
+            + &ports.collect::<String>()
+    }
+
     fn hosts(&self, host: u8) -> [IpAddr; 2] {
         let six = [0xfd00, 0x200, self.number.into(), 0, 0, 0, 0, u16::from(host)];
         [IpAddr::from([10, 200, self.number, host]), IpAddr::from(six)]
@@ -93,19 +102,8 @@ pub(crate) fn configuration(
     cores: &[usize],
     networks: &[(Network, &[Container; 2])],
 ) -> String {
-    let mut text = heading(lab, host, cores);
-    for (network, containers) in networks {
-        let (name, subnets) = (network.name, network.subnets());
-        // Writing to a string can't fail.
-        let _ = write!(
-            text,
-            "\n[[network]]\nname = \"{name}\"\ndriver = \"bridge\"\nsubnets = {subnets}\n"
-        );
-        for (member, container) in (0..).zip(*containers) {
-            text.push_str(&port(network, network.kinds[usize::from(member)], member, container));
-        }
-    }
-    text
+    let tables = networks.iter().map(|(network, containers)| network.tables(&containers[..]));
+    heading(lab, host, cores) + &tables.collect::<String>()
 }
 
 /// The table of the host itself.
@@ -116,7 +114,6 @@ pub(crate) fn heading(lab: &Lab, host: &Container, cores: &[usize]) -> String {
         "[host]\nname = \"{name}\"\nstate = \"{directory}/{name}.state\"\napi = \"{api}\"\n\
          netns = \"{netns}\"\n"
     );
-    // Writing to a string can't fail.
     if !cores.is_empty() {
         // Writing to a string can't fail.
         let _ = writeln!(text, "workers = {cores:?}");

@@ -26,8 +26,8 @@ const ROUND_TRIP_TIME: Duration = Duration::from_millis(200);
 const ISOLATION_TIME: Duration = Duration::from_millis(300);
 const MTU: u32 = 1500;
 
-const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::Tap; 2] };
-const DB: Network = Network { name: "db", number: 2, kinds: [Kind::Tap; 2] };
+const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::VethByPacketSockets; 2] };
+const DB: Network = Network { name: "db", number: 2, kinds: [Kind::VethByPacketSockets; 2] };
 
 /// The scenario's namespaces and processes, alive.
 struct Topology {

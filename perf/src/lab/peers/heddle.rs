@@ -26,17 +26,57 @@ impl Subject for Heddle {
     }
 }
 
-/// heddle with TAP ports, whose flows are never offloaded.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct HeddleOnTaps;
+/// The configurations of heddle that the tables of TCP compare.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Variant {
+    /// Veths with offload, as container engines get them.
+    Default,
+    OffloadOff,
+    /// TAPs, whose flows are never offloaded.
+    Taps,
+}
 
-impl Subject for HeddleOnTaps {
+impl Variant {
+    pub(super) const fn kind(self) -> Kind {
+        match self {
+            Self::Default | Self::OffloadOff => Kind::VethByPacketSockets,
+            Self::Taps => Kind::Tap,
+        }
+    }
+
+    /// Starts heddle with these networks and ports.
+    pub(super) fn start(
+        self,
+        site: &Testbed<'_>,
+        host: Container,
+        tables: &str,
+    ) -> Result<Running, Error> {
+        let setting = if self == Self::OffloadOff { "offload = \"off\"\n" } else { "" };
+        let configuration = network::heading(site.lab, &host, &[]) + setting + tables;
+        let switch = Switch::start(site.lab, &host, site.heddle, &configuration)?;
+        Ok(Running { host, configuration, switch })
+    }
+
+    /// Connects both containers of a site, with `more` in the configuration.
+    pub(super) fn start_bridge(self, site: &Testbed<'_>, more: &str) -> Result<Running, Error> {
+        let network = Network { kinds: [self.kind(); 2], ..NETWORK };
+        let running = self.start(site, site.host()?, &(network.tables(&site.containers) + more))?;
+        site.wait()?;
+        Ok(running)
+    }
+}
+
+impl Subject for Variant {
     fn name(&self) -> &'static str {
-        "heddle, TAP ports"
+        match self {
+            Self::Default => HEDDLE,
+            Self::OffloadOff => "heddle, offload off",
+            Self::Taps => "heddle, TAP ports",
+        }
     }
 
     fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        Heddle { kind: Kind::Tap, pinned: false }.connect(site)
+        Ok(Box::new(self.start_bridge(site, "")?))
     }
 }
 

@@ -6,23 +6,20 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::heddle::{HeddleOnTaps, Running};
+use super::heddle::{Running, Variant};
 use super::nat::{SERVED, route, set};
 use super::{Connection, MTU, NETWORK, Subject, Testbed, VirtualIp};
 use crate::cancel::CANCEL_POLL_INTERVAL;
-use crate::document::HEDDLE;
 use crate::lab::bridge::{self, BRIDGE, Member};
 use crate::lab::host::Container;
-use crate::lab::network::{self, DEVICE, Kind, Network};
-use crate::lab::switch::Switch;
+use crate::lab::network::{DEVICE, Kind, Network};
 use crate::lab::traffic::{CONNECT, Pair, tcp};
 use crate::lab::{Error, process};
 
 /// A host that translates addresses between the client and the server of a testbed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum HostNat {
-    Heddle(Direction),
-    HeddleOnTaps(Direction),
+    Heddle(Variant, Direction),
     Nftables(Direction),
 }
 
@@ -38,22 +35,20 @@ pub(crate) enum Direction {
 impl Subject for HostNat {
     fn name(&self) -> &'static str {
         match self {
-            Self::Heddle(_) => HEDDLE,
-            Self::HeddleOnTaps(_) => HeddleOnTaps.name(),
+            Self::Heddle(variant, _) => variant.name(),
             Self::Nftables(_) => "Linux bridge, nftables",
         }
     }
 
     fn lacks(&self) -> Option<String> {
         match self {
-            Self::Heddle(_) | Self::HeddleOnTaps(_) => None,
+            Self::Heddle(..) => None,
             Self::Nftables(_) => VirtualIp::Nftables.lacks(),
         }
     }
 
     fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let (Self::Heddle(direction) | Self::HeddleOnTaps(direction) | Self::Nftables(direction)) =
-            *self;
+        let (Self::Heddle(_, direction) | Self::Nftables(direction)) = *self;
         let [client, server] = &site.containers;
         let (inside, outside, address) = match direction {
             Direction::Published => (server, client, OUTSIDE.gateways()[0]),
@@ -65,11 +60,8 @@ impl Subject for HostNat {
         let host = site.host()?;
         route(&host, outside, (&OUTSIDE, 0))?;
         let running = match self {
-            Self::Heddle(_) => {
-                Some(start_heddle(site, host, (inside, Kind::VethByPacketSockets), direction)?)
-            }
-            Self::HeddleOnTaps(_) => {
-                Some(start_heddle(site, host, (inside, Kind::Tap), direction)?)
+            Self::Heddle(variant, _) => {
+                Some(variant.start(site, host, &tables(inside, variant.kind(), direction))?)
             }
             Self::Nftables(_) => {
                 start_bridge(site, &host, inside)?;
@@ -94,30 +86,21 @@ impl Connection for Translated {
 }
 
 /// The configuration has an underlay and no port ranges, so that the first release accepts it too.
-fn start_heddle(
-    site: &Testbed<'_>,
-    host: Container,
-    (container, kind): (&Container, Kind),
-    direction: Direction,
-) -> Result<Running, Error> {
-    let (network, subnets) = (NETWORK.name, NETWORK.subnets());
-    let mut configuration = network::heading(site.lab, &host, &[]);
-    configuration += &format!(
-        "\n[underlay]\ndevice = \"{UPLINK}\"\n\
-         \n[[network]]\nname = \"{network}\"\ndriver = \"bridge\"\nsubnets = {subnets}\n"
-    );
-    configuration += &network::port(&NETWORK, kind, 0, container);
+fn tables(container: &Container, kind: Kind, direction: Direction) -> String {
+    let network = Network { kinds: [kind; 2], ..NETWORK };
+    let mut tables = format!("\n[underlay]\ndevice = \"{UPLINK}\"\n");
+    tables += &network.tables(std::slice::from_ref(container));
     if direction == Direction::Published {
         let port = |port| format!("{{ target = {port}, published = {port} }}");
         let ports = SERVED.map(port).collect::<Vec<_>>().join(", ");
-        configuration += &format!(
-            "\n[[service]]\nname = \"published\"\nnetwork = \"{network}\"\nports = [{ports}]\n\
+        tables += &format!(
+            "\n[[service]]\nname = \"published\"\nnetwork = \"{}\"\nports = [{ports}]\n\
              backends = [{{ endpoint = \"{}\" }}]\n",
+            network.name,
             container.name()
         );
     }
-    let switch = Switch::start(site.lab, &host, site.heddle, &configuration)?;
-    Ok(Running { host, configuration, switch })
+    tables
 }
 
 fn start_bridge(site: &Testbed<'_>, host: &Container, container: &Container) -> Result<(), Error> {

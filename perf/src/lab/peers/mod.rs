@@ -23,11 +23,13 @@ use crate::lab::traffic::Pair;
 use crate::lab::{Cancel, Error};
 use crate::machine::Worker;
 
+pub(crate) use bridge::DockerBridge;
 pub use bridge::LinuxBridge;
 pub use forwarder::BareForwarder;
 pub use heddle::Heddle;
-pub(crate) use heddle::HeddleOnTaps;
+pub(crate) use heddle::Variant;
 pub(crate) use host_nat::{Direction, HostNat};
+pub(crate) use nat::Service;
 pub use nat::VirtualIp;
 pub use ovs::{Interface, OpenVSwitch};
 pub use tester::AttachedTester;

@@ -8,8 +8,8 @@ use std::process::Command;
 use dataplane::device::netlink::Netlink;
 use ipnet::IpNet;
 
-use super::heddle::Running;
-use super::{Connection, Heddle, MTU, NETWORK, Subject, Testbed};
+use super::heddle::{Running, Variant};
+use super::{Connection, MTU, NETWORK, Subject, Testbed};
 use crate::document::HEDDLE;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
@@ -66,7 +66,7 @@ impl Subject for VirtualIp {
 
     fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         if *self == Self::Heddle {
-            return Ok(Box::new(serve(site)?));
+            return Service(Variant::Default).connect(site);
         }
         let host = site.host()?;
         for (network, (container, member)) in
@@ -108,19 +108,28 @@ impl Subject for VirtualIp {
     }
 }
 
-/// Has heddle connect the containers, with a service that the second one is the backend of.
-fn serve(site: &Testbed<'_>) -> Result<Serving, Error> {
-    let (first, last) = (SERVED.start(), SERVED.end());
-    set(&site.containers[1], "ip_local_port_range", &format!("{first} {last}"))?;
-    let address = NETWORK.hosts_of(198)[0];
-    let ports: Vec<_> = SERVED.map(|port| format!("{{ target = {port} }}")).collect();
-    let (network, ports, backend) = (NETWORK.name, ports.join(", "), site.containers[1].name());
-    let service = format!(
-        "\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
-         ports = [{ports}]\nbackends = [{{ endpoint = \"{backend}\" }}]\n"
-    );
-    let heddle = Heddle { kind: Kind::VethByPacketSockets, pinned: false };
-    Ok(Serving { address, _running: heddle.start_with(site, &service)? })
+/// heddle between the containers, with a service that the second one is the backend of.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Service(pub(crate) Variant);
+
+impl Subject for Service {
+    fn name(&self) -> &'static str {
+        self.0.name()
+    }
+
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        let (first, last) = (SERVED.start(), SERVED.end());
+        set(&site.containers[1], "ip_local_port_range", &format!("{first} {last}"))?;
+        let (address, backend) = (NETWORK.hosts_of(198)[0], site.containers[1].name());
+        let both =
+            |port| format!("{{ target = {port} }}, {{ target = {port}, protocol = \"udp\" }}");
+        let (network, ports) = (NETWORK.name, SERVED.map(both).collect::<Vec<_>>().join(", "));
+        let service = format!(
+            "\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
+             ports = [{ports}]\nbackends = [{{ endpoint = \"{backend}\" }}]\n"
+        );
+        Ok(Box::new(Serving { address, _running: self.0.start_bridge(site, &service)? }))
+    }
 }
 
 /// Changes a setting of a container's IPv4.

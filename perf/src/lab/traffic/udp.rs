@@ -126,10 +126,13 @@ fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
         set_poll_timeouts(&socket)?;
         Ok(socket)
     };
-    let server = pair.server.run(|| bind(wanted))?.map_err(socket_error("listen at", wanted))?;
-    let address = server.local_addr().map_err(socket_error("listen at", wanted))?;
+    let any = SocketAddr::new(if wanted.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, 0);
+    // The server does not have a virtual IP.
+    let server = pair.server.run(|| bind(wanted).or_else(|_: io::Error| bind(any)))?;
+    let server = server.map_err(socket_error("listen at", wanted))?;
+    let port = server.local_addr().map_err(socket_error("listen at", wanted))?.port();
+    let address = SocketAddr::new(pair.address, port);
     let connect = || {
-        let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any)?;
         socket.connect(address)?;
         socket.set_read_timeout(Some(REPLY_TIMEOUT))?;
