@@ -19,6 +19,9 @@ enum { TC_NEXT = -1, TC_DROP = 2, REDIRECT_INGRESS = 1, PACKET_HOST = 0, PACKET_
 enum { CSUM_PSEUDO_HEADER = 1 << 4, CSUM_ZERO_IS_NONE = 1 << 5, MMAPABLE = 1 << 10 };
 enum { ETHERNET = 14, TCP = 6, UDP = 17, FIN = 1, SYN = 2, RST = 4, ACK = 16, ECN = 3 };
 
+/* The source's half of a word with both ports. */
+#define SOURCE_PORT 0xffffu
+
 static long (*const store_bytes)(struct skb *, u32 offset, const void *from, u32 length, u64 flags) = (void *)9;
 static long (*const l4_csum_replace)(struct skb *, u32 offset, u64 from, u64 to, u64 flags) = (void *)11;
 static long (*const redirect)(u32 ifindex, u64 flags) = (void *)23;
@@ -110,13 +113,34 @@ INLINE int parse(struct skb *skb, struct packet *packet)
     for (int word = 0; word < 3; word++)
         key->macs[word] = frame.macs[2 * word] | (u32)frame.macs[2 * word + 1] << 16;
     packet->longest = skb->gso_size ? headers + skb->gso_size : ip_length;
-    return ip_length + ETHERNET == length && headers <= ip_length && packet->ports;
+    return ip_length + ETHERNET == length && headers <= ip_length && packet->ports & SOURCE_PORT && packet->ports & ~SOURCE_PORT;
+}
+
+/* The hash of a flow for any ports. `key` must have none. */
+INLINE u64 hash_pair(const struct table *table, const union fields *key)
+{
+    u64 hash = table->seed;
+    for (int word = 0; word < 7; word++)
+        hash = mix(hash, key->words[word]);
+    return hash;
+}
+
+INLINE u32 first_slot(u64 hash)
+{
+    return hash >> 32 & (SLOTS - WAYS);
+}
+
+INLINE struct flow *flow_at(struct table *table, u32 slot)
+{
+    /* Keeps the compiler from dropping the mask, which the verifier needs. */
+    asm volatile("" : "+r"(slot));
+    return &table->flows[slot & (SLOTS - 1)];
 }
 
 /* The slot is derived from its tag, so that no CPU reads it before the tag that has published it. */
 INLINE u32 find(struct table *table, const union fields *key, u64 hash)
 {
-    u32 bucket = hash >> 32 & (SLOTS - WAYS);
+    u32 bucket = first_slot(hash);
     u64 wanted = hash << HASH_SHIFT | LIVE, tag = 0;
     for (u32 way = 0; way < WAYS && (tag & ~WAY_MASK) != wanted; way++)
         tag = *(volatile u64 *)&table->tags[bucket + way];
@@ -159,24 +183,104 @@ INLINE int admit(struct flow *flow, const struct backlog *backlog, const struct 
     return 1;
 }
 
+/* Claims a free slot, or returns NULL. The search has no branches, each of which the verifier would follow to the end. */
+INLINE u64 *claim(struct table *table, u64 hash)
+{
+    u64 *tags = &table->tags[first_slot(hash)], way = 0, all_taken = 1;
+    for (int next = 0; next < WAYS - 1; next++) {
+        u64 state = tags[next] & STATE_MASK;
+        asm volatile("" : "+r"(state));
+        all_taken &= state | state >> 1;
+        way += all_taken;
+    }
+    return __sync_val_compare_and_swap(&tags[way], FREE, CLAIMED_BY_PROGRAM) == FREE ? &tags[way] : 0;
+}
+
+/* Fills a claimed slot with a template's copy for one client port, and publishes it. */
+INLINE u32 instantiate(struct table *table, u64 *tag, u64 hash, const struct flow *template, u32 port, u64 admission)
+{
+    u32 slot = tag - table->tags;
+    struct flow *flow = flow_at(table, slot);
+    __builtin_memcpy(flow, template, __builtin_offsetof(struct flow, packets));
+    flow->match.ports |= port, flow->result.ports |= port;
+    flow->packets = flow->bytes = flow->ending = flow->notes[0] = flow->notes[1] = flow->notes[2] = 0;
+    flow->admission = admission, flow->user_flags = template->user_flags;
+    __sync_lock_test_and_set(tag, hash << HASH_SHIFT | slot % WAYS << STATE_BITS | LIVE);
+    return slot;
+}
+
+/* Makes `key` that of the replies to packets that leave with `sent`, for any ports. */
+INLINE void reverse(union fields *key, const union fields *sent)
+{
+    *key = *sent;
+    key->ports = 0, key->dscp = 0;
+    key->macs[0] = sent->macs[1] >> 16 | sent->macs[2] << 16;
+    key->macs[1] = sent->macs[2] >> 16 | sent->macs[0] << 16;
+    key->macs[2] = sent->macs[0] >> 16 | sent->macs[1] << 16;
+    __builtin_memcpy(key->source, sent->destination, 16);
+    __builtin_memcpy(key->destination, sent->source, 16);
+}
+
+/* Creates the flow of a connection's replies from their template, unless another connection has such a flow. */
+INLINE int expect_reply(struct table *table, union fields *key, const struct flow *request, u32 client_port)
+{
+    reverse(key, &request->result);
+    u64 pair = hash_pair(table, key);
+    key->ports = request->result.ports >> 16;
+    u32 template = find(table, key, mix(pair, key->ports));
+    key->ports |= client_port << 16;
+    u64 exact = mix(pair, key->ports);
+    if (template == MISS || find(table, key, exact) != MISS)
+        return 0;
+    u64 *tag = claim(table, exact);
+    if (tag)
+        instantiate(table, tag, exact, flow_at(table, template), client_port << 16, WITH_SYN_ACK);
+    return tag != 0;
+}
+
+/* Creates the flows of a SYN's connection, if there is a template for it. Returns the SYN's slot, or MISS. */
+INLINE u32 open_connection(struct table *table, struct packet *packet, u64 pair, u32 length)
+{
+    u32 client_port = packet->ports & SOURCE_PORT;
+    packet->key.ports = packet->ports & ~SOURCE_PORT;
+    u32 slot = find(table, &packet->key, mix(pair, packet->key.ports));
+    struct flow *template = flow_at(table, slot);
+    if (slot == MISS || template->credit <= 0 || packet->longest > template->mtu)
+        return MISS;
+    u64 exact = mix(pair, packet->ports), *tag = claim(table, exact);
+    if (!tag)
+        return MISS;
+    if (template->admission == TEMPLATE_WITH_REPLY && !expect_reply(table, &packet->key, template, client_port)) {
+        *tag = FREE;
+        return MISS;
+    }
+    __sync_fetch_and_add(&template->credit, -1);
+    __sync_fetch_and_add(&template->packets, 1);
+    __sync_fetch_and_add(&template->bytes, length);
+    return instantiate(table, tag, exact, template, client_port, AT_ONCE);
+}
+
 /* The slot of the packet's flow, or MISS. A flow for any ports has zeroes in their place. */
 INLINE u32 classify(struct skb *skb, struct table *table, u32 device)
 {
     struct packet packet = {.key.device = device};
     if (coarse_nanoseconds() > table->lease_ns || !parse(skb, &packet))
         return MISS;
-    u64 pair = table->seed;
-    for (int word = 0; word < 7; word++)
-        pair = mix(pair, packet.key.words[word]);
-    u64 exact = mix(pair, packet.ports);
+    u64 pair = hash_pair(table, &packet.key), exact = mix(pair, packet.ports);
     struct backlog *of_pair = backlog(table, device, pair), *of_exact = backlog(table, device, exact), *own = of_pair;
     u32 slot = find(table, &packet.key, pair);
     if (slot == MISS) {
         packet.key.ports = packet.ports, own = of_exact;
         slot = find(table, &packet.key, exact);
     }
-    if (slot != MISS && admit(&table->flows[slot & (SLOTS - 1)], own, &packet, skb->len))
-        return slot;
+    if (slot != MISS) {
+        if (admit(flow_at(table, slot), own, &packet, skb->len))
+            return slot;
+    } else if ((packet.tcp_flags & (SYN | ACK | FIN | RST)) == SYN) {
+        slot = open_connection(table, &packet, pair, skb->len);
+        if (slot != MISS)
+            return slot;
+    }
     __sync_fetch_and_add(&of_pair->missed, 1);
     __sync_fetch_and_add(&of_exact->missed, 1);
     return MISS;
@@ -254,7 +358,7 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
     verdict->ifindex = 0;
     if (slot == MISS)
         return TC_NEXT;
-    const struct flow *flow = &flows->flows[slot & (SLOTS - 1)];
+    const struct flow *flow = flow_at(flows, slot);
     if (flow->flags & REWRITES && rewrite(skb, flow))
         return TC_DROP;
     u32 device = flow->result.device;
@@ -271,7 +375,7 @@ SECTION("classifier") int heddle_host(struct skb *skb)
     u32 slot = flows ? classify(skb, flows, skb->ifindex | ON_HOST) : MISS;
     if (slot == MISS)
         return TC_NEXT;
-    const struct flow *flow = &flows->flows[slot & (SLOTS - 1)];
+    const struct flow *flow = flow_at(flows, slot);
     if (flow->flags & REWRITES && rewrite(skb, flow))
         return TC_DROP;
     skb->mark = flow->result.device;

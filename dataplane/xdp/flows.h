@@ -5,7 +5,8 @@
 enum { SLOTS = 1 << 16, WAYS = 8, BACKLOG_ROWS = 128, BACKLOG_COLUMNS = 256 };
 
 /* A tag is a hash, the slot's way in its bucket, and a state. */
-enum { STATE_BITS = 2, LIVE = 2, WAY_MASK = (WAYS - 1) << STATE_BITS, HASH_SHIFT = 8 };
+enum { STATE_BITS = 2, STATE_MASK = 3, FREE = 0, CLAIMED = 1, LIVE = 2, WAY_MASK = (WAYS - 1) << STATE_BITS };
+enum { CLAIMED_BY_PROGRAM = CLAIMED | WAY_MASK, HASH_SHIFT = 8 };
 
 /* Added to the index of a device in the host's namespace. Other devices are in heddle's own. */
 #define ON_HOST 0x80000000u
@@ -23,7 +24,7 @@ union fields {
 
 enum { REWRITES = 1, TRANSLATES = 2, DECREMENTS_TTL = 4, CLAMPS_MSS = 8 };
 
-enum { AFTER_BACKLOG, AT_ONCE, WITH_SYN_ACK };
+enum { AFTER_BACKLOG, AT_ONCE, WITH_SYN_ACK, TEMPLATE, TEMPLATE_WITH_REPLY };
 
 struct flow {
     union fields match, result;
@@ -31,9 +32,13 @@ struct flow {
     /* What translation adds to the ones' complement sums of the addresses and of the ports. */
     u32 address_sum, port_sum;
     u64 packets, bytes, admission;
-    /* TCP's FIN, once it has passed, and RST, if the last packet had it. */
-    u64 ending;
-    u64 sweeper[4];
+    union {
+        /* TCP's FIN, once it has passed, and RST, if the last packet had it. */
+        u64 ending;
+        /* How many more connections a template may admit. */
+        long long credit;
+    };
+    u64 notes[3], user_flags;
 };
 
 struct backlog {

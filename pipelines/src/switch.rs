@@ -66,8 +66,8 @@ impl Switch {
         let result = change(watch);
         self.state.watch.take_if(|watch| watch.is_empty());
         // Observers see every packet: a worker that has one installs no flows.
-        if let Some(installer) = self.installer.as_ref().filter(|_| self.state.watch.is_some()) {
-            installer.revoke_all();
+        if let Some(installer) = self.installer.as_mut().filter(|_| self.state.watch.is_some()) {
+            installer.revoke_all(&mut self.state, self.tables.current());
         }
         result
     }

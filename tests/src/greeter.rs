@@ -48,6 +48,7 @@ pub fn connect(client: &Netns, (address, port): (&str, u16)) -> std::io::Result<
 pub fn carry(client: &Netns, server: (&str, u16)) {
     for _ in 0..4 {
         let mut stream = connect(client, server).unwrap();
+        stream.set_read_timeout(Some(PATIENCE)).unwrap();
         greeted(&mut stream);
         let sent: Vec<u8> = (0..=250).cycle().take((4 << 20) + 257).collect();
         let mut sending = stream.try_clone().unwrap();

@@ -107,6 +107,11 @@ impl Kind {
     }
 }
 
+/// With `HEDDLE_OFFLOAD` set to a value of `host.offload`, ports are veths unless a test names a kind.
+fn offload_setting() -> Option<String> {
+    std::env::var("HEDDLE_OFFLOAD").ok()
+}
+
 impl Plan {
     /// Nothing yet.
     pub fn new() -> Self {
@@ -154,7 +159,8 @@ impl Plan {
     pub fn port(mut self, name: &str, settings: &str) -> Self {
         let network = self.networks.last_mut().expect("a network before its ports");
         let (name, settings) = (name.to_owned(), settings.to_owned());
-        network.ports.push(Port { name, settings, kind: Kind::Tap, automatic: false });
+        let kind = if offload_setting().is_some() { Kind::VethPacket } else { Kind::Tap };
+        network.ports.push(Port { name, settings, kind, automatic: false });
         self
     }
 
@@ -228,9 +234,11 @@ impl Plan {
         netns: impl Fn(&str) -> String,
     ) -> String {
         let (directory, host) = (directory.display(), &self.host);
+        let offload = offload_setting().map(|setting| format!("offload = \"{setting}\"\n"));
+        let offload = offload.filter(|_| !host.contains("offload")).unwrap_or_default();
         let mut text = format!(
             "[host]\nname = \"host\"\nmemory = \"128MiB\"\nstate = \"{directory}/state\"\n\
-             api = \"{directory}/api.sock\"\nnetns = \"{own_netns}\"\n{host}\n"
+             api = \"{directory}/api.sock\"\nnetns = \"{own_netns}\"\n{offload}{host}\n"
         );
         for (number, Network { name, driver, settings, ports }) in (1_u8..).zip(&self.networks) {
             let keys = driver.keys(number);

@@ -9,7 +9,9 @@ use crate::ids::MacAddr;
 use crate::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
 
 /// A kernel device, in heddle's private namespace or in the host's.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, FromBytes, IntoBytes, Immutable)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, FromBytes, IntoBytes, Immutable,
+)]
 #[repr(transparent)]
 pub struct DeviceId(pub(super) u32);
 
@@ -28,12 +30,12 @@ impl DeviceId {
 }
 
 /// A device and the header fields of a TCP or UDP packet there. It has the layout of `union fields`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub struct Fields {
     /// Where the packet arrives or leaves.
     pub device: DeviceId,
-    /// Source and destination port. All zeroes stand for any ports.
+    /// Source and destination port. Zero stands for any port.
     ports: [[u8; 2]; 2],
     /// Destination and source MAC address.
     macs: [[u8; 6]; 2],
@@ -73,7 +75,7 @@ pub struct Decision {
 }
 
 impl Fields {
-    /// Source and destination. The ports of a flow for any ports are zero.
+    /// Source and destination. Zero stands for any port.
     pub fn sockets(&self) -> [SocketAddr; 2] {
         [0, 1].map(|end| {
             let octets @ [a, b, c, d, ..] = self.addresses[end];
@@ -87,9 +89,27 @@ impl Fields {
         [MacAddr(self.macs[1]), MacAddr(self.macs[0])]
     }
 
-    /// Whether it names one connection, rather than any ports.
+    /// Whether it names one connection.
     pub fn has_ports(&self) -> bool {
-        self.ports != [[0; 2]; 2]
+        !self.ports.contains(&[0; 2])
+    }
+
+    /// Whether it names the server's port only. A template forwards no packet but a SYN, for which
+    /// the programs copy it into a flow with both ports.
+    pub fn is_template(&self) -> bool {
+        (self.ports[0] == [0; 2]) != (self.ports[1] == [0; 2])
+    }
+
+    /// The same for any source port.
+    #[must_use]
+    pub const fn any_source_port(self) -> Self {
+        Self { ports: [[0; 2], self.ports[1]], ..self }
+    }
+
+    /// The same for any destination port.
+    #[must_use]
+    pub const fn any_destination_port(self) -> Self {
+        Self { ports: [self.ports[0], [0; 2]], ..self }
     }
 
     /// The same for any ports.
@@ -211,6 +231,12 @@ impl Decision {
     /// Whether it changes an IP address or a port.
     pub fn translates(&self) -> bool {
         (self.matched.addresses, self.matched.ports) != (self.result.addresses, self.result.ports)
+    }
+
+    /// The same with both sets of fields changed.
+    #[must_use]
+    pub fn map(self, change: impl Fn(Fields) -> Fields) -> Self {
+        Self { matched: change(self.matched), result: change(self.result), ..self }
     }
 
     pub(super) fn encode(self) -> [u64; 16] {

@@ -5,7 +5,7 @@
 //!
 //! | change of a slot's tag | by |
 //! |---|---|
-//! | free to claimed, by compare-and-swap; then to live, after the decision is written | a worker |
+//! | free to claimed, by compare-and-swap; then to live, after the decision is written | a worker, the sweeper, or a program that copies a template |
 //! | live to retired | a worker or the sweeper |
 //! | retired to free, once no program can still be reading the slot | the sweeper |
 //!
@@ -70,11 +70,12 @@ struct Slot {
     packets: AtomicU64,
     bytes: AtomicU64,
     admission: AtomicU64,
+    /// Of a template: its credit.
     ending: AtomicU64,
     notes: Notes,
 }
 
-/// What heddle records about a flow. It is zero at first, and lasts across a restart.
+/// What heddle records about a flow. It lasts across a restart.
 #[derive(Debug)]
 #[repr(C)]
 pub struct Notes {
@@ -84,7 +85,7 @@ pub struct Notes {
     pub bytes: AtomicU64,
     /// When the sweeper last saw a change, in nanoseconds of `CLOCK_MONOTONIC`.
     pub changed_ns: AtomicU64,
-    /// Flags of the table's users.
+    /// Flags of the table's users. A template's copies inherit them.
     pub flags: AtomicU64,
 }
 
@@ -97,6 +98,10 @@ pub enum Admission {
     AtOnce,
     /// At once, and its first packet may be a SYN-ACK. Otherwise a connection's SYNs are misses.
     WithSynAck,
+    /// It is a [template](Fields::is_template), and admits SYNs while it has [credit](Entry::grant).
+    Template,
+    /// The same, if there is a template for the replies, which is then copied too.
+    TemplateWithReply,
 }
 
 /// The hashes of a packet's flow for any ports, and with its own.
@@ -155,18 +160,17 @@ impl Table {
 
     /// The live flow that matches a packet.
     pub fn find(&self, fields: &Fields, hash: FlowHash) -> Option<Entry<'_>> {
-        let search = |fields: Fields, hash| {
-            let has_tag = |entry: &Entry<'_>| entry.seen >> 8 == hash << 8 >> 8 && entry.is_live();
-            let mut entries = bucket(hash).map(|index| self.entry(index)).filter(has_tag);
-            entries.find(|entry| entry.decision().matched == fields)
-        };
-        search(fields.any_ports(), hash.pair).or_else(|| search(*fields, hash.exact))
+        self.search(&fields.any_ports(), hash.pair).or_else(|| self.search(fields, hash.exact))
     }
 
-    /// Adds a flow, unless its bucket is full.
-    pub fn insert(&self, decision: &Decision, admission: Admission) -> bool {
-        let FlowHash { pair, exact, .. } = self.hash(&decision.matched);
-        let hash = if decision.matched.has_ports() { exact } else { pair };
+    /// The live flow or template that has exactly these fields.
+    pub fn get(&self, fields: &Fields) -> Option<Entry<'_>> {
+        self.search(fields, self.own_hash(fields))
+    }
+
+    /// Adds a flow with these [flags](Notes::flags), unless its bucket is full.
+    pub fn insert(&self, decision: &Decision, admission: Admission, flags: u64) -> bool {
+        let hash = self.own_hash(&decision.matched);
         let Shared { tags, slots, .. } = self.shared();
         let claim = |index: &usize| {
             tags[*index].load(Relaxed) == FREE
@@ -174,8 +178,8 @@ impl Table {
         };
         let Some(index) = bucket(hash).find(claim) else { return false };
         let Slot { packets, bytes, ending, notes, .. } = &slots[index];
-        let state =
-            [packets, bytes, ending, &notes.packets, &notes.bytes, &notes.changed_ns, &notes.flags];
+        let state = [packets, bytes, ending, &notes.packets, &notes.bytes, &notes.changed_ns];
+        notes.flags.store(flags, Relaxed);
         state.into_iter().for_each(|word| word.store(0, Relaxed));
         slots[index].admission.store(admission as u64, Relaxed);
         let words = slots[index].decision.iter().zip(decision.encode());
@@ -220,6 +224,17 @@ impl Table {
         for tag in self.shared().tags.iter().filter(|tag| tag.load(Relaxed) == CLAIMED) {
             tag.store(FREE, Relaxed);
         }
+    }
+
+    fn own_hash(&self, fields: &Fields) -> u64 {
+        let FlowHash { pair, exact, .. } = self.hash(fields);
+        if fields.port_word() == 0 { pair } else { exact }
+    }
+
+    fn search(&self, fields: &Fields, hash: u64) -> Option<Entry<'_>> {
+        let has_tag = |entry: &Entry<'_>| entry.seen >> 8 == hash << 8 >> 8 && entry.is_live();
+        let mut entries = bucket(hash).map(|index| self.entry(index)).filter(has_tag);
+        entries.find(|entry| entry.decision().matched == *fields)
     }
 
     #[inline]
@@ -269,6 +284,11 @@ impl<'t> Entry<'t> {
     /// has neither.
     pub fn ending(&self) -> u8 {
         self.slot.ending.load(Relaxed).to_le_bytes()[0]
+    }
+
+    /// Sets how many more connections a template may admit.
+    pub fn grant(&self, credit: usize) {
+        self.slot.ending.store(credit as u64, Relaxed);
     }
 
     /// What heddle has recorded.

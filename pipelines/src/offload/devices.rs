@@ -38,6 +38,22 @@ pub struct Devices {
     total: AtomicUsize,
 }
 
+/// Why workers forward all flows between two ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Obstacle {
+    /// This port's device has no offload program.
+    NoProgram(PortId),
+    /// This port is rate-limited or mirrored.
+    Closed(PortId),
+    /// This port learns MAC addresses from its frames.
+    Learns(PortId),
+    /// The flow leaves by the port that it arrives on.
+    Hairpin,
+    /// The host would complete a partial checksum after the sender's ACL has seen the ports. A sender
+    /// can put it in the place of a port, which a worker detects and a tc program cannot.
+    PolicyToHost,
+}
+
 impl PartialEq for Device {
     fn eq(&self, other: &Self) -> bool {
         let key = |one: &Self| (one.port, one.generation, one.id, one.is_open);
@@ -65,11 +81,37 @@ impl Devices {
         self.index_of(port).map(|index| &self.rows[index])
     }
 
-    /// The same, if its flows may be offloaded. Workers must see the frames of a port that learns.
-    pub fn open(&self, tables: &Tables, port: PortId) -> Option<&Device> {
+    /// The same, if its flows may be offloaded.
+    ///
+    /// # Errors
+    /// Why they may not.
+    pub fn open(&self, tables: &Tables, port: PortId) -> Result<&Device, Obstacle> {
         let row = tables.port(port);
-        let is_endpoint = matches!(row.role, Role::Endpoint(_)) && !row.learns;
-        self.of(port).filter(|own| own.is_open && own.generation == row.generation && is_endpoint)
+        let is_current = |own: &&Device| {
+            own.generation == row.generation && matches!(row.role, Role::Endpoint(_))
+        };
+        match self.of(port).filter(is_current) {
+            None => Err(Obstacle::NoProgram(port)),
+            Some(own) if !own.is_open => Err(Obstacle::Closed(port)),
+            Some(_) if row.learns => Err(Obstacle::Learns(port)),
+            Some(own) => Ok(own),
+        }
+    }
+
+    /// The device by which offloaded flows from one port to another leave.
+    ///
+    /// # Errors
+    /// Why there can be no such flows.
+    pub fn path(&self, tables: &Tables, [from, to]: [PortId; 2]) -> Result<&Device, Obstacle> {
+        self.open(tables, from)?;
+        let is_to_host = tables.exit.as_ref().is_some_and(|exit| exit.port == to);
+        if from == to {
+            Err(Obstacle::Hairpin)
+        } else if is_to_host && tables.port(from).policy.is_some() {
+            Err(Obstacle::PolicyToHost)
+        } else {
+            self.open(tables, to)
+        }
     }
 
     /// The row of a device.
@@ -82,6 +124,13 @@ impl Devices {
     pub(super) fn has_room(&self, port: PortId) -> bool {
         let free = SLOTS.saturating_sub(self.total.load(Relaxed));
         self.index_of(port).is_some_and(|index| self.slots[index].load(Relaxed) < free / 2)
+    }
+
+    /// How many more connections from and to a device leave it within that share.
+    pub(super) fn room_for_connections(&self, id: DeviceId) -> usize {
+        let free = SLOTS.saturating_sub(self.total.load(Relaxed));
+        let own = self.position(id).map_or(SLOTS, |index| self.slots[index].load(Relaxed));
+        free.saturating_sub(2 * own) / 4
     }
 
     /// Counts a slot that a flow from a port has taken.

@@ -12,8 +12,9 @@ use dataplane::pipeline::Verdict;
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::Devices;
-use super::flags::SUPERSEDED;
+use super::flags::{REQUEST, SUPERSEDED};
 use super::probe::{Prober, walk_one};
+use super::restore::track;
 use crate::context::state::WorkerState;
 use crate::tables::Tables;
 
@@ -58,10 +59,13 @@ impl Installer {
                 .devices
                 .of(packet.in_port)
                 .and_then(|own| Segment::parse(own.id, packet.data()));
+            if let Some(entry) = missed.and_then(|missed| self.table.get(&missed.fields)) {
+                track((&mut self.prober, state), (tables, &self.devices), &self.table, entry);
+            }
             let verdict = walk_one(state, tables, packet);
             if let Some(missed) = missed {
                 self.check_reply(missed.fields, verdict, packet);
-                self.follow(state, tables, verdict, missed);
+                self.install_for(state, tables, verdict, missed);
             }
             verdicts.push(verdict);
         }
@@ -74,27 +78,33 @@ impl Installer {
     }
 
     /// Returns all flows to the workers.
-    pub(crate) fn revoke_all(&self) {
-        self.table.entries().for_each(|entry| entry.retire());
-    }
-
-    /// Revokes the flow of a packet's replies if it would not undo the packet's translation: the
-    /// packet has then begun another connection.
-    fn check_reply(&self, arrived: Fields, verdict: Verdict, packet: &Packet) {
-        if let Verdict::Forward(way) = verdict
-            && let Some(left) =
-                self.devices.of(way.port).and_then(|to| Segment::parse(to.id, packet.data()))
-            && let reply = left.fields.reversed()
-            && let Some(entry) = self.table.find(&reply, self.table.hash(&reply))
-            && let Decision { matched, result, .. } = entry.decision()
-            && matched.has_ports()
-            && result.sockets() != arrived.reversed().sockets()
-        {
-            supersede(entry);
+    pub(crate) fn revoke_all(&mut self, state: &mut WorkerState, tables: &Tables) {
+        let templates = self.table.entries().filter(|entry| entry.decision().matched.is_template());
+        templates.for_each(|entry| entry.retire());
+        for entry in self.table.entries().filter(Entry::is_live) {
+            track((&mut self.prober, state), (tables, &self.devices), &self.table, entry);
+            entry.retire();
         }
     }
 
-    fn follow(
+    /// Revokes the flow and the template of a packet's replies if they would not undo the packet's
+    /// translation: it then belongs to another connection.
+    fn check_reply(&self, arrived: Fields, verdict: Verdict, packet: &Packet) {
+        let Verdict::Forward(way) = verdict else { return };
+        let left = self.devices.of(way.port).and_then(|to| Segment::parse(to.id, packet.data()));
+        let Some(Segment { fields: left, .. }) = left else { return };
+        let conflict = |left: Fields, arrived: Fields| {
+            let differs = |entry: &Entry<'_>| {
+                entry.decision().result.sockets() != arrived.reversed().sockets()
+            };
+            self.table.get(&left.reversed()).filter(differs)
+        };
+        conflict(left, arrived).into_iter().for_each(supersede);
+        conflict(left.any_source_port(), arrived.any_source_port()).inspect(Entry::retire);
+    }
+
+    /// Installs the flow of a missed packet, and for a SYN that of its replies.
+    fn install_for(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
@@ -106,7 +116,7 @@ impl Installer {
         }
         let hash = self.table.hash(&fields);
         self.unsent.push(hash);
-        if !self.make_way(&fields, hash, tcp_flags)
+        if !self.vacate(&fields, hash, tcp_flags)
             || tcp_flags & (FIN | RST) != 0
             || !matches!(verdict, Verdict::Forward(way) if self.covers(way.port))
         {
@@ -119,14 +129,14 @@ impl Installer {
         if let Some(Decision { result, .. }) = installed.filter(|_| tcp_flags & (SYN | ACK) == SYN)
             && result.has_ports()
             && let reply = result.reversed()
-            && self.make_way(&reply, self.table.hash(&reply), SYN)
+            && self.vacate(&reply, self.table.hash(&reply), SYN)
         {
             self.install(state, tables, (reply, SYN | ACK), WithSynAck);
         }
     }
 
     /// Whether a packet that a worker has seen is without a flow. A SYN or RST ends its connection's.
-    fn make_way(&self, fields: &Fields, hash: FlowHash, tcp_flags: u8) -> bool {
+    fn vacate(&self, fields: &Fields, hash: FlowHash, tcp_flags: u8) -> bool {
         let Some(entry) = self.table.find(fields, hash) else { return true };
         let ends = tcp_flags & (SYN | RST) != 0 && entry.decision().matched.has_ports();
         if ends {
@@ -148,7 +158,8 @@ impl Installer {
         let decision = self.prober.decide(state, (tables, &self.devices), fields, tcp_flags)?;
         // Other connections of the pair may have packets that wait.
         let admission = if decision.matched.has_ports() { admission } else { AfterBacklog };
-        self.table.insert(&decision, admission).then(|| self.devices.take_slot(from))?;
+        let flags = if tcp_flags == SYN { REQUEST } else { 0 };
+        self.table.insert(&decision, admission, flags).then(|| self.devices.take_slot(from))?;
         Some(decision)
     }
 }

@@ -7,6 +7,8 @@
 //!   ([`Installer`]).
 //! - The control thread probes installed flows again ([`Sweeper`]). That revokes those which new
 //!   tables decide differently, and shows conntrack and the ACLs the packets that they have not seen.
+//! - It gives a client that opens many connections to one server a *template*, from which the kernel
+//!   creates their flows without a worker.
 //!
 //! [`Decision`]: dataplane::flows::Decision
 
@@ -15,8 +17,9 @@ mod install;
 mod probe;
 mod restore;
 mod sweep;
+mod templates;
 
-pub use devices::{Device, Devices};
+pub use devices::{Device, Devices, Obstacle};
 pub use install::Installer;
 pub use probe::Prober;
 pub use sweep::Sweeper;
@@ -29,4 +32,8 @@ mod flags {
     pub(super) const FINISHED: u64 = 2;
     /// The sweeper has seen it retired.
     pub(super) const SWEPT: u64 = 4;
+    /// It leads from the client of a TCP connection to the server.
+    pub(super) const REQUEST: u64 = 8;
+    /// It is a template's copy, and the pipeline has not seen the start of its connection.
+    pub(super) const UNTRACKED: u64 = 16;
 }

@@ -53,14 +53,14 @@ impl Prober {
         fields: Fields,
         tcp_flags: u8,
     ) -> Option<Decision> {
-        let from = devices.open(tables, devices.find(fields.device)?.port)?.port;
+        let from = devices.open(tables, devices.find(fields.device)?.port).ok()?.port;
         let fields = if fields.has_ports() { fields } else { fields.with_ports(SOME_PORTS) };
         let mut buffer = [0; Segment::MAX_LEN];
         let frame = Segment { fields, ttl: HOP_LIMIT, tcp_flags }.write(&mut buffer);
         let mut packet = Packet::holding(&mut self.0, from, frame).ok()?;
         let left = leave(state, (tables, devices), &mut packet);
         self.0.give(packet.into_frame());
-        let (to, left) = left.filter(|(to, _)| !could_bypass_acl(tables, [from, *to]))?;
+        let (to, left) = left?;
         let mtu = tables.port(to).mtu;
         let decision = Decision {
             matched: fields,
@@ -72,7 +72,7 @@ impl Prober {
         Some(if depends_on_ports(tables, [from, to], &decision) {
             decision
         } else {
-            Decision { matched: fields.any_ports(), result: left.fields.any_ports(), ..decision }
+            decision.map(Fields::any_ports)
         })
     }
 }
@@ -95,15 +95,9 @@ fn leave(
     packet: &mut Packet,
 ) -> Option<(PortId, Segment)> {
     let Verdict::Forward(way) = walk_one(state, tables, packet) else { return None };
-    let device = devices.open(tables, way.port).filter(|_| way.port != packet.in_port)?;
+    let device = devices.path(tables, [packet.in_port, way.port]).ok()?;
     walk::emit::<Untraced>(state, tables, way, packet).continue_value()?;
     Some((way.port, Segment::parse(device.id, packet.data())?))
-}
-
-/// Whether the host would complete a partial checksum after the sender's ACL has seen the ports. A
-/// sender can put it in the place of a port, which a worker detects and a tc program cannot.
-fn could_bypass_acl(tables: &Tables, [from, to]: [PortId; 2]) -> bool {
-    tables.exit.as_ref().is_some_and(|exit| exit.port == to) && tables.port(from).policy.is_some()
 }
 
 /// Whether a stage on the way reads the ports or tracks the connection: NAT, ACLs, and the gateway

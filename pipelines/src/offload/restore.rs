@@ -1,17 +1,22 @@
-//! Recreates a load-balanced connection from its offloaded flow. A crash loses conntrack, and
-//! balancing again might choose another backend.
+//! Creates conntrack entries from offloaded flows: after a crash, which loses conntrack, and for
+//! the copies of a template. Balancing again might choose another backend.
 
 use std::net::SocketAddr;
+use std::sync::atomic::Ordering::{Acquire, Release};
 
-use dataplane::flows::Decision;
+use dataplane::flows::{Decision, Entry, Table};
 use dataplane::time::Tick;
+use dataplane::wire::tcp::{ACK, SYN};
 
 use super::devices::Devices;
+use super::flags::{REQUEST, UNTRACKED};
+use super::probe::Prober;
+use crate::context::state::WorkerState;
 use crate::packet::address::Socket;
 use crate::tables::Tables;
 use crate::tables::conntrack::{self, Connection, Event, Inserted, Lookup, Target};
 use crate::tables::published::Frontend;
-use crate::tables::services::Listener;
+use crate::tables::services::{Listener, Service};
 
 /// Adds the connection as an open one, if the flow leads from a client to a backend of a service.
 pub(super) fn restore(
@@ -20,7 +25,7 @@ pub(super) fn restore(
     decision: &Decision,
     now: Tick,
 ) {
-    let Some(connection) = connection(world, decision) else { return };
+    let Some((connection, _)) = balanced(world, decision) else { return };
     let Connection { segment, protocol, client, service, .. } = connection;
     let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
     if matches!(connections.insert(&connection, now), Inserted::New(_)) {
@@ -30,9 +35,36 @@ pub(super) fn restore(
     }
 }
 
-fn connection((tables, devices): (&Tables, &Devices), decision: &Decision) -> Option<Connection> {
-    let Decision { matched, result, .. } = decision;
-    let socket = |socket: SocketAddr| Socket { address: socket.ip().into(), port: socket.port() };
+/// Shows the pipeline the handshake of a template's copy, unless it has seen that. A worker and the
+/// sweeper may do so at the same time.
+pub(super) fn track(
+    (prober, state): (&mut Prober, &mut WorkerState),
+    world: (&Tables, &Devices),
+    table: &Table,
+    entry: Entry<'_>,
+) {
+    let flags = entry.notes().flags.load(Acquire);
+    if flags & UNTRACKED == 0 {
+        return;
+    }
+    let own @ Decision { matched, result, .. } = entry.decision();
+    let other = Decision { matched: result.reversed(), result: matched.reversed(), ..own };
+    let request = if flags & REQUEST == 0 { other } else { own };
+    if let Some((connection, _)) = balanced(world, &request) {
+        let _ = state.count(state.connections.insert(&connection, state.tick));
+    }
+    prober.decide(state, world, request.matched, SYN);
+    prober.decide(state, world, request.result.reversed(), SYN | ACK);
+    for entry in [Some(entry), table.get(&other.matched)].into_iter().flatten() {
+        entry.notes().flags.fetch_and(!UNTRACKED, Release);
+    }
+}
+
+/// The connection and the service of a flow that leads from a client to a backend.
+pub(super) fn balanced<'t>(
+    (tables, devices): (&'t Tables, &Devices),
+    Decision { matched, result, .. }: &Decision,
+) -> Option<(Connection, &'t Service)> {
     let ([client, mut service], [_, backend]) =
         (matched.sockets().map(socket), result.sockets().map(socket));
     let segment = tables.port(devices.find(result.device)?.port).role.segment();
@@ -50,5 +82,9 @@ fn connection((tables, devices): (&Tables, &Devices), decision: &Decision) -> Op
     let (source, idle) = (client.port, found.settings().idle);
     let connection =
         Connection { segment, protocol, client, source, service, backend, station, idle };
-    (!connection.is_direct() && tables.serves(&connection)).then_some(connection)
+    (!connection.is_direct() && tables.serves(&connection)).then_some((connection, &**found))
+}
+
+pub(super) fn socket(socket: SocketAddr) -> Socket {
+    Socket { address: socket.ip().into(), port: socket.port() }
 }

@@ -8,9 +8,10 @@ use dataplane::time::Nanos;
 use dataplane::wire::tcp::{ACK, FIN, RST};
 
 use super::devices::Devices;
-use super::flags::{FINISHED, SUPERSEDED, SWEPT};
+use super::flags::{FINISHED, REQUEST, SUPERSEDED, SWEPT, UNTRACKED};
 use super::probe::Prober;
-use super::restore::restore;
+use super::restore::{restore, track};
+use super::templates::Templates;
 use crate::context::state::WorkerState;
 use crate::tables::Tables;
 
@@ -20,7 +21,7 @@ const LEASE_NS: u64 = 30 * SECOND;
 /// The idle timeout of a connection's flow. It is below the shortest one of conntrack, whose entry
 /// therefore outlasts the flow.
 const CONNECTION_IDLE_NS: u64 = 3 * SECOND;
-/// The idle timeout of a flow for any ports.
+/// The idle timeout of a template, and of a flow for any ports.
 const PAIR_IDLE_NS: u64 = 60 * SECOND;
 /// How long a flow stays after a FIN without a packet, and a retired slot stays untouched for
 /// programs that are still reading it.
@@ -35,6 +36,7 @@ pub struct Sweeper {
     prober: Prober,
     /// It shares the workers' conntrack tables.
     state: WorkerState,
+    templates: Templates,
     backlogs: Vec<u64>,
     next_write_off: Nanos,
 }
@@ -53,8 +55,8 @@ impl Sweeper {
     /// Takes over a table, with the flows of an earlier process. No worker may install flows yet.
     pub fn new(table: Arc<Table>, prober: Prober, state: WorkerState) -> Self {
         table.recover();
-        let (devices, backlogs) = Default::default();
-        Self { table, devices, prober, state, backlogs, next_write_off: Nanos(0) }
+        let (devices, templates, backlogs) = Default::default();
+        Self { table, devices, prober, state, templates, backlogs, next_write_off: Nanos(0) }
     }
 
     /// The flow table.
@@ -63,7 +65,7 @@ impl Sweeper {
     }
 
     /// The devices whose flows are kept.
-    pub fn devices(&self) -> &Devices {
+    pub fn devices(&self) -> &Arc<Devices> {
         &self.devices
     }
 
@@ -74,13 +76,11 @@ impl Sweeper {
 
     /// Recreates the conntrack entries of flows that have outlived a crash. `now` is the workers' time.
     pub fn restore_connections(&mut self, tables: &Tables, now: Nanos) {
-        for entry in self.table.entries().filter(|entry| entry.is_live() && entry.ending() == 0) {
-            restore(
-                &self.state.connections,
-                (tables, &self.devices),
-                &entry.decision(),
-                now.tick(),
-            );
+        let is_open = |entry: &Entry<'_>| entry.is_live() && entry.ending() == 0;
+        let is_tracked = |entry: &Entry<'_>| entry.notes().flags.load(Relaxed) & UNTRACKED == 0;
+        for entry in self.table.entries().filter(is_open).filter(is_tracked) {
+            let world = (tables, &*self.devices);
+            restore(&self.state.connections, world, &entry.decision(), now.tick());
         }
     }
 
@@ -110,6 +110,7 @@ impl Sweeper {
             }
         }
         self.devices.set_slots(&slots, total);
+        self.templates.renew(&table, (pass.tables, &self.devices), &self.state.connections, now);
         if pass.clock >= self.next_write_off {
             table.write_off(&mut self.backlogs);
             self.next_write_off = Nanos(pass.clock.0 + WRITE_OFF_NS);
@@ -120,21 +121,34 @@ impl Sweeper {
     /// Returns whether the slot is still needed.
     fn visit(&mut self, pass: Pass<'_>, entry: Entry<'_>, decision: &Decision) -> bool {
         let (notes, is_used) = (entry.notes(), self.count(entry, decision));
-        let is_newly_retired =
-            !entry.is_live() && notes.flags.fetch_or(SWEPT, Relaxed) & SWEPT == 0;
-        if is_used || is_newly_retired || notes.changed_ns.load(Relaxed) == 0 {
+        let is_new = notes.changed_ns.load(Relaxed) == 0;
+        if is_used || is_new {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         }
         let idle_ns = pass.clock.0.saturating_sub(notes.changed_ns.load(Relaxed));
         let is_valid = if decision.matched.has_ports() {
+            if is_new && !pass.has_changed {
+                self.templates.consider(entry, decision);
+            }
+            let world = (pass.tables, &*self.devices);
+            track((&mut self.prober, &mut self.state), world, &self.table, entry);
             self.follow_connection(pass, (entry, decision), is_used, idle_ns)
+        } else if decision.matched.is_template() {
+            // That of the replies counts no packets, and ends with the other.
+            let is_reply = notes.flags.load(Relaxed) & REQUEST == 0;
+            !pass.has_changed && (is_reply || idle_ns < PAIR_IDLE_NS)
         } else {
             idle_ns < PAIR_IDLE_NS && (!pass.has_changed || self.holds(pass, decision, ACK))
         };
-        if !is_valid {
-            entry.retire();
+        if is_valid && entry.is_live() {
+            return true;
         }
-        entry.is_live() || idle_ns < LINGER_NS
+        entry.retire();
+        let is_newly_retired = notes.flags.fetch_or(SWEPT, Relaxed) & SWEPT == 0;
+        if is_newly_retired {
+            notes.changed_ns.store(pass.clock.0, Relaxed);
+        }
+        is_newly_retired || idle_ns < LINGER_NS
     }
 
     /// Shows the pipeline what has passed of one connection. Returns whether its flow stays.

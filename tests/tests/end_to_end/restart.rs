@@ -41,7 +41,7 @@ fn traffic_goes_on_soon_after_a_stop() {
 
 #[test]
 fn a_crash_leaves_nothing_but_state() {
-    let mut world = World::start(Plan::pair(""));
+    let mut world = World::start(Plan::pair("").all_of(Kind::Tap));
     let before = traces(&world);
     for end in [End::Killed, End::Stopped] {
         world.restart(end);

@@ -2,7 +2,7 @@
 //! TCP does not is the classic failure of this field: partial checksums, and super-packets.
 
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction, Transfer};
-use tests::{Family, Plan, World};
+use tests::{Family, Kind, Plan, World};
 
 /// Bytes of each transfer, in all streams together, and an odd rest.
 const BYTES: u64 = 16 << 20;
@@ -36,7 +36,8 @@ fn offloads_on_one_side() {
 
 /// v4 and v6, one stream and eight, both directions.
 fn matrix(mtu: u32, offloads: [bool; 2]) {
-    let world = World::start(Plan::pair(&format!("mtu = {mtu}")));
+    // Veths reorder a sender's packets between CPUs, which causes retransmissions; `kinds` covers them.
+    let world = World::start(Plan::pair(&format!("mtu = {mtu}")).all_of(Kind::Tap));
     for (port, on) in ["a", "b"].into_iter().zip(offloads) {
         world.set_offloads(port, on);
         assert_eq!(world.link(port).unwrap().mtu, mtu);

@@ -49,7 +49,7 @@ pub struct Flow {
 pub struct FlowEnd {
     /// The IP address.
     pub address: IpAddr,
-    /// The port; null if the flow is for any ports.
+    /// The port; null for any port.
     pub port: Option<u16>,
 }
 
@@ -62,7 +62,7 @@ impl View {
         let Some(sweeper) = switch.plane.offloaded() else { return view };
         let (devices, tables) = (sweeper.devices(), switch.plane.tables());
         let name = |device| Some(switch.ports.port(devices.find(device)?.port)?.name().to_owned());
-        let open = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port));
+        let open = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port).ok());
         view.ports = open.filter_map(|row| name(row.id)).collect();
         let live = || sweeper.table().entries().filter(Entry::is_live);
         view.total = live().count();
@@ -103,7 +103,7 @@ impl Flow {
         let decision @ Decision { matched, result, .. } = entry.decision();
         let end = |socket: SocketAddr| FlowEnd {
             address: socket.ip(),
-            port: matched.has_ports().then_some(socket.port()),
+            port: (socket.port() != 0).then_some(socket.port()),
         };
         Some(Self {
             from: name(matched.device)?,

@@ -3,6 +3,7 @@
 use std::collections::HashSet;
 
 use dataplane::drops::Reason;
+use dataplane::ids::PortId;
 use dataplane::pipeline::Verdict;
 use pipelines::drops;
 use pipelines::drops::hints::remedy;
@@ -12,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::host_kernel::KernelStep;
+use super::offload::FlowOffload;
 use crate::replay::engine::{FrameTrace, left_by};
 use crate::trace::{Names, TraceLine, explain};
 
@@ -26,6 +28,9 @@ pub struct Explanation {
     pub drops: Vec<Dropped>,
     /// A remark about the simulated packet, if any.
     pub note: Option<String>,
+    /// Whether its flow is offloaded; null unless a running daemon forwards it to one port.
+    #[serde(default)]
+    pub offload: Option<FlowOffload>,
     /// The pipeline steps, in the format of `heddle trace --json`.
     pub steps: Vec<Value>,
     /// The steps of replies from heddle's host stack, in the same format.
@@ -49,8 +54,8 @@ impl Explanation {
     pub(super) fn of(
         story: &FrameTrace,
         names: &Names,
-        note: Option<String>,
-        kernel: Option<KernelStep>,
+        (note, kernel): (Option<String>, Option<KernelStep>),
+        offload_to: impl FnOnce(PortId) -> Option<FlowOffload>,
     ) -> Self {
         let FrameTrace { told, reason, answers } = story;
         let lost = reason.map(Dropped::from);
@@ -72,15 +77,20 @@ impl Explanation {
         let blocked = blocked.flatten();
         let passes = passes && blocked.is_none();
         drops.extend(blocked);
+        let offload = match verdict {
+            Some(Verdict::Forward(way)) if passes => offload_to(way.port),
+            _ => None,
+        };
         let all = to.into_iter().chain(left_by(answers)).map(|port| names.port(port));
         let steps = |told: &[TraceEvent]| {
             told.iter().map(|told| TraceLine { told, names }.to_json()).collect()
         };
         let (to, steps, answered) = (all.collect(), steps(told), steps(answers));
         let text = String::new();
-        let explained = Self { passes, to, drops, note, steps, answers: answered, text };
+        let explained = Self { passes, to, drops, note, offload, steps, answers: answered, text };
         let lines = told.iter().chain(answers).map(|told| TraceLine { told, names }.timeless());
         let lines = lines.chain(kernel.map(|text| format!("  kernel   {text}")));
+        let lines = lines.chain(explained.offload.as_ref().map(FlowOffload::line));
         Self { text: explained.text(verdict, lines.collect()), ..explained }
     }
 

@@ -11,6 +11,7 @@ mod explanation;
 mod from_host;
 mod host_kernel;
 mod ingress;
+mod offload;
 mod packet;
 mod request;
 
@@ -42,9 +43,11 @@ use crate::trace::Names;
 use from_host::HostView;
 use host_kernel::{Handed, KernelStep};
 use ingress::{Arrival, arrive};
+use offload::OffloadState;
 
 pub use explanation::{Dropped, Explanation};
 pub use ingress::RequestError;
+pub use offload::FlowOffload;
 pub use request::{BadEnd, End, Flow, Host, Packet, Protocol, Question};
 
 /// Why nothing can be explained.
@@ -91,6 +94,7 @@ struct LiveState {
     connections: Option<Arc<conntrack::Table>>,
     /// What access rules have allowed, if there are any.
     flows: Option<Arc<conntrack::Table>>,
+    offload: OffloadState,
 }
 
 /// Copies of the conntrack entries that concern a packet.
@@ -113,6 +117,7 @@ impl Simulator {
             fdb: Arc::clone(plane.fdb()),
             connections: was_used.then(|| Arc::clone(plane.connections())),
             flows: has_rules.then(|| Arc::clone(plane.flows())),
+            offload: OffloadState::of(plane),
         };
         Self {
             model: model.clone(),
@@ -174,7 +179,13 @@ impl Simulator {
         let kernel = host_device
             .filter(|(port, _)| left_by(&story.told).contains(port) && *port != arrival.port)
             .and_then(|(_, device)| handed.step(device, live.is_some()));
-        Ok(Explanation::of(&story, &Names::of(&self.model), arrival.note, before.or(kernel)))
+        let names = Names::of(&self.model);
+        let offload = |to| {
+            live.map(|live| {
+                live.offload.check((&live.tables, &names), [arrival.port, to], &arrival.frame)
+            })
+        };
+        Ok(Explanation::of(&story, &names, (arrival.note, before.or(kernel)), offload))
     }
 
     /// The frame that a question is about, and what the host's kernel does with it first.

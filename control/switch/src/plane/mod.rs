@@ -309,7 +309,7 @@ impl Plane {
         &self.learning
     }
 
-    /// What balancing came to, by worker.
+    /// The counters of new connections: each worker's, and those of the offload sweeper.
     pub fn balancing(&self) -> &[Arc<Balancing>] {
         &self.balancing
     }

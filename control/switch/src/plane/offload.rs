@@ -120,12 +120,13 @@ impl Plane {
         }
     }
 
-    fn start_offload(&self, programs: &Programs) -> Result<Offload, PlaneError> {
+    fn start_offload(&mut self, programs: &Programs) -> Result<Offload, PlaneError> {
         let owners = u16::try_from(self.workers.len() + 1).unwrap_or(u16::MAX);
         let pools = Arena::create(Geometry { owners, small: 1, runs: 1 })?;
         let mut probers: Vec<_> = pools.into_iter().map(Prober::new).collect();
         let (connections, flows) = (Arc::clone(&self.connections), Arc::clone(&self.flows));
         let state = WorkerState { connections, flows, ..WorkerState::new(Arc::clone(&self.fdb)) };
+        self.balancing.push(Arc::clone(&state.balancing));
         let sweeper = Sweeper::new(Arc::clone(programs.table()), probers.remove(0), state);
         for (worker, prober) in self.workers.iter().zip(probers) {
             let installer = Box::new(Installer::new(Arc::clone(programs.table()), prober));

@@ -2,6 +2,7 @@
 
 mod differential;
 mod harness;
+mod templates;
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -162,13 +163,21 @@ fn vip() -> IpAddr {
 }
 
 /// From port 0 to the service.
-fn request(flags: u8) -> Vec<u8> {
-    segment([mac(0), GATEWAY], [(own(0, false), 40_000), (vip(), 80)], Some(flags), 0)
+fn request_from(port: u16, flags: u8) -> Vec<u8> {
+    segment([mac(0), GATEWAY], [(own(0, false), port), (vip(), 80)], Some(flags), 0)
 }
 
 /// From its backend at port 1.
+fn reply_to(port: u16, flags: u8) -> Vec<u8> {
+    segment([mac(1), mac(0)], [(own(1, false), 8080), (own(0, false), port)], Some(flags), 0)
+}
+
+fn request(flags: u8) -> Vec<u8> {
+    request_from(40_000, flags)
+}
+
 fn reply(flags: u8) -> Vec<u8> {
-    segment([mac(1), mac(0)], [(own(1, false), 8080), (own(0, false), 40_000)], Some(flags), 0)
+    reply_to(40_000, flags)
 }
 
 /// Between ports 0 and 1.

@@ -28,7 +28,7 @@ macro_rules! guests {
 mod default {
     guests! {
         igb(Newest, Igb, Two): overlay, published, parent, restarts;
-        virtio(Newest, Virtio, Two): overlay, published, parent, restarts;
+        virtio(Newest, Virtio, Two): overlay, published, parent, restarts, offload;
     }
 }
 
@@ -59,13 +59,14 @@ mod full {
         linux_6_12_igb(Linux6_12, Igb, Two):
             overlay, parent, restarts, jumbo_published_af_xdp, vlan_parent, queue_count_changes;
         linux_6_12_virtio(Linux6_12, Virtio, Two):
-            service_added, parent, restarts, ipv6_published_af_xdp, bond_active_backup, esp_in_udp;
+            service_added, parent, restarts, ipv6_published_af_xdp, bond_active_backup, esp_in_udp,
+            offload;
 
         linux_6_1_igb(Linux6_1, Igb, Two):
             overlay, parent, restarts, jumbo_parent, vlan_parent, queue_count_changes;
         linux_6_1_virtio(Linux6_1, Virtio, Two):
             service_added, overlay_udp, parent_af_xdp, restarts, ipv6_published_af_xdp, bond_active_backup,
             published, ipv6_published, jumbo_published, jumbo_af_xdp_refused, bond_published,
-            bridge_published, bridge_two_ports, esp_in_udp;
+            bridge_published, bridge_two_ports, esp_in_udp, offload;
     }
 }

@@ -2,6 +2,7 @@
 
 mod basic;
 mod esp;
+mod offload;
 mod pinning;
 mod queues;
 mod stacked;
@@ -9,6 +10,7 @@ mod variants;
 
 pub(crate) use basic::*;
 pub(crate) use esp::*;
+pub(crate) use offload::*;
 pub(crate) use pinning::*;
 pub(crate) use queues::*;
 pub(crate) use stacked::*;

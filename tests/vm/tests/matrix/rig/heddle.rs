@@ -26,6 +26,7 @@ struct Port {
 pub(crate) struct Worker {
     pub(crate) worker: usize,
     pub(crate) core: Option<usize>,
+    packets: u64,
 }
 
 impl<'a> Heddle<'a> {
@@ -93,6 +94,10 @@ impl<'a> Heddle<'a> {
 
     pub(crate) fn workers(&self) -> Vec<Worker> {
         self.show("workers")
+    }
+
+    pub(crate) fn packets_of_workers(&self) -> u64 {
+        self.workers().iter().map(|worker| worker.packets).sum()
     }
 
     /// The kernel's list of the CPUs on which the thread of that name may run.

@@ -1,0 +1,43 @@
+//! Flow offload between containers on veths, through a service, and to and from the host.
+
+use std::net::IpAddr;
+
+use vm::echo;
+
+use crate::rig::{Guest, Heddle, Lan, eventually};
+
+const CONFIGURATION: &str = r#"
+    network = [{ name = "net", driver = "bridge", subnets = ["10.0.9.0/24", "fd00:9::/64"] }]
+    port = [
+        { network = "net", name = "server", kind = "veth", netns = "container", address = ["10.0.9.2", "fd00:9::2"] },
+        { network = "net", name = "client", kind = "veth", netns = "client", address = ["10.0.9.3", "fd00:9::3"] },
+    ]
+
+    [[service]]
+    name = "echo"
+    network = "net"
+    vip = ["10.0.9.200", "fd00:9::200"]
+    ports = [{ target = 7, published = 8080 }]
+    backends = [{ endpoint = "server" }]"#;
+
+pub(crate) fn offload(guest: &Guest) {
+    let (lan, client) = (Lan::new(guest).up(), guest.namespace("client"));
+    guest.host().run("ip netns add client");
+    let heddle = Heddle::start(guest, CONFIGURATION);
+    let [server, vip, vip_v6, gateway] = ["10.0.9.2", "10.0.9.200", "fd00:9::200", "10.0.9.1"]
+        .map(|address| address.parse::<IpAddr>().unwrap());
+    client.wait_for_ping(server, 1500);
+    client.wait_for_ping("fd00:9::2".parse().unwrap(), 1500);
+    let paths = [vip, vip_v6, gateway].map(|address| (client, address, echo::PORT));
+    for (shell, address, port) in paths.into_iter().chain([(lan.peer, lan.host_address(), 8080)]) {
+        // The first connections create a template, and later ones use it.
+        eventually(|| {
+            let before = heddle.packets_of_workers();
+            shell.check_tcp(address, port);
+            let misses = heddle.packets_of_workers() - before;
+            if misses < 20 { Ok(()) } else { Err(format!("{misses} misses to {address}")) }
+        });
+    }
+    client.check_tcp(server, echo::PORT);
+    heddle.stop();
+}
