@@ -1,8 +1,8 @@
 /* The flow table, which heddle writes through a shared mapping. `dataplane/src/flows` has the same layout, and describes it. */
 #pragma once
-#include "bpf.h"
+#include "tc.h"
 
-enum { SLOTS = 1 << 16, WAYS = 8, BACKLOG_ROWS = 128, BACKLOG_COLUMNS = 256 };
+enum { SLOTS = 1 << 16, WAYS = 8, BACKLOG_ROWS = 128, BACKLOG_COLUMNS = 256, WORDS = 10 };
 
 /* A tag is a hash, the slot's way in its bucket, and a state. */
 enum { STATE_BITS = 2, STATE_MASK = 3, FREE = 0, CLAIMED = 1, LIVE = 2, WAY_MASK = (WAYS - 1) << STATE_BITS };
@@ -11,6 +11,8 @@ enum { CLAIMED_BY_PROGRAM = CLAIMED | WAY_MASK, HASH_SHIFT = 8 };
 /* Added to the index of a device in the host's namespace. Other devices are in heddle's own. */
 #define ON_HOST 0x80000000u
 
+#define TUNNELLED 0x80000000u
+
 union fields {
     struct {
         u32 device;
@@ -18,17 +20,21 @@ union fields {
         u32 macs[3];
         u8 is_v6, protocol, dscp, zero;
         u32 source[4], destination[4];
+        /* On the VXLAN device: the other host, with IPv4 mapped into IPv6, and the VNI plus TUNNELLED. */
+        u32 peer[4], vni, unused;
     };
-    u64 words[7];
+    u64 words[WORDS];
 };
 
-enum { REWRITES = 1, TRANSLATES = 2, DECREMENTS_TTL = 4, CLAMPS_MSS = 8 };
+enum { REWRITES = 1, TRANSLATES = 2, DECREMENTS_TTL = 4 };
 
 enum { AFTER_BACKLOG, AT_ONCE, WITH_SYN_ACK, TEMPLATE, TEMPLATE_WITH_REPLY };
 
 struct flow {
     union fields match, result;
-    u32 mtu, flags;
+    /* A SYN may offer `mss` at most. */
+    u16 mtu, mss;
+    u32 flags;
     /* What translation adds to the ones' complement sums of the addresses and of the ports. */
     u32 address_sum, port_sum;
     u64 packets, bytes, admission;
@@ -38,15 +44,23 @@ struct flow {
         /* How many more connections a template may admit. */
         long long credit;
     };
-    u64 notes[3], user_flags;
+    u64 notes[3], user_flags, unused[2];
 };
 
 struct backlog {
     u64 missed, forwarded;
 };
 
+/* This host's end of the tunnels. */
+struct underlay {
+    u32 address[4];
+    /* The TAP that takes the VXLAN device's misses, and the UDP port in network order. */
+    u64 tap, port;
+};
+
 struct table {
-    u64 lease_ns, seed, transit_inner, transit_outer, unused[4];
+    u64 lease_ns, seed, transit_inner, transit_outer;
+    struct underlay underlay;
     u64 tags[SLOTS];
     struct backlog backlogs[BACKLOG_ROWS * BACKLOG_COLUMNS];
     struct flow flows[SLOTS];
@@ -56,4 +70,54 @@ INLINE u64 mix(u64 hash, u64 word)
 {
     hash = (hash ^ word) * 0x9e3779b97f4a7c15;
     return hash ^ hash >> 32;
+}
+
+#define MISS 0xffffffffu
+
+/* The hash of a flow for any ports. `key` must have none. */
+INLINE u64 hash_pair(const struct table *table, const union fields *key)
+{
+    u64 hash = table->seed;
+    for (int word = 0; word < WORDS; word++)
+        hash = mix(hash, key->words[word]);
+    return hash;
+}
+
+INLINE u32 first_slot(u64 hash)
+{
+    return hash >> 32 & (SLOTS - WAYS);
+}
+
+/* Masks an index at its use. Linux 6.1's verifier forgets bounds that the compiler knows, such as those of a spilled value. */
+INLINE u64 below(u64 power_of_two, u64 index)
+{
+    asm volatile("" : "+r"(index));
+    return index & (power_of_two - 1);
+}
+
+INLINE struct flow *flow_at(struct table *table, u32 slot)
+{
+    return &table->flows[below(SLOTS, slot)];
+}
+
+/* The slot is derived from its tag, so that no CPU reads it before the tag that has published it. */
+INLINE u32 find(struct table *table, const union fields *key, u64 hash)
+{
+    u32 bucket = first_slot(hash);
+    u64 wanted = hash << HASH_SHIFT | LIVE, tag = 0;
+    for (u32 way = 0; way < WAYS && (tag & ~WAY_MASK) != wanted; way++)
+        tag = *(volatile u64 *)&table->tags[bucket + way];
+    if ((tag & ~WAY_MASK) != wanted)
+        return MISS;
+    u32 slot = bucket + (tag >> STATE_BITS & (WAYS - 1));
+    const union fields *match = &flow_at(table, slot)->match;
+    u64 difference = 0;
+    for (int word = 0; word < WORDS; word++)
+        difference |= match->words[word] ^ key->words[word];
+    return difference ? MISS : slot;
+}
+
+INLINE struct backlog *backlog(struct table *table, u32 device, u64 hash)
+{
+    return &table->backlogs[below(BACKLOG_ROWS * BACKLOG_COLUMNS, device * BACKLOG_COLUMNS + (hash >> 56))];
 }

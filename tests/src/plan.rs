@@ -108,7 +108,7 @@ impl Kind {
 }
 
 /// With `HEDDLE_OFFLOAD` set to a value of `host.offload`, ports are veths unless a test names a kind.
-fn offload_setting() -> Option<String> {
+pub(crate) fn offload_setting() -> Option<String> {
     std::env::var("HEDDLE_OFFLOAD").ok()
 }
 

@@ -5,12 +5,13 @@ use std::process::Command;
 use dataplane::device::netlink::{self, Netlink};
 use perf::lab::Cancel;
 use perf::lab::host::{Container, Lab};
-use perf::lab::overlay::{DEVICE, Family, Plan, Topology};
+use perf::lab::overlay::{DEVICE, Family, Kind, Plan, Topology};
 use perf::lab::traffic::multicast::GroupMember;
 use perf::lab::traffic::ping::ping;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use serde_json::Value;
 
+use crate::plan::offload_setting;
 use crate::{End, PATIENCE, Turn, eventually, heddle, next_heddle};
 
 /// Several hosts with their containers on an overlay network, alive. Everything panics that does
@@ -26,6 +27,7 @@ pub struct Sites {
 impl Sites {
     /// Builds all of it, and waits until every container's device lets packets through.
     pub fn start(plan: Plan) -> Self {
+        let plan = with_offload_setting(plan);
         let turn = Turn::take();
         let lab = Lab::new(Cancel::new()).unwrap();
         let topology = Topology::start(&lab, &heddle(), plan).unwrap();
@@ -97,7 +99,7 @@ impl Sites {
 
     /// Has every heddle take another plan up.
     pub fn replan(&mut self, plan: Plan) {
-        self.topology.replan(plan).unwrap();
+        self.topology.replan(with_offload_setting(plan)).unwrap();
     }
 
     /// Has a container be made anew on another host.
@@ -186,4 +188,13 @@ impl Sites {
         let found = drops["drops"].as_array().unwrap().iter().find(|d| d["reason"] == reason);
         found.and_then(|drop| drop["count"].as_u64()).unwrap_or_else(|| panic!("{drops:#}"))
     }
+}
+
+/// Applies `HEDDLE_OFFLOAD`, as [`crate::Plan`] does.
+fn with_offload_setting(mut plan: Plan) -> Plan {
+    if let Some(setting) = offload_setting().filter(|_| plan.kind == Kind::Tap) {
+        plan.kind = Kind::VethByPacketSockets;
+        plan.settings.host += &format!("offload = \"{setting}\"\n");
+    }
+    plan
 }

@@ -26,10 +26,11 @@ impl Api {
     /// Describes what the daemon needs from its host.
     pub(crate) async fn setup(&self) -> Result<ApiResponse, ApiResponse> {
         let mut setup = setup(&self.daemon.borrow());
+        let netns = self.daemon.borrow().host().netns.clone();
         // Finding the owner of a port reads all of /proc, so requests take turns.
         let _turn = self.doctor.lock().await;
         let completed = tokio::task::spawn_blocking(move || {
-            doctor::find_conflicts(&mut setup.ports);
+            doctor::find_conflicts(&mut setup.ports, &netns);
             setup
         });
         completed.await.map(ApiResponse::ok).map_err(|error| {

@@ -48,14 +48,14 @@ pub struct Network {
 }
 
 impl Network {
-    /// Whether it is a bridge network without a parent, so that all its flows can be offloaded.
-    pub fn is_local(&self) -> bool {
-        self.driver == "bridge" && self.parent.is_none()
+    /// Whether its flows can be offloaded: it has no parent and is not encrypted.
+    pub fn has_offload(&self) -> bool {
+        self.parent.is_none() && !self.encrypted
     }
 
     /// The device for a new container. Only a veth is offloaded, but workers serve a TAP faster.
     pub fn endpoint_kind(&self) -> EndpointKind {
-        if self.is_local() { EndpointKind::Veth } else { EndpointKind::Tap }
+        if self.has_offload() { EndpointKind::Veth } else { EndpointKind::Tap }
     }
 
     /// Decodes a network and keeps its keys.

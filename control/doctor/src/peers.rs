@@ -71,7 +71,12 @@ async fn paths(setup: &Setup, daemon: &Daemon) -> Result<Vec<PathResult>, String
         return Err("an XDP program on the underlay may drop the answers; start heddle".to_owned());
     }
     let local = SocketAddr::new(address, setup.vxlan_port);
-    probes::vxlan(local, paths).await.map_err(|error| format!("cannot probe from {local}: {error}"))
+    probes::vxlan(local, paths).await.map_err(|error| {
+        let is_taken = error.kind() == std::io::ErrorKind::AddrInUse;
+        let hint =
+            if is_taken { "; if a stopped heddle's VXLAN device has it, start heddle" } else { "" };
+        format!("cannot probe from {local}: {error}{hint}")
+    })
 }
 
 /// A program that a stopped heddle has left drops heddle's traffic. It may be on a lower device.

@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use model::Model;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use switch::plane::has_vxlan_device;
 
 use crate::report::Check;
 
@@ -62,14 +63,17 @@ pub enum Purpose {
 }
 
 /// Sets [`Port::taken_by`] where a process other than the calling one has the port.
-pub fn find_conflicts(ports: &mut [Port]) {
+/// `netns` is `host.netns`, where heddle's own VXLAN device is.
+pub fn find_conflicts(ports: &mut [Port], netns: &str) {
     // In this order, so that a socket which this process opens meanwhile does not count as foreign.
     let (listeners, inodes) = (listeners(), own_sockets());
     let (own, foreign): (Vec<_>, Vec<_>) =
         listeners.into_iter().partition(|listener| inodes.contains(&listener.inode));
     let own: HashSet<_> = own.iter().map(|own| (own.protocol, own.address.port())).collect();
     let mut lookups = 0..MAX_OWNER_LOOKUPS;
-    for port in ports {
+    let is_own =
+        |port: &Port| port.purpose == Purpose::Vxlan && has_vxlan_device(netns, port.first);
+    for port in ports.iter_mut().filter(|port| !is_own(port)) {
         let accepts_ipv4 = |listener: &Listener| {
             !own.contains(&(listener.protocol, listener.address.port())) && !is_ipv6_only(listener)
         };
@@ -284,7 +288,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.67:0").unwrap();
         let number = listener.local_addr().unwrap().port();
         let mut ports = [tcp(Some("127.0.0.67"), number, number)];
-        find_conflicts(&mut ports);
+        find_conflicts(&mut ports, "");
         assert_eq!(ports[0].taken_by, None);
     }
 }

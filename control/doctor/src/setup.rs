@@ -177,7 +177,7 @@ impl Setup {
         };
         let devices = switch::plane::predict(model).into_iter().map(device).collect();
         let mut setup = Self { is_assumed, ..Self::new(config, model, devices, false) };
-        ports::find_conflicts(&mut setup.ports);
+        ports::find_conflicts(&mut setup.ports, &config.host.netns);
         let members = setup.networks.iter().filter(|network| network.includes_host);
         let candidates: Vec<_> = members.flat_map(Network::candidates).collect();
         let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();

@@ -1,11 +1,11 @@
 //! The description of a forwarding decision: the header fields that it depends on, and their values
 //! on the way out.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use zerocopy::{FromBytes, Immutable, IntoBytes};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 
-use crate::ids::MacAddr;
+use crate::ids::{MacAddr, Vni};
 use crate::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
 
 /// A kernel device, in heddle's private namespace or in the host's.
@@ -46,7 +46,13 @@ pub struct Fields {
     zero: u8,
     /// Source and destination. An IPv4 address is followed by zeroes.
     addresses: [[u8; 16]; 2],
+    /// On the VXLAN device: the other host's [mapped] address, and the VNI plus [`TUNNELLED`].
+    peer: [u8; 16],
+    vni: u32,
+    unused: u32,
 }
+
+const TUNNELLED: u32 = 1 << 31;
 
 /// A packet that the kernel programs can match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,8 +76,8 @@ pub struct Decision {
     pub mtu: u16,
     /// Whether the packets are routed.
     pub decrements_ttl: bool,
-    /// Whether a SYN may need a lower MSS, and is left to the workers.
-    pub clamps_mss: bool,
+    /// A SYN that offers a higher MSS is left to the workers.
+    pub mss: u16,
 }
 
 impl Fields {
@@ -82,6 +88,17 @@ impl Fields {
             let address = if self.is_v6 == 0 { IpAddr::from([a, b, c, d]) } else { octets.into() };
             SocketAddr::new(address, u16::from_be_bytes(self.ports[end]))
         })
+    }
+
+    /// The other host and the VNI, if the packet is in VXLAN.
+    pub fn tunnel(&self) -> Option<(IpAddr, Vni)> {
+        Some((Ipv6Addr::from(self.peer).to_canonical(), Vni::new(self.vni ^ TUNNELLED)?))
+    }
+
+    /// The same in VXLAN, from or to this host.
+    #[must_use]
+    pub fn through(self, peer: IpAddr, vni: Vni) -> Self {
+        Self { peer: mapped(peer), vni: vni.to_u32() | TUNNELLED, ..self }
     }
 
     /// Source and destination MAC address.
@@ -133,7 +150,7 @@ impl Fields {
         Self { dscp: 0, ..self }
     }
 
-    pub(super) fn words(self) -> [u64; 7] {
+    pub(super) fn words(self) -> [u64; 10] {
         zerocopy::transmute!(self)
     }
 
@@ -147,7 +164,7 @@ impl Segment {
     /// The length of [`Segment::write`]'s longest frame.
     pub const MAX_LEN: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + tcp::HEADER_LEN;
 
-    /// Parses a frame exactly as `parse` in `flows.c` does. `None` for what that leaves to workers.
+    /// Parses a frame exactly as `parse` in `packet.h` does. `None` for what that leaves to workers.
     pub fn parse(device: DeviceId, frame: &[u8]) -> Option<Self> {
         let (l2, ip) = ethernet::Header::ref_from_prefix(frame).ok()?;
         let mut addresses = [[0; 16]; 2];
@@ -177,7 +194,16 @@ impl Segment {
         };
         let (ports, _) = FromBytes::read_from_prefix(transport).ok()?;
         let (macs, is_v6, dscp) = ([l2.destination.0, l2.source.0], is_v6.into(), class >> 2);
-        let fields = Fields { device, ports, macs, is_v6, protocol, dscp, zero: 0, addresses };
+        let fields = Fields {
+            device,
+            ports,
+            macs,
+            is_v6,
+            protocol,
+            dscp,
+            addresses,
+            ..Fields::new_zeroed()
+        };
         (ttl > 1 && fields.has_ports()).then_some(Self { fields, ttl, tcp_flags })
     }
 
@@ -216,16 +242,18 @@ impl Segment {
 struct Encoded {
     matched: Fields,
     result: Fields,
-    mtu: u32,
+    mtu: u16,
+    mss: u16,
     flags: u32,
     address_sum: u32,
     port_sum: u32,
 }
 
+pub(super) const DECISION_WORDS: usize = size_of::<Encoded>() / 8;
+
 const REWRITES: u32 = 1;
 const TRANSLATES: u32 = 2;
 const DECREMENTS_TTL: u32 = 4;
-const CLAMPS_MSS: u32 = 8;
 
 impl Decision {
     /// Whether it changes an IP address or a port.
@@ -239,34 +267,37 @@ impl Decision {
         Self { matched: change(self.matched), result: change(self.result), ..self }
     }
 
-    pub(super) fn encode(self) -> [u64; 16] {
-        let Self { matched, result, mtu, decrements_ttl, clamps_mss } = self;
-        let rewrites = decrements_ttl || Fields { device: matched.device, ..result } != matched;
+    pub(super) fn encode(self) -> [u64; DECISION_WORDS] {
+        let Self { matched, result, mtu, decrements_ttl, mss } = self;
+        let Fields { device, peer, vni, .. } = matched;
+        let rewrites = decrements_ttl || Fields { device, peer, vni, ..result } != matched;
         let flags = [
             (rewrites, REWRITES),
             (self.translates(), TRANSLATES),
             (decrements_ttl, DECREMENTS_TTL),
-            (clamps_mss, CLAMPS_MSS),
         ];
         zerocopy::transmute!(Encoded {
             matched,
             result,
-            mtu: mtu.into(),
+            mtu,
+            mss,
             flags: flags.into_iter().filter_map(|(is_set, flag)| is_set.then_some(flag)).sum(),
             address_sum: change(matched.addresses.as_flattened(), result.addresses.as_flattened()),
             port_sum: change(matched.ports.as_flattened(), result.ports.as_flattened()),
         })
     }
 
-    pub(super) fn decode(words: [u64; 16]) -> Self {
-        let Encoded { matched, result, mtu, flags, .. } = zerocopy::transmute!(words);
-        Self {
-            matched,
-            result,
-            mtu: u16::try_from(mtu).unwrap_or(0),
-            decrements_ttl: flags & DECREMENTS_TTL != 0,
-            clamps_mss: flags & CLAMPS_MSS != 0,
-        }
+    pub(super) fn decode(words: [u64; DECISION_WORDS]) -> Self {
+        let Encoded { matched, result, mtu, mss, flags, .. } = zerocopy::transmute!(words);
+        Self { matched, result, mtu, mss, decrements_ttl: flags & DECREMENTS_TTL != 0 }
+    }
+}
+
+/// An address as IPv6.
+pub(super) const fn mapped(address: IpAddr) -> [u8; 16] {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
+        IpAddr::V6(address) => address.octets(),
     }
 }
 

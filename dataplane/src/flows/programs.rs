@@ -49,6 +49,8 @@ pub enum Hook {
     Veth,
     /// The TAP by which the host's kernel reaches heddle.
     HostLink,
+    /// The VXLAN device. It needs [`Table::set_underlay`].
+    Tunnel,
     /// The transit veth's end in heddle's namespace.
     TransitInner,
     /// Its end in the host's namespace.
@@ -168,6 +170,7 @@ impl Hook {
         match self {
             Self::Veth => "heddle_veth",
             Self::HostLink => "heddle_host",
+            Self::Tunnel => "heddle_tunnel",
             Self::TransitInner => "heddle_inner",
             Self::TransitOuter => "heddle_outer",
         }

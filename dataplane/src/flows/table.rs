@@ -15,6 +15,7 @@
 #![allow(unsafe_code)]
 
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicU64;
@@ -22,7 +23,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-use super::decision::{Decision, Fields};
+use super::decision::{DECISION_WORDS, Decision, Fields, mapped};
 use crate::time::Nanos;
 
 /// The most flows that the table holds.
@@ -52,7 +53,7 @@ struct Shared {
     lease_ns: AtomicU64,
     seed: AtomicU64,
     transit: [AtomicU64; 2],
-    _unused: [AtomicU64; 4],
+    underlay: [AtomicU64; 4],
     tags: [AtomicU64; SLOTS],
     backlogs: [Backlog; BACKLOG_ROWS * BACKLOG_COLUMNS],
     slots: [Slot; SLOTS],
@@ -66,13 +67,14 @@ struct Backlog {
 
 #[repr(C)]
 struct Slot {
-    decision: [AtomicU64; 16],
+    decision: [AtomicU64; DECISION_WORDS],
     packets: AtomicU64,
     bytes: AtomicU64,
     admission: AtomicU64,
     /// Of a template: its credit.
     ending: AtomicU64,
     notes: Notes,
+    _unused: [AtomicU64; 2],
 }
 
 /// What heddle records about a flow. It lasts across a restart.
@@ -148,6 +150,13 @@ impl Table {
             .iter()
             .zip(ends)
             .for_each(|(own, end)| own.store(end.into(), Release));
+    }
+
+    /// Names this host's end of the tunnels, and the index of the TAP for their misses.
+    pub fn set_underlay(&self, local: SocketAddr, tap: u32) {
+        let [high, low]: [u64; 2] = zerocopy::transmute!(mapped(local.ip()));
+        let words = [high, low, tap.into(), local.port().to_be().into()];
+        self.shared().underlay.iter().zip(words).for_each(|(own, word)| own.store(word, Release));
     }
 
     /// Hashes the fields of a packet.

@@ -5,7 +5,9 @@ use super::Comparison;
 use super::table::Table;
 use super::tcp::{SocketWorkload, THROUGHPUT};
 use crate::document::HEDDLE;
+use crate::lab::network::Kind;
 use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
+use crate::lab::peers::{Subject, Variant};
 use crate::lab::underlay::Underlay;
 use crate::lab::{Error, esp};
 
@@ -19,7 +21,7 @@ const KERNEL_ESP: &str = "kernel VXLAN in ESP";
 const HEDDLE_ENCRYPTED: &str = "heddle, encrypted";
 
 /// What heddle is to reach beside the kernel's.
-const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.2), ("TCP v4, 8 streams", 0.8)];
+const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.1), ("TCP v4, 8 streams", 1.1)];
 
 /// Measures both by turns.
 ///
@@ -30,12 +32,14 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
         "Two hosts as namespaces, joined by a veth with segmentation and checksum offloads \
          disabled. CPU seconds cover both hosts.",
     );
+    let (heddle, veth) = (HostKind::Heddle, Kind::VethByPacketSockets);
     let mut contestants = vec![
-        (HEDDLE, start(lineup, "ours", HostKind::Heddle, None)?),
-        (KERNEL, start(lineup, "kernel", HostKind::Kernel, None)?),
-        (HEDDLE_ENCRYPTED, start(lineup, "secret", HostKind::Heddle, Some(Encryption::Agreed))?),
+        (HEDDLE, start(lineup, "ours", (heddle, veth), None)?),
+        (Variant::Taps.name(), start(lineup, "taps", (heddle, Kind::Tap), None)?),
+        (KERNEL, start(lineup, "kernel", (HostKind::Kernel, veth), None)?),
+        (HEDDLE_ENCRYPTED, start(lineup, "secret", (heddle, Kind::Tap), Some(Encryption::Agreed))?),
     ];
-    let sealed = start(lineup, "sealed", HostKind::Kernel, None)?;
+    let sealed = start(lineup, "sealed", (HostKind::Kernel, veth), None)?;
     match esp::seal(&sealed) {
         Ok(()) => contestants.push((KERNEL_ESP, sealed)),
         Err(error) => table.lacks(KERNEL_ESP, format!("cannot configure kernel ESP: {error}")),
@@ -59,11 +63,11 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
 fn start(
     lineup: &Comparison<'_>,
     name: &str,
-    by: HostKind,
+    (by, kind): (HostKind, Kind),
     encryption: Option<Encryption>,
 ) -> Result<Topology, Error> {
     lineup.begin(&format!("building two hosts: {name}"));
     let underlay = Underlay { family: Family::V4, ..Underlay::default() };
-    let plan = Plan { encryption, ..Plan::pair(&format!("{name}-"), underlay, [by; 2]) };
+    let plan = Plan { kind, encryption, ..Plan::pair(&format!("{name}-"), underlay, [by; 2]) };
     Topology::start(lineup.lab, &lineup.options.heddle, plan)
 }

@@ -14,7 +14,7 @@ use crate::lab::traffic::{Pair, udp};
 use crate::lab::{Cancel, Error};
 
 /// What heddle is to reach beside the Linux bridge.
-const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 0.97), ("TCP v4, 8 streams", 1.15)];
+const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.0), ("TCP v4, 8 streams", 1.0)];
 
 const THROUGH_NAT: [SocketWorkload; 3] = [
     SocketWorkload::Bulk { streams: 1, v6: false },

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use super::checks::{Checks, FAMILIES, Sample, failed, streams_text};
 use super::host::Lab;
+use super::network::Kind;
 use super::overlay::{DEVICE, Family, HostKind, Plan, Topology};
 use super::report::{Report, Row, Unit};
 use super::traffic::listen::Listener;
@@ -95,7 +96,10 @@ impl Overlay<'_> {
         // packet says so: what both are to understand is a wire.
         let plain = self.options.plain_underlay && hosts[0] == hosts[1];
         let underlay = Underlay { family, plain, ..Underlay::default() };
-        let plan = Plan::pair(&format!("{name}-"), underlay, hosts);
+        let plan = Plan {
+            kind: Kind::VethByPacketSockets,
+            ..Plan::pair(&format!("{name}-"), underlay, hosts)
+        };
         Topology::start(self.lab, &self.options.heddle, plan)
     }
 

@@ -5,13 +5,16 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::counters::PortCounters;
-use dataplane::flows::{DeviceId, SLOTS};
-use dataplane::ids::PortId;
+use dataplane::flows::{DeviceId, Fields, SLOTS, Segment};
+use dataplane::ids::{PortId, SegmentId};
+use dataplane::offload::Offload;
+use dataplane::pipeline::Egress;
 
+use crate::packet::outer::Decap;
 use crate::tables::fdb::PortGeneration;
 use crate::tables::{Role, Tables};
 
-/// The device of one port.
+/// The device of one port. That of the underlay is a VXLAN device, which serves all peers.
 #[derive(Debug, Clone)]
 pub struct Device {
     /// The port.
@@ -47,11 +50,15 @@ pub enum Obstacle {
     Closed(PortId),
     /// This port learns MAC addresses from its frames.
     Learns(PortId),
-    /// The flow leaves by the port that it arrives on.
+    /// The flow leaves by the device that it arrives on.
     Hairpin,
-    /// The host would complete a partial checksum after the sender's ACL has seen the ports. A sender
-    /// can put it in the place of a port, which a worker detects and a tc program cannot.
-    PolicyToHost,
+    /// It passes between hosts in an encrypted network.
+    Encrypted,
+    /// It passes between the host's kernel and a peer.
+    Relayed,
+    /// The host or a card would complete a partial checksum after the sender's ACL has seen the ports.
+    /// A sender can put it in the place of a port, which a worker detects and a tc program cannot.
+    PolicyToOutside,
 }
 
 impl PartialEq for Device {
@@ -81,16 +88,18 @@ impl Devices {
         self.index_of(port).map(|index| &self.rows[index])
     }
 
-    /// The same, if its flows may be offloaded.
+    /// The device of a port or a peer, if its flows may be offloaded.
     ///
     /// # Errors
     /// Why they may not.
     pub fn open(&self, tables: &Tables, port: PortId) -> Result<&Device, Obstacle> {
         let row = tables.port(port);
-        let is_current = |own: &&Device| {
-            own.generation == row.generation && matches!(row.role, Role::Endpoint(_))
+        let own = match &row.role {
+            Role::Tunnel(tunnel) => return self.open(tables, tunnel.underlay.id),
+            Role::Endpoint(_) | Role::Underlay(_) => self.of(port),
+            _ => None,
         };
-        match self.of(port).filter(is_current) {
+        match own.filter(|own| own.generation == row.generation) {
             None => Err(Obstacle::NoProgram(port)),
             Some(own) if !own.is_open => Err(Obstacle::Closed(port)),
             Some(_) if row.learns => Err(Obstacle::Learns(port)),
@@ -98,19 +107,61 @@ impl Devices {
         }
     }
 
-    /// The device by which offloaded flows from one port to another leave.
+    /// Checks that flows from a port or a peer can be offloaded on this way.
     ///
     /// # Errors
-    /// Why there can be no such flows.
-    pub fn path(&self, tables: &Tables, [from, to]: [PortId; 2]) -> Result<&Device, Obstacle> {
-        self.open(tables, from)?;
-        let is_to_host = tables.exit.as_ref().is_some_and(|exit| exit.port == to);
-        if from == to {
+    /// Why they cannot.
+    pub fn check_path(&self, tables: &Tables, from: PortId, way: Egress) -> Result<(), Obstacle> {
+        let (ports, exit) = ([from, way.port], tables.exit.as_ref().map(|exit| exit.port));
+        let roles = ports.map(|port| &tables.port(port).role);
+        if roles.iter().any(|role| role.seals(way.segment)) {
+            return Err(Obstacle::Encrypted);
+        }
+        let is_hairpin = self.open(tables, from)?.id == self.open(tables, way.port)?.id;
+        let [is_from_peer, is_to_peer] =
+            roles.map(|role| matches!(role, Role::Tunnel(_) | Role::Underlay(_)));
+        let [is_from_host, is_to_host] = ports.map(|port| Some(port) == exit);
+        if is_hairpin {
             Err(Obstacle::Hairpin)
-        } else if is_to_host && tables.port(from).policy.is_some() {
-            Err(Obstacle::PolicyToHost)
+        } else if (is_from_peer || is_to_peer) && (is_from_host || is_to_host) {
+            Err(Obstacle::Relayed)
+        } else if (is_to_host || is_to_peer) && tables.port(from).policy.is_some() {
+            Err(Obstacle::PolicyToOutside)
         } else {
-            self.open(tables, to)
+            Ok(())
+        }
+    }
+
+    /// A frame that arrives by a port, as the port's program has seen it.
+    pub fn arriving(&self, tables: &Tables, port: PortId, frame: &[u8]) -> Option<Segment> {
+        let device = self.of(port)?.id;
+        let Role::Underlay(underlay) = &tables.port(port).role else {
+            return Segment::parse(device, frame);
+        };
+        let outer = Decap::of(frame, Offload::PLAIN, underlay.address, underlay.port).ok()?;
+        let inner = Segment::parse(device, frame.get(outer.len.into()..)?)?;
+        Some(Segment { fields: inner.fields.through(outer.source.into(), outer.vni), ..inner })
+    }
+
+    /// A frame without outer headers, as a program would send it this way.
+    pub(super) fn leaving(&self, tables: &Tables, way: Egress, frame: &[u8]) -> Option<Segment> {
+        let tunnel = match &tables.port(way.port).role {
+            Role::Endpoint(_) => return Segment::parse(self.of(way.port)?.id, frame),
+            Role::Tunnel(tunnel) => tunnel,
+            _ => return None,
+        };
+        let vni = tunnel.network(way.segment).filter(|network| !network.sealed)?.vni;
+        let inner = Segment::parse(self.of(tunnel.underlay.id)?.id, frame)?;
+        let fields = inner.fields.through(tunnel.hops.first()?.destination(), vni);
+        Some(Segment { fields, ..inner })
+    }
+
+    /// The port or peer at one end of a flow, and the flow's network there.
+    pub fn end(&self, tables: &Tables, fields: &Fields) -> Option<(PortId, SegmentId)> {
+        let port = self.find(fields.device)?.port;
+        match fields.tunnel() {
+            None => Some((port, tables.port(port).role.segment())),
+            Some((peer, vni)) => tables.peers.find(peer.into()).zip(tables.vnis.find(Some(vni))),
         }
     }
 

@@ -1,5 +1,6 @@
 //! A worker's part of flow offload: installs the flows of the packets that the kernel has missed.
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -8,7 +9,7 @@ use dataplane::flows::Admission::{self, AfterBacklog, AtOnce, WithSynAck};
 use dataplane::flows::{Decision, Entry, Fields, FlowHash, Segment, Table};
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
-use dataplane::pipeline::Verdict;
+use dataplane::pipeline::{Egress, Untraced, Verdict};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::Devices;
@@ -16,6 +17,7 @@ use super::flags::{REQUEST, SUPERSEDED};
 use super::probe::{Prober, walk_one};
 use super::restore::track;
 use crate::context::state::WorkerState;
+use crate::ipsec;
 use crate::tables::Tables;
 
 /// One worker's access to the flow table.
@@ -55,17 +57,21 @@ impl Installer {
         verdicts: &mut Vec<Verdict>,
     ) {
         for packet in part {
-            let missed = self
-                .devices
-                .of(packet.in_port)
-                .and_then(|own| Segment::parse(own.id, packet.data()));
+            let missed = self.devices.arriving(tables, packet.in_port, packet.data());
             if let Some(entry) = missed.and_then(|missed| self.table.get(&missed.fields)) {
                 track((&mut self.prober, state), (tables, &self.devices), &self.table, entry);
             }
-            let verdict = walk_one(state, tables, packet);
+            let is_sealed = tables.opens(packet.in_port);
+            let refused = is_sealed.then(|| ipsec::open::<Untraced>(state, tables, packet));
+            let refused = refused.and_then(ControlFlow::break_value);
+            let verdict = refused.unwrap_or_else(|| walk_one(state, tables, packet));
             if let Some(missed) = missed {
-                self.check_reply(missed.fields, verdict, packet);
-                self.install_for(state, tables, verdict, missed);
+                let mut can_offload = false;
+                if let Verdict::Forward(way) = verdict {
+                    self.check_reply(tables, missed.fields, way, packet);
+                    can_offload = self.devices.check_path(tables, packet.in_port, way).is_ok();
+                }
+                self.install_for(state, tables, missed, can_offload);
             }
             verdicts.push(verdict);
         }
@@ -89,9 +95,8 @@ impl Installer {
 
     /// Revokes the flow and the template of a packet's replies if they would not undo the packet's
     /// translation: it then belongs to another connection.
-    fn check_reply(&self, arrived: Fields, verdict: Verdict, packet: &Packet) {
-        let Verdict::Forward(way) = verdict else { return };
-        let left = self.devices.of(way.port).and_then(|to| Segment::parse(to.id, packet.data()));
+    fn check_reply(&self, tables: &Tables, arrived: Fields, way: Egress, packet: &Packet) {
+        let left = self.devices.leaving(tables, way, packet.data());
         let Some(Segment { fields: left, .. }) = left else { return };
         let conflict = |left: Fields, arrived: Fields| {
             let differs = |entry: &Entry<'_>| {
@@ -108,18 +113,15 @@ impl Installer {
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
-        verdict: Verdict,
         Segment { fields, tcp_flags, .. }: Segment,
+        can_offload: bool,
     ) {
         if self.unsent.len() == BATCH {
             self.flushed();
         }
         let hash = self.table.hash(&fields);
         self.unsent.push(hash);
-        if !self.vacate(&fields, hash, tcp_flags)
-            || tcp_flags & (FIN | RST) != 0
-            || !matches!(verdict, Verdict::Forward(way) if self.covers(way.port))
-        {
+        if !self.vacate(&fields, hash, tcp_flags) || tcp_flags & (FIN | RST) != 0 || !can_offload {
             return;
         }
         // What follows a SYN is sent only after that has arrived.

@@ -3,18 +3,20 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::flows::{Decision, Fields, Segment};
-use dataplane::ids::PortId;
+use dataplane::ids::MacAddr;
 use dataplane::memory::{Packet, Pool};
 use dataplane::pipeline::{Untraced, Verdict};
+use dataplane::wire::{ipv4, ipv6, tcp};
 
 use super::devices::Devices;
-use crate::context::classify::classify;
+use crate::context::classify::{classify, classify_inside};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::packet::headers::HOP_LIMIT;
-use crate::tables::Tables;
+use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::tables::conntrack::Hint;
-use crate::walk;
+use crate::tables::{Role, Tables};
+use crate::{egress, walk};
 
 /// The ports of a probe for a flow of any ports.
 const SOME_PORTS: [u16; 2] = [49_152, 49_153];
@@ -32,16 +34,13 @@ impl Prober {
     pub(super) fn confirms(
         &mut self,
         state: &mut WorkerState,
-        world @ (tables, devices): (&Tables, &Devices),
-        decision @ Decision { matched, result, .. }: &Decision,
+        world: (&Tables, &Devices),
+        decision: &Decision,
         tcp_flags: u8,
     ) -> bool {
-        let [Some(from), Some(to)] = [matched, result].map(|end| devices.find(end.device)) else {
-            return false;
-        };
         // Otherwise a probe with made-up ports could leave a tracked connection.
-        (matched.has_ports() || !depends_on_ports(tables, [from.port, to.port], decision))
-            && self.decide(state, world, *matched, tcp_flags).as_ref() == Some(decision)
+        (decision.matched.has_ports() || !depends_on_ports(world, decision))
+            && self.decide(state, world, decision.matched, tcp_flags).as_ref() == Some(decision)
     }
 
     /// The decision for a packet with these fields and TCP flags; `None` if the kernel cannot repeat
@@ -49,7 +48,7 @@ impl Prober {
     pub(super) fn decide(
         &mut self,
         state: &mut WorkerState,
-        (tables, devices): (&Tables, &Devices),
+        world @ (tables, devices): (&Tables, &Devices),
         fields: Fields,
         tcp_flags: u8,
     ) -> Option<Decision> {
@@ -58,58 +57,76 @@ impl Prober {
         let mut buffer = [0; Segment::MAX_LEN];
         let frame = Segment { fields, ttl: HOP_LIMIT, tcp_flags }.write(&mut buffer);
         let mut packet = Packet::holding(&mut self.0, from, frame).ok()?;
-        let left = leave(state, (tables, devices), &mut packet);
+        let decision = encapsulate(tables, fields, &mut packet)
+            .and_then(|()| observe(state, world, fields, &mut packet));
         self.0.give(packet.into_frame());
-        let (to, left) = left?;
-        let mtu = tables.port(to).mtu;
-        let decision = Decision {
-            matched: fields,
-            result: left.fields,
-            mtu: mtu.bytes(),
-            decrements_ttl: left.ttl != HOP_LIMIT,
-            clamps_mss: tables.port(from).mtu != mtu,
-        };
-        Some(if depends_on_ports(tables, [from, to], &decision) {
-            decision
-        } else {
-            decision.map(Fields::any_ports)
-        })
+        decision
+            .map(|own| if depends_on_ports(world, &own) { own } else { own.map(Fields::any_ports) })
     }
 }
 
-/// Decides about one packet of an endpoint.
+/// Decides about one packet that is not encrypted.
 #[inline(never)]
 pub(super) fn walk_one(state: &mut WorkerState, tables: &Tables, packet: &mut Packet) -> Verdict {
     let origin = Origin::of(tables, packet);
-    let addresses = classify(state, tables, &origin, packet);
+    let addresses = match origin.outer {
+        0 => classify(state, tables, &origin, packet),
+        _ => classify_inside(state, tables, &origin, packet),
+    };
     state.hint = Hint::NONE;
     let (Continue(verdict) | Break(verdict)) =
         walk::walk::<Untraced, true>(state, tables, &origin, addresses, packet);
     verdict
 }
 
-/// The port by which a packet leaves, and its headers there, if that port can be offloaded.
-fn leave(
+/// Gives the probe of a flow from a peer its outer headers.
+fn encapsulate(tables: &Tables, fields: Fields, packet: &mut Packet) -> Option<()> {
+    let Some((source, vni)) = fields.tunnel() else { return Some(()) };
+    let Role::Underlay(own) = &tables.port(packet.in_port).role else { return None };
+    let macs = (MacAddr::default(), MacAddr::default());
+    let headers = Template::new(&Ends { macs, source, destination: own.address, port: own.port })?;
+    headers.write(packet, PerPacket { vni, class: 0, source_port: own.port, checksum: false }, 0)
+}
+
+/// Walks a probe, and returns what has happened to it.
+fn observe(
     state: &mut WorkerState,
     (tables, devices): (&Tables, &Devices),
+    matched: Fields,
     packet: &mut Packet,
-) -> Option<(PortId, Segment)> {
+) -> Option<Decision> {
     let Verdict::Forward(way) = walk_one(state, tables, packet) else { return None };
-    let device = devices.path(tables, [packet.in_port, way.port]).ok()?;
-    walk::emit::<Untraced>(state, tables, way, packet).continue_value()?;
-    Some((way.port, Segment::parse(device.id, packet.data())?))
+    devices.check_path(tables, packet.in_port, way).ok()?;
+    let ports @ [from, to] = [packet.in_port, way.port].map(|port| tables.port(port));
+    let [is_from_peer, is_to_peer] = ports.map(|port| matches!(port.role, Role::Tunnel(_)));
+    // The kernel writes the outer headers.
+    if !is_to_peer {
+        walk::emit::<Untraced>(state, tables, way, packet).continue_value()?;
+    }
+    let left = devices.leaving(tables, way, packet.data())?;
+    let is_v4 = matched.sockets()[0].is_ipv4();
+    let headers = tcp::HEADER_LEN + if is_v4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
+    let clamped = from.mtu.min(to.mtu).bytes().checked_sub(u16::try_from(headers).ok()?)?;
+    Some(Decision {
+        matched,
+        result: left.fields,
+        mtu: egress::room(to, way.segment, packet).bytes(),
+        mss: if is_from_peer || is_to_peer || from.mtu != to.mtu { clamped } else { u16::MAX },
+        decrements_ttl: left.ttl != HOP_LIMIT,
+    })
 }
 
 /// Whether a stage on the way reads the ports or tracks the connection: NAT, ACLs, and the gateway
 /// in front of the host.
-fn depends_on_ports(tables: &Tables, ports @ [from, to]: [PortId; 2], decision: &Decision) -> bool {
-    let segment = tables.segment(tables.port(from).role.segment());
-    let services = segment.and_then(|segment| segment.services.as_deref());
+fn depends_on_ports((tables, devices): (&Tables, &Devices), decision: &Decision) -> bool {
+    let ends = [&decision.matched, &decision.result].map(|end| devices.end(tables, end));
+    let [Some((from, segment)), Some((to, _))] = ends else { return true };
+    let services = tables.segment(segment).and_then(|segment| segment.services.as_deref());
     let Fields { protocol, .. } = decision.matched;
     let addresses = decision.matched.sockets().map(|socket| socket.ip().into());
     decision.translates()
         || services
             .is_some_and(|all| addresses.iter().any(|one| all.has_backend_at(protocol, *one)))
-        || ports.iter().any(|port| tables.port(*port).policy.is_some())
+        || [from, to].iter().any(|port| tables.port(*port).policy.is_some())
         || tables.exit.as_ref().is_some_and(|exit| exit.port == to)
 }

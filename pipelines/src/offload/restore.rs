@@ -67,7 +67,7 @@ pub(super) fn balanced<'t>(
 ) -> Option<(Connection, &'t Service)> {
     let ([client, mut service], [_, backend]) =
         (matched.sockets().map(socket), result.sockets().map(socket));
-    let segment = tables.port(devices.find(result.device)?.port).role.segment();
+    let segment = devices.end(tables, result)?.1;
     let (services, protocol) = (tables.segment(segment)?.services.as_deref()?, matched.protocol);
     let (found, station) = match Frontend::slot_of(service.address) {
         None => (services.find(Listener { protocol, socket: service })?, result.stations()[1]),

@@ -1,9 +1,12 @@
 //! The control thread's part of flow offload: counts, expires and revalidates the installed flows.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use dataplane::flows::{Decision, Entry, Table};
+use dataplane::counters::PortCounters;
+use dataplane::flows::{Decision, Entry, Fields, Table};
+use dataplane::ids::PortId;
 use dataplane::time::Nanos;
 use dataplane::wire::tcp::{ACK, FIN, RST};
 
@@ -13,6 +16,7 @@ use super::probe::Prober;
 use super::restore::{restore, track};
 use super::templates::Templates;
 use crate::context::state::WorkerState;
+use crate::packet::outer::{V4_LEN, V6_LEN};
 use crate::tables::Tables;
 
 const SECOND: u64 = Nanos::SECOND.0;
@@ -33,6 +37,7 @@ const WRITE_OFF_NS: u64 = SECOND;
 pub struct Sweeper {
     table: Arc<Table>,
     devices: Arc<Devices>,
+    peers: BTreeMap<PortId, Arc<PortCounters>>,
     prober: Prober,
     /// It shares the workers' conntrack tables.
     state: WorkerState,
@@ -55,8 +60,8 @@ impl Sweeper {
     /// Takes over a table, with the flows of an earlier process. No worker may install flows yet.
     pub fn new(table: Arc<Table>, prober: Prober, state: WorkerState) -> Self {
         table.recover();
-        let (devices, templates, backlogs) = Default::default();
-        Self { table, devices, prober, state, templates, backlogs, next_write_off: Nanos(0) }
+        let (devices, peers, templates, backlogs) = Default::default();
+        Self { table, devices, peers, prober, state, templates, backlogs, next_write_off: Nanos(0) }
     }
 
     /// The flow table.
@@ -72,6 +77,11 @@ impl Sweeper {
     /// Keeps only flows between these devices, from the next [`Sweeper::revalidate`] on.
     pub fn set_devices(&mut self, devices: Arc<Devices>) {
         self.devices = devices;
+    }
+
+    /// Where the offloaded packets of each peer are counted.
+    pub fn peer_counters(&mut self) -> &mut BTreeMap<PortId, Arc<PortCounters>> {
+        &mut self.peers
     }
 
     /// Recreates the conntrack entries of flows that have outlived a crash. `now` is the workers' time.
@@ -120,7 +130,7 @@ impl Sweeper {
 
     /// Returns whether the slot is still needed.
     fn visit(&mut self, pass: Pass<'_>, entry: Entry<'_>, decision: &Decision) -> bool {
-        let (notes, is_used) = (entry.notes(), self.count(entry, decision));
+        let (notes, is_used) = (entry.notes(), self.count(pass.tables, entry, decision));
         let is_new = notes.changed_ns.load(Relaxed) == 0;
         if is_used || is_new {
             notes.changed_ns.store(pass.clock.0, Relaxed);
@@ -179,17 +189,33 @@ impl Sweeper {
     }
 
     /// Adds a flow's new packets to the counters of its ports. Returns whether it had any.
-    fn count(&self, entry: Entry<'_>, decision: &Decision) -> bool {
+    fn count(&self, tables: &Tables, entry: Entry<'_>, decision: &Decision) -> bool {
         let (packets, bytes) = entry.take_counts();
-        if let Some(from) = self.devices.find(decision.matched.device) {
-            from.counters.rx_packets.add(packets);
-            from.counters.rx_bytes.add(bytes);
+        if packets == 0 {
+            return false;
         }
-        if let Some(to) = self.devices.find(decision.result.device) {
-            to.counters.tx_packets.add(packets);
-            to.counters.tx_bytes.add(bytes);
+        for (from, overhead) in self.counters(tables, &decision.matched) {
+            from.rx_packets.add(packets);
+            from.rx_bytes.add(bytes + packets * overhead);
         }
-        packets > 0
+        for (to, overhead) in self.counters(tables, &decision.result) {
+            to.tx_packets.add(packets);
+            to.tx_bytes.add(bytes + packets * overhead);
+        }
+        true
+    }
+
+    /// The counters at one end of a flow, each with the bytes of outer headers that it includes.
+    fn counters(
+        &self,
+        tables: &Tables,
+        end: &Fields,
+    ) -> impl Iterator<Item = (&PortCounters, u64)> {
+        let address = end.tunnel().map(|(address, _)| address);
+        let overhead = address.map_or(0, |peer| if peer.is_ipv4() { V4_LEN } else { V6_LEN });
+        let own = self.devices.find(end.device).map(|own| (&*own.counters, overhead.into()));
+        let peer = address.and_then(|peer| self.peers.get(&tables.peers.find(peer.into())?));
+        own.into_iter().chain(peer.map(|counters| (&**counters, 0)))
     }
 
     /// Probes a flow, and returns whether its decision is still the pipeline's.

@@ -90,14 +90,13 @@ impl Template {
     fn of(
         table: &Table,
         world @ (tables, devices): (&Tables, &Devices),
-        request @ Decision { matched, result, clamps_mss, .. }: Decision,
+        request @ Decision { matched, result, .. }: Decision,
     ) -> Option<Self> {
         let has_no_policy = |end: Fields| {
             devices.find(end.device).is_some_and(|own| tables.port(own.port).policy.is_none())
         };
         let keeps_source = matched.sockets()[0] == result.sockets()[0];
-        (keeps_source && !clamps_mss && has_no_policy(matched) && has_no_policy(result))
-            .then_some(())?;
+        (keeps_source && has_no_policy(matched) && has_no_policy(result)).then_some(())?;
         let service = if request.translates() {
             let (connection, service) = balanced(world, &request)?;
             service.takes_only(&connection).then_some(connection.service)?

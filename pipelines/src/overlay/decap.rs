@@ -86,15 +86,14 @@ fn decap<T: Trace>(
 }
 
 /// The state of the inner frame of a packet with a partial checksum, behind `outer` bytes of
-/// headers. A kernel peer on the same hypervisor leaves the inner checksum partial.
+/// headers. A kernel peer on the same hypervisor leaves the inner checksum partial, and a VXLAN
+/// device also merges segments.
 #[cold]
 #[inline(never)]
 fn inner_offload(packet: &Packet, outer: u8) -> Offload {
-    let Offload { checksum, csum_start, csum_offset, .. } = packet.offload;
     let inner = packet.data().get(outer.into()..).unwrap_or_default();
-    let offload = csum_start.checked_sub(outer.into());
-    let offload =
-        offload.map(|csum_start| Offload { checksum, csum_start, csum_offset, ..Offload::PLAIN });
+    let csum_start = packet.offload.csum_start.checked_sub(outer.into());
+    let offload = csum_start.map(|csum_start| Offload { csum_start, ..packet.offload });
     offload.filter(|&offload| partial::is_in_place(inner, offload)).unwrap_or(Offload::PLAIN)
 }
 

@@ -39,8 +39,8 @@ pub struct V6 {
 
 /// Bytes of UDP and VXLAN headers.
 const ABOVE_IP: u16 = 16;
-const V4_LEN: u8 = 50;
-const V6_LEN: u8 = 70;
+pub(crate) const V4_LEN: u8 = 50;
+pub(crate) const V6_LEN: u8 = 70;
 const _: () = assert!(size_of::<V4>() == V4_LEN as usize && size_of::<V6>() == V6_LEN as usize);
 
 /// What tells the packets of one peer and network from others, where the headers seem to be VXLAN's:
@@ -289,6 +289,14 @@ impl Template {
                 Some(Self::V6(V6 { ethernet: ethernet(ethernet::IPV6), ip, udp, vxlan }))
             }
             _ => None,
+        }
+    }
+
+    /// The peer's address.
+    pub fn destination(&self) -> IpAddr {
+        match self {
+            Self::V4(headers) => headers.ip.destination().into(),
+            Self::V6(headers) => headers.ip.destination().into(),
         }
     }
 

@@ -36,6 +36,7 @@ mod multicast;
 mod names;
 mod overlay;
 mod overlay_changes;
+mod overlay_offload;
 mod ovs;
 mod perf;
 mod policy;

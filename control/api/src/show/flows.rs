@@ -1,10 +1,11 @@
 //! `show flows`: the flows that the kernel forwards without the workers.
 
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::Ordering::Relaxed;
 
 use config::service::protocol_name;
-use dataplane::flows::{self, Decision, DeviceId, Entry};
+use dataplane::flows::{self, Decision, Entry, Fields};
 use serde::{Deserialize, Serialize};
 use switch::Switch;
 
@@ -28,9 +29,9 @@ pub struct View {
 /// One direction of an offloaded flow.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Flow {
-    /// The port by which its packets arrive.
+    /// The port or peer from which its packets arrive.
     pub from: String,
-    /// The port by which they leave.
+    /// The port or peer to which they leave.
     pub to: String,
     /// `tcp` or `udp`.
     pub protocol: String,
@@ -61,12 +62,14 @@ impl View {
         let mut view = Self { flows, total: 0, capacity: flows::SLOTS, ports, unavailable };
         let Some(sweeper) = switch.plane.offloaded() else { return view };
         let (devices, tables) = (sweeper.devices(), switch.plane.tables());
-        let name = |device| Some(switch.ports.port(devices.find(device)?.port)?.name().to_owned());
+        let ports: HashMap<_, _> = switch.inventory.model().ports().collect();
+        let name = |port| ports.get(&port).map(|name| (*name).to_owned());
+        let end = |fields: &Fields| name(devices.end(&tables, fields)?.0);
         let open = devices.rows().iter().filter_map(|row| devices.open(&tables, row.port).ok());
-        view.ports = open.filter_map(|row| name(row.id)).collect();
+        view.ports = open.filter_map(|row| name(row.port)).collect();
         let live = || sweeper.table().entries().filter(Entry::is_live);
         view.total = live().count();
-        view.flows = live().filter_map(|entry| Flow::of(entry, name)).take(limit).collect();
+        view.flows = live().filter_map(|entry| Flow::of(entry, end)).take(limit).collect();
         view
     }
 
@@ -99,15 +102,15 @@ impl View {
 }
 
 impl Flow {
-    fn of(entry: Entry<'_>, name: impl Fn(DeviceId) -> Option<String>) -> Option<Self> {
+    fn of(entry: Entry<'_>, name: impl Fn(&Fields) -> Option<String>) -> Option<Self> {
         let decision @ Decision { matched, result, .. } = entry.decision();
         let end = |socket: SocketAddr| FlowEnd {
             address: socket.ip(),
             port: (socket.port() != 0).then_some(socket.port()),
         };
         Some(Self {
-            from: name(matched.device)?,
-            to: name(result.device)?,
+            from: name(&matched)?,
+            to: name(&result)?,
             protocol: protocol_name(matched.protocol).to_owned(),
             matched: matched.sockets().map(end),
             translated: decision.translates().then(|| result.sockets().map(end)),

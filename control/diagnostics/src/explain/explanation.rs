@@ -3,8 +3,7 @@
 use std::collections::HashSet;
 
 use dataplane::drops::Reason;
-use dataplane::ids::PortId;
-use dataplane::pipeline::Verdict;
+use dataplane::pipeline::{Egress, Verdict};
 use pipelines::drops;
 use pipelines::drops::hints::remedy;
 use pipelines::observe::trace::TraceEvent;
@@ -55,7 +54,7 @@ impl Explanation {
         story: &FrameTrace,
         names: &Names,
         (note, kernel): (Option<String>, Option<KernelStep>),
-        offload_to: impl FnOnce(PortId) -> Option<FlowOffload>,
+        offload_to: impl FnOnce(Egress) -> Option<FlowOffload>,
     ) -> Self {
         let FrameTrace { told, reason, answers } = story;
         let lost = reason.map(Dropped::from);
@@ -78,7 +77,7 @@ impl Explanation {
         let passes = passes && blocked.is_none();
         drops.extend(blocked);
         let offload = match verdict {
-            Some(Verdict::Forward(way)) if passes => offload_to(way.port),
+            Some(Verdict::Forward(way)) if passes => offload_to(way),
             _ => None,
         };
         let all = to.into_iter().chain(left_by(answers)).map(|port| names.port(port));

@@ -180,12 +180,9 @@ impl Simulator {
             .filter(|(port, _)| left_by(&story.told).contains(port) && *port != arrival.port)
             .and_then(|(_, device)| handed.step(device, live.is_some()));
         let names = Names::of(&self.model);
-        let offload = |to| {
-            live.map(|live| {
-                live.offload.check((&live.tables, &names), [arrival.port, to], &arrival.frame)
-            })
-        };
-        Ok(Explanation::of(&story, &names, (arrival.note, before.or(kernel)), offload))
+        let offload =
+            |way| Some(live?.offload.check((&live?.tables, &names), (&arrival, &story), way));
+        Ok(Explanation::of(&story, &names, (arrival.note.clone(), before.or(kernel)), offload))
     }
 
     /// The frame that a question is about, and what the host's kernel does with it first.

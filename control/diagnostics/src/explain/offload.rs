@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use dataplane::flows::{DeviceId, Segment};
-use dataplane::ids::PortId;
+use dataplane::pipeline::Egress;
+use pipelines::observe::trace::TraceEvent;
 use pipelines::offload::{Devices, Obstacle};
 use pipelines::tables::Tables;
 use serde::{Deserialize, Serialize};
 use switch::plane::Plane;
 
+use super::ingress::Arrival;
+use crate::replay::engine::FrameTrace;
 use crate::trace::Names;
 
 /// Whether a flow is offloaded after its first packets.
@@ -45,15 +47,22 @@ impl OffloadState {
     pub(super) fn check(
         &self,
         (tables, names): (&Tables, &Names),
-        ports: [PortId; 2],
-        frame: &[u8],
+        (arrival, story): (&Arrival, &FrameTrace),
+        way: Egress,
     ) -> FlowOffload {
-        let is_plain = Segment::parse(DeviceId::private(0), frame).is_some();
-        let reason = match self.0.as_ref().map(|devices| devices.path(tables, ports)) {
+        let peer = story.told.iter().find_map(|event| match event {
+            TraceEvent::Decapsulated { tunnel, .. } => Some(*tunnel),
+            _ => None,
+        });
+        let check = |devices: &Arc<Devices>| {
+            devices.check_path(tables, peer.unwrap_or(arrival.port), way)?;
+            Ok(devices.arriving(tables, arrival.port, &arrival.frame).is_some())
+        };
+        let reason = match self.0.as_ref().map(check) {
             Err(reason) => Some(reason.clone()),
             Ok(Err(obstacle)) => Some(describe(obstacle, names)),
-            Ok(Ok(_)) if is_plain => None,
-            Ok(Ok(_)) => Some("it is not a whole, untagged TCP or UDP packet".to_owned()),
+            Ok(Ok(true)) => None,
+            Ok(Ok(false)) => Some("it is not a whole, untagged TCP or UDP packet".to_owned()),
         };
         FlowOffload { offloaded: reason.is_none(), reason }
     }
@@ -64,9 +73,11 @@ fn describe(obstacle: Obstacle, names: &Names) -> String {
         Obstacle::NoProgram(port) => format!("{} has no offload program", names.port(port)),
         Obstacle::Closed(port) => format!("{} is rate-limited or mirrored", names.port(port)),
         Obstacle::Learns(port) => format!("{} has `anti_spoof = false`", names.port(port)),
-        Obstacle::Hairpin => "it returns to its sender".to_owned(),
-        Obstacle::PolicyToHost => {
-            "its sender has an ACL or marking, and it goes to the host".to_owned()
+        Obstacle::Hairpin => "it leaves by the device that it arrives on".to_owned(),
+        Obstacle::Encrypted => "its network is encrypted".to_owned(),
+        Obstacle::Relayed => "it passes between the host and a peer".to_owned(),
+        Obstacle::PolicyToOutside => {
+            "its sender has an ACL or marking, and it goes to the host or a peer".to_owned()
         }
     }
 }

@@ -150,8 +150,7 @@ impl Driver {
             return self.share_network(request, subnet.pool).await;
         }
         let network = options::network(request)?;
-        let is_local = network.keys["driver"] == "bridge" && !network.keys.contains_key("parent");
-        let has_veths = options::has_veths(request, is_local)?;
+        let has_veths = options::has_veths(request, network.has_offload())?;
         let entry = Entry { name: network.name.clone(), is_made: true, has_veths };
         self.remove_conflicting_networks(&request.network, &network.subnets).await?;
         match self.api().await.network(&network.name).await? {

@@ -131,7 +131,7 @@ impl Driver {
         }
         let name = self.network_with(pool).await?;
         let network = self.api().await.network(&name).await?.unwrap_or_default();
-        let has_veths = options::has_veths(request, network.is_local())?;
+        let has_veths = options::has_veths(request, network.has_offload())?;
         if options::is_internal(request) && !network.internal {
             return Err(DriverError::NotInternal(name));
         }

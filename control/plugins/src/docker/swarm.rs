@@ -99,7 +99,7 @@ impl Driver {
     pub(super) async fn create_swarm_network(&self, request: &CreateNetwork) -> Result<()> {
         let requested = options::network(request)?;
         let name = requested.name.clone();
-        let has_veths = options::has_veths(request, false)?;
+        let has_veths = options::has_veths(request, requested.has_offload())?;
         let entry = |is_made| Entry { name: name.clone(), is_made, has_veths };
         let Some(existing) = self.api().await.network(&name).await? else {
             return self.create_owned(&request.network, entry(true), &requested.keys).await;

@@ -12,8 +12,8 @@ mod stack;
 mod state;
 mod xdp_backend;
 
-use std::net::IpAddr;
-use std::os::fd::BorrowedFd;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{BorrowedFd, OwnedFd};
 
 use dataplane::device::netlink::{Link, netdev};
 use dataplane::device::netns::Netns;
@@ -36,6 +36,7 @@ pub(super) use xdp_backend::{check_xdp, open_xdp};
 
 use super::esp;
 use super::frame_match::{FrameMatch, Tunnels};
+use super::offload::vxlan;
 use super::private_netns::PortResources;
 
 /// A device whose I/O backend is to be opened.
@@ -168,7 +169,12 @@ fn open_udp(
     why: BackendReason,
 ) -> Result<Opened, IoBackendError> {
     let open = |port| udp_queues(task.netns, task.workers.len(), task.port, tunnels.address, port);
-    let clear = open(tunnels.port)?;
+    let local = SocketAddr::new(tunnels.address, tunnels.port);
+    let clear = match vxlan::open(task.backstage, local, task.workers.len()) {
+        Some(misses) => behind_device(task, local, misses)?,
+        None => open(tunnels.port)?.collect(),
+    };
+    let clear = clear.into_iter();
     let sealed = if tunnels.sealed { open(wire::esp::UDP_PORT).ok() } else { None };
     let (esp, places) = match sealed {
         Some(sealed) => {
@@ -178,6 +184,17 @@ fn open_udp(
         None => (esp::Sockets::Unwanted, clear.map(Placement::Here).collect()),
     };
     Ok(Opened { places, drive: IoBackend::Udp { why, esp, refused: None } })
+}
+
+/// Opens the sending sockets for each queue of the TAP behind the VXLAN device.
+fn behind_device(
+    task: &OpenRequest<'_>,
+    local: SocketAddr,
+    misses: Vec<OwnedFd>,
+) -> Result<Vec<Box<dyn Port>>, IoBackendError> {
+    let options = udp::socket::Options::on(local.ip(), local.port());
+    let open = |queue| Ok(udp::port(task.port, udp::socket::with_senders(&options, queue)?));
+    misses.into_iter().map(open).collect()
 }
 
 /// Opens sockets on a UDP port of an address, by worker.

@@ -77,6 +77,7 @@ pub use handoff::monotonic;
 
 pub use handoff::{PlaneHandoff, PlaneHandoffError};
 pub use io_backend::IoBackend;
+pub use offload::vxlan::has_vxlan_device;
 pub use offload_programs::OffloadPrograms;
 pub use private_netns::{PortResources, PortResourcesError};
 pub(crate) use saved_counters::SavedCounters;

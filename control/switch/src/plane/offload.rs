@@ -2,8 +2,10 @@
 //! tells the workers which those are, and runs the sweeper.
 
 mod transit;
+pub(super) mod vxlan;
 
 use std::cell::{Ref, RefCell};
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
@@ -14,6 +16,8 @@ use dataplane::flows::{self, DeviceId, Hook, Programs};
 use dataplane::memory::{Arena, Geometry};
 use dataplane::port::tap::device as tap_device;
 use dataplane::time::Nanos;
+use dataplane::worker::WorkerError;
+use model::Model;
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{self, Devices, Installer, Prober, Sweeper};
 
@@ -33,7 +37,7 @@ pub(super) struct Offload {
 #[derive(Debug, Default)]
 pub(super) struct PortOffload {
     /// Which [serving](Port::served) of the port the program was attached for, and its device. That
-    /// is `None` if the kernel refused.
+    /// is `None` if the kernel refused, or an underlay has no VXLAN device.
     attached: Option<(u32, Option<DeviceId>)>,
     /// It is among the port's counters.
     counters: Option<Arc<PortCounters>>,
@@ -50,11 +54,41 @@ pub(super) enum AttachError {
     Netns(#[from] dataplane::device::netns::Error),
     #[error(transparent)]
     Netlink(#[from] dataplane::device::netlink::Error),
+    #[error(transparent)]
+    Tap(#[from] tap_device::TapError),
     #[error("the device is gone")]
     Gone,
 }
 
+impl PortOffload {
+    /// Has the program attached again.
+    pub(super) fn reset(&mut self) {
+        self.attached = None;
+    }
+}
+
 impl Plane {
+    /// Has the underlay use a VXLAN device from the first endpoint that can profit. If sockets have
+    /// the port by then, the underlay is opened again, which loses what arrives meanwhile. A hot
+    /// restart keeps them.
+    ///
+    /// # Errors
+    ///
+    /// [`WorkerError`] when a worker is gone.
+    pub fn prepare_tunnels(&self, ports: &mut Ports, model: &Model) -> Result<(), WorkerError> {
+        let programs = self.backstage.offload();
+        if programs.has_tunnels.get() || !vxlan::is_wanted(model) {
+            return Ok(());
+        }
+        programs.has_tunnels.set(true);
+        let underlay = ports.ports.values_mut().find(|port| port.hook() == Some(Hook::Tunnel));
+        if let Some(port) = underlay.filter(|_| !self.is_heir() && programs.load().is_some()) {
+            port.lose(self, "a VXLAN device takes its port, for flow offload")?;
+            port.try_again(self)?;
+        }
+        Ok(())
+    }
+
     /// Offloads the flows of the ports as they are now, and revokes those of all others.
     /// `has_link_events` says that devices of the host have changed.
     ///
@@ -79,6 +113,13 @@ impl Plane {
         offload.has_transit.take_if(|is_ready| *is_ready && has_link_events);
         let devices = self.attach_programs(&programs, ports, &mut offload.has_transit);
         let is_same = offload.sweeper.get_mut().devices().rows() == devices;
+        let is_tunnel =
+            |own: &offload::Device| ports.port(own.port).and_then(Port::hook) == Some(Hook::Tunnel);
+        if devices.iter().any(is_tunnel) {
+            self.count_peers(offload.sweeper.get_mut());
+        } else if is_first {
+            vxlan::remove(&self.backstage);
+        }
         self.offload = Some(offload);
         if is_same && !is_first {
             return Ok(());
@@ -135,6 +176,19 @@ impl Plane {
         Ok(Offload { sweeper: RefCell::new(sweeper), has_transit: None })
     }
 
+    /// Gives each peer counters for its offloaded packets.
+    fn count_peers(&mut self, sweeper: &mut Sweeper) {
+        let own = sweeper.peer_counters();
+        own.retain(|peer, counters| {
+            self.tunnels
+                .get(peer)
+                .is_some_and(|all| all.iter().any(|one| Arc::ptr_eq(one, counters)))
+        });
+        for (peer, all) in &mut self.tunnels {
+            own.entry(*peer).or_insert_with(|| Arc::clone(all.push_mut(Arc::default())));
+        }
+    }
+
     /// Attaches the programs that are missing, and returns the devices that have one.
     fn attach_programs(
         &self,
@@ -154,7 +208,7 @@ impl Plane {
                 let attached = port.attach_program(self, programs, hook).inspect_err(|error| {
                     tracing::warn!(port = port.name(), %error, "workers forward all its flows");
                 });
-                port.offload.attached = Some((served, attached.ok()));
+                port.offload.attached = Some((served, attached.ok().flatten()));
             }
             let Some((_, Some(device))) = port.offload.attached else { continue };
             let counters = port
@@ -177,14 +231,22 @@ impl Port {
                 Device::Driven { drive: IoBackend::Packet(_), .. },
                 PortSpec::Veth(..) | PortSpec::Handover(..),
             ) => Some(Hook::Veth),
+            (Device::Driven { drive: IoBackend::Udp { .. }, .. }, _) => Some(Hook::Tunnel),
             (Device::Tap { .. }, _) if self.name() == OUTSIDE => Some(Hook::HostLink),
             _ => None,
         }
     }
 
+    /// Whether it is an underlay whose VXLAN device somebody has deleted.
+    pub(super) fn has_lost_vxlan_device(&self, plane: &Plane) -> bool {
+        let PortSpec::Underlay { tunnels, .. } = &self.wish else { return false };
+        matches!(self.offload.attached, Some((_, Some(_))))
+            && !vxlan::has_vxlan_device(plane.backstage.offload().owner(), tunnels.port)
+    }
+
     /// Whether it is rate-limited or mirrored.
     fn needs_workers(&self) -> bool {
-        let Owner::Endpoint(endpoint) = &self.owner else { return true };
+        let Owner::Endpoint(endpoint) = &self.owner else { return self.aim.is_some() };
         let limits = endpoint.spec.limits;
         limits.egress.is_some() || limits.ingress.is_some() || self.aim.is_some()
     }
@@ -194,19 +256,23 @@ impl Port {
         plane: &Plane,
         programs: &Programs,
         hook: Hook,
-    ) -> Result<DeviceId, AttachError> {
+    ) -> Result<Option<DeviceId>, AttachError> {
+        if let PortSpec::Underlay { tunnels, .. } = &self.wish {
+            let local = SocketAddr::new(tunnels.address, tunnels.port);
+            return vxlan::attach(&plane.backstage, programs, local);
+        }
         match &self.device {
             Device::Driven { link, .. } => {
                 let mut netlink = plane.backstage.netns()?.run(Netlink::open)??;
                 programs.attach(&mut netlink, link.index, hook)?;
-                Ok(DeviceId::private(link.index))
+                Ok(Some(DeviceId::private(link.index)))
             }
             Device::Tap { carrier, .. } => {
                 let name = tap_device::name(carrier.as_fd()).ok_or(AttachError::Gone)?;
                 let mut netlink = Netlink::open()?;
                 let index = netlink.link(&name)?.ok_or(AttachError::Gone)?.index;
                 programs.attach(&mut netlink, index, hook)?;
-                Ok(DeviceId::on_host(index))
+                Ok(Some(DeviceId::on_host(index)))
             }
             Device::Memory(_) | Device::Waiting { .. } => Err(AttachError::Gone),
         }

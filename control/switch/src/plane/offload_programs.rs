@@ -1,6 +1,6 @@
 //! The offload programs of this process: loaded with the first veth, and removed with all devices.
 
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -18,11 +18,23 @@ pub struct OffloadPrograms {
     owner: String,
     setting: Offload,
     loaded: OnceCell<Result<Arc<Programs>, String>>,
+    /// Whether an endpoint has called for the VXLAN device.
+    pub(super) has_tunnels: Cell<bool>,
 }
 
 impl OffloadPrograms {
     pub(super) fn new(owner: String, setting: Offload) -> Self {
-        Self { owner, setting, loaded: OnceCell::new() }
+        Self { owner, setting, loaded: OnceCell::new(), has_tunnels: Cell::new(false) }
+    }
+
+    /// The name of heddle's namespace.
+    pub(super) fn owner(&self) -> &str {
+        &self.owner
+    }
+
+    /// The programs, if the underlay is to be behind a VXLAN device.
+    pub(super) fn for_tunnels(&self) -> Option<&Arc<Programs>> {
+        self.has_tunnels.get().then(|| self.load())?
     }
 
     /// Why no flow is offloaded, whatever its ports.

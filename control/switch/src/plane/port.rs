@@ -25,7 +25,7 @@ use super::frame_match::{FrameMatch, MissingAddress};
 use super::io_backend::{self, IoBackend, IoBackendError, OpenRequest};
 use super::mirror::MirrorTarget;
 use super::mtu_mismatch::MtuMismatch;
-use super::offload::PortOffload;
+use super::offload::{PortOffload, vxlan};
 use super::port_spec::PortSpec;
 use super::xdp_stats::XskStats;
 use super::{CountersByWorker, Plane, engine_device, limits, only_owner, tap, veth};
@@ -511,6 +511,10 @@ impl Port {
     pub(super) fn stop(&mut self, plane: &Plane, drive: IoBackend) {
         if drive.is_xdp() {
             self.closed = Some(self.closed.unwrap_or_default().with(drive.meters()));
+        }
+        if matches!(drive, IoBackend::Udp { .. }) {
+            vxlan::remove(plane.backstage());
+            self.offload.reset();
         }
         let stopped = match self.home(plane) {
             Ok(netns) => drive.stop(&netns),

@@ -18,6 +18,7 @@ use thiserror::Error;
 
 use super::bindings::Bindings;
 use super::fill::{Budget, Grant};
+use super::offload::vxlan;
 use super::offload_programs::OffloadPrograms;
 
 /// The private namespace and other resources shared by socket-backed ports, each created on first
@@ -187,6 +188,9 @@ impl PortResources {
     /// [`PortResourcesError`].
     pub fn sweep(&mut self) -> Result<(), PortResourcesError> {
         self.offload.adopt();
+        if self.offload.loaded().is_none() {
+            vxlan::remove(self);
+        }
         if Path::new(MOUNT_POINT).join(OURS).join(&self.name).exists() {
             self.pins()?.sweep()?;
         }

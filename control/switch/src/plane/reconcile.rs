@@ -175,6 +175,9 @@ impl Port {
                 let gone = !tap_device::is_there(carrier.as_fd());
                 gone.then_some("its device was deleted")
             }
+            _ if !heard.backstage.is_empty() && self.has_lost_vxlan_device(plane) => {
+                Some("its VXLAN device was deleted")
+            }
             Device::Driven { link, drive, .. } => {
                 let news = self.news(heard).unwrap_or(&heard.backstage);
                 // Any device may have joined a bond or a bridge.

@@ -1,7 +1,8 @@
-//! Kernel VXLAN devices (`linux/if_link.h`, RFC 7348): an overlay peer that does not run heddle,
-//! and the baseline of benchmarks.
+//! Kernel VXLAN devices (`linux/if_link.h`, RFC 7348): that of flow offload, an overlay peer that
+//! does not run heddle, and the baseline of benchmarks.
 
 use std::net::IpAddr;
+use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
 use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo};
@@ -11,6 +12,7 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
 use super::{Error, Netlink, Subject};
+use crate::device::netns::Netns;
 use crate::ids::{MacAddr, Vni};
 
 impl Netlink {
@@ -39,6 +41,35 @@ impl Netlink {
         let info = vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(settings))];
         let attributes =
             vec![LinkAttribute::IfName(name.to_owned()), LinkAttribute::LinkInfo(info)];
+        self.create("add VXLAN device", name, attributes)
+    }
+
+    /// Makes a VXLAN device in `netns` for all networks and peers, whose packets have a tunnel key.
+    /// Its socket is in this namespace, from when it is up. GRO leaves room for the outer headers
+    /// within an IP packet's length.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn add_external_vxlan(
+        &mut self,
+        name: &str,
+        port: u16,
+        netns: &Netns,
+    ) -> Result<(), Error> {
+        let settings = vec![
+            InfoVxlan::CollectMetadata(true),
+            // Each source port takes an entry per peer in the host's conntrack table.
+            InfoVxlan::PortRange((49_152, 49_152 + 64)),
+            InfoVxlan::Port(port),
+            InfoVxlan::Learning(false),
+        ];
+        let info = vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(settings))];
+        let attributes = vec![
+            LinkAttribute::IfName(name.to_owned()),
+            LinkAttribute::NetNsFd(netns.as_fd().as_raw_fd()),
+            LinkAttribute::GroMaxSize(65_000),
+            LinkAttribute::LinkInfo(info),
+        ];
         self.create("add VXLAN device", name, attributes)
     }
 

@@ -38,14 +38,26 @@ pub struct TapError {
 /// [`TapError`] names the step that the kernel refused.
 pub fn open(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
     let failed = |step| move |source| TapError { device: name.to_owned(), step, source };
-    let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;
+    let queues = open_unsteered(name, queues)?;
     if let Some(first) = queues.first() {
-        uso::record(set_offloads(first).map_err(failed("TUNSETOFFLOAD"))?);
         let program =
             steering::load(Layer::Ethernet).map_err(failed("loading the steering program"))?;
         set_by_pointer(first, libc::TUNSETSTEERINGEBPF, program.as_raw_fd())
             .map_err(failed("TUNSETSTEERINGEBPF"))?;
     }
+    Ok(queues)
+}
+
+/// The same, but the kernel spreads packets by its own flow hash. That suits a device that is only
+/// read.
+///
+/// # Errors
+///
+/// As [`open`].
+pub fn open_unsteered(name: &str, queues: usize) -> Result<Vec<OwnedFd>, TapError> {
+    let failed = |source| TapError { device: name.to_owned(), step: "TUNSETOFFLOAD", source };
+    let queues: Vec<OwnedFd> = (0..queues).map(|_| open_queue(name)).collect::<Result<_, _>>()?;
+    queues.first().map(set_offloads).transpose().map_err(failed)?.into_iter().for_each(uso::record);
     Ok(queues)
 }
 

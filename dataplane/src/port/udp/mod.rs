@@ -10,6 +10,7 @@
 //! and the kernel has verified it on receive. The inner checksum of a received packet may be
 //! [partial], which the socket does not report.
 
+mod behind_device;
 mod outer;
 mod receive;
 pub mod socket;
@@ -31,6 +32,7 @@ use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 use crate::wire::partial;
+use behind_device::BehindDevice;
 use outer::Writer;
 use receive::ReceiveBuffers;
 use socket::Sockets;
@@ -55,6 +57,15 @@ pub struct Queue {
     unaudited: usize,
     /// How many it had lost then.
     lost: u32,
+}
+
+/// The port on one worker's sockets, new or taken over, whether it receives by a socket or a TAP.
+pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
+    if super::tap::device::is_there(sockets.receiving.as_fd()) {
+        Box::new(BehindDevice::new(id, sockets))
+    } else {
+        Box::new(Queue::taken_over(id, sockets))
+    }
 }
 
 impl Queue {

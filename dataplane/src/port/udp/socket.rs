@@ -108,12 +108,18 @@ pub fn open(options: &Options) -> Result<Vec<Sockets>, Error> {
     let share = sockopt::set_socket_reuseport(&first, true);
     share.map_err(refused(options, "SO_REUSEPORT"))?;
     let others = (1..workers).map(|_| receiving(options, true));
-    let complete = |receiving: Result<OwnedFd, Error>| {
-        let sending = (0..sending).map(|_| sender(options)).collect::<Result<_, _>>()?;
-        let here = SocketAddr::new(options.address, options.port);
-        Ok(Sockets { here, receiving: receiving?, sending })
-    };
-    std::iter::once(Ok(first)).chain(others).map(complete).collect()
+    std::iter::once(Ok(first)).chain(others).map(|own| with_senders(options, own?)).collect()
+}
+
+/// Opens the sending sockets of a worker that receives by `receiving`: a socket, or a queue of the
+/// TAP behind a VXLAN device.
+///
+/// # Errors
+///
+/// [`Error::NoAddress`], [`Error::System`].
+pub fn with_senders(options: &Options, receiving: OwnedFd) -> Result<Sockets, Error> {
+    let sending = (0..options.sending).map(|_| sender(options)).collect::<Result<_, _>>()?;
+    Ok(Sockets { here: SocketAddr::new(options.address, options.port), receiving, sending })
 }
 
 /// A socket that datagrams of peers come to.

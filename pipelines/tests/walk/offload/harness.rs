@@ -12,7 +12,7 @@ use pipelines::offload::{Device, Devices, Installer, Prober, Sweeper};
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::Phase;
 
-use crate::bench::Bench;
+use crate::bench::{Bench, UNDERLAY};
 
 /// A test run has the loopback device, whose index is 1. So each program stands for one port.
 const HOOKS: [Hook; 2] = [Hook::Veth, Hook::HostLink];
@@ -40,7 +40,10 @@ impl Offloaded {
             let (generation, counters) = (tables.port(port).generation, Arc::default());
             Device { port, generation, id, is_open: true, counters }
         };
-        let devices = Arc::new(Devices::new((0..).map(PortId).zip(DEVICES).map(device).collect()));
+        let vxlan = (!tables.peers.is_empty()).then_some((UNDERLAY, DeviceId::private(68)));
+        let devices = Arc::new(Devices::new(
+            (0..).map(PortId).zip(DEVICES).chain(vxlan).map(device).collect(),
+        ));
         let mut pools = Arena::create(Geometry { owners: 2, small: 1, runs: 1 }).unwrap();
         let mut prober = || Prober::new(pools.remove(0));
         let mut installer = Installer::new(Arc::clone(programs.table()), prober());

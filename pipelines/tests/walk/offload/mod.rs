@@ -3,6 +3,7 @@
 mod differential;
 mod harness;
 mod templates;
+mod tunnels;
 
 use std::net::IpAddr;
 use std::time::Duration;

@@ -209,8 +209,7 @@ fn queue(
         FrameMatch::Tunnels(_, tunnels) => {
             let queue = |files, port| -> Option<Box<dyn Port>> {
                 let here = SocketAddr::new(tunnels.address, port);
-                let sockets = Sockets::taken_over(here, files)?;
-                Some(Box::new(udp::Queue::taken_over(task.port, sockets)))
+                Some(udp::port(task.port, Sockets::taken_over(here, files)?))
             };
             if !is_sealed {
                 return queue(files, tunnels.port);

@@ -1,10 +1,10 @@
-//! Flow offload between containers on veths, through a service, and to and from the host.
+//! Flow offload between containers on veths, through a service, and to and from the host and a peer.
 
 use std::net::IpAddr;
 
 use vm::echo;
 
-use crate::rig::{Guest, Heddle, Lan, eventually};
+use crate::rig::{Family, Guest, Heddle, Lan, eventually};
 
 const CONFIGURATION: &str = r#"
     network = [{ name = "net", driver = "bridge", subnets = ["10.0.9.0/24", "fd00:9::/64"] }]
@@ -39,5 +39,24 @@ pub(crate) fn offload(guest: &Guest) {
         });
     }
     client.check_tcp(server, echo::PORT);
+    heddle.stop();
+}
+
+pub(crate) fn overlay_offload(guest: &Guest) {
+    run_overlay(&Lan::new(guest).up());
+}
+
+pub(crate) fn ipv6_overlay_offload(guest: &Guest) {
+    run_overlay(&Lan { family: Family::V6, ..Lan::new(guest) }.up());
+}
+
+fn run_overlay(lan: &Lan) {
+    let heddle = Heddle::start(lan.guest, &lan.overlay().replace(r#""tap""#, r#""veth""#));
+    eventually(|| {
+        let before = heddle.packets_of_workers();
+        lan.check_overlay();
+        let misses = heddle.packets_of_workers() - before;
+        if misses < 100 { Ok(()) } else { Err(format!("{misses} misses")) }
+    });
     heddle.stop();
 }

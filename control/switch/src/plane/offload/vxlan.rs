@@ -1,0 +1,121 @@
+//! The kernel VXLAN device by which offloaded flows reach peers. It is in heddle's namespace, with
+//! its socket in the host's, and stays when heddle dies.
+//!
+//! The kernel merges VXLAN packets (GRO) only for a port that such a device has. So the device
+//! takes the port from the underlay's sockets, and its program passes misses to a TAP.
+
+use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
+
+use config::{Device, Io};
+use dataplane::device::netlink::{Link, Netlink};
+use dataplane::device::netns::Netns;
+use dataplane::flows::{DeviceId, Hook, Programs};
+use dataplane::port::tap::device as tap;
+use model::{Endpoint, Model};
+
+use super::AttachError;
+use crate::plane::PortResources;
+
+const MISSES: &str = "vxlan-misses";
+/// About as many packets as an underlay's socket holds.
+const QUEUE_LENGTH: u32 = 8192;
+
+/// Whether an endpoint could have flows to peers offloaded. With direct server return, the underlay
+/// switches to AF_XDP and back, which the device would make lossy.
+pub(super) fn is_wanted(model: &Model) -> bool {
+    let qualifies = |Endpoint { spec, .. }: &Endpoint| {
+        let network = model.networks.get(&spec.network);
+        matches!(spec.device, Device::Veth { io, .. } | Device::Handover { io: Some(io), .. } if io != Io::AfXdp)
+            && network.is_some_and(|network| network.vni.is_some() && !network.spec.is_encrypted())
+    };
+    model.underlay.as_ref().is_some_and(|underlay| !underlay.spec.direct_return)
+        && model.endpoints.values().any(|endpoint| qualifies(endpoint))
+}
+
+/// Whether a heddle with this `host.netns` has such a device on a UDP port, running or not.
+pub fn has_vxlan_device(netns: &str, port: u16) -> bool {
+    let find = || Netns::open(netns).ok()?.run(|| Netlink::open()?.link(&name(port))).ok()?.ok()?;
+    find().is_some()
+}
+
+/// Creates the device or adopts it, and returns the TAP's queues. After `None`, the UDP port is
+/// free for sockets.
+pub(in crate::plane) fn open(
+    resources: &PortResources,
+    local: SocketAddr,
+    queues: usize,
+) -> Option<Vec<OwnedFd>> {
+    let programs = resources.offload().for_tunnels();
+    let opened = programs.map(|programs| try_open(resources, programs, local, queues));
+    let warn = |error: &AttachError| tracing::warn!(%error, "workers forward all flows of peers");
+    let queues = opened.and_then(|opened| opened.inspect_err(warn).ok());
+    if queues.is_none() {
+        remove(resources);
+    }
+    queues
+}
+
+/// Attaches this process's program to the device, if the underlay is behind one.
+pub(super) fn attach(
+    resources: &PortResources,
+    programs: &Programs,
+    local: SocketAddr,
+) -> Result<Option<DeviceId>, AttachError> {
+    let mut private = resources.netns()?.run(Netlink::open)??;
+    let Some((device, misses)) = private.link(&name(local.port()))?.zip(private.link(MISSES)?)
+    else {
+        return Ok(None);
+    };
+    programs.table().set_underlay(local, misses.index);
+    programs.attach(&mut private, device.index, Hook::Tunnel)?;
+    Ok(Some(DeviceId::private(device.index)))
+}
+
+/// Removes the device, if there is one.
+pub(in crate::plane) fn remove(resources: &PortResources) {
+    if let Ok(netns) = Netns::open(resources.offload().owner())
+        && let Err(error) = remove_unless(&netns, |_| false)
+    {
+        tracing::warn!(%error, "cannot remove the VXLAN device");
+    }
+}
+
+fn try_open(
+    resources: &PortResources,
+    programs: &Programs,
+    local: SocketAddr,
+    queues: usize,
+) -> Result<Vec<OwnedFd>, AttachError> {
+    let (netns, name) = (resources.netns()?, name(local.port()));
+    remove_unless(netns, |link| link.name == name)?;
+    let mut private = netns.run(Netlink::open)??;
+    if private.link(&name)?.is_none() {
+        Netlink::open()?.add_external_vxlan(&name, local.port(), netns)?;
+    }
+    let queues = netns.run(|| tap::open_unsteered(MISSES, queues))??;
+    let first = queues.first().ok_or(AttachError::Gone)?;
+    tap::set_carrier(first.as_fd(), true).map_err(|_| AttachError::Gone)?;
+    let misses = private.link(MISSES)?.ok_or(AttachError::Gone)?.index;
+    private.remove_queue(misses)?;
+    private.set_queue_length(misses, QUEUE_LENGTH)?;
+    private.set_up(misses)?;
+    attach(resources, programs, local)?;
+    let device = private.link(&name)?.ok_or(AttachError::Gone)?.index;
+    private.set_up(device)?;
+    Ok(queues)
+}
+
+fn remove_unless(netns: &Netns, stays: impl Fn(&Link) -> bool) -> Result<(), AttachError> {
+    let mut private = netns.run(Netlink::open)??;
+    let is_stale = |link: &Link| link.kind.as_deref() == Some("vxlan") && !stays(link);
+    Ok(private
+        .links()?
+        .into_iter()
+        .filter(is_stale)
+        .try_for_each(|link| private.delete(link.index))?)
+}
+
+fn name(port: u16) -> String {
+    format!("vxlan-{port}")
+}

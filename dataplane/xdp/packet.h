@@ -1,0 +1,123 @@
+/* Reads the headers of a TCP or UDP packet, and rewrites them as a flow says. */
+#pragma once
+#include "flows.h"
+
+enum { FIN = 1, SYN = 2, RST = 4, ACK = 16, ECN = 3, ANY_MSS = 0xffff };
+
+/* The source's half of a word with both ports. */
+#define SOURCE_PORT 0xffffu
+
+/* The start of a frame. Two bytes in front align the IP header. */
+struct __attribute__((aligned(4))) frame {
+    u16 padding, macs[6], ethertype;
+    union {
+        struct {
+            u8 version, class;
+            u16 length, identification, fragment;
+            u8 ttl, protocol;
+            u16 checksum;
+            u32 source, destination, transport[6];
+        } v4;
+        struct {
+            u8 version, class;
+            u16 label, length;
+            u8 protocol, ttl;
+            u32 source[4], destination[4], transport[6];
+        } v6;
+    };
+};
+
+/* A whole TCP or UDP packet without tags, options or extension headers. */
+struct packet {
+    union fields key;
+    u32 ports, tcp_flags;
+    /* What a SYN offers: ANY_MSS if that is not its first option. */
+    u32 mss;
+    /* The length of its longest segment, from the IP header on. */
+    u32 longest;
+};
+
+INLINE int parse(struct skb *skb, struct packet *packet)
+{
+    struct frame frame = {};
+    u32 length = skb->len, ip_length, headers, offset_and_flags, option;
+    /* Keeps the verifier from losing the bounds in a copy. */
+    u64 loaded = length;
+    asm volatile("" : "+r"(loaded));
+    if (loaded > sizeof frame - 2)
+        loaded = sizeof frame - 2;
+    if (loaded < ETHERNET + 28 || skb->vlan_present || load_bytes(skb, 0, frame.macs, loaded))
+        return 0;
+    union fields *key = &packet->key;
+    if (frame.ethertype == __builtin_bswap16(0x0800)) {
+        if (frame.v4.version != 0x45 || frame.v4.fragment & __builtin_bswap16(0x3fff) || frame.v4.ttl <= 1)
+            return 0;
+        key->protocol = frame.v4.protocol, key->dscp = frame.v4.class >> 2;
+        key->source[0] = frame.v4.source, key->destination[0] = frame.v4.destination;
+        packet->ports = frame.v4.transport[0], offset_and_flags = frame.v4.transport[3], option = frame.v4.transport[5];
+        headers = 20, ip_length = __builtin_bswap16(frame.v4.length);
+    } else if (frame.ethertype == __builtin_bswap16(0x86dd)) {
+        if (frame.v6.version >> 4 != 6 || frame.v6.ttl <= 1)
+            return 0;
+        key->is_v6 = 1, key->protocol = frame.v6.protocol, key->dscp = (frame.v6.version & 15) << 2 | frame.v6.class >> 6;
+        __builtin_memcpy(key->source, frame.v6.source, 16);
+        __builtin_memcpy(key->destination, frame.v6.destination, 16);
+        packet->ports = frame.v6.transport[0], offset_and_flags = frame.v6.transport[3], option = frame.v6.transport[5];
+        headers = 40, ip_length = 40 + __builtin_bswap16(frame.v6.length);
+    } else {
+        return 0;
+    }
+    if (key->protocol == TCP && (offset_and_flags & 0xf0) >= 0x50)
+        headers += (offset_and_flags & 0xf0) >> 2, packet->tcp_flags = offset_and_flags >> 8 & 0xff;
+    else if (key->protocol == UDP)
+        headers += 8;
+    else
+        return 0;
+    if (packet->tcp_flags & SYN && (offset_and_flags & 0xf0) > 0x50)
+        packet->mss = (option & 0xffff) == 0x0402 ? __builtin_bswap16(option >> 16) : ANY_MSS;
+    for (int word = 0; word < 3; word++)
+        key->macs[word] = frame.macs[2 * word] | (u32)frame.macs[2 * word + 1] << 16;
+    packet->longest = skb->gso_size ? headers + skb->gso_size : ip_length;
+    return ip_length + ETHERNET == length && headers <= ip_length && packet->ports & SOURCE_PORT && packet->ports & ~SOURCE_PORT;
+}
+
+/* Workers answer what is too long, and lower the MSS. */
+INLINE int fits(const struct flow *flow, const struct packet *packet)
+{
+    return packet->longest <= flow->mtu && packet->mss <= flow->mss;
+}
+
+/* Returns zero on success. The checksum of IPv4 is updated as in RFC 1624, equation 3. */
+INLINE long rewrite(struct skb *skb, const struct flow *flow)
+{
+    const union fields *result = &flow->result;
+    struct frame frame = {};
+    u32 hops = flow->flags & DECREMENTS_TTL ? 1 : 0, transport;
+    long failed;
+    if (result->is_v6) {
+        transport = ETHERNET + 40;
+        failed = load_bytes(skb, 12, &frame.ethertype, 10);
+        frame.v6.version = 0x60 | result->dscp >> 2, frame.v6.class = result->dscp << 6 | (frame.v6.class & 63);
+        frame.v6.ttl -= hops;
+        __builtin_memcpy(frame.v6.source, result->source, 16);
+        __builtin_memcpy(frame.v6.destination, result->destination, 16);
+    } else {
+        transport = ETHERNET + 20;
+        failed = load_bytes(skb, 12, &frame.ethertype, 14);
+        u8 class = result->dscp << 2 | (frame.v4.class & ECN);
+        u32 sum = (u16)~frame.v4.checksum + flow->address_sum + (u16) ~(frame.v4.class << 8) + (class << 8) + (u16)~hops;
+        frame.v4.class = class, frame.v4.ttl -= hops, frame.v4.checksum = ~fold(sum);
+        frame.v4.source = result->source[0], frame.v4.destination = result->destination[0];
+    }
+    for (int word = 0; word < 3; word++)
+        frame.macs[2 * word] = result->macs[word], frame.macs[2 * word + 1] = result->macs[word] >> 16;
+    failed |= result->is_v6 ? store_bytes(skb, 0, frame.macs, ETHERNET + 40, 0) : store_bytes(skb, 0, frame.macs, ETHERNET + 20, 0);
+    if (flow->flags & TRANSLATES) {
+        u32 ports = result->ports, checksum = transport + (result->protocol == TCP ? 16 : 6);
+        u64 zero = result->protocol == TCP ? 0 : CSUM_ZERO_IS_NONE;
+        failed |= store_bytes(skb, transport, &ports, 4, 0);
+        failed |= l4_csum_replace(skb, checksum, 0, flow->address_sum, zero | CSUM_PSEUDO_HEADER);
+        failed |= l4_csum_replace(skb, checksum, 0, flow->port_sum, zero);
+    }
+    return failed;
+}
