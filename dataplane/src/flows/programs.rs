@@ -4,6 +4,7 @@
 //! next process loads its own programs over the same maps.
 //!
 //! `aya`'s loader is not used: it parses the kernel's BTF first, which delays a restart by 0.1 s.
+//! The verifier takes 10 to 20 ms for each larger program, so each is loaded on its first use.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::CString;
@@ -12,7 +13,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use aya::include_bytes_aligned;
 use aya_obj::Object;
@@ -36,10 +37,18 @@ static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 /// The loaded programs and their table.
 #[derive(Debug)]
 pub struct Programs {
-    programs: HashMap<String, OwnedFd>,
+    programs: HashMap<String, Program>,
+    /// The maps that the programs' code refers to.
+    _maps: Vec<OwnedFd>,
     table: Arc<Table>,
     /// Keeps [`Pins::sweep`] from removing the pins. Both processes of a hot restart hold it.
     _lock: Option<File>,
+}
+
+#[derive(Debug)]
+struct Program {
+    code: Vec<Instruction>,
+    loaded: OnceLock<Result<OwnedFd, Errno>>,
 }
 
 /// Where a tc program runs.
@@ -92,19 +101,19 @@ impl Programs {
         let descriptors = maps.iter().map(|(name, (fd, map))| (name.as_str(), fd.as_raw_fd(), map));
         let relocated = object.relocate_maps(descriptors, &HashSet::new());
         relocated.map_err(|error| Error::Object(error.to_string()))?;
-        let load = |function: &aya_obj::Function| {
-            let name = function.name.clone();
-            let kind =
-                if name == FILTER { ProgramType::SocketFilter } else { ProgramType::Classifier };
-            let code: Vec<_> = function.instructions.iter().map(Instruction::from).collect();
-            match bpf::load(kind, &name, &code) {
-                Ok(program) => Ok((name, program)),
-                Err(errno) => Err(Error::Program(name, errno)),
-            }
+        let prepare = |function: &aya_obj::Function| {
+            let code = function.instructions.iter().map(Instruction::from).collect();
+            (function.name.clone(), Program { code, loaded: OnceLock::new() })
         };
-        let programs = object.functions.values().map(load).collect::<Result<_, _>>()?;
         let (array, _) = maps.get(TABLE).ok_or_else(|| Error::Object(TABLE.to_owned()))?;
-        Ok(Self { programs, table: Arc::new(Table::map(array.as_fd(), seed)?), _lock: lock })
+        let programs = Self {
+            programs: object.functions.values().map(prepare).collect(),
+            table: Arc::new(Table::map(array.as_fd(), seed)?),
+            _maps: maps.into_values().map(|(fd, _)| fd).collect(),
+            _lock: lock,
+        };
+        programs.socket_filter()?;
+        Ok(programs)
     }
 
     /// Whether an earlier process has left a table in a directory of [`Pins`].
@@ -142,7 +151,7 @@ impl Programs {
     /// Attaches a program to a device, in place of an earlier process's.
     ///
     /// # Errors
-    /// [`Error::Netlink`].
+    /// [`Error::Program`], [`Error::Netlink`].
     pub fn attach(&self, netlink: &mut Netlink, index: u32, hook: Hook) -> Result<(), Error> {
         let (program, is_ingress) = (self.program(hook.program())?, hook != Hook::HostLink);
         Ok(netlink.set_classifier(index, is_ingress, program, hook.program())?)
@@ -161,7 +170,10 @@ impl Programs {
     }
 
     fn program(&self, name: &str) -> Result<BorrowedFd<'_>, Error> {
-        self.programs.get(name).map(AsFd::as_fd).ok_or_else(|| Error::Object(name.to_owned()))
+        let program = self.programs.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
+        let kind = if name == FILTER { ProgramType::SocketFilter } else { ProgramType::Classifier };
+        let loaded = program.loaded.get_or_init(|| bpf::load(kind, name, &program.code));
+        loaded.as_ref().map(AsFd::as_fd).map_err(|errno| Error::Program(name.to_owned(), *errno))
     }
 }
 
