@@ -15,7 +15,11 @@ enum { MMAPABLE = 1 << 10 };
 struct verdict {
     u32 ifindex;
     u32 slot;
+    u64 time_ns;
 };
+
+/* One tick of the coarse clock at most. A verdict from before the tc program was attached is never consumed. */
+#define VERDICT_LIFETIME_NS 11000000
 
 SECTION("maps") struct map table = {MAP_ARRAY, 4, sizeof(struct table), 1, MMAPABLE};
 SECTION("maps") struct map verdicts = {MAP_PERCPU_ARRAY, 4, sizeof(struct verdict), 1, 0};
@@ -96,7 +100,7 @@ SECTION("socket") int heddle_filter(struct skb *skb)
     if (!flows || !verdict || skb->pkt_type == PACKET_OUTGOING)
         return 0;
     u32 slot = classify(skb, flows, skb->ifindex, 0);
-    verdict->ifindex = skb->ifindex, verdict->slot = slot;
+    verdict->ifindex = skb->ifindex, verdict->slot = slot, verdict->time_ns = coarse_nanoseconds();
     return slot == MISS ? -1 : 0;
 }
 
@@ -108,7 +112,8 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
     if (!flows || !verdict)
         return TC_NEXT;
     /* While heddle is down there is no socket, and no verdict. */
-    u32 slot = verdict->ifindex == skb->ifindex ? verdict->slot : classify(skb, flows, skb->ifindex, 0);
+    int is_current = verdict->ifindex == skb->ifindex && coarse_nanoseconds() - verdict->time_ns < VERDICT_LIFETIME_NS;
+    u32 slot = is_current ? verdict->slot : classify(skb, flows, skb->ifindex, 0);
     verdict->ifindex = 0;
     if (slot == MISS)
         return TC_NEXT;
