@@ -237,7 +237,7 @@ impl Port {
         }
     }
 
-    /// Whether it is an underlay whose VXLAN device somebody has deleted.
+    /// Whether it is an underlay whose VXLAN device has been deleted.
     pub(super) fn has_lost_vxlan_device(&self, plane: &Plane) -> bool {
         let PortSpec::Underlay { tunnels, .. } = &self.wish else { return false };
         matches!(self.offload.attached, Some((_, Some(_))))
