@@ -348,13 +348,16 @@ mod tests {
 
     #[test]
     fn clients_are_let_in_once_the_rules_are_in_place() {
-        let at = TcpListener::bind((OWN, 0)).unwrap().local_addr().unwrap();
+        // Without a backend, the proxy could reset the client before `connect` returns.
+        let backend = TcpListener::bind((TARGET, 0)).unwrap();
+        let at = SocketAddr::new(OWN, backend.local_addr().unwrap().port());
         let mut reserved = PortReservations::default();
         reserved.hold(published(at.port()..=at.port(), Some(OWN), &[TARGET]));
         let early = TcpStream::connect_timeout(&at, Duration::from_millis(100)).unwrap_err();
         assert_eq!(early.kind(), io::ErrorKind::TimedOut, "it is neither let in nor refused");
         reserved.open();
-        TcpStream::connect_timeout(&at, Duration::from_secs(10)).unwrap();
+        let _client = TcpStream::connect_timeout(&at, Duration::from_secs(10)).unwrap();
+        backend.accept().unwrap();
     }
 
     #[test]
