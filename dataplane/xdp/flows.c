@@ -1,11 +1,12 @@
 /* The tc programs that repeat the pipeline's decisions. They know nothing of networks or policy.
  *
  *   container ── veth ── heddle_filter, heddle_veth ──┬── veth ── container
- *                                                     ├── heddle_inner ── transit veth ── heddle_outer ── TAP ── heddle_host
- *                                                     └── VXLAN device ── heddle_tunnel
+ *                                                     ├── VXLAN device ── heddle_tunnel
+ *                                                     └── heddle_inner ── transit veth ── heddle_outer ──┬── TAP ── heddle_host
+ *                                                                                                        └── parent ── heddle_lan, heddle_parent
  *
- * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host take the transit
- * veth, with their target in the mark. */
+ * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host and of parents
+ * take the transit veth, with their target in the mark. */
 #include "templates.h"
 #include "vxlan.h"
 
@@ -13,7 +14,7 @@ enum { MMAPABLE = 1 << 10 };
 
 /* What the socket filter has found for the packet that this CPU is receiving. */
 struct verdict {
-    u32 ifindex;
+    u32 device;
     u32 slot;
     u64 time_ns;
 };
@@ -80,8 +81,8 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
         if (slot != MISS)
             return slot;
     }
-    __sync_fetch_and_add(&of_pair->missed, 1);
-    __sync_fetch_and_add(&of_exact->missed, 1);
+    __sync_fetch_and_add(&of_pair->missed, packet.parts);
+    __sync_fetch_and_add(&of_exact->missed, packet.parts);
     return MISS;
 }
 
@@ -92,29 +93,56 @@ INLINE int to_container(struct skb *skb, u32 device)
     return redirect_peer(device, 0);
 }
 
-/* Packet sockets see a frame before tc does, so the look-up is here. Hits never reach a worker. */
-SECTION("socket") int heddle_filter(struct skb *skb)
+INLINE u64 *bypassed(struct table *table, u32 parent)
+{
+    return &table->bypassed[below(PARENTS, parent)];
+}
+
+/* Packet sockets see a frame before tc does, so the look-up is in their filter. Hits never reach a worker.
+ *
+ * Other software can remove a parent's tc program, or end the chain before it. Its verdict is then left over, and workers get
+ * every frame until the program runs again. */
+INLINE int filter(struct skb *skb, u32 device)
 {
     struct table *flows = only(&table);
     struct verdict *verdict = only(&verdicts);
-    if (!flows || !verdict || skb->pkt_type == PACKET_OUTGOING)
+    if (!flows || !verdict)
         return 0;
-    u32 slot = classify(skb, flows, skb->ifindex, 0);
-    verdict->ifindex = skb->ifindex, verdict->slot = slot, verdict->time_ns = coarse_nanoseconds();
+    if (verdict->device & PARENT)
+        *bypassed(flows, verdict->device) = verdict->device;
+    u32 slot = device & PARENT && *bypassed(flows, device) == device ? MISS : classify(skb, flows, device, 0);
+    verdict->device = device, verdict->slot = slot, verdict->time_ns = coarse_nanoseconds();
     return slot == MISS ? -1 : 0;
+}
+
+/* Consumes the filter's verdict. While heddle is down there is no socket, and no verdict. */
+INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device)
+{
+    struct verdict *verdict = only(&verdicts);
+    if (!verdict)
+        return MISS;
+    int is_current = verdict->device == device && coarse_nanoseconds() - verdict->time_ns < VERDICT_LIFETIME_NS;
+    verdict->device = 0;
+    return is_current ? verdict->slot : classify(skb, flows, device, 0);
+}
+
+/* The socket filter of a veth's near end. */
+SECTION("socket") int heddle_filter(struct skb *skb)
+{
+    return skb->pkt_type == PACKET_OUTGOING ? 0 : filter(skb, skb->ifindex & ~(ON_HOST | PARENT));
+}
+
+/* The socket filter of a parent. */
+SECTION("socket") int heddle_lan(struct skb *skb)
+{
+    return skb->pkt_type == PACKET_OUTGOING || skb->pkt_type == PACKET_HOST ? 0 : filter(skb, skb->ifindex | ON_HOST | PARENT);
 }
 
 /* Ingress of a veth's near end. */
 SECTION("classifier") int heddle_veth(struct skb *skb)
 {
     struct table *flows = only(&table);
-    struct verdict *verdict = only(&verdicts);
-    if (!flows || !verdict)
-        return TC_NEXT;
-    /* While heddle is down there is no socket, and no verdict. */
-    int is_current = verdict->ifindex == skb->ifindex && coarse_nanoseconds() - verdict->time_ns < VERDICT_LIFETIME_NS;
-    u32 slot = is_current ? verdict->slot : classify(skb, flows, skb->ifindex, 0);
-    verdict->ifindex = 0;
+    u32 slot = flows ? take_verdict(skb, flows, skb->ifindex & ~(ON_HOST | PARENT)) : MISS;
     if (slot == MISS)
         return TC_NEXT;
     const struct flow *flow = flow_at(flows, slot);
@@ -125,8 +153,30 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
         return to_peer(skb, &flows->underlay, &flow->result);
     if (!(device & ON_HOST))
         return to_container(skb, device);
+    u32 tag = flow->result.tag;
+    if (tag && vlan_push(skb, tag, __builtin_bswap16(tag >> 16)))
+        return TC_DROP;
     skb->mark = device;
     return redirect_peer(flows->transit_inner, 0);
+}
+
+/* Ingress of a parent. */
+SECTION("classifier") int heddle_parent(struct skb *skb)
+{
+    struct table *flows = skb->pkt_type == PACKET_HOST ? 0 : only(&table);
+    if (!flows)
+        return TC_NEXT;
+    u32 device = skb->ifindex | ON_HOST | PARENT;
+    if (*bypassed(flows, device) == device)
+        *bypassed(flows, device) = 0;
+    u32 slot = take_verdict(skb, flows, device);
+    if (slot == MISS)
+        return TC_NEXT;
+    const struct flow *flow = flow_at(flows, slot);
+    if ((flow->match.tag && vlan_pop(skb)) || (flow->flags & REWRITES && rewrite(skb, flow)))
+        return TC_DROP;
+    skb->mark = flow->result.device;
+    return redirect_peer(flows->transit_outer, 0);
 }
 
 /* Ingress of the VXLAN device, whose socket is bound to all of the host's addresses. */
@@ -139,7 +189,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
     u32 difference = 0;
     for (int word = 0; word < 4; word++)
         difference |= key.local[word] ^ flows->underlay.address[word];
-    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex, &key);
+    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key);
     if (slot == MISS)
         return to_workers(skb, &flows->underlay, &key);
     const struct flow *flow = flow_at(flows, slot);
@@ -150,7 +200,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
 SECTION("classifier") int heddle_host(struct skb *skb)
 {
     struct table *flows = only(&table);
-    u32 slot = flows ? classify(skb, flows, skb->ifindex | ON_HOST, 0) : MISS;
+    u32 slot = flows ? classify(skb, flows, (skb->ifindex & ~PARENT) | ON_HOST, 0) : MISS;
     if (slot == MISS)
         return TC_NEXT;
     const struct flow *flow = flow_at(flows, slot);
@@ -167,7 +217,11 @@ SECTION("classifier") int heddle_outer(struct skb *skb)
     if (!(device & ON_HOST))
         return device ? redirect_peer(skb->ifindex, 0) : TC_DROP;
     skb->mark = 0;
-    return redirect(device & ~ON_HOST, REDIRECT_INGRESS);
+    if (!(device & PARENT))
+        return redirect(device & ~ON_HOST, REDIRECT_INGRESS);
+    /* The veth's queue number would select the card's. */
+    skb->queue_mapping = 0;
+    return redirect(device & ~(ON_HOST | PARENT), 0);
 }
 
 /* Ingress of its other end. What the host's stack sends there has no mark. */

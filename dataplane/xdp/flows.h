@@ -2,7 +2,7 @@
 #pragma once
 #include "tc.h"
 
-enum { SLOTS = 1 << 16, WAYS = 8, BACKLOG_ROWS = 128, BACKLOG_COLUMNS = 256, WORDS = 10 };
+enum { SLOTS = 1 << 16, WAYS = 8, BACKLOG_ROWS = 128, BACKLOG_COLUMNS = 256, PARENTS = 64, WORDS = 10 };
 
 /* A tag is a hash, the slot's way in its bucket, and a state. */
 enum { STATE_BITS = 2, STATE_MASK = 3, FREE = 0, CLAIMED = 1, LIVE = 2, WAY_MASK = (WAYS - 1) << STATE_BITS };
@@ -10,6 +10,8 @@ enum { CLAIMED_BY_PROGRAM = CLAIMED | WAY_MASK, HASH_SHIFT = 8 };
 
 /* Added to the index of a device in the host's namespace. Other devices are in heddle's own. */
 #define ON_HOST 0x80000000u
+/* Added as well if that device is a parent, which sends heddle's packets instead of receiving them. */
+#define PARENT 0x40000000u
 
 #define TUNNELLED 0x80000000u
 
@@ -21,7 +23,9 @@ union fields {
         u8 is_v6, protocol, dscp, zero;
         u32 source[4], destination[4];
         /* On the VXLAN device: the other host, with IPv4 mapped into IPv6, and the VNI plus TUNNELLED. */
-        u32 peer[4], vni, unused;
+        u32 peer[4], vni;
+        /* On a parent: the VLAN tag as it is on the wire, or zero. */
+        u32 tag;
     };
     u64 words[WORDS];
 };
@@ -61,6 +65,8 @@ struct underlay {
 struct table {
     u64 lease_ns, seed, transit_inner, transit_outer;
     struct underlay underlay;
+    /* The parents whose tc program has not run after their socket filter. */
+    u64 bypassed[PARENTS];
     u64 tags[SLOTS];
     struct backlog backlogs[BACKLOG_ROWS * BACKLOG_COLUMNS];
     struct flow flows[SLOTS];

@@ -7,6 +7,15 @@ enum { FIN = 1, SYN = 2, RST = 4, ACK = 16, ECN = 3, ANY_MSS = 0xffff };
 /* The source's half of a word with both ports. */
 #define SOURCE_PORT 0xffffu
 
+/* A card pads shorter frames. */
+enum { MIN_FRAME = 60 };
+
+/* BIG TCP: a longer frame has zero as its IP length. A worker splits it into parts with at most PART_PAYLOAD bytes. */
+enum { MAX_FRAME = ETHERNET + 0xffff, PART_PAYLOAD = 0xffff - 120 };
+
+/* Over IPv6, many kernels give it a hop-by-hop header with a jumbo payload option, which starts with this word. */
+enum { HOP_BY_HOP = 0, JUMBO_HEADER = 8, JUMBO_BEFORE_TCP = 0x04c20006 };
+
 /* The start of a frame. Two bytes in front align the IP header. */
 struct __attribute__((aligned(4))) frame {
     u16 padding, macs[6], ethertype;
@@ -22,12 +31,12 @@ struct __attribute__((aligned(4))) frame {
             u8 version, class;
             u16 label, length;
             u8 protocol, ttl;
-            u32 source[4], destination[4], transport[6];
+            u32 source[4], destination[4], transport[8];
         } v6;
     };
 };
 
-/* A whole TCP or UDP packet without tags, options or extension headers. */
+/* A whole TCP or UDP packet without options or extension headers. */
 struct packet {
     union fields key;
     u32 ports, tcp_flags;
@@ -35,20 +44,25 @@ struct packet {
     u32 mss;
     /* The length of its longest segment, from the IP header on. */
     u32 longest;
+    /* How many packets it is for a worker. */
+    u32 parts;
 };
 
 INLINE int parse(struct skb *skb, struct packet *packet)
 {
     struct frame frame = {};
-    u32 length = skb->len, ip_length, headers, offset_and_flags, option;
+    u32 length = skb->len, ip_length, headers, jumbo = 0, offset_and_flags, option;
     /* Keeps the verifier from losing the bounds in a copy. */
     u64 loaded = length;
     asm volatile("" : "+r"(loaded));
     if (loaded > sizeof frame - 2)
         loaded = sizeof frame - 2;
-    if (loaded < ETHERNET + 28 || skb->vlan_present || load_bytes(skb, 0, frame.macs, loaded))
-        return 0;
     union fields *key = &packet->key;
+    int is_on_parent = key->device & PARENT;
+    if (loaded < ETHERNET + 28 || (skb->vlan_present && !is_on_parent) || load_bytes(skb, 0, frame.macs, loaded))
+        return 0;
+    if (is_on_parent && skb->vlan_present)
+        key->tag = tag_of(skb);
     if (frame.ethertype == __builtin_bswap16(0x0800)) {
         if (frame.v4.version != 0x45 || frame.v4.fragment & __builtin_bswap16(0x3fff) || frame.v4.ttl <= 1)
             return 0;
@@ -63,7 +77,11 @@ INLINE int parse(struct skb *skb, struct packet *packet)
         __builtin_memcpy(key->source, frame.v6.source, 16);
         __builtin_memcpy(key->destination, frame.v6.destination, 16);
         packet->ports = frame.v6.transport[0], offset_and_flags = frame.v6.transport[3], option = frame.v6.transport[5];
-        headers = 40, ip_length = 40 + __builtin_bswap16(frame.v6.length);
+        headers = 40, ip_length = frame.v6.length ? 40 + __builtin_bswap16(frame.v6.length) : 0;
+        if (!ip_length && key->protocol == HOP_BY_HOP && packet->ports == JUMBO_BEFORE_TCP) {
+            packet->ports = frame.v6.transport[2], offset_and_flags = frame.v6.transport[5], option = frame.v6.transport[7];
+            key->protocol = TCP, jumbo = JUMBO_HEADER;
+        }
     } else {
         return 0;
     }
@@ -78,7 +96,14 @@ INLINE int parse(struct skb *skb, struct packet *packet)
     for (int word = 0; word < 3; word++)
         key->macs[word] = frame.macs[2 * word] | (u32)frame.macs[2 * word + 1] << 16;
     packet->longest = skb->gso_size ? headers + skb->gso_size : ip_length;
-    return ip_length + ETHERNET == length && headers <= ip_length && packet->ports & SOURCE_PORT && packet->ports & ~SOURCE_PORT;
+    packet->parts = 1;
+    if (!ip_length && length > MAX_FRAME && skb->gso_size && key->protocol == TCP) {
+        u32 part = PART_PAYLOAD - PART_PAYLOAD % skb->gso_size;
+        ip_length = length - ETHERNET, packet->parts = (ip_length - headers - jumbo + part - 1) / part;
+    }
+    int is_padded = is_on_parent && length <= MIN_FRAME && ip_length + ETHERNET < length;
+    int is_whole = (ip_length + ETHERNET == length || is_padded) && headers <= ip_length;
+    return is_whole && packet->ports & SOURCE_PORT && packet->ports & ~SOURCE_PORT;
 }
 
 /* Workers answer what is too long, and lower the MSS. */
@@ -95,8 +120,8 @@ INLINE long rewrite(struct skb *skb, const struct flow *flow)
     u32 hops = flow->flags & DECREMENTS_TTL ? 1 : 0, transport;
     long failed;
     if (result->is_v6) {
-        transport = ETHERNET + 40;
         failed = load_bytes(skb, 12, &frame.ethertype, 10);
+        transport = ETHERNET + 40 + (frame.v6.protocol == HOP_BY_HOP ? JUMBO_HEADER : 0);
         frame.v6.version = 0x60 | result->dscp >> 2, frame.v6.class = result->dscp << 6 | (frame.v6.class & 63);
         frame.v6.ttl -= hops;
         __builtin_memcpy(frame.v6.source, result->source, 16);
@@ -111,7 +136,11 @@ INLINE long rewrite(struct skb *skb, const struct flow *flow)
     }
     for (int word = 0; word < 3; word++)
         frame.macs[2 * word] = result->macs[word], frame.macs[2 * word + 1] = result->macs[word] >> 16;
-    failed |= result->is_v6 ? store_bytes(skb, 0, frame.macs, ETHERNET + 40, 0) : store_bytes(skb, 0, frame.macs, ETHERNET + 20, 0);
+    /* A card's sum of the packet (CHECKSUM_COMPLETE) changes with an IPv6 header, which has no checksum to make up for that. */
+    if (result->is_v6)
+        failed |= store_bytes(skb, 0, frame.macs, ETHERNET, 0) | store_bytes(skb, ETHERNET, &frame.v6, 40, RECOMPUTE_CSUM);
+    else
+        failed |= store_bytes(skb, 0, frame.macs, ETHERNET + 20, 0);
     if (flow->flags & TRANSLATES) {
         u32 ports = result->ports, checksum = transport + (result->protocol == TCP ? 16 : 6);
         u64 zero = result->protocol == TCP ? 0 : CSUM_ZERO_IS_NONE;

@@ -18,11 +18,12 @@ struct tunnel_key {
 };
 
 enum { TC_NEXT = -1, TC_DROP = 2, REDIRECT_INGRESS = 1, PACKET_HOST = 0, PACKET_OUTGOING = 4, TUNNEL_IPV6 = 1 };
-enum { CSUM_PSEUDO_HEADER = 1 << 4, CSUM_ZERO_IS_NONE = 1 << 5 };
+enum { RECOMPUTE_CSUM = 1, CSUM_PSEUDO_HEADER = 1 << 4, CSUM_ZERO_IS_NONE = 1 << 5 };
 enum { ETHERNET = 14, TCP = 6, UDP = 17 };
 
 static long (*const store_bytes)(struct skb *, u32 offset, const void *from, u32 length, u64 flags) = (void *)9;
 static long (*const l4_csum_replace)(struct skb *, u32 offset, u64 from, u64 to, u64 flags) = (void *)11;
+static long (*const vlan_push)(struct skb *, u16 protocol, u16 control) = (void *)18;
 static long (*const vlan_pop)(struct skb *) = (void *)19;
 static long (*const get_tunnel_key)(struct skb *, struct tunnel_key *, u32 size, u64 flags) = (void *)20;
 static long (*const set_tunnel_key)(struct skb *, const struct tunnel_key *, u32 size, u64 flags) = (void *)21;
@@ -32,6 +33,12 @@ static long (*const change_type)(struct skb *, u32 type) = (void *)32;
 static long (*const change_head)(struct skb *, u32 length, u64 flags) = (void *)43;
 static long (*const redirect_peer)(u32 ifindex, u64 flags) = (void *)155;
 static u64 (*const coarse_nanoseconds)(void) = (void *)160;
+
+/* The VLAN tag that the kernel has taken out of the frame, as it was on the wire. */
+INLINE u32 tag_of(const struct skb *skb)
+{
+    return skb->vlan_proto | (u32)__builtin_bswap16(skb->vlan_tci) << 16;
+}
 
 /* Folds a ones' complement sum into 16 bits. */
 INLINE u32 fold(u32 sum)

@@ -68,7 +68,7 @@ INLINE long restore_tags(struct skb *skb)
     long failed = 0;
 #pragma unroll
     for (int tag = 0; tag < MAX_TAGS && skb->vlan_present; tag++) {
-        tags[tag] = skb->vlan_proto | (u32)__builtin_bswap16(skb->vlan_tci) << 16;
+        tags[tag] = tag_of(skb);
         failed |= vlan_pop(skb);
     }
 #pragma unroll

@@ -48,9 +48,10 @@ pub struct Network {
 }
 
 impl Network {
-    /// Whether its flows can be offloaded: it has no parent and is not encrypted.
+    /// Whether its flows can be offloaded: it is not encrypted, and a parent has packet sockets.
     pub fn has_offload(&self) -> bool {
-        self.parent.is_none() && !self.encrypted
+        (self.parent.is_none() || self.keys.get("io").is_some_and(|io| io == "af_packet"))
+            && !self.encrypted
     }
 
     /// The device for a new container. Only a veth is offloaded, but workers serve a TAP faster.
@@ -84,6 +85,8 @@ pub struct NetworkSummary {
     pub name: String,
     /// The number of its endpoints.
     pub endpoints: Option<u64>,
+    /// Its parent device.
+    pub parent: Option<String>,
     subnets: Vec<Subnet>,
 }
 

@@ -132,6 +132,7 @@ fn differences(old: &Host, new: &Host) -> Vec<String> {
         ("host.docker", old.docker != new.docker),
         ("host.swarm", old.swarm != new.swarm),
         ("host.offload", old.offload != new.offload),
+        ("host.big_tcp", old.big_tcp != new.big_tcp),
     ];
     keys.iter().filter(|(_, differs)| *differs).map(|(key, _)| (*key).to_owned()).collect()
 }

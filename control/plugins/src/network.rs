@@ -3,6 +3,7 @@
 
 use std::net::IpAddr;
 
+use client::AsyncClient;
 use client::objects::{Keys, Network};
 use ipnet::IpNet;
 use serde::Deserialize;
@@ -33,6 +34,23 @@ pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
             reserved.entry(router).or_insert(json!(first));
         }
     }
+}
+
+/// Gives a new network's parent packet sockets, which flow offload needs, unless the keys name a mode
+/// or other networks use that parent in another one.
+pub(crate) async fn prefer_offload(
+    api: &AsyncClient,
+    keys: &mut Keys,
+) -> Result<(), client::Error> {
+    let parent = keys.get("parent").and_then(Value::as_str).filter(|_| !keys.contains_key("io"));
+    let Some(parent) = parent else { return Ok(()) };
+    for other in api.networks().await?.iter().filter(|one| one.parent.as_deref() == Some(parent)) {
+        if api.network(&other.name).await?.is_some_and(|other| !other.has_offload()) {
+            return Ok(());
+        }
+    }
+    keys.insert("io".to_owned(), "af_packet".into());
+    Ok(())
 }
 
 /// The requested keys that containers rely on for security. An existing network may differ in all

@@ -58,7 +58,7 @@ pub(super) enum Perf {
 
 #[derive(Debug, Args)]
 pub(super) struct Compare {
-    /// Tables to measure: packets, tcp, services, published, egress, hosts, changes, pipeline.
+    /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, changes, pipeline.
     /// Default: all.
     #[arg(value_parser = table)]
     pub(super) tables: Vec<String>,

@@ -115,6 +115,7 @@ impl Switch {
             linger: Duration::from_micros(20),
             netns: config.host.netns.clone(),
             offload: config.host.offload,
+            big_tcp: config.host.big_tcp,
         };
         let tables = compile::compile_all(&Model::default(), &PeerPaths::default(), random()?);
         let plane = Plane::start(&settings, tables, [random()?, random()?], legacy)?;

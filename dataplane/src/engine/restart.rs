@@ -61,6 +61,19 @@ impl<P: Pipeline> Engine<P> {
         bequests.filter(can_be_had).collect()
     }
 
+    /// Copies of the descriptors of one of our queues.
+    ///
+    /// # Errors
+    ///
+    /// The system's, when it has no descriptor left.
+    pub fn descriptors(&self, port: PortId) -> io::Result<Vec<OwnedFd>> {
+        let Some(Some(Slot { place: Sender::Queue(queue), .. })) = self.slots.get(port.index())
+        else {
+            return Ok(Vec::new());
+        };
+        queue.port.descriptors().iter().map(|one| one.try_clone_to_owned()).collect()
+    }
+
     /// Goes on with our queues, and with packet memory, after another process has had them.
     pub fn resume(&mut self, ledger: &Ledger, lent: &Lent, left: Reclaim) {
         self.pool.take_over(ledger, left);

@@ -6,6 +6,8 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 
 use crate::ids::{MacAddr, Vni};
+use crate::wire::ethernet::TAG_LEN;
+use crate::wire::vlan::Tag;
 use crate::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
 
 /// A kernel device, in heddle's private namespace or in the host's.
@@ -17,6 +19,7 @@ pub struct DeviceId(pub(super) u32);
 
 impl DeviceId {
     const ON_HOST: u32 = 1 << 31;
+    const PARENT: u32 = 1 << 30;
 
     /// The near end of a veth, by its index.
     pub const fn private(index: u32) -> Self {
@@ -26,6 +29,21 @@ impl DeviceId {
     /// A device of the host, by its index.
     pub const fn on_host(index: u32) -> Self {
         Self(index | Self::ON_HOST)
+    }
+
+    /// A parent device, by its index. `None` if that is too high.
+    pub const fn parent(index: u32) -> Option<Self> {
+        if index < Self::PARENT { Some(Self(index | Self::ON_HOST | Self::PARENT)) } else { None }
+    }
+
+    /// Its index, if it is a parent.
+    pub const fn parent_index(self) -> Option<u32> {
+        if self.is_parent() { Some(self.0 % Self::PARENT) } else { None }
+    }
+
+    /// Whether it is a parent.
+    pub const fn is_parent(self) -> bool {
+        self.0 & Self::PARENT != 0
     }
 }
 
@@ -49,10 +67,14 @@ pub struct Fields {
     /// On the VXLAN device: the other host's [mapped] address, and the VNI plus [`TUNNELLED`].
     peer: [u8; 16],
     vni: u32,
-    unused: u32,
+    /// On a parent: the VLAN tag as it is on the wire, or zeroes.
+    tag: [u8; TAG_LEN],
 }
 
 const TUNNELLED: u32 = 1 << 31;
+
+/// A card pads shorter frames.
+const MIN_FRAME: usize = 60;
 
 /// A packet that the kernel programs can match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,6 +121,13 @@ impl Fields {
     #[must_use]
     pub fn through(self, peer: IpAddr, vni: Vni) -> Self {
         Self { peer: mapped(peer), vni: vni.to_u32() | TUNNELLED, ..self }
+    }
+
+    /// The VLAN tag.
+    pub fn tag(&self) -> Option<Tag> {
+        let [protocol, control]: [[u8; 2]; 2] = zerocopy::transmute!(self.tag);
+        let [protocol, control] = [protocol, control].map(u16::from_be_bytes);
+        (protocol != 0).then_some(Tag { protocol, control })
     }
 
     /// Source and destination MAC address.
@@ -162,24 +191,32 @@ impl Fields {
 
 impl Segment {
     /// The length of [`Segment::write`]'s longest frame.
-    pub const MAX_LEN: usize = ethernet::HEADER_LEN + ipv6::HEADER_LEN + tcp::HEADER_LEN;
+    pub const MAX_LEN: usize = ethernet::HEADER_LEN + TAG_LEN + ipv6::HEADER_LEN + tcp::HEADER_LEN;
 
     /// Parses a frame exactly as `parse` in `packet.h` does. `None` for what that leaves to workers.
     pub fn parse(device: DeviceId, frame: &[u8]) -> Option<Self> {
-        let (l2, ip) = ethernet::Header::ref_from_prefix(frame).ok()?;
+        let (macs, rest) = <[[u8; 6]; 2]>::read_from_prefix(frame).ok()?;
+        let is_tagged = device.is_parent() && Tag::outermost(frame).is_some();
+        let (tag, rest) = if is_tagged { rest.split_first_chunk()? } else { (&[0; TAG_LEN], rest) };
+        let (ethertype, ip) = rest.split_first_chunk()?;
+        let ethertype = u16::from_be_bytes(*ethertype);
+        let may_be_padded = device.is_parent() && ethernet::HEADER_LEN + ip.len() <= MIN_FRAME;
+        let payload = |start: usize, end: usize| {
+            ip.get(start..end).filter(|_| end == ip.len() || may_be_padded)
+        };
         let mut addresses = [[0; 16]; 2];
-        let is_v6 = l2.ethertype == ethernet::IPV6;
+        let is_v6 = ethertype == ethernet::IPV6;
         let (protocol, class, ttl, transport) = if is_v6 {
-            let (header, rest) = ipv6::Header::ref_from_prefix(ip).ok()?;
-            let is_whole = usize::from(header.payload_length.get()) == rest.len();
-            (header.is_version_6() && is_whole).then_some(())?;
+            let (header, _) = ipv6::Header::ref_from_prefix(ip).ok()?;
+            let end = ipv6::HEADER_LEN + usize::from(header.payload_length.get());
+            let rest = payload(ipv6::HEADER_LEN, end).filter(|_| header.is_version_6())?;
             addresses = [header.source_address, header.destination_address];
             (header.next_header, header.class(), header.hop_limit, rest)
         } else {
-            let (header, rest) = ipv4::Header::ref_from_prefix(ip).ok()?;
-            let is_whole = usize::from(header.total_length.get()) == ip.len();
-            let is_plain = l2.ethertype == ethernet::IPV4 && header.version_ihl == 0x45;
-            (is_plain && is_whole && !header.is_fragment()).then_some(())?;
+            let (header, _) = ipv4::Header::ref_from_prefix(ip).ok()?;
+            let rest = payload(ipv4::HEADER_LEN, header.total_length.get().into())?;
+            let is_plain = ethertype == ethernet::IPV4 && header.version_ihl == 0x45;
+            (is_plain && !header.is_fragment()).then_some(())?;
             addresses[0][..4].copy_from_slice(&header.source_address);
             addresses[1][..4].copy_from_slice(&header.destination_address);
             (header.protocol, header.type_of_service, header.time_to_live, rest)
@@ -193,7 +230,7 @@ impl Segment {
             _ => return None,
         };
         let (ports, _) = FromBytes::read_from_prefix(transport).ok()?;
-        let (macs, is_v6, dscp) = ([l2.destination.0, l2.source.0], is_v6.into(), class >> 2);
+        let (tag, is_v6, dscp) = (*tag, is_v6.into(), class >> 2);
         let fields = Fields {
             device,
             ports,
@@ -202,6 +239,7 @@ impl Segment {
             protocol,
             dscp,
             addresses,
+            tag,
             ..Fields::new_zeroed()
         };
         (ttl > 1 && fields.has_ports()).then_some(Self { fields, ttl, tcp_flags })
@@ -217,6 +255,9 @@ impl Segment {
         };
         let transport = if protocol == protocol::TCP { 20 } else { 8 };
         put(macs.as_flattened());
+        if self.fields.tag().is_some() {
+            put(&self.fields.tag);
+        }
         if self.fields.is_v6 == 0 {
             put(&ethernet::IPV4.to_be_bytes());
             put(&[0x45, dscp << 2, 0, 20 + transport, 0, 0, 0, 0, ttl, protocol, 0, 0]);
@@ -269,8 +310,8 @@ impl Decision {
 
     pub(super) fn encode(self) -> [u64; DECISION_WORDS] {
         let Self { matched, result, mtu, decrements_ttl, mss } = self;
-        let Fields { device, peer, vni, .. } = matched;
-        let rewrites = decrements_ttl || Fields { device, peer, vni, ..result } != matched;
+        let Fields { device, peer, vni, tag, .. } = matched;
+        let rewrites = decrements_ttl || Fields { device, peer, vni, tag, ..result } != matched;
         let flags = [
             (rewrites, REWRITES),
             (self.translates(), TRANSLATES),

@@ -31,6 +31,7 @@ use crate::time::Nanos;
 const DIRECTORY: &str = "flows-1";
 const TABLE: &str = "table";
 const FILTER: &str = "heddle_filter";
+const PARENT_FILTER: &str = "heddle_lan";
 
 static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 
@@ -58,6 +59,8 @@ pub enum Hook {
     Veth,
     /// The TAP by which the host's kernel reaches heddle.
     HostLink,
+    /// A parent. Its packet sockets need [`Programs::parent_filter`].
+    Parent,
     /// The VXLAN device. It needs [`Table::set_underlay`].
     Tunnel,
     /// The transit veth's end in heddle's namespace.
@@ -121,6 +124,11 @@ impl Programs {
         pinned_table(pins).exists()
     }
 
+    /// The directory of such a table, which [`Programs::discard`] removes with its contents.
+    pub fn directory(pins: &Path) -> PathBuf {
+        pins.join(DIRECTORY)
+    }
+
     /// Ends all flows of such a table, and removes its pins. Programs that are still attached then
     /// pass every packet.
     ///
@@ -148,6 +156,28 @@ impl Programs {
         self.program(FILTER)
     }
 
+    /// The same for a parent's packet sockets. It also keeps the host's frames from them.
+    ///
+    /// # Errors
+    /// [`Error::Program`].
+    pub fn parent_filter(&self) -> Result<BorrowedFd<'_>, Error> {
+        self.program(PARENT_FILTER)
+    }
+
+    /// Attaches [`Hook::Parent`] before a device's other tc filters, as its packet sockets are.
+    ///
+    /// # Errors
+    /// [`Error::Program`], [`Error::Netlink`].
+    pub fn attach_parent(
+        &self,
+        netlink: &mut Netlink,
+        index: u32,
+        handle: u32,
+    ) -> Result<(), Error> {
+        let name = Hook::Parent.program();
+        Ok(netlink.set_first_classifier(index, handle, self.program(name)?, name)?)
+    }
+
     /// Attaches a program to a device, in place of an earlier process's.
     ///
     /// # Errors
@@ -171,7 +201,8 @@ impl Programs {
 
     fn program(&self, name: &str) -> Result<BorrowedFd<'_>, Error> {
         let program = self.programs.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
-        let kind = if name == FILTER { ProgramType::SocketFilter } else { ProgramType::Classifier };
+        let is_filter = [FILTER, PARENT_FILTER].contains(&name);
+        let kind = if is_filter { ProgramType::SocketFilter } else { ProgramType::Classifier };
         let loaded = program.loaded.get_or_init(|| bpf::load(kind, name, &program.code));
         loaded.as_ref().map(AsFd::as_fd).map_err(|errno| Error::Program(name.to_owned(), *errno))
     }
@@ -182,6 +213,7 @@ impl Hook {
         match self {
             Self::Veth => "heddle_veth",
             Self::HostLink => "heddle_host",
+            Self::Parent => "heddle_parent",
             Self::Tunnel => "heddle_tunnel",
             Self::TransitInner => "heddle_inner",
             Self::TransitOuter => "heddle_outer",

@@ -54,6 +54,7 @@ struct Shared {
     seed: AtomicU64,
     transit: [AtomicU64; 2],
     underlay: [AtomicU64; 4],
+    _bypassed: [AtomicU64; 64],
     tags: [AtomicU64; SLOTS],
     backlogs: [Backlog; BACKLOG_ROWS * BACKLOG_COLUMNS],
     slots: [Slot; SLOTS],

@@ -8,8 +8,9 @@ use zerocopy::FromBytes;
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
 use crate::memory::{Packet, Pool, Size, TAILROOM};
-use crate::wire::partial;
+use crate::offload::Offload;
 use crate::wire::vnet::{HEADER_LEN, Header};
+use crate::wire::{big_tcp, partial};
 
 /// Bytes after which a batch is handed on: what was read is then still in the second-level cache
 /// when it is written.
@@ -75,6 +76,29 @@ impl ScatterBuffer {
         }
         pool.give(packet.into_frame());
         Err(drops::BAD_OFFLOAD)
+    }
+
+    /// How many bytes of a frame the [vectors](Self::vectors) hold.
+    pub(super) fn capacity(&self) -> usize {
+        self.run.capacity()
+    }
+
+    /// If `read` bytes were a BIG TCP packet, copies its start into `whole`, which has the rest from
+    /// the [capacity](Self::capacity) on. Returns the frame and its offload state.
+    #[inline]
+    pub(super) fn complete_big<'w>(
+        &mut self,
+        read: usize,
+        whole: &'w mut [u8],
+    ) -> Option<(&'w [u8], Offload)> {
+        let len = read.checked_sub(HEADER_LEN).filter(|len| *len > u16::MAX.into())?;
+        let (header, head) = Header::read_from_prefix(self.small.data_behind(HEADER_LEN)?).ok()?;
+        let offload = header.to_offload(len).ok()?;
+        big_tcp::is_big(head, len, offload.gso).then_some(())?;
+        let (first, run) = (head.len(), self.run.room());
+        whole[..first].copy_from_slice(head);
+        whole[first..run.len()].copy_from_slice(&run[first..]);
+        Some((whole.get(..len)?, offload))
     }
 
     /// Bytes of a frame that land in the small slot.

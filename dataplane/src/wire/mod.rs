@@ -6,6 +6,7 @@
 //! convert with `get` and `set`; nowhere outside this module does wire order exist.
 
 pub mod arp;
+pub mod big_tcp;
 pub mod checksum;
 pub mod esp;
 pub mod ethernet;

@@ -5,7 +5,6 @@ use super::Comparison;
 use super::table::Table;
 use super::tcp::{SocketWorkload, THROUGHPUT};
 use crate::document::HEDDLE;
-use crate::lab::network::Kind;
 use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
 use crate::lab::peers::{Subject, Variant};
 use crate::lab::underlay::Underlay;
@@ -32,12 +31,16 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
         "Two hosts as namespaces, joined by a veth with segmentation and checksum offloads \
          disabled. CPU seconds cover both hosts.",
     );
-    let (heddle, veth) = (HostKind::Heddle, Kind::VethByPacketSockets);
+    let (heddle, veth, off) = (HostKind::Heddle, Variant::Default, Variant::OffloadOff);
     let mut contestants = vec![
         (HEDDLE, start(lineup, "ours", (heddle, veth), None)?),
-        (Variant::Taps.name(), start(lineup, "taps", (heddle, Kind::Tap), None)?),
+        (off.name(), start(lineup, "off", (heddle, off), None)?),
+        (Variant::Taps.name(), start(lineup, "taps", (heddle, Variant::Taps), None)?),
         (KERNEL, start(lineup, "kernel", (HostKind::Kernel, veth), None)?),
-        (HEDDLE_ENCRYPTED, start(lineup, "secret", (heddle, Kind::Tap), Some(Encryption::Agreed))?),
+        (
+            HEDDLE_ENCRYPTED,
+            start(lineup, "secret", (heddle, Variant::Taps), Some(Encryption::Agreed))?,
+        ),
     ];
     let sealed = start(lineup, "sealed", (HostKind::Kernel, veth), None)?;
     match esp::seal(&sealed) {
@@ -63,11 +66,13 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
 fn start(
     lineup: &Comparison<'_>,
     name: &str,
-    (by, kind): (HostKind, Kind),
+    (by, variant): (HostKind, Variant),
     encryption: Option<Encryption>,
 ) -> Result<Topology, Error> {
     lineup.begin(&format!("building two hosts: {name}"));
     let underlay = Underlay { family: Family::V4, ..Underlay::default() };
-    let plan = Plan { kind, encryption, ..Plan::pair(&format!("{name}-"), underlay, [by; 2]) };
+    let mut plan = Plan::pair(&format!("{name}-"), underlay, [by; 2]);
+    (plan.kind, plan.encryption) = (variant.kind(), encryption);
+    plan.settings.host = variant.setting().to_owned();
     Topology::start(lineup.lab, &lineup.options.heddle, plan)
 }

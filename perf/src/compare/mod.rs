@@ -39,12 +39,13 @@ pub struct Options {
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 
 /// All tables: the command line's name, the heading, and who fills it.
-const TABLES: [(&str, &str, Measure); 7] = [
+const TABLES: [(&str, &str, Measure); 8] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
     ("services", "TCP through a virtual IP", tcp::services),
     ("published", "TCP through a published port", tcp::published),
     ("egress", "TCP from a container to the outside", tcp::egress),
+    ("parent", "TCP and UDP from a container to the LAN", tcp::parent),
     ("hosts", "TCP and UDP by the kernel, across hosts", hosts::measure),
     ("changes", "changes, starts and memory", changes::measure),
 ];

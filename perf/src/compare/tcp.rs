@@ -6,8 +6,8 @@ use super::{Comparison, RunLength};
 use crate::document::{Better, Cost, PERCENTILE, Point};
 use crate::lab::cpu::{self, Meter};
 use crate::lab::peers::{
-    Direction, DockerBridge, HostNat, Interface, LinuxBridge, OpenVSwitch, Service, Subject,
-    Variant, VirtualIp,
+    BareVeth, BigTcpBridge, Direction, DockerBridge, HostNat, Interface, LinuxBridge, OpenVSwitch,
+    Parent, Service, Subject, Variant, VirtualIp,
 };
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
@@ -31,11 +31,14 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
         "Kernel sockets in both containers, with separate threads for each end. Nothing is \
          pinned, as in a default installation. CPU seconds cover the whole machine.",
     );
-    let peers: [&dyn Subject; 6] = [
+    let peers: [&dyn Subject; 9] = [
         &Variant::Default,
         &Variant::OffloadOff,
         &Variant::Taps,
+        &Variant::BigTcp,
         &LinuxBridge,
+        &BigTcpBridge,
+        &BareVeth,
         &DockerBridge,
         &OpenVSwitch(Interface::System),
     ];
@@ -73,6 +76,17 @@ pub(super) fn published(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Resul
 /// As [`measure`].
 pub(super) fn egress(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     run_host_nat(lineup, table, Direction::Egress)
+}
+
+/// A machine on the host's LAN, from a container on a network with a parent.
+///
+/// # Errors
+/// As [`measure`].
+pub(super) fn parent(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    table.note("The parent is a veth with its default offloads. The container sends.");
+    let [veths, taps] = [Variant::Default, Variant::Taps].map(Parent::Sockets);
+    let works = [&THROUGH_NAT[..], &[SocketWorkload::RoundTrips]].concat();
+    run_interleaved(lineup, table, &[&veths, &taps, &Parent::AfXdp, &Parent::Macvlan], &works)
 }
 
 fn run_host_nat(

@@ -9,6 +9,7 @@ use dataplane::flows::{DeviceId, Fields, SLOTS, Segment};
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::offload::Offload;
 use dataplane::pipeline::Egress;
+use dataplane::wire::vlan::Tag;
 
 use crate::packet::outer::Decap;
 use crate::tables::fdb::PortGeneration;
@@ -46,15 +47,15 @@ pub struct Devices {
 pub enum Obstacle {
     /// This port's device has no offload program.
     NoProgram(PortId),
-    /// This port is rate-limited or mirrored.
+    /// This port is rate-limited or mirrored, or its device has too small an MTU.
     Closed(PortId),
-    /// This port learns MAC addresses from its frames.
+    /// This endpoint learns MAC addresses from its frames.
     Learns(PortId),
     /// The flow leaves by the device that it arrives on.
     Hairpin,
     /// It passes between hosts in an encrypted network.
     Encrypted,
-    /// It passes between the host's kernel and a peer.
+    /// Neither end is a local endpoint, as between the host's kernel and a peer.
     Relayed,
     /// The host or a card would complete a partial checksum after the sender's ACL has seen the ports.
     /// A sender can put it in the place of a port, which a worker detects and a tc program cannot.
@@ -97,12 +98,13 @@ impl Devices {
         let own = match &row.role {
             Role::Tunnel(tunnel) => return self.open(tables, tunnel.underlay.id),
             Role::Endpoint(_) | Role::Underlay(_) => self.of(port),
+            Role::Trunk(_) => self.of(port).filter(|own| own.id.is_parent()),
             _ => None,
         };
         match own.filter(|own| own.generation == row.generation) {
             None => Err(Obstacle::NoProgram(port)),
             Some(own) if !own.is_open => Err(Obstacle::Closed(port)),
-            Some(_) if row.learns => Err(Obstacle::Learns(port)),
+            Some(own) if row.learns && !own.id.is_parent() => Err(Obstacle::Learns(port)),
             Some(own) => Ok(own),
         }
     }
@@ -117,15 +119,14 @@ impl Devices {
         if roles.iter().any(|role| role.seals(way.segment)) {
             return Err(Obstacle::Encrypted);
         }
-        let is_hairpin = self.open(tables, from)?.id == self.open(tables, way.port)?.id;
-        let [is_from_peer, is_to_peer] =
-            roles.map(|role| matches!(role, Role::Tunnel(_) | Role::Underlay(_)));
-        let [is_from_host, is_to_host] = ports.map(|port| Some(port) == exit);
-        if is_hairpin {
+        let devices = [self.open(tables, from)?.id, self.open(tables, way.port)?.id];
+        let [is_from_outside, is_to_outside] =
+            [0, 1].map(|end| !matches!(roles[end], Role::Endpoint(_)) || Some(ports[end]) == exit);
+        if devices[0] == devices[1] {
             Err(Obstacle::Hairpin)
-        } else if (is_from_peer || is_to_peer) && (is_from_host || is_to_host) {
+        } else if is_from_outside && is_to_outside {
             Err(Obstacle::Relayed)
-        } else if (is_to_host || is_to_peer) && tables.port(from).policy.is_some() {
+        } else if is_to_outside && tables.port(from).policy.is_some() {
             Err(Obstacle::PolicyToOutside)
         } else {
             Ok(())
@@ -146,7 +147,9 @@ impl Devices {
     /// A frame without outer headers, as a program would send it this way.
     pub(super) fn leaving(&self, tables: &Tables, way: Egress, frame: &[u8]) -> Option<Segment> {
         let tunnel = match &tables.port(way.port).role {
-            Role::Endpoint(_) => return Segment::parse(self.of(way.port)?.id, frame),
+            Role::Endpoint(_) | Role::Trunk(_) => {
+                return Segment::parse(self.of(way.port)?.id, frame);
+            }
             Role::Tunnel(tunnel) => tunnel,
             _ => return None,
         };
@@ -159,9 +162,14 @@ impl Devices {
     /// The port or peer at one end of a flow, and the flow's network there.
     pub fn end(&self, tables: &Tables, fields: &Fields) -> Option<(PortId, SegmentId)> {
         let port = self.find(fields.device)?.port;
-        match fields.tunnel() {
-            None => Some((port, tables.port(port).role.segment())),
-            Some((peer, vni)) => tables.peers.find(peer.into()).zip(tables.vnis.find(Some(vni))),
+        match (fields.tunnel(), &tables.port(port).role) {
+            (None, Role::Trunk(trunk)) => {
+                Some((port, trunk.segment(fields.tag().map_or(0, Tag::vid))))
+            }
+            (None, role) => Some((port, role.segment())),
+            (Some((peer, vni)), _) => {
+                tables.peers.find(peer.into()).zip(tables.vnis.find(Some(vni)))
+            }
         }
     }
 

@@ -8,6 +8,7 @@ use dataplane::counters::PortCounters;
 use dataplane::flows::{Decision, Entry, Fields, Table};
 use dataplane::ids::PortId;
 use dataplane::time::Nanos;
+use dataplane::wire::ethernet::TAG_LEN;
 use dataplane::wire::tcp::{ACK, FIN, RST};
 
 use super::devices::Devices;
@@ -18,6 +19,7 @@ use super::templates::Templates;
 use crate::context::state::WorkerState;
 use crate::packet::outer::{V4_LEN, V6_LEN};
 use crate::tables::Tables;
+use crate::tables::fdb::Key;
 
 const SECOND: u64 = Nanos::SECOND.0;
 /// How long the kernel forwards without a sweep.
@@ -136,7 +138,9 @@ impl Sweeper {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         }
         let idle_ns = pass.clock.0.saturating_sub(notes.changed_ns.load(Relaxed));
-        let is_valid = if decision.matched.has_ports() {
+        let is_valid = if !self.has_same_stations(pass.tables, decision) {
+            false
+        } else if decision.matched.has_ports() {
             if is_new && !pass.has_changed {
                 self.templates.consider(entry, decision);
             }
@@ -148,7 +152,9 @@ impl Sweeper {
             let is_reply = notes.flags.load(Relaxed) & REQUEST == 0;
             !pass.has_changed && (is_reply || idle_ns < PAIR_IDLE_NS)
         } else {
-            idle_ns < PAIR_IDLE_NS && (!pass.has_changed || self.holds(pass, decision, ACK))
+            // A probe from a parent keeps its source in the FDB.
+            let is_probed = pass.has_changed || is_used && decision.matched.device.is_parent();
+            idle_ns < PAIR_IDLE_NS && (!is_probed || self.holds(pass, decision, ACK))
         };
         if is_valid && entry.is_live() {
             return true;
@@ -159,6 +165,21 @@ impl Sweeper {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         }
         is_newly_retired || idle_ns < LINGER_NS
+    }
+
+    /// Whether the FDB still has the station at a flow's parent there, if it has such an end.
+    fn has_same_stations(
+        &self,
+        tables: &Tables,
+        Decision { matched, result, .. }: &Decision,
+    ) -> bool {
+        let stays = |end: &Fields, station| {
+            let (port, segment) = self.devices.end(tables, end)?;
+            let (key, ageing) = (Key::new(segment, station)?, tables.segment(segment)?.ageing);
+            Some(self.state.fdb.lookup(key, self.state.tick, ageing)?.port == port)
+        };
+        let ends = [(matched, matched.stations()[0]), (result, result.stations()[1])];
+        ends.into_iter().all(|(end, mac)| !end.device.is_parent() || stays(end, mac) == Some(true))
     }
 
     /// Shows the pipeline what has passed of one connection. Returns whether its flow stays.
@@ -212,8 +233,9 @@ impl Sweeper {
         end: &Fields,
     ) -> impl Iterator<Item = (&PortCounters, u64)> {
         let address = end.tunnel().map(|(address, _)| address);
-        let overhead = address.map_or(0, |peer| if peer.is_ipv4() { V4_LEN } else { V6_LEN });
-        let own = self.devices.find(end.device).map(|own| (&*own.counters, overhead.into()));
+        let outer = address.map_or(0, |peer| if peer.is_ipv4() { V4_LEN } else { V6_LEN });
+        let overhead = u64::from(outer) + end.tag().map_or(0, |_| TAG_LEN as u64);
+        let own = self.devices.find(end.device).map(|own| (&*own.counters, overhead));
         let peer = address.and_then(|peer| self.peers.get(&tables.peers.find(peer.into())?));
         own.into_iter().chain(peer.map(|counters| (&**counters, 0)))
     }

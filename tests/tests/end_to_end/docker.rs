@@ -393,6 +393,8 @@ fn containers_on_a_parent_have_the_router_of_its_lan() {
         let route = engine.run(&["exec", "client", "ip", "route"]);
         assert!(route.contains(&format!("default via {router}")), "{route}");
         assert_eq!(greeted(&mut connect(&engine.netns("client"), (router, 80)).unwrap()).0, 67);
+        let offloaded = sites.show(0, "flows")["ports"].to_string();
+        assert!(offloaded.contains("lan0"), "{offloaded}");
         engine.run(&["rm", "--force", "client"]);
         engine.run(&["network", "rm", "lan"]);
     }

@@ -38,6 +38,7 @@ mod overlay;
 mod overlay_changes;
 mod overlay_offload;
 mod ovs;
+mod parent_offload;
 mod perf;
 mod policy;
 mod privileges;

@@ -168,6 +168,7 @@ fn everything_that_is_there_is_compared_and_written_down() {
         "services",
         "published",
         "egress",
+        "parent",
         "hosts",
         "changes",
     ]);
@@ -183,8 +184,10 @@ fn everything_that_is_there_is_compared_and_written_down() {
     let packets =
         ["Linux bridge", "Open vSwitch, afxdp", "Open vSwitch, system", "bare forwarder", HEDDLE];
     assert_eq!(subjects("small packets"), packets, "{report}");
-    let hosts = [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "kernel VXLAN"];
+    let hosts =
+        [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "heddle, offload off", "kernel VXLAN"];
     assert_eq!(subjects("across hosts"), hosts, "{report}");
+    assert!(subjects("to the LAN").contains(&HEDDLE), "{report}");
     assert!(subjects("virtual IP").contains(&"nftables DNAT"), "{report}");
     for table in ["published port", "to the outside"] {
         assert_eq!(

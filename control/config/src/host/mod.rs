@@ -44,6 +44,8 @@ pub struct Host {
     pub swarm: Option<PathBuf>,
     /// Whether the kernel forwards established flows.
     pub offload: Offload,
+    /// Whether new veth endpoints send TCP in GSO packets above 64 KiB.
+    pub big_tcp: bool,
 }
 
 /// Whether flows are offloaded to the kernel.
@@ -81,6 +83,7 @@ impl Default for Host {
             docker: None,
             swarm: None,
             offload: Offload::Auto,
+            big_tcp: false,
         }
     }
 }
@@ -108,6 +111,7 @@ impl Host {
             docker: fields.optional("docker", values::path),
             swarm: fields.optional("swarm", values::path),
             offload: fields.optional("offload", values::choice(OFFLOADS)).unwrap_or_default(),
+            big_tcp: fields.optional("big_tcp", values::boolean).unwrap_or(false),
         }
     }
 }

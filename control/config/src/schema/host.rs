@@ -69,6 +69,13 @@ pub(crate) const HOST: Schema = Schema::new(
              forward every packet.",
         )
         .or("\"auto\""),
+        Key::new(
+            "big_tcp",
+            Shape::Boolean,
+            "Whether new veth endpoints send TCP in GSO packets of up to 192 KiB. That is faster \
+             between local endpoints, and slower towards peers and cards without BIG TCP.",
+        )
+        .or("false"),
     ],
 );
 

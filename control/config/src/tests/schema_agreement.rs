@@ -19,6 +19,7 @@ const REST: &str = r#"
 docker = "/run/docker/plugins/heddle.sock"
 swarm  = "/run/docker.sock"
 offload = "off"
+big_tcp = true
 netns  = "heddle-2"
 viewers = ["prometheus"]
 metrics = "127.0.0.1:9478"

@@ -71,13 +71,16 @@ impl OffloadState {
 fn describe(obstacle: Obstacle, names: &Names) -> String {
     match obstacle {
         Obstacle::NoProgram(port) => format!("{} has no offload program", names.port(port)),
-        Obstacle::Closed(port) => format!("{} is rate-limited or mirrored", names.port(port)),
+        Obstacle::Closed(port) => {
+            format!("{} is rate-limited, mirrored or has too small an MTU", names.port(port))
+        }
         Obstacle::Learns(port) => format!("{} has `anti_spoof = false`", names.port(port)),
         Obstacle::Hairpin => "it leaves by the device that it arrives on".to_owned(),
         Obstacle::Encrypted => "its network is encrypted".to_owned(),
-        Obstacle::Relayed => "it passes between the host and a peer".to_owned(),
+        Obstacle::Relayed => "neither of its ends is a local endpoint".to_owned(),
         Obstacle::PolicyToOutside => {
-            "its sender has an ACL or marking, and it goes to the host or a peer".to_owned()
+            "its sender has an ACL or marking, and it goes to the host, a parent or a peer"
+                .to_owned()
         }
     }
 }

@@ -55,7 +55,9 @@ impl Attachments {
             if let Some(network) = api.network(name).await? {
                 return Ok(network);
             }
-            match api.create_network(keys).await {
+            let mut keys = keys.clone();
+            network::prefer_offload(api, &mut keys).await?;
+            match api.create_network(&keys).await {
                 // A concurrent command may have created it.
                 Err(error) => api.network(name).await.ok().flatten().ok_or(error),
                 created => created,

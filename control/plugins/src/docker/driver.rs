@@ -15,6 +15,7 @@ use super::message::{CreateNetwork, EndpointRequest, NetworkRequest};
 use super::options;
 use super::state::{Entry, StateFile};
 use super::swarm::Scope;
+use crate::network::prefer_offload;
 
 /// Translates Docker's requests into requests to heddle's API.
 #[derive(Debug)]
@@ -149,7 +150,10 @@ impl Driver {
         if let Some(subnet) = subnets.find(|subnet| subnet.space == ADDRESS_SPACE) {
             return self.share_network(request, subnet.pool).await;
         }
-        let network = options::network(request)?;
+        let mut network = options::network(request)?;
+        if options::has_veths(request, true)? {
+            prefer_offload(self.api().await, &mut network.keys).await?;
+        }
         let has_veths = options::has_veths(request, network.has_offload())?;
         let entry = Entry { name: network.name.clone(), is_made: true, has_veths };
         self.remove_conflicting_networks(&request.network, &network.subnets).await?;

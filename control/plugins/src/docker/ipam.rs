@@ -20,7 +20,7 @@ use super::message::{AddressRequest, CreateNetwork, RequestPool};
 use super::options::{self, PORT};
 use super::reply::{Address, Empty, Pool};
 use super::state::{Entry, pool_key};
-use crate::network::check;
+use crate::network::{check, prefer_offload};
 
 /// The `AddressSpace` of Docker networks whose addresses heddle allocates.
 pub(super) const ADDRESS_SPACE: &str = "heddle";
@@ -72,6 +72,7 @@ impl Driver {
         if !request.sub_pool.is_empty() {
             body.entry("ip_range").or_insert_with(|| json!([request.sub_pool]));
         }
+        prefer_offload(self.api().await, &mut body).await?;
         let entry = Entry { name: name.to_owned(), is_made: true, ..Entry::default() };
         self.state.write(&pool_key(name), Some(entry))?;
         match self.api().await.create_network(&body).await {

@@ -223,13 +223,18 @@ fn packet_sockets(
     let is_needed = frames != Frames::Nothing && task.link.kind.as_deref() != Some("veth");
     let membership = if is_needed { Membership::Promiscuous } else { Membership::None };
     let options = Options { sockets, frames, membership, ..Options::default() };
-    let filter = offload_filter(task);
+    let receives = matches!(frames, Frames::All | Frames::ForOthers);
+    let filter = receives.then(|| offload_filter(task)).flatten();
     Ok(task.netns.run(|| socket::open_filtered(task.link.index, &options, filter))??)
 }
 
-/// The socket filter for a veth that heddle has made, which keeps offloaded packets from workers.
+/// The socket filter that keeps offloaded packets from workers. Only a veth of heddle's loads the programs.
 fn offload_filter<'a>(task: &OpenRequest<'a>) -> Option<BorrowedFd<'a>> {
-    task.made.then(|| task.backstage.offload().load()?.socket_filter().ok())?
+    let programs = task.backstage.offload();
+    match task.claim {
+        FrameMatch::Stations(..) => programs.loaded()?.parent_filter().ok(),
+        _ => task.made.then(|| programs.load()?.socket_filter().ok())?,
+    }
 }
 
 #[cfg(test)]

@@ -112,6 +112,8 @@ pub struct Settings {
     pub netns: String,
     /// Whether flows are offloaded to the kernel.
     pub offload: config::Offload,
+    /// Whether new veths get BIG TCP.
+    pub big_tcp: bool,
 }
 
 /// Why there is no data plane, or why it can't do what it is asked.
@@ -162,6 +164,7 @@ pub struct Plane {
     duplicates: Vec<Arc<DuplicateLog>>,
     backstage: PortResources,
     offload: Option<offload::Offload>,
+    has_big_tcp: bool,
     origin: Instant,
     /// What the heddle before this one has left, until that has ended.
     heritage: Option<InheritedState>,
@@ -261,6 +264,7 @@ impl Plane {
             duplicates,
             backstage,
             offload: None,
+            has_big_tcp: settings.big_tcp,
             origin,
             heritage,
         };

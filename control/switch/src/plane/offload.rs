@@ -1,6 +1,7 @@
 //! Flow offload on the control thread: attaches the tc programs to the ports that can have them,
 //! tells the workers which those are, and runs the sweeper.
 
+pub(super) mod parent;
 mod transit;
 pub(super) mod vxlan;
 
@@ -56,6 +57,10 @@ pub(super) enum AttachError {
     Netlink(#[from] dataplane::device::netlink::Error),
     #[error(transparent)]
     Tap(#[from] tap_device::TapError),
+    #[error(transparent)]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Worker(#[from] WorkerError),
     #[error("the device is gone")]
     Gone,
 }
@@ -139,6 +144,9 @@ impl Plane {
             })?;
         }
         self.revalidate_flows();
+        let parents: Vec<_> =
+            devices.rows().iter().filter_map(|own| own.id.parent_index()).collect();
+        parent::release_others(self.backstage.offload(), &parents);
         Ok(())
     }
 
@@ -199,7 +207,7 @@ impl Plane {
         let (tables, mut devices) = (self.tables(), Vec::new());
         for (&id, port) in &mut ports.ports {
             let Some((hook, served)) = port.hook().zip(port.served()) else { continue };
-            if hook == Hook::HostLink
+            if matches!(hook, Hook::HostLink | Hook::Parent)
                 && !*has_transit.get_or_insert_with(|| transit::prepare(&self.backstage, programs))
             {
                 continue;
@@ -231,6 +239,9 @@ impl Port {
                 Device::Driven { drive: IoBackend::Packet(_), .. },
                 PortSpec::Veth(..) | PortSpec::Handover(..),
             ) => Some(Hook::Veth),
+            (Device::Driven { drive: IoBackend::Packet(_), .. }, PortSpec::Parent { .. }) => {
+                Some(Hook::Parent)
+            }
             (Device::Driven { drive: IoBackend::Udp { .. }, .. }, _) => Some(Hook::Tunnel),
             (Device::Tap { .. }, _) if self.name() == OUTSIDE => Some(Hook::HostLink),
             _ => None,
@@ -244,11 +255,16 @@ impl Port {
             && !vxlan::has_vxlan_device(plane.backstage.offload().owner(), tunnels.port)
     }
 
-    /// Whether it is rate-limited or mirrored.
+    /// Whether it is rate-limited or mirrored, or a parent whose driver would get packets above its MTU.
     fn needs_workers(&self) -> bool {
-        let Owner::Endpoint(endpoint) = &self.owner else { return self.aim.is_some() };
-        let limits = endpoint.spec.limits;
-        limits.egress.is_some() || limits.ingress.is_some() || self.aim.is_some()
+        self.aim.is_some()
+            || match &self.owner {
+                Owner::Endpoint(own) => {
+                    own.spec.limits.egress.is_some() || own.spec.limits.ingress.is_some()
+                }
+                Owner::Uplink(_) => self.narrow.is_some(),
+                Owner::Underlay(_) => false,
+            }
     }
 
     fn attach_program(
@@ -262,6 +278,9 @@ impl Port {
             return vxlan::attach(&plane.backstage, programs, local);
         }
         match &self.device {
+            Device::Driven { link, .. } if hook == Hook::Parent => {
+                parent::attach(plane, programs, (self.id(), link))
+            }
             Device::Driven { link, .. } => {
                 let mut netlink = plane.backstage.netns()?.run(Netlink::open)??;
                 programs.attach(&mut netlink, link.index, hook)?;

@@ -328,6 +328,9 @@ impl Port {
         let backstage = plane.backstage().netns().map_err(IoBackendError::from)?;
         let queues = u32::try_from(plane.workers().len()).unwrap_or(1);
         let veth::Opened { near, adopted } = veth::open(&netns, backstage, wanted, queues)?;
+        if plane.has_big_tcp && !adopted {
+            veth::enable_big_tcp(&netns, wanted);
+        }
         if io == Io::AfXdp {
             veth::keep_tags(&netns, wanted)?;
         }
@@ -351,6 +354,9 @@ impl Port {
         let backstage = plane.backstage().netns().map_err(IoBackendError::from)?;
         let queues = u32::try_from(plane.workers().len()).unwrap_or(1);
         let veth::Opened { near, adopted } = veth::open_handed(&here, backstage, wanted, queues)?;
+        if plane.has_big_tcp && !adopted {
+            veth::enable_big_tcp(&here, wanted);
+        }
         if io == Io::AfXdp && !adopted {
             veth::keep_tags(&here, wanted)?;
         }

@@ -127,6 +127,18 @@ pub(super) fn keep_tags(netns: &Netns, wanted: &Wanted) -> Result<(), DeviceErro
     Ok(netns.run(|| ethtool::switch(&wanted.name, &ethtool::TAG_INSERTION, false))??)
 }
 
+/// Enables BIG TCP on the far end, or logs why the kernel refuses.
+pub(super) fn enable_big_tcp(netns: &Netns, wanted: &Wanted) {
+    let enable = || -> Result<(), DeviceError> {
+        let mut netlink = Netlink::open()?;
+        let far = link(&mut netlink, &wanted.name)?;
+        Ok(netlink.enable_big_tcp(far.index)?)
+    };
+    if let Err(error) = netns.run(enable).map_err(DeviceError::from).flatten() {
+        tracing::warn!(%error, "`host.big_tcp` has no effect");
+    }
+}
+
 /// Changes a veth that is in use to what it is to be now.
 ///
 /// # Errors

@@ -13,6 +13,7 @@ use rustix::io::Errno;
 use super::{Error, Netlink, Subject};
 use crate::device::netns::Netns;
 use crate::ids::MacAddr;
+use crate::wire::big_tcp;
 use crate::wire::vlan::Vid;
 
 /// A network device, as it was when it was asked for.
@@ -90,7 +91,7 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn set_up(&mut self, index: u32) -> Result<(), Error> {
-        self.set_flag_up("set up", index, LinkFlags::Up)
+        self.set_flag("set up", index, LinkFlags::Up, true)
     }
 
     /// Sets a device down, which also drops its routes.
@@ -98,7 +99,40 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn set_down(&mut self, index: u32) -> Result<(), Error> {
-        self.set_flag_up("set down", index, LinkFlags::empty())
+        self.set_flag("set down", index, LinkFlags::Up, false)
+    }
+
+    /// Sets or clears `IFF_PROMISC`. Packet sockets and bridges have their own count.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn set_promiscuous(&mut self, index: u32, is_on: bool) -> Result<(), Error> {
+        self.set_flag("set the promiscuous mode of", index, LinkFlags::Promisc, is_on)
+    }
+
+    /// Whether that flag is set.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn is_promiscuous(&mut self, index: u32) -> Result<bool, Error> {
+        let subject = Subject { operation: "look up", device: &format!("device {index}") };
+        let found = self.query(subject, RouteNetlinkMessage::GetLink(message(index, vec![])))?;
+        let Some(RouteNetlinkMessage::NewLink(link)) = found else { return Ok(false) };
+        Ok(link.header.flags.contains(LinkFlags::Promisc))
+    }
+
+    /// Lets TCP send GSO packets of up to [`big_tcp::MAX_LEN`] by a device.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`]; `EINVAL` before Linux 5.19. Before 6.3 it applies to IPv6 only.
+    pub fn enable_big_tcp(&mut self, index: u32) -> Result<(), Error> {
+        let bytes = u32::try_from(big_tcp::MAX_LEN).unwrap_or(u32::MAX);
+        let sizes = vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
+        self.change_link(
+            "enable BIG TCP on",
+            index,
+            RouteNetlinkMessage::SetLink(message(index, sizes)),
+        )
     }
 
     /// Gives a device another name.
@@ -237,15 +271,16 @@ impl Netlink {
         self.change_link(operation, index, request)
     }
 
-    fn set_flag_up(
+    fn set_flag(
         &mut self,
         operation: &'static str,
         index: u32,
-        flags: LinkFlags,
+        flag: LinkFlags,
+        is_on: bool,
     ) -> Result<(), Error> {
         let mut request = message(index, vec![]);
-        request.header.change_mask = LinkFlags::Up;
-        request.header.flags = flags;
+        request.header.change_mask = flag;
+        request.header.flags.set(flag, is_on);
         self.change_link(operation, index, RouteNetlinkMessage::SetLink(request))
     }
 

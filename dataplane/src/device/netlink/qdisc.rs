@@ -18,6 +18,39 @@ pub const NO_QUEUE: &str = "noqueue";
 /// The kernel's word for one queue, first in, first out, of the device's queue length.
 pub const FIFO: &str = "pfifo";
 
+/// The priority of tc filters that run first.
+const FIRST: u32 = 1;
+
+/// The tc filters of a `clsact` qdisc at one priority.
+#[derive(Clone, Copy)]
+struct Filters {
+    index: u32,
+    hook: u16,
+    priority: u32,
+}
+
+impl Filters {
+    fn message(self, handle: u32, attributes: Vec<TcAttribute>) -> TcMessage {
+        const ETH_P_ALL: u16 = 3;
+        let mut message = TcMessage::default();
+        message.header.index = self.index.cast_signed();
+        message.header.parent = TcHandle { major: TcHandle::CLSACT.major, minor: self.hook };
+        message.header.handle = handle.into();
+        message.header.info = self.priority << 16 | u32::from(ETH_P_ALL.to_be());
+        message.attributes = attributes;
+        message
+    }
+
+    fn qdisc(self) -> TcMessage {
+        let mut message = TcMessage::default();
+        message.header.index = self.index.cast_signed();
+        message.header.parent = TcHandle::CLSACT;
+        message.header.handle = TcHandle { major: TcHandle::CLSACT.major, minor: 0 };
+        message.attributes = vec![TcAttribute::Kind("clsact".to_owned())];
+        message
+    }
+}
+
 impl Netlink {
     /// Takes away what queues in front of a device: packets go to its driver at once.
     ///
@@ -54,20 +87,57 @@ impl Netlink {
     ) -> Result<(), Error> {
         /// After filters that `tc` adds with its default priority, so that those see every packet.
         const PRIORITY: u32 = 0xc100;
-        const ETH_P_ALL: u16 = 3;
+        let hook = if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
+        self.set_filter(Filters { index, hook, priority: PRIORITY }, 1, program, name)
+    }
+
+    /// The same before all other filters of the ingress. `handle` identifies it, and is not zero.
+    ///
+    /// # Errors
+    /// As [`Netlink::set_classifier`]; `EINVAL` if another kind of filter has priority 1.
+    pub fn set_first_classifier(
+        &mut self,
+        index: u32,
+        handle: u32,
+        program: BorrowedFd<'_>,
+        name: &str,
+    ) -> Result<(), Error> {
+        let filters = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST };
+        self.set_filter(filters, handle, program, name)
+    }
+
+    /// Removes such a classifier, and the `clsact` qdisc if it has no other filter.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`], also if there is no such classifier.
+    pub fn remove_first_classifier(&mut self, index: u32, handle: u32) -> Result<(), Error> {
         let unnamed = format!("device {index}");
+        let subject = Subject { operation: "remove a tc program from", device: &unnamed };
+        let own = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST };
+        let filter = own.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
+        self.change(subject, RouteNetlinkMessage::DelTrafficFilter(filter), 0)?;
+        for hook in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
+            let mut all = Filters { hook, ..own }.message(0, Vec::new());
+            all.header.info = 0;
+            if !self.dump(subject, &RouteNetlinkMessage::GetTrafficFilter(all))?.is_empty() {
+                return Ok(());
+            }
+        }
+        // The filter may have been on an `ingress` qdisc.
+        let qdisc = RouteNetlinkMessage::DelQueueDiscipline(own.qdisc());
+        unless(Errno::INVAL, self.change(subject, qdisc, 0))
+    }
+
+    fn set_filter(
+        &mut self,
+        filters: Filters,
+        handle: u32,
+        program: BorrowedFd<'_>,
+        name: &str,
+    ) -> Result<(), Error> {
+        let unnamed = format!("device {}", filters.index);
         let subject = Subject { operation: "attach a tc program to", device: &unnamed };
-        let message = |parent, handle, attributes| {
-            let mut message = TcMessage::default();
-            message.header.index = index.cast_signed();
-            (message.header.parent, message.header.handle) = (parent, handle);
-            message.attributes = attributes;
-            message
-        };
-        let hook = |minor| TcHandle { major: TcHandle::CLSACT.major, minor };
-        let qdisc =
-            message(TcHandle::CLSACT, hook(0), vec![TcAttribute::Kind("clsact".to_owned())]);
-        let qdisc = RouteNetlinkMessage::NewQueueDiscipline(qdisc);
+        let qdisc = RouteNetlinkMessage::NewQueueDiscipline(filters.qdisc());
         unless(Errno::EXIST, self.change(subject, qdisc, NLM_F_CREATE | NLM_F_EXCL))?;
         let options = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
@@ -75,10 +145,7 @@ impl Netlink {
             TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
         ];
         let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
-        let parent = hook(if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS });
-        let mut filter =
-            message(parent, 1.into(), vec![TcAttribute::Kind("bpf".to_owned()), options]);
-        filter.header.info = PRIORITY << 16 | u32::from(ETH_P_ALL.to_be());
+        let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned()), options]);
         self.change(
             subject,
             RouteNetlinkMessage::NewTrafficFilter(filter),

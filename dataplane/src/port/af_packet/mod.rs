@@ -127,7 +127,8 @@ impl Port for Queue {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        let (mut sum, mut intake) = (Taken::default(), ReceiveStatus::More);
+        let frames = self.landings.take_surplus(budget, batch);
+        let (mut sum, mut intake) = (Taken { frames, bytes: 0 }, ReceiveStatus::More);
         while sum.frames < budget && sum.bytes < BATCH_BYTES {
             match self.take(pool, batch, budget - sum.frames, counters) {
                 Ok(Taken { frames, bytes }) => {
@@ -171,7 +172,15 @@ impl Port for Queue {
         self.readiness()
     }
 
-    fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {}
+    fn leftover(&mut self, _: &mut Pool, batch: &mut Vec<Packet>, budget: usize, _: &PortCounters) {
+        self.landings.take_surplus(budget, batch);
+    }
+
+    fn close(mut self: Box<Self>, frames: &mut Vec<Frame>) {
+        let mut surplus = Vec::new();
+        self.landings.take_surplus(usize::MAX, &mut surplus);
+        frames.extend(surplus.into_iter().map(Packet::into_frame));
+    }
 }
 
 /// Sends nothing: frames of a socket that only listens leave by the device's other port.

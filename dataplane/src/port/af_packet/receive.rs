@@ -5,6 +5,8 @@
 //! only as many GSO packets as stay in the second-level cache.
 
 use std::array;
+use std::cell::RefCell;
+use std::collections::VecDeque;
 use std::io::IoSliceMut;
 use std::os::fd::BorrowedFd;
 
@@ -15,7 +17,14 @@ use crate::drops::{self, Reason};
 use crate::ids::PortId;
 use crate::memory::vlan;
 use crate::memory::{Packet, Pool};
+use crate::offload::Offload;
 use crate::port::scatter::{BATCH_BYTES, ScatterBuffer};
+use crate::wire::big_tcp::{self, BigPacket, Part};
+
+thread_local! {
+    /// Room for a BIG TCP packet in each message. Only such packets touch its pages.
+    static BIG: RefCell<Vec<u8>> = RefCell::new(vec![0; MESSAGES * big_tcp::MAX_LEN]);
+}
 
 /// The buffers for the next frames.
 #[derive(Debug)]
@@ -24,12 +33,14 @@ pub(super) struct ReceiveBuffers {
     waiting: Vec<ScatterBuffer>,
     /// How many frames to ask for.
     depth: usize,
+    /// The packets beyond a budget, which splitting BIG TCP packets can cause.
+    surplus: VecDeque<Packet>,
 }
 
 /// What a call gave.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Taken {
-    /// Frames that the socket had.
+    /// Frames that the socket had, or the packets made of them if those are more.
     pub(super) frames: usize,
     /// Bytes of those that are packets now.
     pub(super) bytes: usize,
@@ -37,7 +48,15 @@ pub(super) struct Taken {
 
 impl ReceiveBuffers {
     pub(super) fn new() -> Self {
-        Self { waiting: Vec::with_capacity(MESSAGES), depth: 1 }
+        let surplus = VecDeque::with_capacity(MESSAGES * big_tcp::MAX_PARTS);
+        Self { waiting: Vec::with_capacity(MESSAGES), depth: 1, surplus }
+    }
+
+    /// Appends at most `most` packets that an earlier call had no budget for, and says how many.
+    pub(super) fn take_surplus(&mut self, most: usize, batch: &mut Vec<Packet>) -> usize {
+        let count = self.surplus.len().min(most);
+        batch.extend(self.surplus.drain(..count));
+        count
     }
 
     /// Takes at most `most` frames, appends them to `batch`, and tells `lost` of those that can't
@@ -58,44 +77,84 @@ impl ReceiveBuffers {
         let wanted = self.depth.min(most);
         self.waiting.extend((0..wanted).map_while(|_| ScatterBuffer::new(pool, port)));
         let mut received = [Received::default(); MESSAGES];
-        let result = self.read(socket, &mut received);
-        let count = result.unwrap_or(0);
-        let mut taken = Taken { frames: count, bytes: 0 };
-        for (landing, received) in self.waiting.drain(..count).zip(&received) {
-            match settle(landing, received, pool) {
+        let (mut packets, mut bytes) = (0, 0);
+        let result = BIG.with_borrow_mut(|big| {
+            let count = self.read(socket, big, &mut received)?;
+            let mut add = |packet: Result<Packet, Reason>| match packet {
                 Ok(packet) => {
-                    taken.bytes += packet.len();
-                    batch.push(packet);
+                    (packets, bytes) = (packets + 1, bytes + packet.len());
+                    if packets <= most {
+                        batch.push(packet)
+                    } else {
+                        self.surplus.push_back(packet)
+                    }
                 }
                 Err(reason) => lost(reason),
+            };
+            let messages = received.iter().zip(big.chunks_mut(big_tcp::MAX_LEN));
+            for (mut landing, (received, big)) in self.waiting.drain(..count).zip(messages) {
+                let Some(frame) = landing.complete_big(received.len, big) else {
+                    add(landing
+                        .settle(received.len, pool)
+                        .and_then(|one| tag(one, received, pool)));
+                    continue;
+                };
+                landing.abandon(pool);
+                split(frame, (port, received), pool, &mut add);
             }
-        }
+            Ok(count)
+        });
         self.waiting.drain(..).for_each(|landing| landing.abandon(pool));
-        self.depth = depth_after(wanted, taken);
-        result.map(|_| taken)
+        self.depth = depth_after(wanted, Taken { frames: result.unwrap_or(0), bytes });
+        result.map(|frames| Taken { frames: frames.max(packets), bytes })
     }
 
     fn read(
         &mut self,
         socket: BorrowedFd<'_>,
+        big: &mut [u8],
         received: &mut [Received; MESSAGES],
     ) -> Result<usize, Errno> {
         if self.waiting.is_empty() {
             return Err(Errno::NOBUFS);
         }
         let count = self.waiting.len();
-        let mut vectors: [[IoSliceMut<'_>; 2]; MESSAGES] =
+        let mut vectors: [[IoSliceMut<'_>; 3]; MESSAGES] =
             array::from_fn(|_| array::from_fn(|_| IoSliceMut::new(&mut [])));
-        for (vectors, landing) in vectors.iter_mut().zip(&mut self.waiting) {
-            *vectors = landing.vectors();
+        let buffers = self.waiting.iter_mut().zip(big.chunks_mut(big_tcp::MAX_LEN));
+        for (vectors, (landing, big)) in vectors.iter_mut().zip(buffers) {
+            let rest = IoSliceMut::new(&mut big[landing.capacity()..]);
+            let [small, run] = landing.vectors();
+            *vectors = [small, run, rest];
         }
         system::receive(socket, &mut vectors[..count], received)
     }
 }
 
-/// The packet that has landed, with its tag.
-fn settle(landing: ScatterBuffer, received: &Received, pool: &mut Pool) -> Result<Packet, Reason> {
-    let mut packet = landing.settle(received.len, pool)?;
+/// Gives `add` the parts of a BIG TCP packet.
+#[cold]
+fn split(
+    (frame, offload): (&[u8], Offload),
+    (port, received): (PortId, &Received),
+    pool: &mut Pool,
+    mut add: impl FnMut(Result<Packet, Reason>),
+) {
+    let Some(whole) = BigPacket::parse(frame, offload) else { return add(Err(drops::BAD_OFFLOAD)) };
+    let copy = |part: Part<'_>| {
+        let mut packet = Packet::with_room(pool, port, part.len())?;
+        let written = packet.set_len(part.len()).then(|| part.write(packet.data_mut()));
+        let Some(offload) = written.flatten() else {
+            pool.give(packet.into_frame());
+            return Err(drops::BAD_OFFLOAD);
+        };
+        packet.offload = offload;
+        tag(packet, received, pool)
+    };
+    whole.parts().map(copy).for_each(&mut add);
+}
+
+/// Puts back the tag that the kernel has taken out.
+fn tag(mut packet: Packet, received: &Received, pool: &mut Pool) -> Result<Packet, Reason> {
     match received.tag.map_or(Some(()), |tag| vlan::push(&mut packet, tag)) {
         Some(()) => Ok(packet),
         None => {

@@ -25,7 +25,7 @@ pub(super) struct Received {
     pub(super) tag: Option<Tag>,
 }
 
-/// Receives frames without waiting, one into each pair of vectors, and says how many. After fewer
+/// Receives frames without waiting, one into each set of vectors, and says how many. After fewer
 /// than there are vectors none may be left, or an error comes with the next call.
 ///
 /// # Errors
@@ -34,7 +34,7 @@ pub(super) struct Received {
 #[inline]
 pub(super) fn receive(
     socket: BorrowedFd<'_>,
-    vectors: &mut [[IoSliceMut<'_>; 2]],
+    vectors: &mut [[IoSliceMut<'_>; 3]],
     received: &mut [Received; MESSAGES],
 ) -> Result<usize, Errno> {
     let mut controls = [const { Control::EMPTY }; MESSAGES];

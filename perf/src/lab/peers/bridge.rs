@@ -1,4 +1,4 @@
-//! Baselines: the Linux bridge, plain and with Docker's netfilter rules.
+//! Baselines: the Linux bridge, plain, with BIG TCP and with Docker's netfilter rules, and a bare veth.
 
 use std::process::Command;
 
@@ -15,6 +15,52 @@ pub struct LinuxBridge;
 /// The same with `br_netfilter`, conntrack, and the rules of a Docker bridge network.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DockerBridge;
+
+/// The plain one with BIG TCP on both ends of its veths.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BigTcpBridge;
+
+/// One veth between the containers: the upper bound for any switch between veths.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BareVeth;
+
+impl Subject for BigTcpBridge {
+    fn name(&self) -> &'static str {
+        "Linux bridge, BIG TCP"
+    }
+
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        for container in site.containers.iter().chain([&plug(site)?]) {
+            container.netlink(|netlink| {
+                let links = netlink.links()?;
+                let mut veths = links.iter().filter(|link| link.kind.as_deref() == Some("veth"));
+                veths.try_for_each(|link| netlink.enable_big_tcp(link.index))
+            })?;
+        }
+        Ok(Box::new(BridgeConnection))
+    }
+}
+
+impl Subject for BareVeth {
+    fn name(&self) -> &'static str {
+        "one veth, no switch"
+    }
+
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        let [client, server] = &site.containers;
+        client.netlink(|netlink| netlink.add_veth(DEVICE, DEVICE, 1, Some(server.netns())))?;
+        (0..2).try_for_each(|member| configure(site, member))?;
+        site.wait()?;
+        Ok(Box::new(BridgeConnection))
+    }
+}
+
+/// Gives a container's device its addresses, and sets it up.
+pub(super) fn configure(site: &Testbed<'_>, member: u8) -> Result<(), Error> {
+    let (container, addresses) = (&site.containers[usize::from(member)], NETWORK.addresses(member));
+    let member = Member { container, device: DEVICE, addresses: &addresses };
+    container.netlink(|netlink| bridge::address(netlink, &member, MTU))
+}
 
 impl Subject for LinuxBridge {
     fn name(&self) -> &'static str {
@@ -71,6 +117,6 @@ fn plug(site: &Testbed<'_>) -> Result<Container, Error> {
 }
 
 /// The bridge is removed with the lab's namespaces.
-struct BridgeConnection;
+pub(super) struct BridgeConnection;
 
 impl Connection for BridgeConnection {}

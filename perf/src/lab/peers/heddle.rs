@@ -32,15 +32,25 @@ pub(crate) enum Variant {
     /// Veths with offload, as container engines get them.
     Default,
     OffloadOff,
+    BigTcp,
     /// TAPs, whose flows are never offloaded.
     Taps,
 }
 
 impl Variant {
-    pub(super) const fn kind(self) -> Kind {
+    pub(crate) const fn kind(self) -> Kind {
         match self {
-            Self::Default | Self::OffloadOff => Kind::VethByPacketSockets,
+            Self::Default | Self::OffloadOff | Self::BigTcp => Kind::VethByPacketSockets,
             Self::Taps => Kind::Tap,
+        }
+    }
+
+    /// Its line in `[host]`.
+    pub(crate) const fn setting(self) -> &'static str {
+        match self {
+            Self::OffloadOff => "offload = \"off\"\n",
+            Self::BigTcp => "big_tcp = true\n",
+            Self::Default | Self::Taps => "",
         }
     }
 
@@ -51,7 +61,7 @@ impl Variant {
         host: Container,
         tables: &str,
     ) -> Result<Running, Error> {
-        let setting = if self == Self::OffloadOff { "offload = \"off\"\n" } else { "" };
+        let setting = self.setting();
         let configuration = network::heading(site.lab, &host, &[]) + setting + tables;
         let switch = Switch::start(site.lab, &host, site.heddle, &configuration)?;
         Ok(Running { host, configuration, switch })
@@ -71,6 +81,7 @@ impl Subject for Variant {
         match self {
             Self::Default => HEDDLE,
             Self::OffloadOff => "heddle, offload off",
+            Self::BigTcp => "heddle, BIG TCP",
             Self::Taps => "heddle, TAP ports",
         }
     }

@@ -9,6 +9,7 @@ mod heddle;
 mod host_nat;
 mod nat;
 mod ovs;
+mod parent;
 mod tester;
 
 use std::net::IpAddr;
@@ -23,8 +24,8 @@ use crate::lab::traffic::Pair;
 use crate::lab::{Cancel, Error};
 use crate::machine::Worker;
 
-pub(crate) use bridge::DockerBridge;
 pub use bridge::LinuxBridge;
+pub(crate) use bridge::{BareVeth, BigTcpBridge, DockerBridge};
 pub use forwarder::BareForwarder;
 pub use heddle::Heddle;
 pub(crate) use heddle::Variant;
@@ -32,6 +33,7 @@ pub(crate) use host_nat::{Direction, HostNat};
 pub(crate) use nat::Service;
 pub use nat::VirtualIp;
 pub use ovs::{Interface, OpenVSwitch};
+pub(crate) use parent::Parent;
 pub use tester::AttachedTester;
 
 /// A system under test: something that connects two containers.

@@ -204,14 +204,17 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use super::*;
+    use crate::lab::Cancel;
+    use crate::lab::host::Lab;
 
     #[test]
     fn clients_count_who_answers() {
-        let here = Netns::current().unwrap();
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        let lab = Lab::new(Cancel::new()).unwrap();
+        let container = lab.container("http").unwrap();
+        let (here, port) = (container.netns(), 80);
         let own = IpAddr::from(Ipv4Addr::LOCALHOST);
-        let server = Server::start(&here, port, "a").unwrap();
-        let clients = Clients::start(&here, own, (own, port).into(), 2).unwrap();
+        let server = Server::start(here, port, "a").unwrap();
+        let clients = Clients::start(here, own, (own, port).into(), 2).unwrap();
         let wait = |is_it: fn(&Outcome) -> bool| {
             while !is_it(&clients.outcome()) {
                 thread::sleep(Duration::from_millis(1));

@@ -9,8 +9,8 @@ use dataplane::memory::{Arena, Geometry};
 use dataplane::time::Nanos;
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{Device, Devices, Installer, Prober, Sweeper};
-use pipelines::tables::Tables;
 use pipelines::tables::conntrack::Phase;
+use pipelines::tables::{Role, Tables};
 
 use crate::bench::{Bench, UNDERLAY};
 
@@ -21,11 +21,12 @@ const DEVICES: [DeviceId; 3] = [DeviceId::private(1), DeviceId::on_host(1), Devi
 /// The sweeper's clock starts far ahead of the kernel's, so its lease never ends.
 const CLOCK: u64 = 1 << 62;
 
-/// Ports 0 and 1 send through the programs, and port 2 can receive from them.
+/// Ports 0 and 1 send through the programs, and port 2 can receive from them. As a trunk, port 1 is a parent.
 pub(super) struct Offloaded {
     pub(super) bench: Bench,
     pub(super) programs: Programs,
     sweeper: Sweeper,
+    hooks: [Hook; 2],
 }
 
 impl Offloaded {
@@ -40,10 +41,13 @@ impl Offloaded {
             let (generation, counters) = (tables.port(port).generation, Arc::default());
             Device { port, generation, id, is_open: true, counters }
         };
+        let (mut hooks, mut ids) = (HOOKS, DEVICES);
+        if matches!(tables.port(PortId(1)).role, Role::Trunk(_)) {
+            (hooks[1], ids[1]) = (Hook::Parent, DeviceId::parent(1).unwrap());
+        }
         let vxlan = (!tables.peers.is_empty()).then_some((UNDERLAY, DeviceId::private(68)));
-        let devices = Arc::new(Devices::new(
-            (0..).map(PortId).zip(DEVICES).chain(vxlan).map(device).collect(),
-        ));
+        let devices =
+            Arc::new(Devices::new((0..).map(PortId).zip(ids).chain(vxlan).map(device).collect()));
         let mut pools = Arena::create(Geometry { owners: 2, small: 1, runs: 1 }).unwrap();
         let mut prober = || Prober::new(pools.remove(0));
         let mut installer = Installer::new(Arc::clone(programs.table()), prober());
@@ -55,14 +59,14 @@ impl Offloaded {
         let mut sweeper = Sweeper::new(Arc::clone(programs.table()), prober(), state);
         sweeper.set_devices(devices);
         sweeper.restore_connections(&tables, bench.now());
-        let mut offloaded = Self { bench, programs, sweeper };
+        let mut offloaded = Self { bench, programs, sweeper, hooks };
         offloaded.revalidate();
         offloaded
     }
 
     /// What the kernel makes of a frame, if it forwards it.
     pub(super) fn run(&self, port: u16, frame: &[u8]) -> Option<Vec<u8>> {
-        self.programs.test_run(HOOKS[usize::from(port)], frame).unwrap()
+        self.programs.test_run(self.hooks[usize::from(port)], frame).unwrap()
     }
 
     /// Gives a frame to the kernel, and on a miss to the pipeline. Returns whether it was a hit.

@@ -2,6 +2,7 @@
 
 mod differential;
 mod harness;
+mod parents;
 mod templates;
 mod tunnels;
 

@@ -87,6 +87,18 @@ fn the_kernel_forwards_on_every_local_path_and_ports_count_it() {
 }
 
 #[test]
+fn big_tcp_crosses_every_path_with_and_without_offload() {
+    for setting in ["auto", "off"] {
+        let site = start(plan("").host(&format!("big_tcp = true\noffload = \"{setting}\"")));
+        assert!(site.run("a", "ip -details link show").contains("gso_max_size 196608"));
+        for (client, address, port) in &paths() {
+            greeter::carry(site.netns(client), (address, *port));
+        }
+        assert_eq!(["oversized", "bad_offload"].map(|reason| site.world.drops(reason)), [0, 0]);
+    }
+}
+
+#[test]
 fn a_busy_client_opens_connections_without_a_worker() {
     let site = start(plan(""));
     // Not to the backend's own address: a second way from `a` rules templates out, and the backend's

@@ -1,9 +1,10 @@
-//! Flow offload between containers on veths, through a service, and to and from the host and a peer.
+//! Flow offload between containers on veths, through a service, and to and from the host, a VLAN and a peer.
 
 use std::net::IpAddr;
 
 use vm::echo;
 
+use super::variants::tagged_parent;
 use crate::rig::{Family, Guest, Heddle, Lan, eventually};
 
 const CONFIGURATION: &str = r#"
@@ -39,6 +40,22 @@ pub(crate) fn offload(guest: &Guest) {
         });
     }
     client.check_tcp(server, echo::PORT);
+    heddle.stop();
+}
+
+pub(crate) fn parent_offload(guest: &Guest) {
+    let lan = Lan::with_peer_in_guest(guest).up();
+    let configuration = tagged_parent(&lan).replace(r#""tap""#, r#""veth""#);
+    let heddle = Heddle::start(
+        guest,
+        &configuration.replace("vlan = 100", r#"vlan = 100, io = "af_packet""#),
+    );
+    eventually(|| {
+        let before = heddle.packets_of_workers();
+        lan.check_parent();
+        let misses = heddle.packets_of_workers() - before;
+        if misses < 100 { Ok(()) } else { Err(format!("{misses} misses")) }
+    });
     heddle.stop();
 }
 

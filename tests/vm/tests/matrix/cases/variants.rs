@@ -74,6 +74,14 @@ pub(crate) fn jumbo_af_xdp_refused(guest: &Guest) {
 /// The container is in VLAN 100, and the host stays reachable without a tag.
 pub(crate) fn vlan_parent(guest: &Guest) {
     let lan = Lan::with_peer_in_guest(guest).up();
+    let heddle = Heddle::start(guest, &tagged_parent(&lan));
+    lan.check_parent();
+    lan.check_mode(&heddle);
+    heddle.stop();
+}
+
+/// Puts the peer into VLAN 100, and returns the configuration of a network there.
+pub(super) fn tagged_parent(lan: &Lan) -> String {
     // Strict reverse path filtering makes the peer drop untagged frames from the container.
     lan.peer.run(&format!(
         "ip link add link eth2 name tagged up type vlan id 100
@@ -83,9 +91,5 @@ pub(crate) fn vlan_parent(guest: &Guest) {
         lan.peer_address(),
         lan.container_address(),
     ));
-    let keys = r#"driver = "vlan", parent = "eth0", vlan = 100"#;
-    let heddle = Heddle::start(guest, &lan.parent(keys));
-    lan.check_parent();
-    lan.check_mode(&heddle);
-    heddle.stop();
+    lan.parent(r#"driver = "vlan", parent = "eth0", vlan = 100"#)
 }
