@@ -132,12 +132,13 @@ fn tags_are_removed_and_added_as_workers_do() {
         let (expected, before) = (frame(is_inbound, received), total(&world, "flows", "packets"));
         eventually("the flow is offloaded", PATIENCE, || {
             ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
-            let is_own = |(frame, _): &(Vec<u8>, _)| frame.windows(6).any(|part| part == b"padded");
-            let got = ends[1 - from].gather(&source, |all| all.iter().any(is_own));
-            let got: Vec<_> = got.into_iter().filter(is_own).map(|(frame, _)| frame).collect();
-            assert_eq!(got, std::slice::from_ref(&expected));
             (total(&world, "flows", "packets") > before).then_some(())
         });
+        while !ends[1 - from].take(&source).is_empty() {}
+        ends[from].send(&frame(is_inbound, sent), Offload::PLAIN);
+        let is_own = |(frame, _): &(Vec<u8>, _)| frame.windows(6).any(|part| part == b"padded");
+        let got = ends[1 - from].gather(&source, |all| all.iter().any(is_own));
+        assert_eq!(got.into_iter().rfind(is_own).map(|(frame, _)| frame), Some(expected));
     };
     check(true, &[(CUSTOMER, 10)], &[]);
     check(true, &[(SERVICE, 0xe00a)], &[]);
