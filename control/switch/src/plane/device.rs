@@ -91,7 +91,8 @@ pub(super) fn change(netns: &Netns, wanted: &Wanted) -> Result<(), DeviceError> 
     })?
 }
 
-/// Waits until the kernel has acted on an adopted device's carrier, and lets packets through.
+/// Waits until the kernel has acted on a device's carrier. Until then it drops what the container
+/// sends, and a lost ARP request is repeated only after a second.
 ///
 /// # Errors
 ///
@@ -100,7 +101,8 @@ pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), Device
     netns.run(|| {
         let mut netlink = Netlink::open()?;
         let deadline = Instant::now() + CARRIER_TIMEOUT;
-        while !link(&mut netlink, name)?.running && Instant::now() < deadline {
+        let is_pending = |link: Link| link.up && !link.running;
+        while is_pending(link(&mut netlink, name)?) && Instant::now() < deadline {
             std::thread::sleep(CARRIER_TIMEOUT / 100);
         }
         Ok(())

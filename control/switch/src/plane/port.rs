@@ -20,7 +20,7 @@ use dataplane::worker::WorkerError;
 use model::{Endpoint, Underlay, Uplink};
 use thiserror::Error;
 
-use super::device::{DeviceError, Wanted};
+use super::device::{self, DeviceError, Wanted};
 use super::frame_match::{FrameMatch, MissingAddress};
 use super::io_backend::{self, IoBackend, IoBackendError, OpenRequest};
 use super::mirror::MirrorTarget;
@@ -465,15 +465,23 @@ impl Port {
         }
     }
 
-    /// Does a step of `work` on a device that was adopted.
-    pub(super) fn resume(&self, work: impl FnOnce(&Netns, &str) -> Result<(), DeviceError>) {
-        let adopted = match &self.device {
-            Device::Tap { adopted, .. } | Device::Driven { adopted, .. } => *adopted,
-            Device::Memory(_) | Device::Waiting { .. } => false,
-        };
-        if !adopted {
-            return;
+    /// Waits until the container's device sends packets.
+    pub(super) fn wait_until_running(&self) {
+        if self.served().is_some() {
+            self.in_container(device::wait_until_running);
         }
+    }
+
+    /// Removes the neighbours that an adopted device could not resolve while it was not served.
+    pub(super) fn forget_neighbors(&self) {
+        if let Device::Tap { adopted: true, .. } | Device::Driven { adopted: true, .. } =
+            self.device
+        {
+            self.in_container(device::forget_neighbors);
+        }
+    }
+
+    fn in_container(&self, work: impl FnOnce(&Netns, &str) -> Result<(), DeviceError>) {
         let place = match &self.wish {
             PortSpec::Tap(path, wanted) | PortSpec::Veth(path, wanted, _) => {
                 Some((path.clone(), wanted.name.clone()))
@@ -490,7 +498,7 @@ impl Port {
             tracing::warn!(
                 port = self.name(),
                 %error,
-                "cannot refresh the adopted device; traffic may stall for a second"
+                "cannot refresh the device; traffic may stall for a second"
             );
         }
     }

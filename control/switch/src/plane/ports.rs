@@ -21,7 +21,7 @@ use super::derive_spec::{endpoint_spec, parent, transport, underlay_spec};
 use super::port::{Owner, Port};
 use super::port_spec::PortSpec;
 use super::reserved::{PortReservations, PublishedPort, Reservation};
-use super::{CountersByWorker, Plane, device, engine_device};
+use super::{CountersByWorker, Plane, engine_device};
 
 /// Masquerading by other programs mostly uses ports from here on. AF_XDP would take its replies.
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
@@ -222,13 +222,13 @@ impl Ports {
         port.change(plane, wish)
     }
 
-    /// Tells endpoints' devices that they are served. All that were adopted must let packets
+    /// Tells endpoints' devices that they are served. All must let packets
     /// through before the first asks for its neighbours again, so that these can answer.
     pub fn raise(&self, plane: &Plane, ports: &[PortId]) {
         let ports = || ports.iter().filter_map(|port| self.ports.get(port));
         ports().for_each(|port| port.raise(plane));
-        ports().for_each(|port| port.resume(device::wait_until_running));
-        ports().for_each(|port| port.resume(device::forget_neighbors));
+        ports().for_each(Port::wait_until_running);
+        ports().for_each(Port::forget_neighbors);
     }
 
     /// Changes an endpoint that keeps its port and device.

@@ -14,7 +14,7 @@ use super::offloads::TurnedOff;
 use super::port::{Device, Owner, Port, left_on, open_or_own};
 use super::port_spec::PortSpec;
 use super::private_netns::{PortLinkEvents, PortResourcesError};
-use super::{Plane, device, engine_device};
+use super::{Plane, engine_device};
 
 /// Wait before retrying a device that could not be opened.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,8 +50,8 @@ impl Port {
         match self.reason() {
             None => {
                 self.raise(plane);
-                self.resume(device::wait_until_running);
-                self.resume(device::forget_neighbors);
+                self.wait_until_running();
+                self.forget_neighbors();
                 tracing::info!(port = self.name(), "device is available");
             }
             // The same again is no news.
