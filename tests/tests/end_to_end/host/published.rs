@@ -1,10 +1,13 @@
 //! Published ports on a single host, without an underlay.
 
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use dataplane::device::netlink::Netlink;
 use perf::lab::process::Identity;
 use serde_json::json;
 use tests::Family::{V4, V6};
@@ -246,35 +249,35 @@ fn add_devices(site: &Site) -> Relay {
     relay
 }
 
-/// A process that copies packets between a TUN device of the host and one of the neighbour.
-struct Relay(Child);
+/// Two processes that copy packets between a TUN device of the host and one of the neighbour. socat
+/// exits if it writes to a device that is down, so each creates its device up and in place.
+struct Relay([Child; 2]);
 
 impl Relay {
     fn start(site: &Site, near: &str, far: &str) -> Self {
-        let ends = [near, far].map(|name| format!("TUN,tun-name={name},iff-no-pi"));
-        let spawn = || Command::new("socat").args(ends).spawn();
-        let relay = Self(site.netns("host").run(spawn).unwrap().expect("socat is installed"));
-        site.world.lab().record(Identity::of(relay.0.id()).unwrap()).unwrap();
-        eventually("socat creates its devices", PATIENCE, || {
-            site.world.host().netlink(|netlink| netlink.link(far)).unwrap()
-        });
-        let outside = site.container("outside").netns_name();
-        site.run("host", &format!("ip link set {far} netns {outside}"));
-        // socat exits if it writes to a device that is down, so IPv6 is off until both are up.
-        for value in [1, 0] {
-            for (namespace, device) in [("host", near), ("outside", far)] {
-                let file = format!("/proc/sys/net/ipv6/conf/{device}/disable_ipv6");
-                site.run(namespace, &format!("echo {value} >{file}; ip link set {device} up"));
-            }
-        }
-        relay
+        let (one, other) = UnixDatagram::pair().unwrap();
+        let ends = [("host", near, one), ("outside", far, other)];
+        Self(ends.map(|(namespace, device, socket)| {
+            let tun = format!("TUN,tun-name={device},iff-no-pi,iff-up");
+            let mut command = Command::new("socat");
+            command.args([&tun, "FD:0"]).stdin(OwnedFd::from(socket));
+            let child = site.netns(namespace).run(|| command.spawn()).unwrap().unwrap();
+            site.world.lab().record(Identity::of(child.id()).unwrap()).unwrap();
+            eventually("socat creates its device", PATIENCE, || {
+                let link = site.netns(namespace).run(|| Netlink::open()?.link(device));
+                link.unwrap().unwrap().filter(|link| link.up)
+            });
+            child
+        }))
     }
 }
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        for child in &mut self.0 {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
     }
 }
 
