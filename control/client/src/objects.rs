@@ -50,8 +50,11 @@ pub struct Network {
 impl Network {
     /// Whether its flows can be offloaded: it is not encrypted, and a parent has packet sockets.
     pub fn has_offload(&self) -> bool {
-        (self.parent.is_none() || self.keys.get("io").is_some_and(|io| io == "af_packet"))
-            && !self.encrypted
+        let has_packet_sockets = match self.keys.get("io").and_then(|io| io.as_str()) {
+            None | Some("auto") => self.keys.get("prefer_offload").is_some_and(|is| *is == true),
+            Some(io) => io == "af_packet",
+        };
+        (self.parent.is_none() || has_packet_sockets) && !self.encrypted
     }
 
     /// The device for a new container. Only a veth is offloaded, but workers serve a TAP faster.

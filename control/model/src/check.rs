@@ -282,7 +282,7 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Re
 
 /// What carries a network's frames, and how they look there.
 fn place(network: &Network) -> String {
-    let Some(Parent { device, io, lan }) = &network.parent else {
+    let Some(Parent { device, io, lan, .. }) = &network.parent else {
         return network.driver.to_string();
     };
     let driven = if *io == Io::Auto { String::new() } else { format!(" using {io}") };

@@ -248,6 +248,26 @@ fn networks_of_one_parent_share_its_segments() {
 }
 
 #[test]
+fn a_configured_mode_overrides_the_preference_for_offload() {
+    let prefers = "prefer_offload = true";
+    for (first, second, expected) in [
+        ("", "", config::Io::Auto),
+        (prefers, "", config::Io::AfPacket),
+        (prefers, "io = \"af_xdp\"", config::Io::AfXdp),
+        ("io = \"af_xdp\"", prefers, config::Io::AfXdp),
+    ] {
+        let text = [(1, first), (2, second)].map(|(vlan, key)| {
+            format!(
+                "[[network]]\nname = \"n{vlan}\"\ndriver = \"vlan\"\nparent = \"eth1\"\n\
+                 vlan = {vlan}\n{key}\n"
+            )
+        });
+        let next = plan(&Inventory::default(), &text.concat(), 0).next;
+        assert_eq!(next.model().uplinks["eth1"].io, expected, "{text:?}");
+    }
+}
+
+#[test]
 fn an_uplink_changes_and_goes_with_its_networks() {
     let first = plan(&Inventory::default(), PLUGGED, 0).next;
     let uplink = Arc::clone(&first.model().uplinks["eth1"]);

@@ -124,6 +124,8 @@ impl<'d> UplinkSpec<'d> {
         self.mtu = self.mtu.max(network.mtu);
         if parent.io != Io::Auto {
             self.io = parent.io;
+        } else if parent.prefer_offload && self.io == Io::Auto {
+            self.io = Io::AfPacket;
         }
         let ageing = network.ageing;
         match &parent.lan {

@@ -36,8 +36,8 @@ pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
     }
 }
 
-/// Gives a new network's parent packet sockets, which flow offload needs, unless the keys name a mode
-/// or other networks use that parent in another one.
+/// Sets `prefer_offload` for a new network with a parent, unless the keys name a mode or other
+/// networks use that parent in another one.
 pub(crate) async fn prefer_offload(
     api: &AsyncClient,
     keys: &mut Keys,
@@ -49,7 +49,7 @@ pub(crate) async fn prefer_offload(
             return Ok(());
         }
     }
-    keys.insert("io".to_owned(), "af_packet".into());
+    keys.entry("prefer_offload").or_insert(true.into());
     Ok(())
 }
 

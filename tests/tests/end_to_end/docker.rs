@@ -395,8 +395,10 @@ fn containers_on_a_parent_have_the_router_of_its_lan() {
         assert_eq!(greeted(&mut connect(&engine.netns("client"), (router, 80)).unwrap()).0, 67);
         let offloaded = sites.show(0, "flows")["ports"].to_string();
         assert!(offloaded.contains("lan0"), "{offloaded}");
+        let other = "--opt driver=vlan --opt parent=lan0 --opt vlan=10 --opt io=af_xdp other";
+        engine.run(&words(&format!("network create --driver {driver} {other}")));
         engine.run(&["rm", "--force", "client"]);
-        engine.run(&["network", "rm", "lan"]);
+        engine.run(&["network", "rm", "lan", "other"]);
     }
 }
 

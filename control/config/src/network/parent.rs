@@ -25,6 +25,8 @@ pub struct Parent {
     pub device: String,
     /// How it is driven.
     pub io: Io,
+    /// Whether it gets packet sockets, which flow offload needs, if no network sets a mode.
+    pub prefer_offload: bool,
     /// Which of its frames are the network's.
     pub lan: Lan,
 }
@@ -61,11 +63,15 @@ impl Parent {
                 (fields.required("parent", expected, values::device), vlans(fields))
             }
         };
-        if !fields.has("parent") && fields.has("io") {
-            fields.refuse("io", "without a parent", "with `parent`, whose I/O backend it selects");
+        for key in ["io", "prefer_offload"] {
+            if !fields.has("parent") && fields.has(key) {
+                let place = "with `parent`, whose I/O backend it selects";
+                fields.refuse(key, "without a parent", place);
+            }
         }
         let io = fields.optional("io", Io::read).unwrap_or_default();
-        Some(Self { device: device?, io, lan: lan? })
+        let prefer_offload = fields.optional("prefer_offload", values::boolean).unwrap_or(false);
+        Some(Self { device: device?, io, prefer_offload, lan: lan? })
     }
 
     /// Whether the network is a trunk.
@@ -77,6 +83,9 @@ impl Parent {
     pub(crate) fn put_into(&self, json: &mut serde_json::Value) {
         json["parent"] = self.device.as_str().into();
         json["io"] = self.io.to_string().into();
+        if self.prefer_offload {
+            json["prefer_offload"] = true.into();
+        }
         match &self.lan {
             Lan::Untagged => {}
             Lan::Vlan(vid) => json["vlan"] = vid.number().into(),
@@ -92,7 +101,7 @@ impl Parent {
 
 /// The underlay carries an overlay, and nothing else does.
 fn nowhere(fields: &mut Fields<'_>) -> Option<Parent> {
-    for key in ["parent", "vlan", "trunk", "native", "io"] {
+    for key in ["parent", "vlan", "trunk", "native", "io", "prefer_offload"] {
         if fields.has(key) {
             let whereto = "for drivers that attach a network to a parent device";
             fields.refuse(key, "with driver = \"overlay\"", whereto);

@@ -25,6 +25,13 @@ pub const NETWORK: Schema = Schema::new(
         )
         .or("\"auto\""),
         Key::new(
+            "prefer_offload",
+            Shape::Boolean,
+            "Drive the parent with AF_PACKET, which flow offload needs, unless one of its networks \
+             sets `io`.",
+        )
+        .or("false"),
+        Key::new(
             "vlan",
             Shape::Integer(1, 4094),
             "VLAN ID of a single-VLAN network. Endpoints receive its frames untagged.",

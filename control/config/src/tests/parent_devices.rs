@@ -49,12 +49,15 @@ fn kinds_of_ports_are_read() {
 fn parents_are_read() {
     let config = parse(FULL).unwrap();
     let [_, _, lan10, all, house, _] = &config.networks[..] else { panic!("six networks") };
-    let parent = |device: &str, io, lan| Some(Parent { device: device.to_owned(), io, lan });
+    let parent = |device: &str, io, lan| {
+        Some(Parent { device: device.to_owned(), io, prefer_offload: false, lan })
+    };
     let vid = Vid::new(10).unwrap();
     assert_eq!(lan10.parent, parent("eth1", Io::AfPacket, Lan::Vlan(vid)));
     let trunk = Trunk { tagged: vids(&[10, 20]), native: Vid::new(1) };
     assert_eq!(all.parent, parent("eth1", Io::Auto, Lan::Trunk(trunk)));
-    assert_eq!(house.parent, parent("eth2", Io::Auto, Lan::Untagged));
+    let prefers = |parent| Parent { prefer_offload: true, ..parent };
+    assert_eq!(house.parent, parent("eth2", Io::Auto, Lan::Untagged).map(prefers));
     // What is behind a trunk has addresses of its own.
     assert!(lan10.anti_spoof && !all.anti_spoof && house.anti_spoof);
     // Nobody's first address is claimed.

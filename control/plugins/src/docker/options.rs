@@ -59,7 +59,7 @@ enum Kind {
 }
 
 /// The network options, named as in `[[network]]`.
-const OPTIONS: [(&str, Kind); 18] = [
+const OPTIONS: [(&str, Kind); 19] = [
     ("name", Kind::Text),
     ("driver", Kind::Text),
     ("parent", Kind::Text),
@@ -72,6 +72,7 @@ const OPTIONS: [(&str, Kind); 18] = [
     ("anti_spoof", Kind::Flag),
     ("multicast_snooping", Kind::Flag),
     ("io", Kind::Text),
+    ("prefer_offload", Kind::Flag),
     ("subnets", Kind::List),
     ("gateway", Kind::List),
     ("gateway6", Kind::List),
