@@ -3,12 +3,13 @@
  *   container ── veth ── heddle_filter, heddle_veth ──┬── veth ── container
  *                                                     ├── VXLAN device ── heddle_tunnel
  *                                                     └── heddle_inner ── transit veth ── heddle_outer ──┬── TAP ── heddle_host
- *                                                                                                        └── parent ── heddle_lan, heddle_parent
+ *                                                                                                        ├── parent ── heddle_lan, heddle_parent
+ *                                                                                                        └── underlay ── heddle_underlay, heddle_next_hop
  *
- * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host and of parents
- * take the transit veth, with their target in the mark. */
+ * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host, of parents
+ * and of the underlay take the transit veth, with their target in the mark. */
+#include "paths.h"
 #include "templates.h"
-#include "vxlan.h"
 
 enum { MMAPABLE = 1 << 10 };
 
@@ -150,7 +151,7 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
         return TC_DROP;
     u32 device = flow->result.device;
     if (flow->result.vni)
-        return to_peer(skb, &flows->underlay, &flow->result);
+        return send_to_peer(skb, flows, flow);
     if (!(device & ON_HOST))
         return to_container(skb, device);
     u32 tag = flow->result.tag;
@@ -179,6 +180,26 @@ SECTION("classifier") int heddle_parent(struct skb *skb)
     return redirect_peer(flows->transit_outer, 0);
 }
 
+/* In a mark: the packet leaves by this device of heddle's namespace, which is no veth. */
+#define EGRESS 0x20000000u
+
+/* Prepares a decapsulated packet for its container or, without a `device` to match, for the workers. Returns the target, or zero. */
+INLINE u32 from_peer(struct skb *skb, struct table *flows, u32 device, const struct tunnel_key *key)
+{
+    u32 slot = device ? classify(skb, flows, device & ~PARENT, key) : MISS;
+    if (slot == MISS)
+        return restore_outer(skb, &flows->underlay, key) ? 0 : flows->underlay.tap | EGRESS;
+    const struct flow *flow = flow_at(flows, slot);
+    return flow->flags & REWRITES && rewrite(skb, flow) ? 0 : flow->result.device;
+}
+
+INLINE int deliver(struct skb *skb, u32 target)
+{
+    if (target & EGRESS)
+        return redirect(target & ~EGRESS, 0);
+    return target ? to_container(skb, target) : TC_DROP;
+}
+
 /* Ingress of the VXLAN device, whose socket is bound to all of the host's addresses. */
 SECTION("classifier") int heddle_tunnel(struct skb *skb)
 {
@@ -189,11 +210,33 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
     u32 difference = 0;
     for (int word = 0; word < 4; word++)
         difference |= key.local[word] ^ flows->underlay.address[word];
-    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key);
-    if (slot == MISS)
-        return to_workers(skb, &flows->underlay, &key);
-    const struct flow *flow = flow_at(flows, slot);
-    return flow->flags & REWRITES && rewrite(skb, flow) ? TC_DROP : to_container(skb, flow->result.device);
+    if (skb->tc_index == PROBE && !difference)
+        learn_arrival(skb, &key);
+    skb->tc_index = 0;
+    return deliver(skb, from_peer(skb, flows, difference ? 0 : skb->ifindex, &key));
+}
+
+/* Ingress of the underlay's device. */
+SECTION("classifier") int heddle_underlay(struct skb *skb)
+{
+    struct table *flows = skb->pkt_type == PACKET_HOST ? only(&table) : 0;
+    struct tunnel_key key = {};
+    u32 device = flows ? receive_from_peer(skb, &flows->underlay, &key) : 0;
+    if (!device)
+        return TC_NEXT;
+    skb->mark = from_peer(skb, flows, device, &key);
+    return redirect_peer(flows->transit_outer, 0);
+}
+
+/* Its egress. */
+SECTION("classifier") int heddle_next_hop(struct skb *skb)
+{
+    struct table *flows = skb->tc_index == PROBE ? only(&table) : 0;
+    if (flows) {
+        skb->tc_index = 0;
+        learn_next_hop(skb, &flows->underlay);
+    }
+    return TC_NEXT;
 }
 
 /* Egress of the host's TAP. */
@@ -227,7 +270,7 @@ SECTION("classifier") int heddle_outer(struct skb *skb)
 /* Ingress of its other end. What the host's stack sends there has no mark. */
 SECTION("classifier") int heddle_inner(struct skb *skb)
 {
-    u32 device = skb->mark;
+    u32 target = skb->mark;
     skb->mark = 0;
-    return device ? to_container(skb, device) : TC_DROP;
+    return deliver(skb, target);
 }

@@ -59,7 +59,8 @@ struct backlog {
 struct underlay {
     u32 address[4];
     /* The TAP that takes the VXLAN device's misses, and the UDP port in network order. */
-    u64 tap, port;
+    u64 tap;
+    u32 port, needs_checksum;
 };
 
 struct table {

@@ -63,14 +63,14 @@ INLINE int parse(struct skb *skb, struct packet *packet)
         return 0;
     if (is_on_parent && skb->vlan_present)
         key->tag = tag_of(skb);
-    if (frame.ethertype == __builtin_bswap16(0x0800)) {
+    if (frame.ethertype == ETHERTYPE_V4) {
         if (frame.v4.version != 0x45 || frame.v4.fragment & __builtin_bswap16(0x3fff) || frame.v4.ttl <= 1)
             return 0;
         key->protocol = frame.v4.protocol, key->dscp = frame.v4.class >> 2;
         key->source[0] = frame.v4.source, key->destination[0] = frame.v4.destination;
         packet->ports = frame.v4.transport[0], offset_and_flags = frame.v4.transport[3], option = frame.v4.transport[5];
         headers = 20, ip_length = __builtin_bswap16(frame.v4.length);
-    } else if (frame.ethertype == __builtin_bswap16(0x86dd)) {
+    } else if (frame.ethertype == ETHERTYPE_V6) {
         if (frame.v6.version >> 4 != 6 || frame.v6.ttl <= 1)
             return 0;
         key->is_v6 = 1, key->protocol = frame.v6.protocol, key->dscp = (frame.v6.version & 15) << 2 | frame.v6.class >> 6;

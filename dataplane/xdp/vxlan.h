@@ -7,17 +7,19 @@ enum { HOP_LIMIT = 64, MAX_TAGS = 3, TAG = 4 };
 /* The third word of an IPv4 address that is mapped into IPv6. */
 #define MAPPED 0xffff0000u
 
+struct outer_v4 {
+    u8 version, class;
+    u16 length, identification, fragment;
+    u8 ttl, protocol;
+    u16 checksum;
+    u32 source, destination, udp_and_vxlan[4];
+};
+
 /* Outer headers. Two bytes in front align the IP header. */
 struct __attribute__((aligned(4))) outer {
     u16 padding, macs[6], ethertype;
     union {
-        struct {
-            u8 version, class;
-            u16 length, identification, fragment;
-            u8 ttl, protocol;
-            u16 checksum;
-            u32 source, destination, udp_and_vxlan[4];
-        } v4;
+        struct outer_v4 v4;
         u16 v4_words[10];
         struct {
             u8 version, class;
@@ -27,6 +29,15 @@ struct __attribute__((aligned(4))) outer {
         } v6;
     };
 };
+
+/* The ones' complement sum of an IPv4 header. */
+INLINE u32 header_sum(const u16 words[10])
+{
+    u32 sum = 0;
+    for (int word = 0; word < 10; word++)
+        sum += words[word];
+    return fold(sum);
+}
 
 INLINE int is_v4(const u32 address[4])
 {
@@ -48,7 +59,7 @@ INLINE long read_tunnel(struct skb *skb, const struct underlay *underlay, struct
     return failed;
 }
 
-INLINE int to_peer(struct skb *skb, const struct underlay *underlay, const union fields *result)
+INLINE int to_device(struct skb *skb, const struct underlay *underlay, const union fields *result)
 {
     struct tunnel_key key = {.vni = result->vni & ~TUNNELLED, .class = result->dscp << 2, .ttl = HOP_LIMIT};
     u64 flags = is_v4(result->peer) ? 0 : TUNNEL_IPV6;
@@ -80,32 +91,29 @@ INLINE long restore_tags(struct skb *skb)
     return failed || skb->vlan_present;
 }
 
-/* Gives a packet to the workers, behind outer headers like those that it came with. A GSO packet stays whole. */
-INLINE int to_workers(struct skb *skb, const struct underlay *underlay, const struct tunnel_key *key)
+/* Gives a packet outer headers like those that it came with, for the workers. A GSO packet stays whole. Returns zero on success. */
+INLINE long restore_outer(struct skb *skb, const struct underlay *underlay, const struct tunnel_key *key)
 {
     if ((skb->vlan_present && restore_tags(skb)) || skb->len > 0xffff - 36)
-        return TC_DROP;
+        return 1;
     struct outer outer = {};
     u32 datagram = skb->len + 16, port = underlay->port;
     const u32 udp_and_vxlan[4] = {port << 16 | port, __builtin_bswap16(datagram), 0x08, __builtin_bswap32(key->vni << 8)};
     long failed;
     if (is_v4(underlay->address)) {
-        outer.ethertype = __builtin_bswap16(0x0800), outer.v4.version = 0x45, outer.v4.class = key->class;
+        outer.ethertype = ETHERTYPE_V4, outer.v4.version = 0x45, outer.v4.class = key->class;
         outer.v4.length = __builtin_bswap16(datagram + 20), outer.v4.ttl = key->ttl, outer.v4.protocol = UDP;
         outer.v4.source = key->remote[3], outer.v4.destination = key->local[3];
-        u32 sum = 0;
-        for (int word = 0; word < 10; word++)
-            sum += outer.v4_words[word];
-        outer.v4.checksum = ~fold(sum);
+        outer.v4.checksum = ~header_sum(outer.v4_words);
         __builtin_memcpy(outer.v4.udp_and_vxlan, udp_and_vxlan, 16);
         failed = change_head(skb, 50, 0) || store_bytes(skb, 0, outer.macs, 50, 0);
     } else {
-        outer.ethertype = __builtin_bswap16(0x86dd), outer.v6.version = 0x60 | key->class >> 4, outer.v6.class = key->class << 4;
+        outer.ethertype = ETHERTYPE_V6, outer.v6.version = 0x60 | key->class >> 4, outer.v6.class = key->class << 4;
         outer.v6.length = __builtin_bswap16(datagram), outer.v6.ttl = key->ttl, outer.v6.protocol = UDP;
         __builtin_memcpy(outer.v6.source, key->remote, 16);
         __builtin_memcpy(outer.v6.destination, key->local, 16);
         __builtin_memcpy(outer.v6.udp_and_vxlan, udp_and_vxlan, 16);
         failed = change_head(skb, 70, 0) || store_bytes(skb, 0, outer.macs, 70, 0);
     }
-    return failed ? TC_DROP : redirect(underlay->tap, 0);
+    return failed;
 }

@@ -178,13 +178,30 @@ impl Programs {
         Ok(netlink.set_first_classifier(index, handle, self.program(name)?, name)?)
     }
 
+    /// Attaches the programs of the path cache to the underlay's device, behind its other tc filters.
+    ///
+    /// # Errors
+    /// [`Error::Program`], [`Error::Netlink`].
+    pub fn attach_underlay(
+        &self,
+        netlink: &mut Netlink,
+        index: u32,
+        handle: u32,
+    ) -> Result<(), Error> {
+        // On an `ingress` qdisc, which has one hook, the second replaces the first.
+        for (is_ingress, name) in [(false, "heddle_next_hop"), (true, "heddle_underlay")] {
+            netlink.set_last_classifier((index, is_ingress), handle, self.program(name)?, name)?;
+        }
+        Ok(())
+    }
+
     /// Attaches a program to a device, in place of an earlier process's.
     ///
     /// # Errors
     /// [`Error::Program`], [`Error::Netlink`].
     pub fn attach(&self, netlink: &mut Netlink, index: u32, hook: Hook) -> Result<(), Error> {
         let (program, is_ingress) = (self.program(hook.program())?, hook != Hook::HostLink);
-        Ok(netlink.set_classifier(index, is_ingress, program, hook.program())?)
+        Ok(netlink.set_last_classifier((index, is_ingress), 1, program, hook.program())?)
     }
 
     /// Runs a hook's program on a frame, as if the loopback device had it (`BPF_PROG_TEST_RUN`).

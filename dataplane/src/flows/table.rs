@@ -18,8 +18,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::os::fd::BorrowedFd;
 use std::ptr::{self, NonNull};
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
@@ -53,7 +53,9 @@ struct Shared {
     lease_ns: AtomicU64,
     seed: AtomicU64,
     transit: [AtomicU64; 2],
-    underlay: [AtomicU64; 4],
+    underlay: [AtomicU64; 3],
+    port: AtomicU32,
+    needs_checksum: AtomicU32,
     _bypassed: [AtomicU64; 64],
     tags: [AtomicU64; SLOTS],
     backlogs: [Backlog; BACKLOG_ROWS * BACKLOG_COLUMNS],
@@ -156,8 +158,14 @@ impl Table {
     /// Names this host's end of the tunnels, and the index of the TAP for their misses.
     pub fn set_underlay(&self, local: SocketAddr, tap: u32) {
         let [high, low]: [u64; 2] = zerocopy::transmute!(mapped(local.ip()));
-        let words = [high, low, tap.into(), local.port().to_be().into()];
+        let words = [high, low, tap.into()];
         self.shared().underlay.iter().zip(words).for_each(|(own, word)| own.store(word, Release));
+        self.shared().port.store(local.port().to_be().into(), Release);
+    }
+
+    /// Sets whether packets to peers need a UDP checksum, which only the VXLAN device can give them.
+    pub fn require_checksum(&self, is_required: bool) {
+        self.shared().needs_checksum.store(is_required.into(), Release);
     }
 
     /// Hashes the fields of a packet.

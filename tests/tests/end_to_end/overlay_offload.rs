@@ -1,17 +1,22 @@
 //! Flow offload between hosts: through a kernel VXLAN device, and never for an encrypted network.
 
-use std::net::TcpStream;
+use std::collections::BTreeSet;
+use std::net::{TcpStream, UdpSocket};
+use std::process::Command;
+use std::thread;
 use std::time::Duration;
 
 use perf::lab::overlay::{Encryption, Family, HostKind, Kind, Plan};
 use perf::lab::traffic::listen::Listener;
 use perf::lab::tunnelled::Tunnelled;
-use perf::lab::underlay::Underlay;
+use perf::lab::underlay::{DEVICE, Underlay};
 use serde_json::{Value, json};
 use tests::{End, PATIENCE, Paced, Sites, eventually, greeter};
 
 const ECHO: u16 = 7001;
 const EXCHANGES: u64 = 200;
+/// Longer than an entry of the path cache lasts.
+const PATH_EXPIRY: Duration = Duration::from_millis(150);
 
 fn plan(family: Family, other: HostKind) -> Plan {
     let underlay = Underlay { family, ..Underlay::default() };
@@ -77,6 +82,124 @@ fn the_kernel_forwards_to_and_from_peers_and_they_count_it() {
         }
         assert!(output(&sites, &["show", "flows"]).contains("host-2"));
     }
+}
+
+/// Two connected UDP sockets, in the containers of the first host and of the second.
+struct Datagrams([UdpSocket; 2]);
+
+impl Datagrams {
+    fn open(sites: &Sites) -> Self {
+        let address = |member| (sites.topology().plan().addresses(member)[0], ECHO);
+        Self([0, 1].map(|member| {
+            let bind = || UdpSocket::bind(address(member));
+            let socket = sites.container(member).netns().run(bind).unwrap().unwrap();
+            socket.connect(address(1 - member)).unwrap();
+            socket
+        }))
+    }
+
+    fn arrives(&self, from: usize, within: Duration) -> bool {
+        self.0[from].send(&[7; 100]).unwrap();
+        self.0[1 - from].set_read_timeout(Some(within)).unwrap();
+        self.0[1 - from].recv(&mut [0; 200]).is_ok_and(|length| length == 100)
+    }
+
+    /// Exchanges some, and returns how many the first host's firewall has seen leave and arrive.
+    fn filtered(&self, sites: &Sites) -> [u64; 2] {
+        sites.run(0, "nft reset counters");
+        assert!((0..EXCHANGES).all(|_| self.arrives(0, PATIENCE) && self.arrives(1, PATIENCE)));
+        ["output", "input"].map(|hook| {
+            let listed = on_host(sites, &format!("nft list counter ip own {hook}_vxlan"));
+            let mut words = listed.split_whitespace().skip_while(|word| *word != "packets");
+            words.nth(1).unwrap().parse().unwrap()
+        })
+    }
+
+    fn wait_for_path_cache(&self, sites: &Sites) {
+        eventually("the host's stack is bypassed", PATIENCE, || {
+            self.filtered(sites).iter().all(|seen| *seen < EXCHANGES / 4).then_some(())
+        });
+    }
+}
+
+fn on_host(sites: &Sites, script: &str) -> String {
+    let run = || Command::new("sh").args(["-ec", script]).output().unwrap();
+    let output = sites.topology().host(0).netns().run(run).unwrap();
+    assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn start_with_firewall(plan: Plan) -> (Sites, Datagrams) {
+    let sites = Sites::start(plan);
+    for hook in ["output", "input"] {
+        let table = format!(
+            "table ip own {{ counter {hook}_vxlan {{}}; chain {hook} {{ \
+             type filter hook {hook} priority 0; udp dport 4789 counter name {hook}_vxlan; }}; }}"
+        );
+        on_host(&sites, &format!("nft '{table}'"));
+    }
+    let datagrams = Datagrams::open(&sites);
+    (sites, datagrams)
+}
+
+#[test]
+fn the_path_cache_bypasses_the_hosts_stack_and_follows_its_firewall_and_routes() {
+    let (sites, datagrams) = start_with_firewall(plan(Family::V4, HostKind::Heddle));
+    let peer = sites.topology().plan().host_address(1);
+    let block = |hook| {
+        format!(
+            "nft 'add table ip no {{ chain c {{ type filter hook {hook} priority 1; udp dport 4789 drop; }}; }}'"
+        )
+    };
+    let unblock = || "nft delete table ip no".to_owned();
+    let route = |verb| format!("ip route {verb} blackhole {peer}");
+    for (from, change, undo) in [
+        (0, block("output"), unblock()),
+        (1, block("input"), unblock()),
+        (0, route("add"), route("delete")),
+    ] {
+        datagrams.wait_for_path_cache(&sites);
+        on_host(&sites, &change);
+        thread::sleep(PATH_EXPIRY);
+        assert!(!datagrams.arrives(from, PATH_EXPIRY), "{change}");
+        on_host(&sites, &undo);
+    }
+    output(&sites, &["stop", "--detach"]);
+    eventually("the underlay's device is restored", PATIENCE, || {
+        (!on_host(&sites, &format!("tc qdisc show dev {DEVICE}")).contains("clsact")).then_some(())
+    });
+}
+
+/// Another port would select another queue of the receiver, and reorder the flow.
+#[test]
+fn probes_and_cached_packets_of_a_flow_have_one_source_port() {
+    let (sites, datagrams) = start_with_firewall(plan(Family::V4, HostKind::Heddle));
+    datagrams.wait_for_path_cache(&sites);
+    let listener = Listener::open(sites.topology().host(1).netns()).unwrap();
+    let (mut ports, mut has_checksum) = (BTreeSet::new(), BTreeSet::new());
+    eventually("both kinds were sent", PATIENCE, || {
+        assert!((0..4).all(|_| datagrams.arrives(0, PATIENCE)));
+        let is_datagram =
+            |frame: &Vec<u8>| Tunnelled::parse(frame).is_some() && frame.ends_with(&[7; 100]);
+        for frame in listener.frames().unwrap().into_iter().filter(is_datagram) {
+            ports.insert([frame[34], frame[35]]);
+            has_checksum.insert(frame[40..42] != [0, 0]);
+        }
+        (has_checksum.len() == 2).then_some(())
+    });
+    assert_eq!(ports.len(), 1, "{ports:?}");
+}
+
+#[test]
+fn with_udp_checksums_every_packet_leaves_by_the_hosts_stack() {
+    let mut with_checksums = plan(Family::V4, HostKind::Heddle);
+    with_checksums.settings.underlay += "udp_checksum = true\n";
+    let (sites, datagrams) = start_with_firewall(with_checksums);
+    eventually("arrivals bypass it", PATIENCE, || {
+        let [sent, received] = datagrams.filtered(&sites);
+        assert!(sent >= EXCHANGES, "{sent}");
+        (received < EXCHANGES / 4).then_some(())
+    });
 }
 
 /// The VXLAN device merges what it receives, so workers get GSO packets.

@@ -1,7 +1,7 @@
 //! Flow offload on the control thread: attaches the tc programs to the ports that can have them,
 //! tells the workers which those are, and runs the sweeper.
 
-pub(super) mod parent;
+pub(super) mod card;
 mod transit;
 pub(super) mod vxlan;
 
@@ -144,9 +144,9 @@ impl Plane {
             })?;
         }
         self.revalidate_flows();
-        let parents: Vec<_> =
-            devices.rows().iter().filter_map(|own| own.id.parent_index()).collect();
-        parent::release_others(self.backstage.offload(), &parents);
+        let parents = devices.rows().iter().filter_map(|own| own.id.parent_index());
+        let underlay = ports.ports.values().filter_map(Port::card_with_path_cache);
+        card::release_others(self.backstage.offload(), &Vec::from_iter(parents.chain(underlay)));
         Ok(())
     }
 
@@ -207,16 +207,25 @@ impl Plane {
         let (tables, mut devices) = (self.tables(), Vec::new());
         for (&id, port) in &mut ports.ports {
             let Some((hook, served)) = port.hook().zip(port.served()) else { continue };
-            if matches!(hook, Hook::HostLink | Hook::Parent)
-                && !*has_transit.get_or_insert_with(|| transit::prepare(&self.backstage, programs))
-            {
+            let mut has_transit =
+                || *has_transit.get_or_insert_with(|| transit::prepare(&self.backstage, programs));
+            if matches!(hook, Hook::HostLink | Hook::Parent) && !has_transit() {
                 continue;
             }
-            if port.offload.attached.is_none_or(|(known, _)| known != served) {
+            let is_new = port.offload.attached.is_none_or(|(known, _)| known != served);
+            if is_new {
                 let attached = port.attach_program(self, programs, hook).inspect_err(|error| {
                     tracing::warn!(port = port.name(), %error, "workers forward all its flows");
                 });
                 port.offload.attached = Some((served, attached.ok().flatten()));
+            }
+            if let Owner::Underlay(underlay) = &port.owner {
+                programs.table().require_checksum(underlay.spec.udp_checksum);
+            }
+            if let Some(index) = port.card_with_path_cache().filter(|_| has_transit() && is_new)
+                && let Err(error) = card::attach_underlay(self.backstage.offload(), programs, index)
+            {
+                tracing::warn!(%error, "offloaded flows of peers pass the host's IP stack");
             }
             let Some((_, Some(device))) = port.offload.attached else { continue };
             let counters = port
@@ -246,6 +255,17 @@ impl Port {
             (Device::Tap { .. }, _) if self.name() == OUTSIDE => Some(Hook::HostLink),
             _ => None,
         }
+    }
+
+    /// The index of its device, if it is an IPv4 underlay on Ethernet, behind a VXLAN device.
+    fn card_with_path_cache(&self) -> Option<u32> {
+        let (PortSpec::Underlay { tunnels, .. }, Device::Driven { link, .. }) =
+            (&self.wish, &self.device)
+        else {
+            return None;
+        };
+        let has_vxlan_device = matches!(self.offload.attached, Some((_, Some(_))));
+        (has_vxlan_device && link.is_ethernet && tunnels.address.is_ipv4()).then_some(link.index)
     }
 
     /// Whether it is an underlay whose VXLAN device has been deleted.
@@ -279,7 +299,7 @@ impl Port {
         }
         match &self.device {
             Device::Driven { link, .. } if hook == Hook::Parent => {
-                parent::attach(plane, programs, (self.id(), link))
+                card::attach_parent(plane, programs, (self.id(), link))
             }
             Device::Driven { link, .. } => {
                 let mut netlink = plane.backstage.netns()?.run(Netlink::open)??;

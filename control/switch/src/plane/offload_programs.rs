@@ -11,7 +11,7 @@ use dataplane::device::netlink::Netlink;
 use dataplane::device::xdp::{MOUNT_POINT, OURS, Pins};
 use dataplane::flows::Programs;
 
-use super::offload::parent;
+use super::offload::card;
 
 /// The programs, or why there are none.
 #[derive(Debug)]
@@ -78,19 +78,19 @@ impl OffloadPrograms {
         format!("heddle-{:08x}", fnv1a(self.owner.bytes()) >> 32)
     }
 
-    /// The handle of the tc filters on parents, which another heddle may share.
+    /// The handle of the tc filters on the host's devices, which another heddle may share.
     pub(super) fn handle(&self) -> u32 {
         u32::try_from(fnv1a(self.owner.bytes()) >> 32).unwrap_or_default() | 1
     }
 
-    /// The directory that has a record for each parent with a program.
-    pub(super) fn parents(&self) -> PathBuf {
-        Programs::directory(&self.pins()).join("parents")
+    /// The directory that has a record for each of the host's devices with a program.
+    pub(super) fn cards(&self) -> PathBuf {
+        Programs::directory(&self.pins()).join("cards")
     }
 
-    /// Ends all flows, restores the parents, and removes the pins and the transit veth.
+    /// Ends all flows, restores the host's devices, and removes the pins and the transit veth.
     pub(super) fn discard(&self) {
-        parent::release_others(self, &[]);
+        card::release_others(self, &[]);
         let remove_transit = || {
             let mut netlink = Netlink::open()?;
             netlink.link(&self.transit_name())?.map_or(Ok(()), |link| netlink.delete(link.index))

@@ -21,6 +21,9 @@ pub const FIFO: &str = "pfifo";
 /// The priority of tc filters that run first.
 const FIRST: u32 = 1;
 
+/// After filters that `tc` adds with its default priority, so that those see every packet.
+const LAST: u32 = 0xc100;
+
 /// The tc filters of a `clsact` qdisc at one priority.
 #[derive(Clone, Copy)]
 struct Filters {
@@ -74,27 +77,25 @@ impl Netlink {
     }
 
     /// Attaches a direct-action BPF classifier to a device's ingress or egress, or replaces the one
-    /// that this method has attached. It stays until the device goes.
+    /// with this `handle`, which is not zero.
     ///
     /// # Errors
     /// As [`Netlink::links`]; `ENOENT` if the kernel lacks `clsact` or `cls_bpf`.
-    pub fn set_classifier(
+    pub fn set_last_classifier(
         &mut self,
-        index: u32,
-        is_ingress: bool,
+        (index, is_ingress): (u32, bool),
+        handle: u32,
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        /// After filters that `tc` adds with its default priority, so that those see every packet.
-        const PRIORITY: u32 = 0xc100;
         let hook = if is_ingress { TcHandle::MIN_INGRESS } else { TcHandle::MIN_EGRESS };
-        self.set_filter(Filters { index, hook, priority: PRIORITY }, 1, program, name)
+        self.set_filter(Filters { index, hook, priority: LAST }, handle, program, name)
     }
 
-    /// The same before all other filters of the ingress. `handle` identifies it, and is not zero.
+    /// The same before all other filters of the ingress.
     ///
     /// # Errors
-    /// As [`Netlink::set_classifier`]; `EINVAL` if another kind of filter has priority 1.
+    /// As [`Netlink::set_last_classifier`]; `EINVAL` if another kind of filter has priority 1.
     pub fn set_first_classifier(
         &mut self,
         index: u32,
@@ -106,16 +107,21 @@ impl Netlink {
         self.set_filter(filters, handle, program, name)
     }
 
-    /// Removes such a classifier, and the `clsact` qdisc if it has no other filter.
+    /// Removes the classifiers with this handle, and the `clsact` qdisc if it has no other filter.
     ///
     /// # Errors
-    /// As [`Netlink::links`], also if there is no such classifier.
-    pub fn remove_first_classifier(&mut self, index: u32, handle: u32) -> Result<(), Error> {
+    /// As [`Netlink::links`].
+    pub fn remove_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
         let unnamed = format!("device {index}");
         let subject = Subject { operation: "remove a tc program from", device: &unnamed };
         let own = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST };
-        let filter = own.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
-        self.change(subject, RouteNetlinkMessage::DelTrafficFilter(filter), 0)?;
+        let egress = Filters { index, hook: TcHandle::MIN_EGRESS, priority: LAST };
+        for place in [own, Filters { priority: LAST, ..own }, egress] {
+            let filter = place.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
+            let removed = self.change(subject, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
+            // `EINVAL`: the hook has no filter, or another kind at this priority.
+            unless(Errno::INVAL, unless(Errno::NOENT, removed))?;
+        }
         for hook in [TcHandle::MIN_INGRESS, TcHandle::MIN_EGRESS] {
             let mut all = Filters { hook, ..own }.message(0, Vec::new());
             all.header.info = 0;

@@ -1,5 +1,5 @@
-//! The offload program of a parent. The device is the host's, so what heddle puts on it is recorded
-//! beside the pins, for whichever process has to remove it.
+//! The offload programs of parents and of the underlay's device. These are the host's, so what heddle
+//! puts on them is recorded beside the pins, for whichever process has to remove it.
 
 use std::fs;
 
@@ -16,7 +16,7 @@ use crate::plane::{OffloadPrograms, Plane};
 const PROMISCUOUS: &str = "promiscuous";
 
 /// Attaches the tc program to a parent, and the filter to its sockets.
-pub(super) fn attach(
+pub(super) fn attach_parent(
     plane: &Plane,
     programs: &Programs,
     (port, link): (PortId, &Link),
@@ -25,7 +25,7 @@ pub(super) fn attach(
         return Ok(None);
     };
     let (own, mut netlink) = (plane.backstage.offload(), Netlink::open()?);
-    let record = own.parents().join(link.index.to_string());
+    let record = own.cards().join(link.index.to_string());
     fs::create_dir_all(&record)?;
     programs.attach_parent(&mut netlink, link.index, own.handle())?;
     if !netlink.is_promiscuous(link.index)? {
@@ -41,9 +41,19 @@ pub(super) fn attach(
     Ok(Some(device))
 }
 
-/// Restores every recorded parent but those with these indices.
+/// Attaches the programs of the path cache to the underlay's device.
+pub(super) fn attach_underlay(
+    own: &OffloadPrograms,
+    programs: &Programs,
+    index: u32,
+) -> Result<(), AttachError> {
+    fs::create_dir_all(own.cards().join(index.to_string()))?;
+    Ok(programs.attach_underlay(&mut Netlink::open()?, index, own.handle())?)
+}
+
+/// Restores every recorded device but those with these indices.
 pub(in crate::plane) fn release_others(own: &OffloadPrograms, kept: &[u32]) {
-    for record in fs::read_dir(own.parents()).into_iter().flatten().flatten() {
+    for record in fs::read_dir(own.cards()).into_iter().flatten().flatten() {
         let index = record.file_name().to_str().and_then(|name| name.parse().ok());
         let Some(index) = index.filter(|index| !kept.contains(index)) else { continue };
         let restore = || {
@@ -51,11 +61,11 @@ pub(in crate::plane) fn release_others(own: &OffloadPrograms, kept: &[u32]) {
             if record.path().join(PROMISCUOUS).exists() {
                 netlink.set_promiscuous(index, false)?;
             }
-            netlink.remove_first_classifier(index, own.handle())
+            netlink.remove_classifiers(index, own.handle())
         };
         // The device or its filter may be gone.
         if let Err(error) = restore() {
-            tracing::debug!(%error, "cannot remove the offload program of a parent");
+            tracing::debug!(%error, "cannot remove the offload program of a host device");
         }
         let _ = fs::remove_dir_all(record.path());
     }
