@@ -238,10 +238,6 @@ pub(super) fn set_up(
     link: &Link,
     wanted: &Wanted,
 ) -> Result<(), DeviceError> {
-    // Its network may publish a port later, while the device carries traffic.
-    if !link.up && wanted.addresses.iter().any(|address| address.addr().is_ipv4()) {
-        netlink.enable_source_routes(link.index)?;
-    }
     netlink.set_up(link.index)?;
     for v6 in [false, true] {
         match wanted.gateways.iter().find(|gateway| gateway.is_ipv6() == v6) {

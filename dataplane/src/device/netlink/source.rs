@@ -1,16 +1,18 @@
 //! Source-based routing: replies leave by the device of their source address, whatever the default
 //! route is.
 
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::{RouteAttribute, RouteHeader};
+use netlink_packet_route::route::{
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteType,
+};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::address::{EVERYTHING, family, route, unless};
-use super::{Error, Netlink};
+use super::{Error, Netlink, Subject};
 
 /// The routing table of a device is this and its index.
 pub(super) const TABLES: u32 = 0x6865_0000;
@@ -28,8 +30,18 @@ impl Netlink {
         index: u32,
         routes: &[(IpAddr, IpAddr)],
     ) -> Result<(), Error> {
-        let table = TABLES + index;
         self.forget_sources(index, |source| !routes.iter().any(|(own, _)| *own == source))?;
+        let copies = self.copy_local_routes(index)?;
+        let added = self.add_source_routes(index, routes);
+        for copy in copies {
+            let request = RouteNetlinkMessage::DelRoute(copy);
+            unless(Errno::SRCH, self.change_at("remove a route for", index, request, 0))?;
+        }
+        added
+    }
+
+    fn add_source_routes(&mut self, index: u32, routes: &[(IpAddr, IpAddr)]) -> Result<(), Error> {
+        let table = TABLES + index;
         for &(source, gateway) in routes {
             let everything = EVERYTHING[usize::from(gateway.is_ipv6())];
             let mut route = route((everything, 0), Some(gateway), index);
@@ -50,20 +62,33 @@ impl Netlink {
         Ok(())
     }
 
-    /// Makes the kernel split the namespace's local and main IPv4 tables, which it does for the
-    /// first rule. During the split, packets to local addresses are dropped (`fib4_rule_configure`
-    /// calls `fib_unmerge` before it sets `fib_has_custom_rules`), so this has to precede traffic.
+    /// Copies the local IPv4 routes into the main table, and returns the copies.
     ///
-    /// # Errors
-    /// As [`Netlink::links`].
-    pub fn enable_source_routes(&mut self, index: u32) -> Result<(), Error> {
-        let unused = || rule(Ipv4Addr::BROADCAST.into(), TABLES + index, PRIORITY + 1);
-        let request = RouteNetlinkMessage::NewRule(unused());
-        let added = self.change_at("add a rule for", index, request, NLM_F_CREATE);
-        let request = RouteNetlinkMessage::DelRule(unused());
-        let removed = added.and_then(|()| self.change_at("remove a rule for", index, request, 0));
-        // A kernel without rules has nothing to split.
-        unless(Errno::OPNOTSUPP, removed)
+    /// For a namespace's first rule, the kernel splits those two tables before it starts to use rules
+    /// (`fib4_rule_configure`), and meanwhile finds no local address without such copies. Splitting
+    /// earlier would slow every route lookup of containers that never get a rule.
+    fn copy_local_routes(&mut self, index: u32) -> Result<Vec<RouteMessage>, Error> {
+        const RT_TABLE_LOCAL: u8 = 255;
+        let mut request = RouteMessage::default();
+        request.header.address_family = AddressFamily::Inet;
+        let subject = Subject { operation: "list", device: "routes" };
+        let mut copies = Vec::new();
+        for found in self.dump(subject, &RouteNetlinkMessage::GetRoute(request))? {
+            let RouteNetlinkMessage::NewRoute(mut copy) = found else { continue };
+            if (copy.header.table, copy.header.kind) != (RT_TABLE_LOCAL, RouteType::Local) {
+                continue;
+            }
+            (copy.header.table, copy.header.flags) =
+                (RouteHeader::RT_TABLE_MAIN, RouteFlags::empty());
+            copy.attributes.retain(|attribute| !matches!(attribute, RouteAttribute::Table(_)));
+            let request = RouteNetlinkMessage::NewRoute(copy.clone());
+            // Its device may be down, or the main table has such a route.
+            if self.change_at("copy a route for", index, request, NLM_F_CREATE | NLM_F_EXCL).is_ok()
+            {
+                copies.push(copy);
+            }
+        }
+        Ok(copies)
     }
 
     /// Removes the rules that [`Netlink::set_source_routes`] made for a device: they would stay without it.
@@ -80,7 +105,7 @@ impl Netlink {
         let table = TABLES + index;
         let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
         let name = format!("device {index}");
-        let subject = super::Subject { operation: "list the rules for", device: &name };
+        let subject = Subject { operation: "list the rules for", device: &name };
         for found in self.dump(subject, &request)? {
             let RouteNetlinkMessage::NewRule(found) = found else { continue };
             if !found.attributes.contains(&RuleAttribute::Table(table)) {
@@ -118,6 +143,11 @@ fn rule(source: IpAddr, table: u32, priority: u32) -> RuleMessage {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{SocketAddr, UdpSocket};
+    use std::process::Command;
+    use std::thread;
+    use std::time::Duration;
+
     use super::super::route::tests::{host, ip};
     use super::*;
 
@@ -142,14 +172,6 @@ mod tests {
         };
         let both = [("192.0.2.1", "192.0.2.254"), ("2001:db8::1", "2001:db8::fe")];
         let routes = both.map(|(own, gateway)| (parse(own), parse(gateway)));
-        let rules = || {
-            let request = RouteNetlinkMessage::GetRule(RuleMessage::default());
-            let subject = super::super::Subject { operation: "list the rules for", device: "all" };
-            guard.netns.run(|| Netlink::open().unwrap().dump(subject, &request).unwrap()).unwrap()
-        };
-        let before = rules();
-        guard.netns.run(|| Netlink::open().unwrap().enable_source_routes(index).unwrap()).unwrap();
-        assert_eq!(rules(), before, "no rule is left behind");
         for _ in 0..2 {
             set(&routes);
             assert_eq!(hop("203.0.113.1", Some(both[0].0)), Some(routes[0].1));
@@ -164,5 +186,27 @@ mod tests {
         let remove = || Netlink::open().unwrap().remove_source_routes(index).unwrap();
         guard.netns.run(remove).unwrap();
         assert_eq!(hop("2001:db8:9::1", Some(both[1].0)), None);
+    }
+
+    #[test]
+    fn local_addresses_stay_reachable_while_the_first_rule_is_added() {
+        for _ in 0..8 {
+            let (guard, index) = host();
+            ip(&guard, "link set lo up");
+            let local = SocketAddr::from(([192, 0, 2, 1], 9));
+            let socket = guard.netns.run(|| UdpSocket::bind(local)).unwrap().unwrap();
+            let routes = [(local.ip(), [192, 0, 2, 254].into())];
+            socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            let set = || Netlink::open().unwrap().set_source_routes(index, &routes).unwrap();
+            thread::scope(|scope| {
+                let setter = scope.spawn(|| guard.netns.run(set).unwrap());
+                while !setter.is_finished() {
+                    socket.send_to(&[1], local).unwrap();
+                    socket.recv(&mut [0]).expect("the datagram arrives");
+                }
+            });
+            let main = guard.netns.run(|| Command::new("ip").arg("route").output()).unwrap();
+            assert!(!String::from_utf8(main.unwrap().stdout).unwrap().contains("local"));
+        }
     }
 }
