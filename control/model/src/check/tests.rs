@@ -54,7 +54,7 @@ fn check_says_how_frames_look_outside() {
     for line in [
         "parent eth1, mtu 1500, io af_packet\n  untagged vlan 1, trunk only\n  \
          tagged   vlan 10, lan10\n  tagged   vlan 20, trunk only\n",
-        "parent eth2, mtu 1500, io auto\n  untagged house\n",
+        "parent eth2, mtu 1500, io af_packet\n  untagged house\n",
         "network lan10 (vlan 10 of eth1 using af_packet), mtu 1500",
         "subnet   192.168.10.0/24, no gateway",
         "reserved 192.168.10.1 for router (default route)",
