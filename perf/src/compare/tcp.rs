@@ -7,7 +7,7 @@ use crate::document::{Better, Cost, PERCENTILE, Point};
 use crate::lab::cpu::{self, Meter};
 use crate::lab::peers::{
     BareVeth, BigTcpBridge, Direction, DockerBridge, HostNat, Interface, LinuxBridge, OpenVSwitch,
-    Parent, Service, Subject, Variant, VirtualIp,
+    Parent, Service, ServiceWithAffinity, Subject, Variant, VirtualIp,
 };
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
@@ -54,8 +54,13 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
 /// # Errors
 /// As [`measure`].
 pub(super) fn services(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let peers: [&dyn Subject; 4] =
-        [&VirtualIp::Heddle, &Service(Variant::OffloadOff), &VirtualIp::Nftables, &VirtualIp::Ipvs];
+    let peers: [&dyn Subject; 5] = [
+        &VirtualIp::Heddle,
+        &ServiceWithAffinity,
+        &Service(Variant::OffloadOff),
+        &VirtualIp::Nftables,
+        &VirtualIp::Ipvs,
+    ];
     let works = [&THROUGH_NAT[..], &[SocketWorkload::RoundTrips]].concat();
     run_interleaved(lineup, table, &peers, &works)?;
     set_targets(table, VirtualIp::Nftables.name());

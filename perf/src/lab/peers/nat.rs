@@ -118,18 +118,36 @@ impl Subject for Service {
     }
 
     fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let (first, last) = (SERVED.start(), SERVED.end());
-        set(&site.containers[1], "ip_local_port_range", &format!("{first} {last}"))?;
-        let (address, backend) = (NETWORK.hosts_of(198)[0], site.containers[1].name());
-        let both =
-            |port| format!("{{ target = {port} }}, {{ target = {port}, protocol = \"udp\" }}");
-        let (network, ports) = (NETWORK.name, SERVED.map(both).collect::<Vec<_>>().join(", "));
-        let service = format!(
-            "\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
-             ports = [{ports}]\nbackends = [{{ endpoint = \"{backend}\" }}]\n"
-        );
-        Ok(Box::new(Serving { address, _running: self.0.start_bridge(site, &service)? }))
+        serve(site, self.0, "")
     }
+}
+
+/// A service whose clients get no template, so that a worker sees each SYN, as with several backends.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ServiceWithAffinity;
+
+impl Subject for ServiceWithAffinity {
+    fn name(&self) -> &'static str {
+        "heddle, affinity"
+    }
+
+    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        serve(site, Variant::Default, "affinity = \"client_ip\"\n")
+    }
+}
+
+/// Starts heddle with a service that has these further `keys`.
+fn serve(site: &Testbed<'_>, variant: Variant, keys: &str) -> Result<Box<dyn Connection>, Error> {
+    let (first, last) = (SERVED.start(), SERVED.end());
+    set(&site.containers[1], "ip_local_port_range", &format!("{first} {last}"))?;
+    let (address, backend) = (NETWORK.hosts_of(198)[0], site.containers[1].name());
+    let both = |port| format!("{{ target = {port} }}, {{ target = {port}, protocol = \"udp\" }}");
+    let (network, ports) = (NETWORK.name, SERVED.map(both).collect::<Vec<_>>().join(", "));
+    let service = format!(
+        "\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
+         ports = [{ports}]\nbackends = [{{ endpoint = \"{backend}\" }}]\n{keys}"
+    );
+    Ok(Box::new(Serving { address, _running: variant.start_bridge(site, &service)? }))
 }
 
 /// Changes a setting of a container's IPv4.
