@@ -38,8 +38,8 @@ pub struct Underlay {
     /// The largest packet, its IP header included, that all of the way to every peer carries;
     /// `None` is the device's MTU.
     pub mtu: Option<Mtu>,
-    /// Whether outer UDP checksums are computed over IPv4 by AF_XDP. Over IPv6, and by sockets, they
-    /// always are.
+    /// Whether outer UDP checksums are computed over IPv4 by AF_XDP and flow offload. Over IPv6, and
+    /// by sockets, they always are.
     pub udp_checksum: bool,
     /// Whether endpoints reach hosts outside by it without the host's kernel, where AF_XDP drives it.
     pub masquerade: bool,
