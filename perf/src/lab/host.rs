@@ -187,21 +187,9 @@ fn remove(prefix: &str, directory: &Path) {
     }
     let pinned = Path::new(xdp::MOUNT_POINT).join(xdp::OURS);
     for name in names_in(&pinned).iter().filter(|name| name.starts_with(&start)) {
-        let _ = remove_pins(&pinned.join(name));
+        let _ = fs::remove_dir_all(pinned.join(name));
     }
     let _ = fs::remove_dir_all(directory);
-}
-
-/// Removes a heddle's directories on the BPF file system, of which each has files only.
-fn remove_pins(directory: &Path) -> std::io::Result<()> {
-    for device in fs::read_dir(directory)? {
-        let device = device?.path();
-        for pin in fs::read_dir(&device)? {
-            fs::remove_file(pin?.path())?;
-        }
-        fs::remove_dir(device)?;
-    }
-    fs::remove_dir(directory)
 }
 
 /// Ends the process recorded in `PID.pid`, if it is still the same.
