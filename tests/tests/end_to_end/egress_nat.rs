@@ -135,11 +135,13 @@ pub(crate) fn ask_often(client: &Netns, there: &Netns, [seen, address]: [IpAddr;
         greeter::connect(client, (&address.to_string(), OFTEN)).ok()
     });
     let clients = Clients::start(client, seen, (address, OFTEN).into(), 2).unwrap();
-    let outcome = eventually("it has asked often", PATIENCE * 3, || {
-        let outcome = clients.outcome();
-        (outcome.sent() > 20_000 || outcome.failed > 0).then_some(outcome)
-    });
-    assert_eq!((outcome.failed, outcome.mistaken), (0, 0), "of {}", outcome.sent());
+    // The timeout bounds a stall, and not the rate.
+    for sent in (1_000..=20_000).step_by(1_000) {
+        let outcome = eventually("more connections are made", PATIENCE * 3, || {
+            Some(clients.outcome()).filter(|outcome| outcome.sent() > sent || outcome.failed > 0)
+        });
+        assert_eq!((outcome.failed, outcome.mistaken), (0, 0), "of {}", outcome.sent());
+    }
     drop((clients, server));
 }
 
