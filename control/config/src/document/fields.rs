@@ -186,6 +186,14 @@ impl<'a> Fields<'a> {
         self.problem(Problem::new(Kind::Conflict, path, found, expected, advice).of_key());
     }
 
+    /// Notes that `key` is only for the `wanted` driver. Removing it would change what was meant.
+    pub(crate) fn require_driver(&mut self, key: &'static str, found: &str, wanted: &str) {
+        let found = format!("`{key}` with driver = \"{found}\"");
+        let expected = format!("`{key}` only for driver = \"{wanted}\"");
+        let (path, advice) = (self.path.key(key), format!("set driver = \"{wanted}\""));
+        self.problem(Problem::new(Kind::Conflict, path, found, expected, advice).of_key());
+    }
+
     /// Notes a problem found while the values were put together.
     pub(crate) fn problem(&mut self, problem: Problem) {
         if self.problems.len() < MAX_PROBLEMS {

@@ -41,8 +41,7 @@ impl Overlay {
         if driver != Driver::Overlay {
             for key in ["vni", "unknown_neighbor", "encrypted"] {
                 if fields.has(key) {
-                    let beside = format!("with driver = \"{driver}\"");
-                    fields.refuse(key, &beside, "for driver = \"overlay\"");
+                    fields.require_driver(key, &driver.to_string(), "overlay");
                 }
             }
             return None;

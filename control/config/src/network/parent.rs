@@ -113,7 +113,7 @@ fn nowhere(fields: &mut Fields<'_>) -> Option<Parent> {
 fn untagged(fields: &mut Fields<'_>) -> Option<Lan> {
     for key in ["vlan", "trunk", "native"] {
         if fields.has(key) {
-            fields.refuse(key, "with driver = \"bridge\"", "for driver = \"vlan\"");
+            fields.require_driver(key, "bridge", "vlan");
         }
     }
     Some(Lan::Untagged)
