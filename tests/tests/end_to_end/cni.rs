@@ -177,6 +177,29 @@ fn a_container_has_what_is_wanted_for_it() {
 }
 
 #[test]
+fn arguments_choose_the_addresses_and_dns_keys_reach_the_network() {
+    let (sites, runtime) = (hosts(), Runtime::new());
+    let container = sites.lone_container("one");
+    let variables = [
+        ("CNI_COMMAND", "ADD"),
+        ("CNI_CONTAINERID", "one"),
+        ("CNI_NETNS", container.netns().path().to_str().unwrap()),
+        ("CNI_IFNAME", DEVICE),
+        ("CNI_ARGS", "IgnoreUnknown=1;IP=10.66.0.77;MAC=02:00:00:00:00:67"),
+    ];
+    let more =
+        json!({ "args": { "cni": { "ips": ["fd00:66::77"] } }, "dns": { "loopback": false } });
+    let result = runtime.call(&variables, &config(&sites, more)).unwrap();
+    let inside = said(&container, "ip address show dev eth0");
+    for own in ["10.66.0.77/24", "fd00:66::77/64", "02:00:00:00:00:67"] {
+        assert!(inside.contains(own), "{inside}");
+    }
+    assert_eq!(result["dns"], json!({ "nameservers": ["10.66.0.1", "fd00:66::1"] }));
+    let shown = sites.command(0, &["network", "inspect", "pods"]).output().unwrap().stdout;
+    assert_eq!(serde_json::from_slice::<Value>(&shown).unwrap()["dns"]["loopback"], false);
+}
+
+#[test]
 fn ten_thousand_mappings_are_one_service_on_the_named_address() {
     let sites = hosts();
     let runtime = Runtime::new();
@@ -276,6 +299,7 @@ fn podmans_network(sites: &Sites, more: Value) -> Value {
         "id": "2f259bab93aaaaa2542ba43ef33eb990d0999ee1b9924b557b7be53c0b7a1bb9",
         "driver": "heddle",
         "subnets": [{ "subnet": "10.69.0.0/24", "gateway": "10.69.0.254" }],
+        "routes": [{ "destination": "198.51.100.0/24", "gateway": "10.69.0.9" }],
         "ipv6_enabled": false,
         "internal": false,
         "dns_enabled": true,
@@ -296,6 +320,11 @@ fn podman_has_networks_of_heddle() {
     };
     refused(&["create"], &podmans_network(&sites, json!({ "colour": "red" })), "colour");
     let network = podmans_network(&sites, json!({}));
+    let mut unsupported = [network.clone(), network.clone()];
+    unsupported[0]["ipv6_enabled"] = true.into();
+    unsupported[1]["routes"][0]["metric"] = 67.into();
+    refused(&["create"], &unsupported[0], "IPv6 subnet");
+    refused(&["create"], &unsupported[1], "metric");
     let mut expected = network.clone();
     expected["ipam_options"]["driver"] = "none".into();
     expected["dns_enabled"] = false.into();
@@ -340,6 +369,7 @@ fn podman_has_networks_of_heddle() {
         "interfaces": { "eth0": eth0 },
     });
     assert_eq!(made, expected);
+    assert!(said(&server, "ip route get 198.51.100.1").contains("via 10.69.0.9"));
     let plain = container("client", json!({}));
     runtime.run_with(&["setup", &path(&client)], &plain).unwrap();
     serve(server.netns(), 81, 67);

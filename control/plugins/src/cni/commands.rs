@@ -1,22 +1,24 @@
 //! The CNI commands: ADD, DEL, CHECK, GC and STATUS.
 
+use std::env;
+
 use client::objects::{EndpointSpec, Keys};
-use dataplane::device::netlink::{self, Link, Netlink};
-use dataplane::device::netns::{self, Netns};
 use ipnet::IpNet;
 use serde_json::Value;
 
+use super::arguments::StaticAddresses;
 use super::attachments::{self, Attachments};
 use super::error::{CniError, Code};
 use super::ipam::{self, IpamResult, Route};
 use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS, endpoint, variable};
 use super::result::{Attached, Interface, IpConfig, entries};
+use super::sandbox::Sandbox;
 use crate::network::security_keys;
 
 /// ADD: attaches a container to a network.
 pub(super) fn add(request: &Request) -> Result<Value, CniError> {
     request.reject_unknown()?;
-    let sandbox = Sandbox::read()?;
+    let sandbox = sandbox()?;
     if sandbox.addresses()?.is_some() {
         let why =
             format!("CNI_IFNAME is `{}`, which already exists in the container", sandbox.device);
@@ -36,7 +38,7 @@ pub(super) fn delete(request: &Request) -> Result<(), CniError> {
 
 /// CHECK: verifies that the container still has what [`add`] configured.
 pub(super) fn check(request: &Request) -> Result<(), CniError> {
-    let sandbox = Sandbox::read()?;
+    let sandbox = sandbox()?;
     let result = request.config.prev_result.as_ref();
     let result =
         result.ok_or_else(|| CniError::new(Code::InvalidConfig, "prevResult is missing"))?;
@@ -44,7 +46,7 @@ pub(super) fn check(request: &Request) -> Result<(), CniError> {
     let device = &sandbox.device;
     let gone = || CniError::new(Code::Heddle, format!("the container has no device `{device}`"));
     let addresses = sandbox.addresses()?.ok_or_else(gone)?;
-    if let Some(lost) = sandbox.expected(result).find(|address| !addresses.contains(address)) {
+    if let Some(lost) = expected(&sandbox, result).find(|address| !addresses.contains(address)) {
         return Err(CniError::new(Code::Heddle, format!("`{device}` has lost {lost}")));
     }
     // Only destinations are compared: other plug-ins may have changed the next hops.
@@ -91,54 +93,18 @@ pub(super) fn status(request: &Request) -> Result<(), CniError> {
     ipam::delegate(request, "STATUS").map(drop)
 }
 
-/// A container's network namespace and device name.
-#[derive(Debug)]
-struct Sandbox {
-    netns: String,
-    device: String,
+fn sandbox() -> Result<Sandbox, CniError> {
+    Ok(Sandbox { netns: variable("CNI_NETNS")?, device: variable("CNI_IFNAME")? })
 }
 
-impl Sandbox {
-    fn read() -> Result<Self, CniError> {
-        Ok(Self { netns: variable("CNI_NETNS")?, device: variable("CNI_IFNAME")? })
-    }
-
-    /// Runs `work` in the namespace, if the device exists.
-    fn at<R: Send>(
-        &self,
-        work: impl FnOnce(&mut Netlink, &Link) -> Result<R, netlink::Error> + Send,
-    ) -> Result<Option<R>, CniError> {
-        let absent = |error: netns::Error| {
-            CniError::new(
-                Code::InvalidEnvironment,
-                format!("CNI_NETNS is `{}`: {error}", self.netns),
-            )
-        };
-        let netns = Netns::open(&self.netns).map_err(absent)?;
-        let done = netns.run(|| {
-            let mut netlink = Netlink::open()?;
-            let link = netlink.link(&self.device)?;
-            link.map(|link| work(&mut netlink, &link)).transpose()
-        });
-        let failed = |error: netlink::Error| CniError::new(Code::Io, error.to_string());
-        done.map_err(absent)?.map_err(failed)
-    }
-
-    fn addresses(&self) -> Result<Option<Vec<IpNet>>, CniError> {
-        let found = self.at(|netlink, link| netlink.addresses(link.index))?;
-        let net = |(address, length)| IpNet::new(address, length).ok();
-        Ok(found.map(|addresses| addresses.into_iter().filter_map(net).collect()))
-    }
-
-    /// The addresses that a result has for the device.
-    fn expected(&self, result: &Keys) -> impl Iterator<Item = IpNet> {
-        let interfaces = entries::<Interface>(result, "interfaces");
-        let is_here = move |ip: &IpConfig| {
-            let interface = interfaces.get(ip.interface).and_then(Option::as_ref);
-            interface.is_some_and(|one| one.name == self.device && one.sandbox == self.netns)
-        };
-        entries(result, "ips").into_iter().flatten().filter(is_here).map(|ip| ip.address)
-    }
+/// The addresses that a result has for a container's device.
+fn expected(sandbox: &Sandbox, result: &Keys) -> impl Iterator<Item = IpNet> {
+    let interfaces = entries::<Interface>(result, "interfaces");
+    let is_here = move |ip: &IpConfig| {
+        let interface = interfaces.get(ip.interface).and_then(Option::as_ref);
+        interface.is_some_and(|one| one.name == sandbox.device && one.sandbox == sandbox.netns)
+    };
+    entries(result, "ips").into_iter().flatten().filter(is_here).map(|ip| ip.address)
 }
 
 fn attach(
@@ -148,6 +114,7 @@ fn attach(
     allocated: &IpamResult,
 ) -> Result<Value, CniError> {
     let options = &request.config.runtime_config;
+    let wanted = StaticAddresses::of(&request.config, &env::var("CNI_ARGS").unwrap_or_default())?;
     let mappings = options.port_mappings.iter().flatten();
     let ports =
         attachments::published(mappings.map(|port| {
@@ -160,7 +127,7 @@ fn attach(
     )?;
     let addresses: Vec<String> = match request.ipam() {
         Some(_) => allocated.ips.iter().map(|ip| ip.address.to_string()).collect(),
-        None => options.ips.clone().unwrap_or_default(),
+        None => wanted.ips,
     };
     let name = endpoint()?;
     let spec = EndpointSpec {
@@ -170,7 +137,7 @@ fn attach(
         netns: Some(&sandbox.netns),
         device: Some(&sandbox.device),
         address: Some(addresses),
-        mac: options.mac.as_deref(),
+        mac: wanted.mac.as_deref(),
         aliases: Some(options.aliases.iter().flatten().map(String::as_str).collect()),
         limits: options.bandwidth.as_ref().map(Bandwidth::limits).unwrap_or_default(),
         reuse: true,
@@ -180,12 +147,7 @@ fn attach(
     let attached = Attached::new(&endpoint, &network, allocated);
     // heddle sets default routes and no others.
     let others = attached.routes.iter().filter(|route| route.dst.prefix_len() > 0);
-    let routed = sandbox.at(|netlink, link| {
-        let mut others = others.map(|route| ((route.dst.addr(), route.dst.prefix_len()), route.gw));
-        others
-            .try_for_each(|(destination, via)| netlink.add_route(destination, via, link.index))?;
-        Ok(link.mtu)
-    });
+    let routed = sandbox.add_routes(&others.copied().collect::<Vec<_>>());
     let mtu = routed.inspect_err(|_| _ = heddle.detach(&name))?;
     let (name, netns) = (sandbox.device.clone(), sandbox.netns.clone());
     Ok(attached

@@ -3,6 +3,7 @@
 //!
 //! Neither keeps state: an endpoint's name derives from its container ID and device name.
 
+mod arguments;
 mod attachments;
 mod commands;
 mod error;
@@ -10,6 +11,7 @@ mod ipam;
 pub mod netavark;
 mod request;
 mod result;
+mod sandbox;
 
 use std::io::Read;
 use std::path::Path;
@@ -57,6 +59,7 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let request = Request::read(Path::new("/"), text)?;
     request.known()?;
     request.reject_unknown()?;
+    arguments::StaticAddresses::of(&request.config, "")?;
     let ipam = ipam::IpamResult::default();
     let network = client::objects::Network::from_keys(commands::network(&request, &ipam));
     let attached = result::Attached::new(&Default::default(), &network.unwrap_or_default(), &ipam);

@@ -15,8 +15,9 @@ use serde_json::{Map, Value, json};
 use super::attachments::{self, Attachments};
 use super::error::{CniError, Code};
 use super::input;
-use super::ipam::{Ip, IpamResult};
+use super::ipam::{Ip, IpamResult, Route};
 use super::result::{self, Attached};
+use super::sandbox::Sandbox;
 use crate::network::security_keys;
 
 /// A netavark plug-in command.
@@ -56,7 +57,10 @@ struct Container {
 struct Network {
     name: String,
     internal: bool,
+    #[serde(default)]
+    ipv6_enabled: bool,
     subnets: Option<Vec<Subnet>>,
+    routes: Option<Vec<StaticRoute>>,
     /// The user's `-o` options.
     options: Option<BTreeMap<String, String>>,
 }
@@ -66,6 +70,13 @@ struct Subnet {
     subnet: IpNet,
     gateway: Option<IpAddr>,
     lease_range: Option<Value>,
+}
+
+#[derive(Debug, Deserialize)]
+struct StaticRoute {
+    destination: IpNet,
+    gateway: IpAddr,
+    metric: Option<u32>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -126,8 +137,10 @@ fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {
     let decode = |error: serde_json::Error| CniError::new(Code::Decode, error.to_string());
     let spec: Network = serde_json::from_value(network.clone()).map_err(decode)?;
     let (api, requested) = spec.requested(api)?;
-    let actual =
-        Attachments::at(&api)?.network(name(&requested), &body(requested.clone()), &requested)?;
+    let heddle = Attachments::at(&api)?;
+    spec.check_new(heddle.find(name(&requested))?.as_ref())?;
+    let actual = heddle.network(name(&requested), &body(requested.clone()), &requested)?;
+    network["ipv6_enabled"] = actual.subnets.iter().any(|subnet| subnet.addr().is_ipv6()).into();
     let subnets = result::ips(&actual.subnets, &actual).into_iter();
     let subnets = subnets.map(|ip| json!({ "subnet": ip.address, "gateway": ip.gateway }));
     network["subnets"] = subnets.collect();
@@ -163,6 +176,10 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniErr
         ..EndpointSpec::default()
     };
     let endpoint = heddle.attach(&spec, container.ports()?)?;
+    let route = |own: &StaticRoute| Route { dst: own.destination, gw: Some(own.gateway) };
+    let routes: Vec<_> = container.network.routes.iter().flatten().map(route).collect();
+    let sandbox = Sandbox { netns: netns.to_owned(), device: options.interface_name.clone() };
+    sandbox.add_routes(&routes).inspect_err(|_| _ = heddle.detach(&name))?;
     let actual = Attached::new(&endpoint, &network, &IpamResult::default());
     let subnets = actual.ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
     let device = json!({ "mac_address": actual.mac, "subnets": subnets.collect::<Vec<_>>() });
@@ -201,6 +218,20 @@ impl Container {
 }
 
 impl Network {
+    /// Refuses settings that would have no effect. `existing` is heddle's network of that name.
+    fn check_new(&self, existing: Option<&client::objects::Network>) -> Result<(), CniError> {
+        let own = self.subnets.iter().flatten().map(|own| &own.subnet);
+        let mut subnets = own.chain(existing.iter().flat_map(|network| &network.subnets));
+        let why = if self.ipv6_enabled && !subnets.any(|subnet| subnet.addr().is_ipv6()) {
+            "heddle does not choose an IPv6 subnet; name one, as in --subnet fd00:66::/64"
+        } else if self.routes.iter().flatten().any(|route| route.metric.is_some()) {
+            "routes with a metric are not supported; use --route DESTINATION,GATEWAY"
+        } else {
+            return Ok(());
+        };
+        Err(CniError::new(Code::UnsupportedField, why))
+    }
+
     /// The API socket, and the requested keys of `[[network]]`.
     fn requested(&self, api: &Path) -> Result<(PathBuf, Keys), CniError> {
         let subnets = || self.subnets.iter().flatten();

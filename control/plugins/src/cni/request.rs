@@ -139,8 +139,10 @@ struct Attachment {
     device: String,
 }
 
-/// CNI keys that heddle ignores; `[outside]` configures masquerading.
+/// CNI keys that are none of the network's; `[outside]` configures masquerading.
 const IGNORED: [&str; 4] = ["type", "args", "capabilities", "ipMasq"];
+/// The keys of `dns` that belong to the network. The others are for the runtime.
+pub(super) const NETWORK_DNS: [&str; 2] = ["loopback", "upstreams"];
 /// The prefix of keys that runtimes add to the configuration.
 const RUNTIME_PREFIX: &str = "cni.dev/";
 pub(super) const VALID_ATTACHMENTS: &str = "cni.dev/valid-attachments";
@@ -213,6 +215,11 @@ impl Request {
         network.retain(|key, _| !IGNORED.contains(&&**key) && !key.starts_with(RUNTIME_PREFIX));
         network.insert("name".to_owned(), self.config.name.clone().into());
         network.entry("driver").or_insert_with(|| "bridge".into());
+        let mut dns = self.config.dns.clone();
+        dns.retain(|key, _| NETWORK_DNS.contains(&key.as_str()));
+        if !dns.is_empty() {
+            network.insert("dns".to_owned(), dns.into());
+        }
         network
     }
 }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::ipam::{Ip, IpamResult, Route};
-use super::request::{Request, Resolver};
+use super::request::{NETWORK_DNS, Request, Resolver};
 
 /// An entry of a result's `interfaces`.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -101,6 +101,7 @@ impl Attached {
     fn dns(&self, request: &Request) -> Map<String, Value> {
         let mut dns = self.dns.clone();
         dns.extend(request.config.dns.clone());
+        dns.retain(|key, _| !NETWORK_DNS.contains(&key.as_str()));
         if let Some(Resolver { servers, searches, options }) = &request.config.runtime_config.dns {
             dns.extend(servers.as_ref().map(|all| ("nameservers".to_owned(), json!(all))));
             dns.extend(searches.as_ref().map(|all| ("search".to_owned(), json!(all))));

@@ -1,0 +1,72 @@
+//! A container's static addresses, from the three places where runtimes put them.
+
+use serde::Deserialize;
+
+use super::error::{CniError, Code};
+use super::request::Config;
+
+/// The IP addresses and the MAC address that a runtime asks for.
+#[derive(Debug, Default, PartialEq, Deserialize)]
+#[serde(default)]
+pub(super) struct StaticAddresses {
+    pub(super) ips: Vec<String>,
+    pub(super) mac: Option<String>,
+}
+
+impl StaticAddresses {
+    /// For each IP version and for the MAC address, capabilities override `args.cni`, which overrides
+    /// `variable`, the text of `CNI_ARGS`.
+    pub(super) fn of(config: &Config, variable: &str) -> Result<Self, CniError> {
+        let runtime = &config.runtime_config;
+        let capabilities =
+            Self { ips: runtime.ips.clone().unwrap_or_default(), mac: runtime.mac.clone() };
+        let args = config.others.get("args").and_then(|args| args.get("cni"));
+        let args = args.map(Option::<Self>::deserialize).transpose();
+        let args =
+            args.map_err(|error| CniError::new(Code::InvalidConfig, format!("args.cni: {error}")))?;
+        Ok(capabilities.or(args.flatten().unwrap_or_default()).or(Self::parse(variable)))
+    }
+
+    /// Other keys are for other plug-ins of the chain.
+    fn parse(variable: &str) -> Self {
+        let values = |key| {
+            let pairs = variable.split(';').filter_map(|pair| pair.split_once('='));
+            let own = pairs.filter(move |(name, _)| *name == key);
+            own.flat_map(|(_, list)| list.split(','))
+                .filter(|one| !one.is_empty())
+                .map(str::to_owned)
+        };
+        Self { ips: values("IP").collect(), mac: values("MAC").next() }
+    }
+
+    fn or(mut self, mut other: Self) -> Self {
+        let is_v6 = |address: &String| address.contains(':');
+        other.ips.retain(|address| self.ips.iter().all(|own| is_v6(own) != is_v6(address)));
+        self.ips.append(&mut other.ips);
+        Self { ips: self.ips, mac: self.mac.or(other.mac) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn each_address_comes_from_the_first_place_that_has_one() {
+        let variable =
+            "IgnoreUnknown=1;IP=10.66.0.3,fd00::3;MAC=02:00:00:00:00:03;K8S_POD_NAME=a=b";
+        let of = |config: Value| {
+            let found = StaticAddresses::of(&serde_json::from_value(config).unwrap(), variable);
+            found.map(|found| format!("{} {}", found.ips.join(" "), found.mac.unwrap()))
+        };
+        assert_eq!(of(json!({ "args": 7 })).unwrap(), "10.66.0.3 fd00::3 02:00:00:00:00:03");
+        let args =
+            json!({ "cni": { "ips": ["10.66.0.2/24"], "mac": "02:00:00:00:00:02", "labels": [] } });
+        let all = json!({ "args": args, "runtimeConfig": { "ips": ["fd00::1"] } });
+        assert_eq!(of(all).unwrap(), "fd00::1 10.66.0.2/24 02:00:00:00:00:02");
+        let error = of(json!({ "args": { "cni": { "ips": "10.66.0.2" } } })).unwrap_err();
+        assert!(error.message().starts_with("args.cni: "), "{error:?}");
+    }
+}

@@ -1,0 +1,54 @@
+//! A container's network namespace and its device there.
+
+use dataplane::device::netlink::{self, Link, Netlink};
+use dataplane::device::netns::{self, Netns};
+use ipnet::IpNet;
+
+use super::error::{CniError, Code};
+use super::ipam::Route;
+
+/// The path of the namespace, and the device's name.
+#[derive(Debug)]
+pub(super) struct Sandbox {
+    pub(super) netns: String,
+    pub(super) device: String,
+}
+
+impl Sandbox {
+    /// Runs `work` in the namespace, if the device exists.
+    pub(super) fn at<R: Send>(
+        &self,
+        work: impl FnOnce(&mut Netlink, &Link) -> Result<R, netlink::Error> + Send,
+    ) -> Result<Option<R>, CniError> {
+        let absent = |error: netns::Error| {
+            CniError::new(
+                Code::InvalidEnvironment,
+                format!("CNI_NETNS is `{}`: {error}", self.netns),
+            )
+        };
+        let netns = Netns::open(&self.netns).map_err(absent)?;
+        let done = netns.run(|| {
+            let mut netlink = Netlink::open()?;
+            let link = netlink.link(&self.device)?;
+            link.map(|link| work(&mut netlink, &link)).transpose()
+        });
+        let failed = |error: netlink::Error| CniError::new(Code::Io, error.to_string());
+        done.map_err(absent)?.map_err(failed)
+    }
+
+    pub(super) fn addresses(&self) -> Result<Option<Vec<IpNet>>, CniError> {
+        let found = self.at(|netlink, link| netlink.addresses(link.index))?;
+        let net = |(address, length)| IpNet::new(address, length).ok();
+        Ok(found.map(|addresses| addresses.into_iter().filter_map(net).collect()))
+    }
+
+    /// Adds routes through the device, and returns its MTU.
+    pub(super) fn add_routes(&self, routes: &[Route]) -> Result<Option<u32>, CniError> {
+        self.at(|netlink, link| {
+            for Route { dst, gw } in routes {
+                netlink.add_route((dst.network(), dst.prefix_len()), *gw, link.index)?;
+            }
+            Ok(link.mtu)
+        })
+    }
+}
