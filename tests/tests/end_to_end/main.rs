@@ -14,6 +14,7 @@ mod devices;
 mod dns;
 mod docker;
 mod docker_killed;
+mod docker_options;
 mod doctor;
 mod egress_direct;
 mod egress_nat;

@@ -10,7 +10,7 @@ use serde_json::{Value, from_value, json};
 use tokio::sync::{Mutex, Notify};
 
 use super::error::{DriverError, Result};
-use super::ipam::{ADDRESS_SPACE, Pools};
+use super::ipam::{ADDRESS_SPACES, Pools};
 use super::message::{CreateNetwork, EndpointRequest, NetworkRequest};
 use super::options;
 use super::state::{Entry, StateFile};
@@ -98,8 +98,8 @@ impl Driver {
                 json!({ "Scope": self.scope.docker_name(), "ConnectivityScope": "global" })
             }
             "IpamDriver.GetDefaultAddressSpaces" => json!({
-                "LocalDefaultAddressSpace": ADDRESS_SPACE,
-                "GlobalDefaultAddressSpace": ADDRESS_SPACE,
+                "LocalDefaultAddressSpace": ADDRESS_SPACES[0],
+                "GlobalDefaultAddressSpace": ADDRESS_SPACES[1],
             }),
             "IpamDriver.RequestPool" => json!(self.request_pool(&from_value(body)?).await?),
             "IpamDriver.ReleasePool" => self.release_pool(&from_value(body)?).await.map(empty)?,
@@ -147,15 +147,14 @@ impl Driver {
     async fn create_network(&self, request: &CreateNetwork) -> Result<()> {
         self.created.borrow_mut().insert(request.network.clone());
         let mut subnets = request.v4.iter().chain(&request.v6).flatten();
-        if let Some(subnet) = subnets.find(|subnet| subnet.space == ADDRESS_SPACE) {
+        if let Some(subnet) = subnets.find(|subnet| ADDRESS_SPACES.contains(&&*subnet.space)) {
             return self.share_network(request, subnet.pool).await;
         }
         let mut network = options::network(request)?;
         if options::has_veths(request, true)? {
             prefer_offload(self.api().await, &mut network.keys).await?;
         }
-        let has_veths = options::has_veths(request, network.has_offload())?;
-        let entry = Entry { name: network.name.clone(), is_made: true, has_veths };
+        let entry = Entry { is_made: true, ..options::entry(request, &network)? };
         self.remove_conflicting_networks(&request.network, &network.subnets).await?;
         match self.api().await.network(&network.name).await? {
             None => self.create_owned(&request.network, entry, &network.keys).await,

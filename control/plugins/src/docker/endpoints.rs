@@ -1,5 +1,6 @@
 //! The endpoint methods of Docker's `NetworkDriver`: create, join, publish ports and delete.
 
+use std::net::IpAddr;
 use std::ops::Range;
 
 use client::objects::{Endpoint, EndpointKind, EndpointSpec, HostPort, Port, PortState};
@@ -97,7 +98,7 @@ impl Driver {
 
     /// Returns the device that Docker moves into the container, and its default gateways.
     pub(super) async fn join(&self, request: &EndpointRequest) -> Result<Joined> {
-        let Entry { name, .. } = self.entry(request)?;
+        let Entry { name, device_prefix, .. } = self.entry(request)?;
         let network = self.api().await.network(&name).await?;
         let network = network.ok_or(DriverError::NetworkGone(name))?;
         // The daemon finds the device there after a restart. The namespace may not exist yet.
@@ -110,7 +111,7 @@ impl Driver {
         Ok(Joined {
             interface_name: InterfaceName {
                 src_name: device_name(&request.endpoint),
-                dst_prefix: "eth",
+                dst_prefix: device_prefix.unwrap_or_else(|| "eth".to_owned()),
             },
             // Otherwise Docker adds its own bridge to containers without a default gateway.
             disable_gateway_service: true,
@@ -123,7 +124,8 @@ impl Driver {
     pub(super) async fn publish(&self, request: &EndpointRequest) -> Result<()> {
         let bindings = request.options.as_ref().and_then(|options| options.published.as_deref());
         let (entry, endpoint) = (self.entry(request)?, object_name(&request.endpoint));
-        for (index, wanted) in publications(bindings.unwrap_or_default())?.iter().enumerate() {
+        let publications = publications(bindings.unwrap_or_default(), entry.host_address)?;
+        for (index, wanted) in publications.iter().enumerate() {
             if let Err(error) = self.publish_port(&entry.name, &endpoint, index, wanted).await {
                 // The first error is the one to report; deleting the endpoint repeats the removal.
                 let _ = self.unpublish(&endpoint).await;
@@ -179,8 +181,8 @@ struct Publication {
 }
 
 /// Coalesces bindings with a fixed host port. They come first, so that no other binding takes one
-/// of their ports.
-fn publications(bindings: &[PortBinding]) -> Result<Vec<Publication>> {
+/// of their ports. `default` is the host address of those that name none.
+fn publications(bindings: &[PortBinding], default: Option<IpAddr>) -> Result<Vec<Publication>> {
     let (mut fixed, mut flexible) = (publish::Mappings::default(), Vec::new());
     for binding in bindings {
         let protocol = match binding.proto {
@@ -188,7 +190,7 @@ fn publications(bindings: &[PortBinding]) -> Result<Vec<Publication>> {
             17 => "udp",
             other => return Err(DriverError::Protocol(other)),
         };
-        let address = publish::address(&binding.host_ip)?;
+        let address = publish::address(&binding.host_ip)?.or(default);
         let (first, last) = (u32::from(binding.host_port), u32::from(binding.host_port_end));
         if first != 0 && last <= first {
             fixed.add(protocol, address, (binding.host_port, binding.port), 1);
@@ -215,7 +217,7 @@ mod tests {
         };
         let given =
             [("", 8000, 8010, 80), ("::1", 0, 0, 81), ("", 8002, 8002, 82), ("", 8001, 0, 81)];
-        let found = publications(&given.map(binding)).unwrap();
+        let found = publications(&given.map(binding), None).unwrap();
         let text = |Publication { port, fallbacks }: &Publication| {
             format!("{}:{} {}", port.published, port.target, fallbacks.len())
         };

@@ -17,13 +17,14 @@ use serde_json::{Value, json};
 use super::driver::{Driver, NAME_PREFIX};
 use super::error::{DriverError, Result};
 use super::message::{AddressRequest, CreateNetwork, RequestPool};
-use super::options::{self, PORT};
+use super::options;
 use super::reply::{Address, Empty, Pool};
 use super::state::{Entry, pool_key};
 use crate::network::{check, prefer_offload};
 
-/// The `AddressSpace` of Docker networks whose addresses heddle allocates.
-pub(super) const ADDRESS_SPACE: &str = "heddle";
+/// The local and the global `AddressSpace` of Docker networks whose addresses heddle allocates. If they
+/// were equal, Engine 27 and newer would not check pools against the host's routes.
+pub(super) const ADDRESS_SPACES: [&str; 2] = ["heddle", "heddle-global"];
 /// The prefix of the names of reservations.
 const RESERVATION_PREFIX: &str = "docker-holds-";
 /// Separates the network's name from the subnet in a pool ID.
@@ -65,7 +66,7 @@ impl Driver {
         mut body: Keys,
         request: &RequestPool,
     ) -> Result<Network> {
-        body.entry("driver").or_insert_with(|| "overlay".into());
+        options::infer_driver(&mut body, "overlay");
         if !request.pool.is_empty() {
             body.entry("subnets").or_insert_with(|| json!([request.pool]));
         }
@@ -127,12 +128,18 @@ impl Driver {
 
     /// Maps a Docker network to the network that `pool` was offered from.
     pub(super) async fn share_network(&self, request: &CreateNetwork, pool: IpNet) -> Result<()> {
-        if let Some((option, _)) = options::given(request).find(|(option, _)| *option != PORT) {
+        if let Some((option, _)) = options::network_options(request).next() {
             return Err(DriverError::NeedsIpamOpt(option.clone()));
         }
         let name = self.network_with(pool).await?;
         let network = self.api().await.network(&name).await?.unwrap_or_default();
-        let has_veths = options::has_veths(request, network.has_offload())?;
+        let entry = Entry { name: name.clone(), ..options::entry(request, &network)? };
+        let hops = network.next_hops();
+        let is_first =
+            |own: &IpAddr| hops.iter().find(|hop| hop.is_ipv4() == own.is_ipv4()) == Some(own);
+        if let Some(gateway) = options::default_gateways(request).find(|own| !is_first(own)) {
+            return Err(DriverError::NotRouter { network: name, gateway });
+        }
         if options::is_internal(request) && !network.internal {
             return Err(DriverError::NotInternal(name));
         }
@@ -146,7 +153,6 @@ impl Driver {
         }
         let is_other = |pool: &String| parse_pool_id(pool).is_ok_and(|(other, _)| other != name);
         self.pools.offered.borrow_mut().retain(is_other);
-        let entry = Entry { name: name.clone(), is_made: false, has_veths };
         Ok(self.state.write(&request.network, Some(entry))?)
     }
 

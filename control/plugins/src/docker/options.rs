@@ -1,13 +1,18 @@
 //! Translates the options of `docker network create` into the keys of `[[network]]`.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use client::objects::{Keys, Network};
-use serde_json::{Map, Value, json};
+use dataplane::device::netlink::Netlink;
+use serde_json::{Value, json};
 use thiserror::Error;
 
+use super::builtin_options::{DEVICE_PREFIX, HOST_ADDRESS, IP_VERSIONS, flag, translate};
 use super::error::DriverError;
 use super::message::{CreateNetwork, Subnet};
+use super::state::Entry;
 use crate::network::set_gateways;
 
 /// An invalid option of a network or container.
@@ -23,13 +28,24 @@ pub(super) enum OptionError {
     Port,
     #[error("Docker allocates this network's addresses: use {flag} instead of option `{key}`")]
     Addressing { key: &'static str, flag: &'static str },
+    #[error("heddle does not support `{key}={value}`: {reason}")]
+    Unsupported { key: String, value: String, reason: &'static str },
+    #[error("options `{0}` and `{1}` contradict each other")]
+    Contradiction(String, String),
+}
+
+impl OptionError {
+    pub(super) fn invalid(key: &str, expected: &'static str, found: &str) -> Self {
+        Self::Invalid { key: key.to_owned(), expected, found: found.to_owned() }
+    }
 }
 
 /// The key under which Docker passes `--opt` options.
 pub(super) const GENERIC: &str = "com.docker.network.generic";
 const INTERNAL: &str = "com.docker.network.internal";
-/// Docker's driver-independent MTU option.
-const MTU: &str = "com.docker.network.driver.mtu";
+/// The names of `--aux-address` that set the default route, with the keys that they become.
+const DEFAULT_GATEWAYS: [(&str, &str, &str); 2] =
+    [("DefaultGatewayIPv4", "router", "gateway"), ("DefaultGatewayIPv6", "router6", "gateway6")];
 
 /// Options of heddle's IPAM driver, each with the flag to use when Docker allocates addresses.
 const IPAM_OPTIONS: [(&str, &str); 5] = [
@@ -40,7 +56,9 @@ const IPAM_OPTIONS: [(&str, &str); 5] = [
     ("reserved", "--aux-address"),
 ];
 /// The option that selects the containers' device type. It is not a key of `[[network]]`.
-pub(super) const PORT: &str = "port";
+const PORT: &str = "port";
+/// Docker does not let a plug-in choose more of a device's name than its prefix.
+const DEVICE_NAME: &str = "com.docker.network.endpoint.ifname";
 /// The one option of a container.
 const ALIASES: &str = "aliases";
 /// The prefix of Docker's own options.
@@ -83,31 +101,96 @@ const OPTIONS: [(&str, Kind); 19] = [
 
 /// The requested network. Its default name derives from the Docker ID.
 pub(super) fn network(request: &CreateNetwork) -> Result<Network, DriverError> {
-    let mut body = Map::new();
-    body.insert("name".to_owned(), super::driver::object_name(&request.network).into());
-    body.insert("driver".to_owned(), "bridge".into());
-    body.extend(read_all(given(request))?);
-    body.remove(PORT);
+    let mut body = read_all(network_options(request))?;
+    body.entry("name").or_insert_with(|| super::driver::object_name(&request.network).into());
+    infer_driver(&mut body, "bridge");
     if let Some(&(key, flag)) = IPAM_OPTIONS.iter().find(|(key, _)| body.contains_key(*key)) {
         return Err(OptionError::Addressing { key, flag }.into());
     }
     if is_internal(request) {
         body.insert("internal".to_owned(), true.into());
     }
-    let subnets = || [&request.v4, &request.v6].into_iter().flatten().flatten().filter(is_real);
+    let subnets = || subnets(request);
     body.insert("subnets".to_owned(), subnets().map(|subnet| json!(subnet.pool)).collect());
     let reserved = subnets().flat_map(|subnet| &subnet.reserved);
-    let reserved: BTreeMap<_, _> = reserved.map(|(name, net)| (name, net.addr())).collect();
+    let mut reserved: BTreeMap<_, _> = reserved.map(|(name, net)| (&**name, net.addr())).collect();
+    let gateways: Vec<_> = subnets().filter_map(|subnet| Some(subnet.gateway?.addr())).collect();
+    for (name, router, key) in DEFAULT_GATEWAYS {
+        if let Some(address) = reserved.remove(name) {
+            reserved.insert(router, address);
+            // `--gateway` is then heddle's own address, also with a parent.
+            let own = gateways.iter().filter(|own| own.is_ipv4() == address.is_ipv4());
+            body.insert(key.to_owned(), json!(own.collect::<Vec<_>>()));
+        }
+    }
     if !reserved.is_empty() {
         body.insert("reserved".to_owned(), json!(reserved));
     }
-    let gateways: Vec<_> = subnets().filter_map(|subnet| Some(subnet.gateway?.addr())).collect();
     set_gateways(&mut body, &gateways);
     Ok(Network::from_keys(body)?)
 }
 
-/// The user's `--opt` options.
-pub(super) fn given(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
+/// Sets `driver` to the one that the other keys need, or else to `default`, unless it is given.
+pub(super) fn infer_driver(keys: &mut Keys, default: &str) {
+    let driver = if keys.get("encrypted").is_some_and(|is| *is == true) || keys.contains_key("vni")
+    {
+        "overlay"
+    } else if keys.contains_key("vlan") {
+        "vlan"
+    } else if keys.contains_key("parent") {
+        "bridge"
+    } else {
+        default
+    };
+    keys.entry("driver").or_insert_with(|| driver.into());
+}
+
+/// The addresses that `--aux-address` makes default gateways.
+pub(super) fn default_gateways(request: &CreateNetwork) -> impl Iterator<Item = IpAddr> {
+    let named =
+        |subnet: &Subnet| DEFAULT_GATEWAYS.map(|(name, ..)| subnet.reserved.get(name).copied());
+    subnets(request).flat_map(named).flatten().map(|net| net.addr())
+}
+
+/// The `--opt` options that describe the network, and not how this engine attaches containers.
+pub(super) fn network_options(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
+    let is_local = |key: &str| [PORT, HOST_ADDRESS, DEVICE_PREFIX].contains(&key);
+    given(request).filter(move |(key, _)| !is_local(key) && !IP_VERSIONS.contains(&key.as_str()))
+}
+
+/// The record of a Docker network on heddle's `network`, with the remaining options.
+pub(super) fn entry(request: &CreateNetwork, network: &Network) -> Result<Entry, OptionError> {
+    let option = |key: &str| given(request).find(|(own, _)| *own == key).map(|(_, own)| text(own));
+    for (key, is_v4) in IP_VERSIONS.into_iter().zip([true, false]) {
+        let has_subnet = subnets(request).any(|subnet| subnet.pool.addr().is_ipv4() == is_v4);
+        if let Some(value) = option(key)
+            && flag(key, &value)? != has_subnet
+        {
+            let reason = "this engine chooses the IP versions by --ipv6 and --subnet";
+            return Err(OptionError::Unsupported { key: key.into(), value: value.into(), reason });
+        }
+    }
+    let parse = |text: Cow<'_, str>| {
+        text.parse::<IpAddr>().map_err(|_| OptionError::invalid(HOST_ADDRESS, "an address", &text))
+    };
+    let device_prefix = option(DEVICE_PREFIX).map(Cow::into_owned);
+    if let Some(prefix) =
+        device_prefix.as_ref().filter(|own| !config::is_device(&format!("{own}0")))
+    {
+        return Err(OptionError::invalid(DEVICE_PREFIX, "the start of a device name", prefix));
+    }
+    let host_address = option(HOST_ADDRESS).map(parse).transpose()?;
+    Ok(Entry {
+        name: network.name.clone(),
+        is_made: false,
+        has_veths: has_veths(request, network.has_offload())?,
+        // To Docker, 0.0.0.0 here is the default: all addresses of both versions.
+        host_address: host_address.filter(|own| !(own.is_ipv4() && own.is_unspecified())),
+        device_prefix: device_prefix.filter(|prefix| !prefix.is_empty()),
+    })
+}
+
+fn given(request: &CreateNetwork) -> impl Iterator<Item = (&String, &Value)> {
     request.options.get(GENERIC).and_then(Value::as_object).into_iter().flatten()
 }
 
@@ -131,16 +214,52 @@ pub(super) fn is_internal(request: &CreateNetwork) -> bool {
 pub(super) fn read_all<'o>(
     options: impl Iterator<Item = (&'o String, &'o Value)>,
 ) -> Result<Keys, OptionError> {
-    let read_one = |(key, value): (&'o String, &'o Value)| {
-        let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-        let key = if key == MTU { "mtu" } else { key };
-        Ok((key.to_owned(), read(key, &text)?))
-    };
-    options.map(read_one).collect()
+    let mut found = BTreeMap::<&str, (&String, Value)>::new();
+    let options: Vec<_> = options.map(|(option, value)| (option, text(value))).collect();
+    for (option, text) in &options {
+        let Some((key, text)) = translate(option, text)? else { continue };
+        let value = read(key, text)?;
+        if let Some((other, before)) = found.insert(key, (option, value.clone()))
+            && before != value
+        {
+            return Err(OptionError::Contradiction(other.clone(), (*option).clone()));
+        }
+    }
+    let mut keys = found.into_iter().map(|(key, (_, value))| (key.to_owned(), value)).collect();
+    split_vlan(&mut keys, has_device);
+    Ok(keys)
+}
+
+/// Reads `parent=eth0.10` as VLAN 10 of eth0, unless a device has that name or other keys say otherwise.
+fn split_vlan(keys: &mut Keys, has_device: impl Fn(&str) -> bool) {
+    let may_split =
+        !keys.contains_key("vlan") && keys.get("driver").is_none_or(|own| own == "vlan");
+    let parent = keys.get("parent").and_then(Value::as_str).filter(|_| may_split);
+    let split = parent.and_then(|parent| {
+        let (device, vlan) = parent.rsplit_once('.')?;
+        Some((device.to_owned(), vlan.parse::<u32>().ok().filter(|_| !has_device(parent))?))
+    });
+    if let Some((device, vlan)) = split {
+        keys.extend([("parent".to_owned(), device.into()), ("vlan".to_owned(), vlan.into())]);
+    }
+}
+
+fn has_device(name: &str) -> bool {
+    Netlink::open().and_then(|mut netlink| netlink.link(name)).is_ok_and(|link| link.is_some())
+}
+
+fn text(value: &Value) -> Cow<'_, str> {
+    value.as_str().map_or_else(|| value.to_string().into(), Cow::from)
 }
 
 /// A container's cluster-wide DNS aliases. Docker does not pass on the names that it knows.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
+    if let Some(name) = others.get(DEVICE_NAME) {
+        let reason = "Docker lets a plug-in choose only the prefix, by the network's option \
+                      com.docker.network.container_iface_prefix";
+        let (key, value) = (DEVICE_NAME.to_owned(), text(name).into_owned());
+        return Err(OptionError::Unsupported { key, value, reason });
+    }
     let mut given = others.iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX));
     if let Some((key, _)) = given.find(|(key, _)| *key != ALIASES) {
         return Err(OptionError::UnknownForContainer(key.clone()));
@@ -150,22 +269,20 @@ pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, Opt
 }
 
 /// Docker sends 0.0.0.0/0 for a network without IPAM.
-fn is_real(subnet: &&Subnet) -> bool {
-    subnet.pool.prefix_len() > 0
+fn subnets(request: &CreateNetwork) -> impl Iterator<Item = &Subnet> {
+    let all = [&request.v4, &request.v6].into_iter().flatten().flatten();
+    all.filter(|subnet| subnet.pool.prefix_len() > 0)
 }
 
 fn read(key: &str, text: &str) -> Result<Value, OptionError> {
     let Some((_, kind)) = OPTIONS.iter().find(|(known, _)| *known == key) else {
         return Err(OptionError::Unknown(key.to_owned()));
     };
-    let wrong =
-        |expected| OptionError::Invalid { key: key.to_owned(), expected, found: text.to_owned() };
+    let wrong = |expected| OptionError::invalid(key, expected, text);
     match kind {
         Kind::Text => Ok(text.into()),
         Kind::Number => text.parse::<u32>().map(Value::from).map_err(|_| wrong("a number")),
-        // `-o encrypted` comes without a value.
-        Kind::Flag if text.is_empty() => Ok(true.into()),
-        Kind::Flag => text.parse::<bool>().map(Value::from).map_err(|_| wrong("true or false")),
+        Kind::Flag => flag(key, text).map(Value::from),
         Kind::List => Ok(text.split(',').map(str::trim).collect()),
         Kind::Table => {
             let pairs = text.split(',').map(|pair| pair.trim().split_once('='));
@@ -177,6 +294,8 @@ fn read(key: &str, text: &str) -> Result<Value, OptionError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const MTU: &str = "com.docker.network.driver.mtu";
 
     fn asked(options: &Value) -> Result<Value, String> {
         let request = json!({
@@ -223,6 +342,40 @@ mod tests {
     }
 
     #[test]
+    fn dockers_own_options_are_translated_or_refused() {
+        let docker = |option: &str| format!("com.docker.network.{option}");
+        let vnis = docker("driver.overlay.vxlanid_list");
+        let body = asked(&json!({ &vnis: "67", "vni": "67", MTU: "0" })).unwrap();
+        assert_eq!(json!([body["driver"], body["vni"], body["mtu"]]), json!(["overlay", 67, null]));
+        assert_eq!(asked(&json!({ "macvlan_mode": "private" })).unwrap()["isolated"], true);
+        for (options, why) in [
+            (json!({ &vnis: "67", "vni": "68" }), "contradict"),
+            (json!({ &vnis: "67,68" }), "one VNI"),
+            (json!({ docker("bridge.enable_ip_masquerade"): "False" }), "`[outside]`"),
+            (json!({ docker("bridge.enable_icc"): "no" }), "true or false"),
+            (json!({ "ipvlan_mode": "l3" }), "`ipvlan_mode=l3`"),
+        ] {
+            let error = asked(&options).unwrap_err();
+            assert!(error.contains(why), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_dotted_parent_is_a_vlan_unless_it_is_a_device() {
+        for (given, exists, expected) in [
+            (json!({ "parent": "eth0.10" }), false, json!({ "parent": "eth0", "vlan": 10 })),
+            (json!({ "parent": "eth0.10" }), true, Value::Null),
+            (json!({ "parent": "eth0.10", "vlan": 20 }), false, Value::Null),
+            (json!({ "parent": "eth0.10", "driver": "bridge" }), false, Value::Null),
+            (json!({ "parent": "eth0.lan" }), false, Value::Null),
+        ] {
+            let mut keys = given.as_object().unwrap().clone();
+            split_vlan(&mut keys, |_| exists);
+            assert_eq!(json!(keys), if expected.is_null() { given } else { expected });
+        }
+    }
+
+    #[test]
     fn errors_name_the_option() {
         let error = asked(&json!({ "colour": "red" })).unwrap_err();
         assert!(error.contains("`colour`") && error.contains("encrypted"), "{error}");
@@ -240,6 +393,7 @@ mod tests {
         };
         assert_eq!(aliases(&said("aliases")), Ok(vec!["db", "sql"]));
         assert_eq!(aliases(&said("com.docker.network.endpoint.sysctls")), Ok(vec![]));
+        assert!(aliases(&said(DEVICE_NAME)).unwrap_err().to_string().contains("prefix"));
         assert!(aliases(&said("alias")).unwrap_err().to_string().contains("`alias`"));
     }
 }

@@ -62,5 +62,5 @@ pub(super) struct Joined {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct InterfaceName {
     pub(super) src_name: String,
-    pub(super) dst_prefix: &'static str,
+    pub(super) dst_prefix: String,
 }

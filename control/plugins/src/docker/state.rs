@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -22,6 +23,12 @@ pub(super) struct Entry {
     /// Whether containers get veth pairs instead of TAP devices.
     #[serde(default)]
     pub(super) has_veths: bool,
+    /// The host address of published ports that name none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) host_address: Option<IpAddr>,
+    /// What replaces `eth` in the names of containers' devices.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) device_prefix: Option<String>,
 }
 
 /// Entries by Docker network ID, or by [`pool_key`] for networks created by the IPAM driver.

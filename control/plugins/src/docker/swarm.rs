@@ -49,6 +49,7 @@ impl Driver {
         shared.entry("driver".to_owned()).or_insert_with(|| "overlay".into());
         request.options = BTreeMap::from([(options::GENERIC.to_owned(), json!(shared))]);
         let requested = options::network(&request)?;
+        options::entry(&request, &requested)?;
         let name = requested.name.clone();
         self.remove_freed(|freed| freed == name).await?;
         let key = format!("{ALLOCATED}{}", request.network);
@@ -99,8 +100,8 @@ impl Driver {
     pub(super) async fn create_swarm_network(&self, request: &CreateNetwork) -> Result<()> {
         let requested = options::network(request)?;
         let name = requested.name.clone();
-        let has_veths = options::has_veths(request, requested.has_offload())?;
-        let entry = |is_made| Entry { name: name.clone(), is_made, has_veths };
+        let shared = options::entry(request, &requested)?;
+        let entry = |is_made| Entry { is_made, ..shared.clone() };
         let Some(existing) = self.api().await.network(&name).await? else {
             return self.create_owned(&request.network, entry(true), &requested.keys).await;
         };

@@ -1,0 +1,56 @@
+//! The options of Docker's bridge, macvlan, ipvlan and overlay drivers, in heddle's terms.
+
+use super::options::OptionError;
+
+/// The default host address of published ports, and the prefix of containers' device names.
+pub(super) const HOST_ADDRESS: &str = "com.docker.network.bridge.host_binding_ipv4";
+pub(super) const DEVICE_PREFIX: &str = "com.docker.network.container_iface_prefix";
+/// The engine allocates subnets for these. Older ones pass them on instead.
+pub(super) const IP_VERSIONS: [&str; 2] =
+    ["com.docker.network.enable_ipv4", "com.docker.network.enable_ipv6"];
+
+/// Returns heddle's option and value for an option of Docker's, and any other unchanged. `None` if
+/// it asks for what heddle does anyway.
+pub(super) fn translate<'o>(
+    key: &'o str,
+    text: &'o str,
+) -> Result<Option<(&'o str, &'o str)>, OptionError> {
+    let only = |is_supported: bool, reason| {
+        let (key, value) = (key.to_owned(), text.to_owned());
+        if is_supported { Ok(None) } else { Err(OptionError::Unsupported { key, value, reason }) }
+    };
+    let isolated = ("isolated", "true");
+    match key.strip_prefix("com.docker.network.").unwrap_or(key) {
+        "driver.mtu" => Ok((text != "0").then_some(("mtu", text))),
+        "driver.overlay.vxlanid_list" if !text.contains(',') => Ok(Some(("vni", text))),
+        "driver.overlay.vxlanid_list" => only(false, "a network has one VNI for all its subnets"),
+        "bridge.enable_icc" => Ok((!flag(key, text)?).then_some(isolated)),
+        "macvlan_mode" if text == "private" => Ok(Some(isolated)),
+        "macvlan_mode" => only(text == "bridge", "the modes are bridge and private"),
+        "ipvlan_mode" | "ipvlan_flag" => only(false, "each container has its own MAC address"),
+        "bridge.name" | "bridge.trusted_host_interfaces" => {
+            only(false, "there is no kernel bridge; join a LAN with `-o parent=DEVICE`")
+        }
+        "bridge.default_bridge" => only(!flag(key, text)?, "the default network is Docker's"),
+        "bridge.inhibit_ipv4" => {
+            only(!flag(key, text)?, "only a network with a parent has no gateway")
+        }
+        "bridge.enable_ip_masquerade" => {
+            only(flag(key, text)?, "`masquerade` in `[outside]` applies to all networks")
+        }
+        "bridge.gateway_mode_ipv4" | "bridge.gateway_mode_ipv6" => {
+            only(text == "nat", "the only mode is nat")
+        }
+        "host_ipv4" | "host_ipv6" => only(false, "the host's routes choose the source address"),
+        _ => Ok(Some((key, text))),
+    }
+}
+
+/// Parses a boolean as Docker does, except that an option without a value is true.
+pub(super) fn flag(key: &str, text: &str) -> Result<bool, OptionError> {
+    match &*text.to_ascii_lowercase() {
+        "" | "1" | "t" | "true" => Ok(true),
+        "0" | "f" | "false" => Ok(false),
+        _ => Err(OptionError::invalid(key, "true or false", text)),
+    }
+}
