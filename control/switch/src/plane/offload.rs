@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use config::OUTSIDE;
 use dataplane::counters::PortCounters;
-use dataplane::device::netlink::Netlink;
+use dataplane::device::netlink::{Link, Netlink};
 use dataplane::flows::{self, DeviceId, Hook, Programs};
 use dataplane::memory::{Arena, Geometry};
 use dataplane::port::tap::device as tap_device;
@@ -92,6 +92,19 @@ impl Plane {
             port.try_again(self)?;
         }
         Ok(())
+    }
+
+    /// Attaches the program to a new veth's near end before that is up: a device drops what it sends
+    /// while the kernel adds a qdisc. [`Plane::follow_ports`] repeats this, and reports a failure.
+    pub(super) fn prepare_veth(&self, near: &Link) {
+        if let Some(programs) = self.backstage.offload().loaded() {
+            let _ = self.attach_to_veth(programs, near);
+        }
+    }
+
+    fn attach_to_veth(&self, programs: &Programs, near: &Link) -> Result<(), AttachError> {
+        let mut netlink = self.backstage.netns()?.run(Netlink::open)??;
+        Ok(programs.attach(&mut netlink, near.index, Hook::Veth)?)
     }
 
     /// Offloads the flows of the ports as they are now, and revokes those of all others.
@@ -302,8 +315,7 @@ impl Port {
                 card::attach_parent(plane, programs, (self.id(), link))
             }
             Device::Driven { link, .. } => {
-                let mut netlink = plane.backstage.netns()?.run(Netlink::open)??;
-                programs.attach(&mut netlink, link.index, hook)?;
+                plane.attach_to_veth(programs, link)?;
                 Ok(Some(DeviceId::private(link.index)))
             }
             Device::Tap { carrier, .. } => {

@@ -340,6 +340,9 @@ impl Port {
             drive.stop(backstage)?;
             return Err(error.into());
         }
+        if !adopted && matches!(drive, IoBackend::Packet(_)) {
+            plane.prepare_veth(&near);
+        }
         Ok(Device::Driven { link: near, netns: identity, drive, adopted })
     }
 
