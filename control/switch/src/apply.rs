@@ -61,6 +61,9 @@ impl Switch {
         if changes.is_empty() {
             return Ok(());
         }
+        if changes.iter().any(|one| !one.is_of_remote() && !one.is_of_service()) {
+            self.plane.flush_frames();
+        }
         let tables = compile::apply(&self.plane.tables(), changes, model, &self.ways);
         let tables = self.follow_listeners(tables, model);
         self.begin_handover(&[]);

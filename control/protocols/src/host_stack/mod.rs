@@ -71,6 +71,8 @@ use stack::{Command, Stack};
 const PUNT_RING_CAPACITY: usize = 1024;
 /// How long the control thread waits for the host thread to leave a network.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long it waits for queued frames to be sent.
+const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The host stack's addresses and MTU on one network.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -261,6 +263,16 @@ impl Host {
     pub fn send(&self, frames: Vec<Outgoing>) {
         if !frames.is_empty() {
             self.tell(Command::Send(frames));
+        }
+    }
+
+    /// Waits until a worker has taken the frames of [`Host::send`]. They name their port, and are
+    /// dropped if that is removed first.
+    pub fn flush(&self) {
+        if self.resting.borrow().is_none() {
+            let (done, flushed) = channel();
+            self.tell(Command::Flush(done));
+            let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
         }
     }
 

@@ -47,6 +47,11 @@ impl StackOutput {
         !self.ring.is_full()
     }
 
+    /// Whether the worker has taken everything.
+    pub(super) fn is_drained(&self) -> bool {
+        self.ring.slots() == self.ring.buffer().capacity()
+    }
+
     /// Hands a question for names on. Answers whether there was room.
     pub(super) fn ask(&mut self, letter: GatewayMessage, counters: &Counters) -> bool {
         let asked = self.desk.as_mut().is_some_and(|desk| desk.questions.push(letter).is_ok());

@@ -34,6 +34,8 @@ pub(super) enum Command {
     Leave(PortId, Sender<()>),
     /// Send these.
     Send(Vec<Outgoing>),
+    /// Drop this sender when the worker has taken every frame that was to be sent.
+    Flush(Sender<()>),
     /// Ask these backends in the network with this port.
     Watch(PortId, HealthWatch),
     /// Have the thread scheduled like this, and say how it was until now.
@@ -55,6 +57,8 @@ pub(super) struct Stack {
     ear: Option<ControlTap>,
     /// What is sent to them.
     outbox: Outbox,
+    /// The senders of [`Command::Flush`] that are not done.
+    flushes: Vec<Sender<()>>,
     /// By the host stack's port.
     networks: BTreeMap<PortId, Network>,
     running: bool,
@@ -69,8 +73,8 @@ impl Stack {
         ear: Option<ControlTap>,
     ) -> Self {
         let (way, networks) = (StackOutput::new(pool, ring), BTreeMap::new());
-        let outbox = Outbox::default();
-        Self { way, punted, commands, ear, outbox, networks, running: true }
+        let (outbox, flushes) = Default::default();
+        Self { way, punted, commands, ear, outbox, flushes, networks, running: true }
     }
 
     /// Has questions for names answered.
@@ -111,6 +115,9 @@ impl Stack {
     /// Does what there is to do now. Answers whether there was anything.
     pub(super) fn turn(&mut self, now: Nanos) -> bool {
         let mut busy = self.run_commands(now);
+        if self.outbox.is_empty() && self.way.is_drained() {
+            self.flushes.clear();
+        }
         for index in 0..self.punted.len() {
             let there = self.punted[index].slots().min(BATCH);
             // A network's first packet may have come just after the command to join it.
@@ -146,7 +153,7 @@ impl Stack {
         let next = self.networks.values().filter_map(Network::due).min();
         let next = next.map(|next| next.since(now).into());
         // There was no room for what waits: the worker takes long, and does not say when it has.
-        let is_idle = self.outbox.is_empty() && !self.way.has_answers();
+        let is_idle = self.outbox.is_empty() && self.flushes.is_empty() && !self.way.has_answers();
         if is_idle { next } else { Some(next.map_or(RETRY, |next| RETRY.min(next))) }
     }
 
@@ -194,6 +201,7 @@ impl Stack {
                         network.miss(lost);
                     }
                 }
+                Command::Flush(done) => self.flushes.push(done),
                 Command::Watch(port, watch) => {
                     if let Some(network) = self.networks.get_mut(&port) {
                         network.watch(watch, now);

@@ -73,6 +73,11 @@ impl Plane {
         self.host.send(frames);
     }
 
+    /// Waits until workers have taken those frames.
+    pub(crate) fn flush_frames(&self) {
+        self.host.flush();
+    }
+
     /// Has backends of a service asked whether they work, in the network with this port of the host stack.
     pub fn watch(&self, host: PortId, watch: HealthWatch) {
         self.host.watch(host, watch);

@@ -148,3 +148,18 @@ fn the_thread_wakes_answers_and_ends() {
     drop(host);
     assert!(way.is_abandoned() && back.is_abandoned());
 }
+
+#[test]
+fn a_flush_ends_when_the_worker_has_taken_the_frames() {
+    let mut rig = Rig::new();
+    let frame = crate::snooping::Outgoing { host: GATEWAY, to: None, frame: [0; 60].into() };
+    let (done, flushed) = channel();
+    rig.commands.send(Command::Send(vec![frame])).unwrap();
+    rig.commands.send(Command::Flush(done)).unwrap();
+    while rig.stack.turn(rig.now) {}
+    assert_eq!(flushed.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty));
+    assert_eq!(rig.sent().len(), 1);
+    rig.stack.turn(rig.now);
+    assert_eq!(flushed.try_recv(), Err(std::sync::mpsc::TryRecvError::Disconnected));
+    rig.all_home();
+}
