@@ -8,6 +8,7 @@ use std::ffi::CStr;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 
 use rustix::io::Errno;
+use zerocopy::{Immutable, IntoBytes};
 
 /// `struct bpf_insn`: code, registers (destination in the low nibble), offset, immediate.
 #[derive(Debug, Clone, Copy)]
@@ -158,6 +159,24 @@ pub(crate) fn socket_map(sockets: &[(u32, BorrowedFd<'_>)]) -> Result<OwnedFd, E
     Ok(map)
 }
 
+/// Creates a `BPF_MAP_TYPE_HASH` with these entries and no room for more.
+pub(crate) fn hash_map<K, V>(entries: &[(K, V)]) -> Result<OwnedFd, Errno>
+where
+    K: IntoBytes + Immutable,
+    V: IntoBytes + Immutable,
+{
+    let sizes = [size_of::<K>(), size_of::<V>(), entries.len().max(1)];
+    let [key, value, room] = sizes.map(|size| u32::try_from(size).unwrap_or(u32::MAX));
+    // SAFETY: type, key size, value size and entries hold no address; the call returns a new descriptor.
+    let map = unsafe { create(MAP_CREATE, &[MAP_TYPE_HASH, key, value, room]) }?;
+    for (key, value) in entries {
+        let (map, key, value) = (map.as_raw_fd().cast_unsigned(), address(key), address(value));
+        // SAFETY: the key and the value have the map's sizes and outlive the call.
+        unsafe { call(MAP_UPDATE_ELEM, &UpdateAttributes { map, padding: 0, key, value }) }?;
+    }
+    Ok(map)
+}
+
 /// Attaches a [`ProgramType::SkLookup`] program to a network namespace until the result is closed.
 pub(crate) fn link_sk_lookup(
     program: BorrowedFd<'_>,
@@ -276,6 +295,7 @@ const OBJ_PIN: libc::c_long = 6;
 const OBJ_GET: libc::c_long = 7;
 const PROG_TEST_RUN: libc::c_long = 10;
 const LINK_CREATE: libc::c_long = 28;
+const MAP_TYPE_HASH: u32 = 1;
 const MAP_TYPE_SOCKMAP: u32 = 15;
 const PROG_TYPE_SOCKET_FILTER: u32 = 1;
 const PROG_TYPE_SCHED_CLS: u32 = 3;

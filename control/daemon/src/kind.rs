@@ -172,7 +172,9 @@ pub(crate) fn concerns(error: &PlanError, object: &Stored) -> bool {
         | PlanError::TakenMac { endpoint, .. } => {
             kind == Kind::Endpoint && endpoint == object.name()
         }
-        PlanError::Vlans { network, .. } | PlanError::Mtu { network, .. } => {
+        PlanError::Vlans { network, .. }
+        | PlanError::Mtu { network, .. }
+        | PlanError::BridgeTaken { network, .. } => {
             kind == Kind::Network && network == object.name()
         }
         PlanError::PeerIsSelf { peer, .. } => kind == Kind::Peer && peer == object.name(),

@@ -41,6 +41,8 @@ pub struct Host {
     directory: Option<PathBuf>,
     record: Record,
     choice: Choice,
+    /// heddle's Linux bridges, whose routes are no conflict.
+    bridges: Vec<String>,
     /// `None` while heddle does not own the device.
     setup: Option<Setup>,
     /// The index of the device.
@@ -81,6 +83,11 @@ impl Host {
         self.setup.as_ref()
     }
 
+    /// Names heddle's Linux bridges, for the next [`Host::choose_routes`].
+    pub fn set_bridges(&mut self, bridges: Vec<String>) {
+        self.bridges = bridges;
+    }
+
     /// Chooses the subnets that get a route through `device`. Returns whether those have changed.
     pub fn choose_routes(
         &mut self,
@@ -90,7 +97,8 @@ impl Host {
     ) -> bool {
         // Opened first, so that no change after the listing is missed.
         self.monitor = self.monitor.take().or_else(|| Monitor::open().ok());
-        let foreign = if candidates.is_empty() { Ok(Vec::new()) } else { routes::foreign(device) };
+        let own: Vec<_> = self.bridges.iter().map(String::as_str).chain([device]).collect();
+        let foreign = if candidates.is_empty() { Ok(Vec::new()) } else { routes::except(&own) };
         let foreign = self.report("list the host's routes", foreign).unwrap_or_default();
         let choice = routes::choose(candidates, &self.record.routed, &foreign, peers);
         for (subnet, conflict) in &choice.conflicts {
@@ -126,6 +134,7 @@ impl Host {
         let is_same_link = self.setup.as_ref().is_some_and(|old| {
             (&old.device, old.mac, &old.transits, &old.subnets, old.targets())
                 == (&setup.device, setup.mac, &setup.transits, &setup.subnets, setup.targets())
+                && old.bridged == setup.bridged
         });
         self.setup.iter().chain([&setup]).for_each(|setup| self.stale.note(setup));
         let access = Access::of(&setup);

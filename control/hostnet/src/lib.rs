@@ -27,4 +27,4 @@ mod setup;
 mod stale;
 
 pub use host::Host;
-pub use setup::{Publication, RoutedSubnet, Setup, Transit};
+pub use setup::{BridgedSubnet, Publication, RoutedSubnet, Setup, Transit};

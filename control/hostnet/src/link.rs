@@ -67,6 +67,13 @@ fn desired(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Prefix, Ip
     let targets = setup.publications.iter().flat_map(|one| &one.targets);
     let targets = targets.filter(|target| target.is_ipv4() == is_v4);
     let targets = targets.map(|target| (prefix((*target).into()), transit.host.addr()));
-    let routes = subnets().map(|subnet| (prefix(subnet.prefix), subnet.gateway)).chain(targets);
+    let routes = subnets().flat_map(|subnet| {
+        let destinations = match setup.bridged.iter().find(|one| one.prefix == subnet.prefix) {
+            Some(bridged) => bridged.endpoints.iter().map(|own| IpNet::from(*own)).collect(),
+            None => vec![subnet.prefix],
+        };
+        destinations.into_iter().map(move |to| (prefix(to), subnet.gateway))
+    });
+    let routes = routes.chain(targets);
     (gateways.chain([prefix(transit.host)]).collect(), routes.collect())
 }

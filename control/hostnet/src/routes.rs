@@ -46,10 +46,17 @@ pub struct Choice {
 ///
 /// [`netlink::Error`] when the routes cannot be listed.
 pub fn foreign(device: &str) -> Result<Vec<IpNet>, netlink::Error> {
-    let mut netlink = Netlink::open()?;
-    let own = netlink.link(device)?.map(|link| link.index);
+    except(&[device])
+}
+
+/// The same for several devices.
+pub(crate) fn except(devices: &[&str]) -> Result<Vec<IpNet>, netlink::Error> {
+    let (mut netlink, mut own) = (Netlink::open()?, Vec::new());
+    for device in devices {
+        own.extend(netlink.link(device)?.map(|link| link.index));
+    }
     let routes = netlink.host_routes()?.into_iter();
-    let routes = routes.filter(|route| own.is_none() || route.device != own);
+    let routes = routes.filter(|route| route.device.is_none_or(|index| !own.contains(&index)));
     let prefixes = routes.filter_map(|route| IpNet::new(route.prefix.0, route.prefix.1).ok());
     // VPN clients override the default route with two halves, or with 2000::/3.
     let is_default =

@@ -177,6 +177,10 @@ fn snat(setup: &Setup) -> Vec<Rule> {
         // Clients of published ports: endpoints, the proxy, and programs that connect to 127.0.0.1.
         as_host(input());
         as_host(Match::Source(prefix(host.into())));
+        // A backend would reply to a station of its own subnet directly.
+        for subnet in setup.bridged.iter().filter(|one| one.prefix.addr().is_ipv4() == is_v4) {
+            as_host(Match::Input(subnet.bridge.clone()));
+        }
         if is_v4 {
             as_host(Match::Source(LOOPBACK_V4));
         }

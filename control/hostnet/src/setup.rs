@@ -21,6 +21,8 @@ pub struct Setup {
     pub transits: Vec<Transit>,
     /// The subnets that the host has routes to, sorted.
     pub subnets: Vec<RoutedSubnet>,
+    /// Those of them that have a Linux bridge.
+    pub bridged: Vec<BridgedSubnet>,
     /// The published ports.
     pub publications: Vec<Publication>,
     /// Those of them whose proxy has a socket only at the first port. Its other clients are
@@ -59,6 +61,17 @@ pub struct RoutedSubnet {
     pub gateway: IpAddr,
     /// Whether its endpoints may reach only the host itself.
     pub is_internal: bool,
+}
+
+/// A subnet whose route leads to its Linux bridge. Only its endpoints are routed to heddle.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BridgedSubnet {
+    /// The subnet.
+    pub prefix: IpNet,
+    /// The bridge's name.
+    pub bridge: String,
+    /// The addresses of its endpoints.
+    pub endpoints: Vec<IpAddr>,
 }
 
 /// Published ports of one service.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use config::service::{BackendTarget, Listener, Mode};
 use config::{
-    Config, Firewall, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, Report, Rule, Sa,
+    Config, Firewall, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, ParentKind, Report, Rule, Sa,
     Transport, Trunk, UnknownNeighbor, Workers,
 };
 use dataplane::ids::{Mtu, SegmentId};
@@ -282,10 +282,15 @@ fn show_network(f: &mut fmt::Formatter<'_>, network: &crate::Network) -> fmt::Re
 
 /// What carries a network's frames, and how they look there.
 fn place(network: &Network) -> String {
-    let Some(Parent { device, io, lan, .. }) = &network.parent else {
+    let Some(Parent { device, io, lan, kind, .. }) = &network.parent else {
         return network.driver.to_string();
     };
-    let driven = if *io == Io::Auto { String::new() } else { format!(" using {io}") };
+    let driven = match kind {
+        ParentKind::Bridge => return format!("bridge, with the Linux bridge {device}"),
+        ParentKind::Ipvlan => " as ipvlan".to_owned(),
+        ParentKind::Macvlan if *io == Io::Auto => String::new(),
+        ParentKind::Macvlan => format!(" using {io}"),
+    };
     match lan {
         Lan::Untagged => format!("{}, untagged on {device}{driven}", network.driver),
         Lan::Vlan(vid) => format!("vlan {vid} of {device}{driven}"),

@@ -236,6 +236,11 @@ impl Desired {
         self.underlay.as_ref()
     }
 
+    /// The networks.
+    pub fn networks(&self) -> impl Iterator<Item = &config::Network> {
+        self.networks.iter().map(|(_, network)| network)
+    }
+
     /// Sets how other hosts reach this one, which comes before all that needs it.
     pub fn set_underlay(&mut self, underlay: config::Underlay) {
         self.census.set_underlay(&underlay);

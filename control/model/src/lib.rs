@@ -154,7 +154,7 @@ impl Model {
     /// by its device.
     pub fn port(&self, name: &str) -> Option<PortId> {
         let endpoint = self.endpoints.get(name).map(|endpoint| endpoint.id);
-        let uplink = || self.uplinks.get(name).map(|uplink| uplink.id);
+        let uplink = || self.uplinks.values().find(|own| own.name == name).map(|own| own.id);
         let peer = || self.peers.get(name).map(|peer| peer.id);
         let underlay = || self.underlay.as_ref().filter(|u| u.spec.device == name).map(|u| u.id);
         endpoint.or_else(uplink).or_else(peer).or_else(underlay)
@@ -178,7 +178,7 @@ impl Model {
     /// The port numbers of everything that a frame comes in by, with its name.
     pub fn ports(&self) -> impl Iterator<Item = (PortId, &str)> {
         let endpoints = self.endpoints.iter().map(|(name, endpoint)| (endpoint.id, &**name));
-        let uplinks = self.uplinks.iter().map(|(name, uplink)| (uplink.id, &**name));
+        let uplinks = self.uplinks.values().map(|uplink| (uplink.id, &*uplink.name));
         let underlay = self.underlay.iter().map(|underlay| (underlay.id, &*underlay.spec.device));
         let peers = self.peers.iter().map(|(name, peer)| (peer.id, &**name));
         endpoints.chain(uplinks).chain(underlay).chain(peers)

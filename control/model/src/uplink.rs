@@ -25,6 +25,8 @@ pub struct Uplink {
     pub generation: PortGeneration,
     /// The device's name in heddle's own namespace.
     pub device: String,
+    /// The port's name: the device's, followed by `:parent` if that is the underlay's too.
+    pub name: String,
     /// How it is driven.
     pub io: Io,
     /// That of the network with the largest packets.

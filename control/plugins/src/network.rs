@@ -42,7 +42,8 @@ pub(crate) async fn prefer_offload(
     api: &AsyncClient,
     keys: &mut Keys,
 ) -> Result<(), client::Error> {
-    let parent = keys.get("parent").and_then(Value::as_str).filter(|_| !keys.contains_key("io"));
+    let has_mode = keys.contains_key("io") || keys.get("ipvlan").is_some_and(|is| *is == true);
+    let parent = keys.get("parent").and_then(Value::as_str).filter(|_| !has_mode);
     let Some(parent) = parent else { return Ok(()) };
     for other in api.networks().await?.iter().filter(|one| one.parent.as_deref() == Some(parent)) {
         if api.network(&other.name).await?.is_some_and(|other| !other.has_offload()) {

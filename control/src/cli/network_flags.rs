@@ -16,6 +16,12 @@ pub(super) struct NetworkKeys {
     /// The parent device. A bridge network uses its untagged frames, a vlan network its VLANs.
     #[arg(long, value_name = "DEVICE")]
     parent: Option<String>,
+    /// Endpoints share the parent's MAC address on the wire. Default: false.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    ipvlan: Option<bool>,
+    /// Create a Linux bridge with this name. Devices that are added to it join the network.
+    #[arg(long, value_name = "DEVICE")]
+    bridge: Option<String>,
     /// I/O backend for the parent: auto (default), af_xdp or af_packet.
     #[arg(long)]
     io: Option<String>,
@@ -140,6 +146,8 @@ impl Keys for NetworkKeys {
         given([
             ("driver", self.driver.as_ref().map(|driver| json!(driver))),
             ("parent", self.parent.as_ref().map(|parent| json!(parent))),
+            ("ipvlan", self.ipvlan.map(Value::Bool)),
+            ("bridge", self.bridge.as_ref().map(|bridge| json!(bridge))),
             ("io", self.io.as_ref().map(|io| json!(io))),
             ("vlan", self.vlan.map(|vlan| json!(vlan))),
             ("trunk", some_list(&self.trunk)),

@@ -33,6 +33,9 @@ impl Switch {
         self.prepare_host(&changes, next.model());
         let (going, coming): (Vec<_>, Vec<_>) = changes.into_iter().partition(Change::is_removal);
         self.remove(&going, next.model())?;
+        if concerns_ports || named.is_empty() {
+            self.follow_parents(next.model(), false);
+        }
         if concerns_ports {
             self.plane.prepare_tunnels(&mut self.ports, next.model())?;
         }

@@ -189,6 +189,7 @@ impl Switch {
             self.host_network.host.begin_handover();
             self.plane.publish(tables)?;
             self.end_handover();
+            self.follow_parents(&model, false);
         }
         let is_due = self.host_network.next_bypass.is_some_and(|next| now >= next);
         let has_changed =
@@ -214,6 +215,8 @@ impl Switch {
     /// Returns whether other subnets are routed than before.
     fn choose_routes(&mut self, model: &Model) -> bool {
         let HostNetwork { host, settings, .. } = &mut self.host_network;
+        let bridges = model.networks.values().filter_map(|network| network.spec.bridge());
+        host.set_bridges(bridges.map(str::to_owned).collect());
         let has_changed =
             host.choose_routes(&settings.device, &setup::candidates(model), &peers(model));
         self.ways.host_routes = Arc::new(host.choice().routed.clone());
@@ -282,7 +285,10 @@ pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
             Change::EndpointAdded(one)
             | Change::EndpointRemoved(one)
             | Change::EndpointChanged { new: one, .. } => {
-                one.spec.name == OUTSIDE || model.services_of(one.segment).any(follows_backends)
+                let network = model.networks.get(&one.spec.network);
+                one.spec.name == OUTSIDE
+                    || network.is_some_and(|network| network.spec.bridge().is_some())
+                    || model.services_of(one.segment).any(follows_backends)
             }
             Change::ServiceAdded(one) | Change::ServiceRemoved(one) => is_published(one),
             Change::ServiceChanged { old, new } => is_published(old) || is_published(new),

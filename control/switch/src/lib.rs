@@ -12,6 +12,7 @@
 //! | `backends`, `health`, `conntrack_usage` | health and connection counts of service backends |
 //! | `multicast` | IGMP and MLD snooping |
 //! | [`host_network`] | routes, NAT and published ports in the host's kernel |
+//! | `parents` | Linux bridges, and ipvlan on parents |
 //! | [`duplicates`] | duplicate and flapping MAC addresses |
 //! | `handoff` | state kept across a hot restart |
 #![forbid(unsafe_code)]
@@ -29,6 +30,7 @@ mod health;
 pub mod host_network;
 mod multicast;
 mod next_hops;
+mod parents;
 mod path_mtu;
 pub mod plane;
 mod reconcile;
@@ -55,6 +57,7 @@ use conntrack_usage::ConntrackUsage;
 use duplicates::Duplicates;
 use host_network::HostNetwork;
 use next_hops::NextHopTracker;
+use parents::Parents;
 use path_mtu::PmtuTracker;
 use plane::{Plane, PlaneHandoff, Ports, Settings};
 use sa::static_keys::StaticSa;
@@ -72,6 +75,7 @@ pub struct Switch {
     pub manual: Vec<StaticSa>,
     /// The host's own network stack.
     pub host_network: HostNetwork,
+    parents: Parents,
     /// How outer packets get to peers.
     ways: PeerPaths,
     /// What finds that out.
@@ -134,6 +138,7 @@ impl Switch {
             duplicates,
             loads,
             host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
+            parents: Parents::new(&instance, &config.host.state),
             is_laid,
             instance,
             cores,
@@ -161,6 +166,10 @@ impl Switch {
     ///
     /// [`SwitchError::Plan`] with everything that can't be had.
     pub fn plan(&self, desired: &Desired) -> Result<Plan, SwitchError> {
+        let taken = parents::taken_bridges(&self.instance, desired, self.inventory.model());
+        if !taken.is_empty() {
+            return Err(SwitchError::Plan(taken));
+        }
         let link = desired.underlay().map(|underlay| look_at(&underlay.device)).unwrap_or_default();
         self.inventory.plan_over(desired, &link, since_epoch()).map_err(SwitchError::Plan)
     }
@@ -197,6 +206,7 @@ impl Switch {
         for port in all {
             self.ports.detach(&self.plane, port)?;
         }
+        self.follow_parents(&Model::default(), false);
         self.scout.close();
         if let Err(error) = self.plane.backstage_mut().remove() {
             tracing::warn!(%error, "cannot remove heddle's private namespace");

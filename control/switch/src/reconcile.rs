@@ -37,6 +37,9 @@ impl Switch {
         self.plane.follow_ports(&mut self.ports, heard)?;
         self.plane.sweep_flows();
         self.maintain_host()?;
+        if heard {
+            self.follow_parents(&self.inventory.model().clone(), true);
+        }
         self.ports.open();
         self.sound_anew();
         let model = self.inventory.model();

@@ -93,7 +93,7 @@ impl Outside {
     /// Whether the host is a member of a network, at the gateway's addresses.
     pub fn includes_host(network: &Network) -> bool {
         let has_gateway = network.subnets.iter().any(|subnet| subnet.gateway.is_some());
-        has_gateway && network.parent.is_none() && network.name != OUTSIDE
+        has_gateway && !network.is_on_lan() && network.name != OUTSIDE
     }
 
     /// The network that leads outside.

@@ -18,7 +18,7 @@ use self::acl::Rule;
 use self::dns::Dns;
 use self::driver::Driver;
 use self::overlay::Overlay;
-use self::parent::Parent;
+use self::parent::{Parent, ParentKind};
 use self::subnet::{Subnet, overlap};
 use crate::document::fields::Fields;
 use crate::document::report::{Kind, Problem};
@@ -122,6 +122,17 @@ impl Network {
     /// Whether stations on other hosts' wires are in it too.
     pub fn is_shared(&self) -> bool {
         self.parent.is_some() || self.overlay.is_some()
+    }
+
+    /// The name of the Linux bridge that heddle creates for it.
+    pub fn bridge(&self) -> Option<&str> {
+        let parent = self.parent.as_ref().filter(|parent| parent.kind == ParentKind::Bridge)?;
+        Some(&parent.device)
+    }
+
+    /// Whether it is part of a LAN that has its own router.
+    pub fn is_on_lan(&self) -> bool {
+        self.parent.is_some() && self.bridge().is_none()
     }
 
     /// Whether what of it passes between hosts is encrypted.
@@ -229,6 +240,11 @@ fn anti_spoof(fields: &mut Fields<'_>, parent: Option<&Parent>) -> bool {
         let expected = "anti_spoof = false: hosts behind a trunk use their own addresses";
         let path = fields.path("anti_spoof");
         fields.problem(Problem::new(Kind::Conflict, path, "true", expected, ""));
+    }
+    if wanted == Some(false) && parent.is_some_and(|parent| parent.kind == ParentKind::Ipvlan) {
+        let expected = "anti_spoof = true: `ipvlan` finds endpoints by their known IP addresses";
+        let path = fields.path("anti_spoof");
+        fields.problem(Problem::new(Kind::Conflict, path, "false", expected, ""));
     }
     wanted.unwrap_or(!is_trunk)
 }

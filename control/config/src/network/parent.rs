@@ -29,6 +29,20 @@ pub struct Parent {
     pub prefer_offload: bool,
     /// Which of its frames are the network's.
     pub lan: Lan,
+    /// How the network uses it.
+    pub kind: ParentKind,
+}
+
+/// How a network uses its parent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ParentKind {
+    /// Endpoints are on its LAN with their own MAC addresses, as with macvlan.
+    #[default]
+    Macvlan,
+    /// Endpoints are on its LAN with its MAC address.
+    Ipvlan,
+    /// It is a Linux bridge that heddle creates, and the host stays the network's router.
+    Bridge,
 }
 
 /// Frames of a parent.
@@ -55,10 +69,16 @@ impl Parent {
     /// Reads the keys of a network that say what it is plugged into; what is wrong with them
     /// becomes problems.
     pub(crate) fn read(fields: &mut Fields<'_>, driver: Driver) -> Option<Self> {
+        if driver == Driver::Bridge && fields.has("bridge") {
+            return Self::bridge(fields);
+        }
         let (device, lan) = match driver {
             Driver::Overlay => return nowhere(fields),
             Driver::Bridge => (fields.optional("parent", values::device), untagged(fields)),
             Driver::Vlan => {
+                if fields.has("bridge") {
+                    fields.require_driver("bridge", "vlan", "bridge");
+                }
                 let expected = "the device that carries the VLAN";
                 (fields.required("parent", expected, values::device), vlans(fields))
             }
@@ -69,9 +89,26 @@ impl Parent {
                 fields.refuse(key, "without a parent", place);
             }
         }
-        let io = fields.optional("io", Io::read).unwrap_or_default();
+        let mut io = fields.optional("io", Io::read).unwrap_or_default();
         let prefer_offload = fields.optional("prefer_offload", values::boolean).unwrap_or(false);
-        Some(Self { device: device?, io, prefer_offload, lan: lan? })
+        let kind = if is_ipvlan(fields, io) {
+            io = Io::AfPacket;
+            ParentKind::Ipvlan
+        } else {
+            ParentKind::Macvlan
+        };
+        Some(Self { device: device?, io, prefer_offload, lan: lan?, kind })
+    }
+
+    fn bridge(fields: &mut Fields<'_>) -> Option<Self> {
+        for key in ["parent", "io", "prefer_offload", "ipvlan"] {
+            if fields.has(key) {
+                fields.refuse(key, "with `bridge`", "for networks with a `parent`");
+            }
+        }
+        let (device, lan) = (fields.optional("bridge", values::device), untagged(fields));
+        let (io, kind) = (Io::AfPacket, ParentKind::Bridge);
+        Some(Self { device: device?, io, prefer_offload: false, lan: lan?, kind })
     }
 
     /// Whether the network is a trunk.
@@ -81,6 +118,11 @@ impl Parent {
 
     /// Puts the keys into a body that the API takes.
     pub(crate) fn put_into(&self, json: &mut serde_json::Value) {
+        match self.kind {
+            ParentKind::Bridge => return json["bridge"] = self.device.as_str().into(),
+            ParentKind::Ipvlan => json["ipvlan"] = true.into(),
+            ParentKind::Macvlan => {}
+        }
         json["parent"] = self.device.as_str().into();
         json["io"] = self.io.to_string().into();
         if self.prefer_offload {
@@ -99,9 +141,25 @@ impl Parent {
     }
 }
 
+/// Reads `ipvlan`. Its translation needs known addresses, and frames that pass tc.
+fn is_ipvlan(fields: &mut Fields<'_>, io: Io) -> bool {
+    if fields.optional("ipvlan", values::boolean) != Some(true) {
+        return false;
+    }
+    if !fields.has("parent") {
+        fields.refuse("ipvlan", "without a parent", "with `parent`, whose MAC address it shares");
+    } else if fields.has("trunk") {
+        fields.refuse("ipvlan", "with `trunk`", "for networks of one VLAN, or untagged ones");
+    } else if io == Io::AfXdp {
+        let (path, expected) = (fields.path("io"), "`auto` or `af_packet` with `ipvlan`");
+        fields.problem(Problem::new(Kind::Conflict, path, "`af_xdp`", expected, ""));
+    }
+    true
+}
+
 /// The underlay carries an overlay, and nothing else does.
 fn nowhere(fields: &mut Fields<'_>) -> Option<Parent> {
-    for key in ["parent", "vlan", "trunk", "native", "io", "prefer_offload"] {
+    for key in ["parent", "vlan", "trunk", "native", "io", "prefer_offload", "ipvlan", "bridge"] {
         if fields.has(key) {
             let whereto = "for drivers that attach a network to a parent device";
             fields.refuse(key, "with driver = \"overlay\"", whereto);

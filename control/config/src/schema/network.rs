@@ -18,6 +18,18 @@ pub const NETWORK: Schema = Schema::new(
         .needed(),
         Key::new("parent", DEVICE, "Host device that the network is attached to."),
         Key::new(
+            "ipvlan",
+            Shape::Boolean,
+            "Let endpoints share the parent's MAC address on the wire, as ipvlan's L2 mode does.",
+        )
+        .or("false"),
+        Key::new(
+            "bridge",
+            DEVICE,
+            "Name of a Linux bridge that heddle creates, instead of a `parent`. Devices that are \
+             added to it join the network.",
+        ),
+        Key::new(
             "io",
             IO,
             "I/O backend of the parent device. Networks that share a parent must not set different \

@@ -237,8 +237,10 @@ fn ports_and_parents_are_not_called_like_peers() {
             format!("[[network]]\nname = \"x\"\ndriver = \"bridge\"\nparent = \"{device}\"");
         expected(&with(&table), 29, 10, "network[1].parent")
     };
-    assert_eq!(parent("eth0"), "a device that is not the underlay's device");
     parent("b");
+    let shared = "[[network]]\nname = \"x\"\ndriver = \"bridge\"\nparent = \"eth0\"\n";
+    assert!(Config::parse(&with(shared), "test").is_ok());
+    expected(&with(&format!("{shared}io = \"af_xdp\"")), 30, 6, "network[1].io");
 }
 
 #[test]

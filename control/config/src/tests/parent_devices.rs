@@ -50,7 +50,7 @@ fn parents_are_read() {
     let config = parse(FULL).unwrap();
     let [_, _, lan10, all, house, _] = &config.networks[..] else { panic!("six networks") };
     let parent = |device: &str, io, lan| {
-        Some(Parent { device: device.to_owned(), io, prefer_offload: false, lan })
+        Some(Parent { device: device.to_owned(), io, prefer_offload: false, lan, kind: Default::default() })
     };
     let vid = Vid::new(10).unwrap();
     assert_eq!(lan10.parent, parent("eth1", Io::AfPacket, Lan::Vlan(vid)));

@@ -22,11 +22,12 @@ use self::problems::{MAX_OBJECTS, full, missing, name_conflict, taken};
 use self::step::Step;
 use self::tunnels::Tunnels;
 use crate::device::Netns;
+use crate::device::Io;
 use crate::document::Path;
 use crate::document::report::{Kind, Problem};
 use crate::network::Network;
 use crate::network::driver::Driver;
-use crate::network::parent::Parent;
+use crate::network::parent::{Parent, ParentKind};
 use crate::port::remote::Remote;
 use crate::port::{Address, Port};
 use crate::service::{PortClaims, Service, protocol_name};
@@ -383,12 +384,18 @@ impl ObjectValidator {
             format!("a device not used by port `{port}`")
         } else if self.ports.contains(device) {
             format!("a device whose name is not used by port `{device}`")
-        } else if let Some(what) = self.tunnels.named(device) {
-            format!("a device that is not {what}")
+        } else if self.tunnels.is_peer(device) {
+            "a device that is not a peer".to_owned()
+        } else if self.tunnels.is_device(device) && parent.kind == ParentKind::Bridge {
+            "a device that is not the underlay's device".to_owned()
+        } else if self.tunnels.is_device(device) && parent.io == Io::AfXdp {
+            let expected = "`auto` or `af_packet` on the underlay's device";
+            return Some(problems::conflict("io", "`af_xdp`", expected, ""));
         } else {
             return None;
         };
-        let path = Path::default().key("parent");
+        let key = if parent.kind == ParentKind::Bridge { "bridge" } else { "parent" };
+        let path = Path::default().key(key);
         Some(Problem::new(Kind::Conflict, path, format!("`{device}`"), expected, ""))
     }
 

@@ -283,7 +283,7 @@ fn described(model: &Model) -> impl Iterator<Item = (PortId, &str, String)> {
         (endpoint.id, &*endpoint.spec.name, format!("network {}", endpoint.spec.network))
     });
     let uplinks = model.uplinks.values();
-    let uplinks = uplinks.map(|uplink| (uplink.id, &*uplink.device, "parent of networks".into()));
+    let uplinks = uplinks.map(|uplink| (uplink.id, &*uplink.name, "parent of networks".into()));
     let underlay = model.underlay.iter();
     let underlay = underlay.map(|port| (port.id, &*port.spec.device, "underlay".into()));
     let peers = model.peers.values();

@@ -73,7 +73,7 @@ enum IngressPort<'m> {
 impl<'m> IngressPort<'m> {
     fn named(model: &'m Model, name: &str) -> Option<Self> {
         let endpoint = model.endpoints.get(name).map(|one| Self::Endpoint(one));
-        let uplink = || model.uplinks.get(name).map(|one| Self::Uplink(one));
+        let uplink = || model.uplinks.values().find(|one| one.name == name).map(|one| Self::Uplink(one));
         let peer = || model.peers.get(name).map(|one| Self::Peer(one));
         let underlay = || model.underlay.as_deref().filter(|one| one.spec.device == name);
         endpoint.or_else(uplink).or_else(peer).or_else(|| underlay().map(Self::Underlay))
@@ -83,7 +83,7 @@ impl<'m> IngressPort<'m> {
         match self {
             Self::Endpoint(one) => &one.spec.name,
             Self::Peer(one) => &one.spec.name,
-            Self::Uplink(one) => &one.device,
+            Self::Uplink(one) => &one.name,
             Self::Underlay(one) => &one.spec.device,
         }
     }

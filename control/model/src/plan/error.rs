@@ -52,6 +52,17 @@ pub enum PlanError {
         /// The service's name.
         service: String,
     },
+    /// A network's bridge has the name of another device.
+    #[error(
+        "network `{network}`: the host has a device `{device}` that heddle did not create; choose \
+         another name for the bridge, or attach the network to that device with `parent`"
+    )]
+    BridgeTaken {
+        /// The network's name.
+        network: String,
+        /// The bridge's name.
+        device: String,
+    },
     /// An endpoint asks for the MAC address of its network's gateway.
     #[error("endpoint `{endpoint}`: {mac} is the gateway's MAC address in the network `{network}`")]
     GatewayMac {

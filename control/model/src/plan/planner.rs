@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::Family;
+use config::{Family, Io};
 use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
 use pipelines::tables::trunk::{Trunk, TrunkError};
@@ -60,7 +60,12 @@ impl<'a> Planner<'a> {
 
     pub(super) fn place_uplinks(&mut self, desired: &Desired) {
         for (device, wish) in uplink::uplink_specs(desired) {
-            let (network, io, mtu) = (wish.network, wish.io, wish.mtu);
+            let (network, mtu) = (wish.network, wish.mtu);
+            // A device has one XDP program, which is left to the underlay.
+            let (name, io) = match &desired.underlay {
+                Some(own) if own.device == device => (format!("{device}:parent"), Io::AfPacket),
+                _ => (device.to_owned(), wish.io),
+            };
             let old = self.old.uplinks.get(device);
             let ids = &mut self.next.ids;
             let id = old.map_or_else(|| ids.port_of(Owner::Uplink(device)), |old| Ok(old.id));
@@ -78,7 +83,7 @@ impl<'a> Planner<'a> {
             }
             let (generation, device) = (self.next.ids.generation(id), device.to_owned());
             let trunk = Arc::new(trunk);
-            let uplink = Uplink { id, generation, device, io, mtu, trunk, ageing };
+            let uplink = Uplink { id, generation, device, name, io, mtu, trunk, ageing };
             self.next.model.uplinks.insert(uplink.device.clone(), Arc::new(uplink));
         }
     }

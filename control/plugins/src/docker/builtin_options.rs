@@ -27,10 +27,12 @@ pub(super) fn translate<'o>(
         "bridge.enable_icc" => Ok((!flag(key, text)?).then_some(isolated)),
         "macvlan_mode" if text == "private" => Ok(Some(isolated)),
         "macvlan_mode" => only(text == "bridge", "the modes are bridge and private"),
-        "ipvlan_mode" | "ipvlan_flag" => only(false, "each container has its own MAC address"),
-        "bridge.name" | "bridge.trusted_host_interfaces" => {
-            only(false, "there is no kernel bridge; join a LAN with `-o parent=DEVICE`")
-        }
+        "ipvlan_mode" if text == "l2" => Ok(Some(("ipvlan", "true"))),
+        "ipvlan_mode" => only(false, "the only mode is l2"),
+        "ipvlan_flag" if text == "private" => Ok(Some(isolated)),
+        "ipvlan_flag" => only(text == "bridge", "the flags are bridge and private"),
+        "bridge.name" => Ok(Some(("bridge", text))),
+        "bridge.trusted_host_interfaces" => only(false, "other hosts have no route to containers"),
         "bridge.default_bridge" => only(!flag(key, text)?, "the default network is Docker's"),
         "bridge.inhibit_ipv4" => {
             only(!flag(key, text)?, "only a network with a parent has no gateway")

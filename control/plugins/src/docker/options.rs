@@ -77,10 +77,12 @@ enum Kind {
 }
 
 /// The network options, named as in `[[network]]`.
-const OPTIONS: [(&str, Kind); 19] = [
+const OPTIONS: [(&str, Kind); 21] = [
     ("name", Kind::Text),
     ("driver", Kind::Text),
     ("parent", Kind::Text),
+    ("ipvlan", Kind::Flag),
+    ("bridge", Kind::Text),
     ("vlan", Kind::Number),
     ("vni", Kind::Number),
     ("mtu", Kind::Number),
@@ -137,7 +139,7 @@ pub(super) fn infer_driver(keys: &mut Keys, default: &str) {
         "overlay"
     } else if keys.contains_key("vlan") {
         "vlan"
-    } else if keys.contains_key("parent") {
+    } else if keys.contains_key("parent") || keys.contains_key("bridge") {
         "bridge"
     } else {
         default
@@ -225,7 +227,11 @@ pub(super) fn read_all<'o>(
             return Err(OptionError::Contradiction(other.clone(), (*option).clone()));
         }
     }
-    let mut keys = found.into_iter().map(|(key, (_, value))| (key.to_owned(), value)).collect();
+    let mut keys: Keys =
+        found.into_iter().map(|(key, (_, value))| (key.to_owned(), value)).collect();
+    if options.iter().any(|(option, _)| *option == "ipvlan_flag") {
+        keys.entry("ipvlan").or_insert(true.into());
+    }
     split_vlan(&mut keys, has_device);
     Ok(keys)
 }

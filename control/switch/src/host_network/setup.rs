@@ -7,7 +7,7 @@ use config::service::BackendTarget;
 use config::{Device, OUTSIDE, Outside};
 use dataplane::wire::protocol;
 use hostnet::routes::Candidate;
-use hostnet::{Publication, RoutedSubnet, Setup, Transit};
+use hostnet::{BridgedSubnet, Publication, RoutedSubnet, Setup, Transit};
 use ipnet::IpNet;
 use model::{Model, Service};
 
@@ -54,11 +54,19 @@ pub(super) fn of(
         heddle_mac: link.gateway_mac,
         transits: port.addresses.iter().filter_map(transit).collect(),
         subnets,
+        bridged: routed.iter().filter_map(|(prefix, name)| bridged(model, *prefix, name)).collect(),
         publications,
         firewall: settings.firewall,
         forward_other: settings.forward_other,
         ..Setup::default()
     })
+}
+
+fn bridged(model: &Model, prefix: IpNet, network: &str) -> Option<BridgedSubnet> {
+    let bridge = model.networks.get(network)?.spec.bridge()?.to_owned();
+    let addresses = model.endpoints_of(network).flat_map(|endpoint| &endpoint.addresses);
+    let endpoints = addresses.map(IpNet::addr).filter(|own| prefix.contains(own)).collect();
+    Some(BridgedSubnet { prefix, bridge, endpoints })
 }
 
 /// The subnets of the networks that the host is a member of.

@@ -158,8 +158,8 @@ impl Plane {
         }
         self.revalidate_flows();
         let parents = devices.rows().iter().filter_map(|own| own.id.parent_index());
-        let underlay = ports.ports.values().filter_map(Port::card_with_path_cache);
-        card::release_others(self.backstage.offload(), &Vec::from_iter(parents.chain(underlay)));
+        let underlay = ports.ports.values().find_map(Port::card_with_path_cache);
+        card::release_others(self.backstage.offload(), &Vec::from_iter(parents), underlay);
         Ok(())
     }
 

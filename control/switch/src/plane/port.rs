@@ -79,7 +79,7 @@ impl Owner {
     pub fn name(&self) -> &str {
         match self {
             Self::Endpoint(endpoint) => &endpoint.spec.name,
-            Self::Uplink(uplink) => &uplink.device,
+            Self::Uplink(uplink) => &uplink.name,
             Self::Underlay(underlay) => &underlay.spec.device,
         }
     }

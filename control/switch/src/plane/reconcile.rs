@@ -140,7 +140,7 @@ impl Port {
     pub fn device_name(&self) -> Option<String> {
         let name = || match &self.owner {
             Owner::Endpoint(endpoint) => endpoint.spec.device.name().map(str::to_owned),
-            Owner::Uplink(_) | Owner::Underlay(_) => Some(self.name().to_owned()),
+            Owner::Uplink(_) | Owner::Underlay(_) => self.wish.finds().map(str::to_owned),
         };
         match (&self.device, &self.wish) {
             (Device::Tap { carrier, .. }, _) => tap_device::name(carrier.as_fd()),

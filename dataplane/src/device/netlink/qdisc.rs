@@ -112,11 +112,32 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn remove_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
+        self.remove_filters(index, handle, &[FIRST, LAST])
+    }
+
+    /// The same only for that of [`Netlink::set_first_classifier`].
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn remove_first_classifier(&mut self, index: u32, handle: u32) -> Result<(), Error> {
+        self.remove_filters(index, handle, &[FIRST])
+    }
+
+    /// The same only for those of [`Netlink::set_last_classifier`].
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn remove_last_classifiers(&mut self, index: u32, handle: u32) -> Result<(), Error> {
+        self.remove_filters(index, handle, &[LAST])
+    }
+
+    fn remove_filters(&mut self, index: u32, handle: u32, priorities: &[u32]) -> Result<(), Error> {
         let unnamed = format!("device {index}");
         let subject = Subject { operation: "remove a tc program from", device: &unnamed };
         let own = Filters { index, hook: TcHandle::MIN_INGRESS, priority: FIRST };
         let egress = Filters { index, hook: TcHandle::MIN_EGRESS, priority: LAST };
-        for place in [own, Filters { priority: LAST, ..own }, egress] {
+        let places = [own, Filters { priority: LAST, ..own }, egress].into_iter();
+        for place in places.filter(|place| priorities.contains(&place.priority)) {
             let filter = place.message(handle, vec![TcAttribute::Kind("bpf".to_owned())]);
             let removed = self.change(subject, RouteNetlinkMessage::DelTrafficFilter(filter), 0);
             // `EINVAL`: the hook has no filter, or another kind at this priority.

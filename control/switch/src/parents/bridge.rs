@@ -1,0 +1,121 @@
+//! The Linux bridges of networks with the key `bridge`.
+//!
+//! Such a bridge is its network's parent, and has the gateway's MAC and IP addresses. The host answers
+//! at these for the devices in the bridge, and heddle for the endpoints.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use dataplane::device::netlink::address::Prefix;
+use dataplane::device::netlink::{self, Link, Netlink};
+use dataplane::ids::{MacAddr, Mtu};
+use model::{Desired, Model, Network, PlanError};
+
+use crate::host_network::HostNetwork;
+
+/// The bridges of one instance.
+#[derive(Debug)]
+pub(super) struct Bridges {
+    /// The alias that marks them.
+    alias: String,
+    /// By name; `None` until those of an earlier process have been looked for.
+    applied: Option<BTreeMap<String, Bridge>>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Bridge {
+    mac: MacAddr,
+    mtu: Mtu,
+    addresses: BTreeSet<Prefix>,
+}
+
+impl Bridges {
+    pub(super) fn new(instance: &str) -> Self {
+        Self { alias: alias(instance), applied: None }
+    }
+
+    pub(super) fn follow(&mut self, model: &Model, host: &HostNetwork, has_link_events: bool) {
+        let bridges = model.networks.values().filter_map(|network| {
+            Some((network.spec.bridge()?.to_owned(), Bridge::of(network, host)))
+        });
+        let wanted: BTreeMap<_, _> = bridges.collect();
+        if self.applied.as_ref() == Some(&wanted) && (wanted.is_empty() || !has_link_events) {
+            return;
+        }
+        if let Err(error) = self.apply(&wanted) {
+            tracing::warn!(%error, "cannot set up the bridge of a network");
+        }
+        self.applied = Some(wanted);
+    }
+
+    fn apply(&self, wanted: &BTreeMap<String, Bridge>) -> Result<(), netlink::Error> {
+        let mut netlink = Netlink::open()?;
+        let mut own = netlink.links()?;
+        own.retain(|link| link.alias.as_ref() == Some(&self.alias));
+        for link in own.iter().filter(|link| !wanted.contains_key(&link.name)) {
+            netlink.delete(link.index)?;
+        }
+        let configured = wanted.iter().map(|(name, bridge)| {
+            let found = own.iter().find(|link| link.name == *name).cloned();
+            let link = found.map_or_else(|| self.create(&mut netlink, name), |own| Ok(Some(own)))?;
+            let before = self.applied.as_ref().and_then(|applied| applied.get(name));
+            link.map_or(Ok(()), |link| bridge.configure(&mut netlink, &link, before))
+        });
+        // One failure does not hold up the others.
+        configured.fold(Ok(()), Result::and)
+    }
+
+    fn create(&self, netlink: &mut Netlink, name: &str) -> Result<Option<Link>, netlink::Error> {
+        netlink.add_bridge(name)?;
+        let Some(link) = netlink.link(name)? else { return Ok(None) };
+        netlink.set_alias(link.index, &self.alias)?;
+        Ok(Some(link))
+    }
+}
+
+impl Bridge {
+    fn of(network: &Network, host: &HostNetwork) -> Self {
+        let subnets = network.spec.subnets.iter();
+        let routed = subnets.filter(|subnet| host.has_route(&network.spec.name, subnet.prefix));
+        let addresses = routed.filter_map(|own| Some((own.gateway?, own.prefix.prefix_len())));
+        Self { mac: network.gateway_mac, mtu: network.spec.mtu, addresses: addresses.collect() }
+    }
+
+    /// Addresses that the administrator has added stay.
+    fn configure(
+        &self,
+        netlink: &mut Netlink,
+        link: &Link,
+        before: Option<&Self>,
+    ) -> Result<(), netlink::Error> {
+        if link.mac != self.mac {
+            netlink.set_mac(link.index, self.mac)?;
+        }
+        if link.mtu != u32::from(self.mtu.bytes()) {
+            netlink.set_mtu(link.index, self.mtu.bytes().into())?;
+        }
+        if !link.up {
+            netlink.set_up(link.index)?;
+        }
+        for address in before.iter().flat_map(|old| old.addresses.difference(&self.addresses)) {
+            netlink.remove_address(link.index, *address)?;
+        }
+        self.addresses.iter().try_for_each(|address| netlink.add_address(link.index, *address))
+    }
+}
+
+/// The new bridges whose names other devices have.
+pub(crate) fn taken_bridges(instance: &str, desired: &Desired, model: &Model) -> Vec<PlanError> {
+    let taken = |network: &config::Network| {
+        let known = model.networks.get(&network.name).and_then(|old| old.spec.bridge());
+        let device = network.bridge().filter(|name| known != Some(name))?;
+        let link = Netlink::open().and_then(|mut netlink| netlink.link(device)).ok()??;
+        let (network, device) = (network.name.clone(), device.to_owned());
+        (link.alias != Some(alias(instance))).then_some(PlanError::BridgeTaken { network, device })
+    };
+    desired.networks().filter_map(taken).collect()
+}
+
+/// No endpoint's alias has a space.
+fn alias(instance: &str) -> String {
+    format!("{instance} bridge")
+}
