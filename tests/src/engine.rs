@@ -1,11 +1,11 @@
 //! Docker Engine on a host of [`Sites`], with heddle for its network driver.
 
-use std::fs;
 use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
 use dataplane::device::netns::Netns;
 use rustix::process::{Pid, Signal, kill_process};
@@ -143,7 +143,7 @@ impl Engine {
         for of_killed in ["pid", "exec/containerd/containerd.pid"] {
             _ = fs::remove_file(place(of_killed));
         }
-        let mut command = Command::new("dockerd");
+        let mut command = program("dockerd");
         command.arg("--data-root").arg(place("data")).arg("--exec-root").arg(place("exec"));
         command.arg("--pidfile").arg(place("pid")).arg("--host").arg(self.address());
         command.args(["--bridge=none", "--storage-driver=vfs"]);
@@ -186,15 +186,15 @@ impl Engine {
 
     /// A command of the engine's.
     pub fn command(&self, words: &[&str]) -> Command {
-        let mut command = Command::new("docker");
+        let mut command = program("docker");
         command.arg("--host").arg(self.address()).args(words);
         command
     }
 
     /// Docker Compose for this engine.
     pub fn compose(&self) -> Command {
-        let mut command = Command::new("docker-compose");
-        command.arg("--host").arg(self.address());
+        let mut command = program("docker-compose");
+        command.env("DOCKER_HOST", self.address());
         command
     }
 
@@ -276,6 +276,17 @@ impl Drop for Engine {
         self.stop();
         end(self.plugin.take(), Signal::TERM);
     }
+}
+
+/// `rest`, after the directories of the Docker under test. Without `HEDDLE_DOCKER_PATH`, that is the installed one.
+pub(crate) fn search_path(rest: &str) -> String {
+    env::var("HEDDLE_DOCKER_PATH").map_or_else(|_| rest.to_owned(), |own| format!("{own}:{rest}"))
+}
+
+fn program(name: &str) -> Command {
+    let mut command = Command::new(name);
+    command.env("PATH", search_path(&env::var("PATH").unwrap_or_default()));
+    command
 }
 
 fn end(process: Option<Child>, signal: Signal) {

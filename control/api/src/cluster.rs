@@ -117,8 +117,8 @@ impl Api {
                 let bad = |error: cluster::pki::token::BadToken| {
                     ApiResponse::refusal(StatusCode::BAD_REQUEST, error.to_string())
                 };
-                let named = || self.daemon.borrow().seeds().to_vec();
-                let seeds = manager.map_or_else(named, |manager| vec![manager]);
+                let own_table = self.daemon.borrow().config().cluster.clone();
+                let seeds = manager.map_or(own_table.join.clone(), |one| own_table.seeds_for(one));
                 if seeds.is_empty() {
                     let sentence = "no manager given: name one, or set `join` in [cluster]";
                     return Err(ApiResponse::refusal(StatusCode::BAD_REQUEST, sentence));

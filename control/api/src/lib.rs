@@ -7,6 +7,7 @@
 //! | `allocation` | gets the addresses and ports that an object needs from the cluster's managers before it is created |
 //! | `cluster`, `upgrade`, [`secrets`] | cluster administration, hot restart, SA keys |
 //! | `trace`, `capture`, `explain` | serve the tools of the `diagnostics` crate |
+//! | `records` | plugin data |
 //! | `doctor` | the setup and the path probes for `heddle doctor` |
 //! | [`show`] | the views of `heddle show`, as JSON and as tables |
 //! | [`metrics`] | the exporter; it reads objects with the same code as `show`, and `families` names the metrics |
@@ -30,6 +31,7 @@ mod explain;
 pub mod metrics;
 mod openapi;
 pub mod query;
+mod records;
 mod response;
 mod route;
 pub mod secrets;
@@ -77,6 +79,8 @@ pub struct Api {
     daemon: Rc<RefCell<Daemon>>,
     /// Limits read-only clients, so that they cannot lock out administrators.
     places: Semaphore,
+    /// Limits the clients that watch plugin data.
+    watchers: Arc<Semaphore>,
     /// Whether a trace is running.
     followed: Rc<Cell<bool>>,
     /// Whether a capture is running.
@@ -95,6 +99,7 @@ impl Api {
         Self {
             daemon,
             places: Semaphore::new(MAX_CLIENTS / 2),
+            watchers: Arc::new(Semaphore::new(records::MAX_WATCHERS)),
             followed: Rc::default(),
             capturing: Rc::default(),
             doctor: Mutex::default(),

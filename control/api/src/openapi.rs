@@ -15,6 +15,7 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use super::cluster::{Appoint, Dismiss, Join, Leave, Pools, Token};
+use super::records::{Event, Put, Records};
 use super::route::Stop;
 use super::secrets::Secrets;
 use super::upgrade::Upgrade;
@@ -71,7 +72,8 @@ pub fn document() -> Value {
 fn calls() -> Vec<Call> {
     let topics = Topic::ALL.into_iter().map(shown);
     let objects = KINDS.into_iter().flat_map(of_kind);
-    topics.chain(objects).chain(of_cluster()).chain(of_process()).chain(of_packets()).collect()
+    let others = [of_records(), of_cluster(), of_process(), of_packets()];
+    topics.chain(objects).chain(others.into_iter().flatten()).collect()
 }
 
 impl Call {
@@ -105,13 +107,15 @@ impl Call {
         }
         let mut json = json!({ "summary": self.summary, "responses": responses });
         json["operationId"] = self.identifier().into();
-        let named = self.path.contains("{name}").then(|| {
-            json!({ "name": "name", "in": "path", "required": true, "schema": { "type": "string" } })
+        let names =
+            self.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+        let named = names.map(|name| {
+            json!({ "name": name, "in": "path", "required": true, "schema": { "type": "string" } })
         });
         let query = self.query.iter().map(|(name, meaning, schema)| {
             json!({ "name": name, "in": "query", "description": meaning, "schema": schema })
         });
-        let parameters: Vec<Value> = named.into_iter().chain(query).collect();
+        let parameters: Vec<Value> = named.chain(query).collect();
         if !parameters.is_empty() {
             json["parameters"] = parameters.into();
         }
@@ -231,6 +235,29 @@ fn of_kind(kind: Kind) -> Vec<Call> {
     };
     calls.extend(listed.map(|topic| Call { path: all, ..shown(topic) }));
     calls
+}
+
+fn of_records() -> Vec<Call> {
+    let table = "/v1/networks/{name}/records/{table}";
+    let record = format!("{table}/{{key}}");
+    let watch = "Stream the records and then their changes, one event per line.";
+    let listed = json!({ "anyOf": [schema::<Records>(), schema::<Event>()] });
+    vec![
+        Call {
+            query: vec![("watch", watch, json!({ "type": "boolean" }))],
+            refusals: &[404, 409, 422],
+            ..Call::new("get", table, "List a table of plugin data, from all live hosts.", listed)
+        },
+        Call {
+            body: Some(taken::<Put>()),
+            refusals: &[404, 409, 422, 500],
+            ..Call::new("put", &*record, "Put a record that this host owns.", nothing())
+        },
+        Call {
+            refusals: &[404, 500],
+            ..Call::new("delete", &*record, "Delete a record that this host owns.", nothing())
+        },
+    ]
 }
 
 fn of_cluster() -> Vec<Call> {

@@ -6,6 +6,7 @@
 //! | `GET /v1/ports`, `networks`, `fdb`, `neighbors`, `groups`, `rules`, `peers`, `sas`, `keys`, `cluster`, `services`, `connections`, `duplicates`, `dns`, `drops`, `counters`, `workers` | returns a topic of `heddle show`; `fdb`, `neighbors`, `groups`, `rules`, `connections` and `dns` take `?limit=N` |
 //! | `POST /v1/networks`, `endpoints`, `peers`, `remotes`, `services` | creates an object with the keys of `[[network]]`, `[[port]]`, `[[peer]]`, `[[remote]]` or `[[service]]`; a remote needs a `name` here |
 //! | `GET`, `PATCH`, `DELETE /v1/networks/NAME`, and so on | shows, changes (RFC 7396) or removes one; a remote moves by its `peer`; `backends` of a service may be a table of those that change, `{"web-1": {"weight": 2}, "web-2": null}` |
+//! | `GET /v1/networks/NAME/records/TABLE`; `PUT`, `DELETE` on `…/KEY` | lists plugin data, or streams its changes with `?watch=true`; puts a `value` or deletes it |
 //! | `POST /v1/cluster/init`, `leave` | creates or leaves a cluster; `{"force": true}` leaves without the managers' consent |
 //! | `POST /v1/cluster/token` | returns the join token for a `role`: `worker`, or `manager` (root only); `{"rotate": true}` generates a new one |
 //! | `POST /v1/cluster/join` | joins with a `token`, at the address of a `manager` |
@@ -29,6 +30,7 @@ use hyper::{Method, Request, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::records::RecordPath;
 use super::response::ApiResponse;
 use super::secrets::Secrets;
 use super::{Api, body, query};
@@ -41,6 +43,7 @@ enum Target<'a> {
     /// All objects of a kind.
     Objects(Kind),
     Object(Kind, &'a str),
+    Records(RecordPath<'a>),
     /// What is asked of the cluster.
     Cluster(&'a str),
     Reload,
@@ -92,6 +95,7 @@ impl Api {
             Target::Explain if head.method == Method::POST => self.explain(body).await,
             Target::Doctor if head.method == Method::GET => self.setup().await,
             Target::Doctor if head.method == Method::POST => Ok(self.probe_paths().await),
+            Target::Records(path) => self.records(&head.method, path, head.uri.query(), body),
             Target::Upgrade => self.upgrade(&head.method, body).await,
             target => match self.prepare(&head.method, &target, &mut body).await {
                 Ok(None) => self.act(&head.method, target, head.uri.query(), body),
@@ -178,6 +182,9 @@ impl<'a> Target<'a> {
     }
 
     fn of(path: &'a str) -> Option<Self> {
+        if let Some(records) = path.strip_prefix("/v1/networks/").and_then(RecordPath::of) {
+            return Some(Self::Records(records));
+        }
         let mut parts = path.strip_prefix("/v1/")?.splitn(2, '/');
         let (first, name) = (parts.next()?, parts.next());
         let kind = match first {

@@ -4,7 +4,7 @@
 //! works with older and newer daemons.
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use config::service::{HostPorts, PortRange};
 use ipnet::IpNet;
@@ -138,6 +138,30 @@ pub struct EndpointSpec<'a> {
     /// Whether it may take its static addresses while they are in quarantine.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub reuse: bool,
+    /// Whether the daemon allocates addresses.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub allocate: Option<bool>,
+}
+
+/// A member of the cluster.
+#[derive(Debug, Deserialize)]
+pub struct ClusterMember {
+    /// Its ID.
+    pub host: u64,
+    /// Its role.
+    pub role: ClusterRole,
+    /// Its address for cluster traffic.
+    pub address: SocketAddr,
+}
+
+/// The role of a host. Docker's swarm uses the same names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ClusterRole {
+    /// It forwards traffic.
+    Worker,
+    /// It also votes on changes of the cluster.
+    Manager,
 }
 
 /// The type of an endpoint's device.

@@ -2,14 +2,17 @@
 //! an object succeeds.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 
 use hyper::Method;
+use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::objects::{
-    Endpoint, EndpointSpec, Keys, Network, NetworkSummary, Port, Service, ServiceSpec,
+    ClusterMember, ClusterRole, Endpoint, EndpointSpec, Keys, Network, NetworkSummary, Port,
+    Service, ServiceSpec,
 };
 use crate::{AsyncClient, Error};
 
@@ -33,6 +36,12 @@ impl AsyncClient {
     pub async fn create_network(&self, keys: &Keys) -> Result<Network, Error> {
         let keys = self.request(Method::POST, "/v1/networks", Some(json!(keys))).await?;
         Ok(Network::from_keys(keys)?)
+    }
+
+    /// Changes keys of a network (RFC 7396).
+    pub async fn update_network(&self, name: &str, patch: &Keys) -> Result<Network, Error> {
+        let path = format!("/v1/networks/{name}");
+        Ok(Network::from_keys(self.request(Method::PATCH, &path, Some(json!(patch))).await?)?)
     }
 
     /// Deletes a network.
@@ -62,6 +71,16 @@ impl AsyncClient {
     /// Records the network namespace of an endpoint's device.
     pub async fn set_endpoint_netns(&self, name: &str, netns: &str) -> Result<Endpoint, Error> {
         let patch = Some(json!({ "netns": netns }));
+        self.request(Method::PATCH, &format!("/v1/endpoints/{name}"), patch).await
+    }
+
+    /// Replaces the addresses of an endpoint.
+    pub async fn set_endpoint_addresses(
+        &self,
+        name: &str,
+        addresses: &[IpNet],
+    ) -> Result<Endpoint, Error> {
+        let patch = Some(json!({ "address": addresses }));
         self.request(Method::PATCH, &format!("/v1/endpoints/{name}"), patch).await
     }
 
@@ -105,6 +124,38 @@ impl AsyncClient {
     /// Deletes a service.
     pub async fn delete_service(&self, name: &str) -> Result<(), Error> {
         self.delete(&format!("/v1/services/{name}")).await
+    }
+
+    /// This host, if it is a member of a cluster.
+    pub async fn cluster_member(&self) -> Result<Option<ClusterMember>, Error> {
+        #[derive(Deserialize)]
+        struct Status {
+            host: Option<u64>,
+            members: Vec<ClusterMember>,
+        }
+        let Status { host, members } = self.request(Method::GET, "/v1/cluster", None).await?;
+        Ok(members.into_iter().find(|member| Some(member.host) == host))
+    }
+
+    /// Creates a cluster with this host as its first manager.
+    pub async fn create_cluster(&self) -> Result<(), Error> {
+        self.call(Method::POST, "/v1/cluster/init", Some(&json!({}))).await.map(drop)
+    }
+
+    /// The cluster's join token for a role.
+    pub async fn join_token(&self, role: ClusterRole) -> Result<String, Error> {
+        #[derive(Deserialize)]
+        struct Reply {
+            token: String,
+        }
+        let body = Some(json!({ "role": role }));
+        Ok(self.request::<Reply>(Method::POST, "/v1/cluster/token", body).await?.token)
+    }
+
+    /// Joins a cluster through a manager.
+    pub async fn join_cluster(&self, token: &str, manager: SocketAddr) -> Result<(), Error> {
+        let body = json!({ "token": token, "manager": manager });
+        self.call(Method::POST, "/v1/cluster/join", Some(&body)).await.map(drop)
     }
 
     async fn find<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>, Error> {

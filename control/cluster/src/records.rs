@@ -1,5 +1,5 @@
 //! The records that each host publishes to the hosts that share a network with it: its endpoints,
-//! its services, and the backends that fail its health checks. The daemon produces and consumes
+//! its services, the backends that fail its health checks, and plugin data. The daemon produces and consumes
 //! them; the cluster thread replicates them.
 //!
 //! A host signs one record set per network, so others can relay it but not modify it. A sync response
@@ -28,7 +28,8 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 use tokio::sync::{oneshot, watch};
 
-/// How the keys of two kinds of records begin.
+/// The prefixes of record keys.
+const DATA: &str = "data/";
 const ENDPOINT: &str = "endpoint/";
 const FAILING: &str = "failing/";
 
@@ -68,6 +69,19 @@ pub struct FailingBackend {
     pub backend: String,
 }
 
+/// A record that an API client has put on its host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataRecord {
+    /// The network's VNI.
+    pub vni: u32,
+    /// The table's name.
+    pub table: String,
+    /// The key in the table.
+    pub key: String,
+    /// The value in Base64, so that its size in a record set does not depend on its characters.
+    pub value: String,
+}
+
 /// One of a host's records, as it is sent. One of a kind that a version does not know is left out there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -78,6 +92,8 @@ pub enum Item {
     Service(Service),
     /// A backend that it has found not to work, whomever the service belongs to.
     Failing(FailingBackend),
+    /// Plugin data.
+    Data(DataRecord),
 }
 
 /// All records of a host, by their keys and networks. A copy is cheap, and so is finding out how it has changed since.
@@ -122,6 +138,7 @@ impl Item {
             Self::Failing(FailingBackend { service, backend, .. }) => {
                 format!("{FAILING}{service}/{backend}")
             }
+            Self::Data(DataRecord { table, key, .. }) => format!("{DATA}{table}/{key}"),
         }
     }
 
@@ -130,6 +147,7 @@ impl Item {
         match self {
             Self::Endpoint(EndpointRecord { vni, .. })
             | Self::Service(Service { vni, .. })
+            | Self::Data(DataRecord { vni, .. })
             | Self::Failing(FailingBackend { vni, .. }) => *vni,
         }
     }
@@ -182,6 +200,14 @@ impl Records {
     /// Those of one service.
     pub fn failing_of(&self, service: &str) -> impl Iterator<Item = &FailingBackend> {
         self.failing_from(&format!("{service}/")).take_while(move |one| one.service == service)
+    }
+
+    /// The plugin data in the tables of one name, by key.
+    pub fn data<'a>(&'a self, table: &'a str) -> impl Iterator<Item = &'a DataRecord> {
+        self.0.from(&(format!("{DATA}{table}/"), 0)).map_while(move |(_, item)| match &**item {
+            Item::Data(record) if record.table == table => Some(record),
+            _ => None,
+        })
     }
 
     /// The records that have come, changed or gone, as they are or were last, and whether they are still there.

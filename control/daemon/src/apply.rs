@@ -107,10 +107,15 @@ impl Daemon {
         let concerns_others = !plan.changes.iter().all(cluster::is_of_others);
         // Backends that fail here may be those of another host's service.
         let concerns_records = concerns_others || plan.changes.iter().any(Change::is_of_service);
+        let removes_network =
+            plan.changes.iter().any(|one| matches!(one, Change::NetworkRemoved(_)));
         self.cluster.note(&plan.changes, begun);
         self.cluster.are_own_others |= concerns_others;
         let done = self.switch.carry_out(plan);
         self.followed(done)?;
+        if removes_network {
+            self.prune_records();
+        }
         if concerns_keys {
             self.follow_sharing();
         }

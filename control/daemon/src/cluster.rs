@@ -25,15 +25,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use cluster::raft::view::View;
 use cluster::records::{self, Item, Records};
 use cluster::{ClusterEvent, HostId, Liveness, NodeInfo, Thread};
-use config::{CLUSTER_PORT, Fingerprint, Seed};
+use config::{Fingerprint, Seed};
 use dataplane::ids::Vni;
 use model::{Change, Network, Stored};
 use serde_json::Value;
 use tokio::sync::mpsc::UnboundedReceiver;
 
+use super::plugin_data::Table;
 use super::{Daemon, Error, Kind};
 use allocations::AllocationState;
 use convergence::ConvergenceProbes;
@@ -203,17 +205,34 @@ impl Daemon {
         let underlay = self.switch.inventory.model().underlay.as_ref();
         let underlay = underlay.filter(|underlay| !underlay.address.is_unspecified())?;
         let told = underlay.spec.advertise.unwrap_or(underlay.address);
-        let listen = self.config.cluster.listen;
-        let listen = listen.unwrap_or_else(|| SocketAddr::new(underlay.address, CLUSTER_PORT));
+        let listen = self.config.cluster.address(underlay.address);
         // What others are told instead of the underlay's address says nothing of another one.
         let is_told = listen.ip() == underlay.address;
         let address = SocketAddr::new(if is_told { told } else { listen.ip() }, listen.port());
-        let name = self.config.host.name.clone().or_else(|| {
+        let underlay = [told].into_iter().chain(underlay.other).collect();
+        Some(NodeInfo { name: self.host_name()?, listen, address, underlay })
+    }
+
+    pub(crate) fn host_name(&self) -> Option<String> {
+        self.config.host.name.clone().or_else(|| {
             let name = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
             Some(name.trim().to_owned())
-        });
-        let underlay = [told].into_iter().chain(underlay.other).collect();
-        Some(NodeInfo { name: name?, listen, address, underlay })
+        })
+    }
+
+    /// The plugin data that live hosts have in a table.
+    pub(crate) fn records_of_others(&self, network: &str, table: &str) -> Table {
+        let network = self.switch.inventory.model().networks.get(network);
+        let vni = network.and_then(|network| network.vni).map(Vni::to_u32);
+        let mut all = Table::new();
+        for (host, records) in self.cluster.said.iter().filter(|(host, _)| !self.is_dead(**host)) {
+            let Some(member) = self.cluster.known.members.get(host) else { continue };
+            all.extend(records.data(table).filter(|own| Some(own.vni) == vni).filter_map(|own| {
+                let value = String::from_utf8(BASE64_STANDARD.decode(&own.value).ok()?).ok()?;
+                Some(((own.key.clone(), member.name.clone()), value))
+            }));
+        }
+        all
     }
 
     /// Takes up what becomes known: the more at once, the less of it is done one by one.
@@ -247,6 +266,7 @@ impl Daemon {
         }
         self.follow_said();
         self.greet(Instant::now());
+        self.data.changed.send_replace(());
         // From here on, these hosts are asked for more.
         drop(holds);
     }
@@ -268,6 +288,7 @@ impl Daemon {
                 }
                 Item::Service(service) => services.hear(host, service, is_there),
                 Item::Failing(_) => do_others_fail = true,
+                Item::Data(_) => {}
             }
         }
         if do_others_fail {
@@ -321,7 +342,7 @@ impl Daemon {
         }
         let is_first = told.is_none();
         let told = told.get_or_insert_default();
-        if told.follow(self.switch.inventory.model()) || is_first {
+        if told.follow(self.switch.inventory.model(), &self.data.own) || is_first {
             thread.tell(told.own.clone());
             greetings.attend(&told.own.networks);
         }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use base::descriptors::FdIndex;
 use cluster::HostId;
 use cluster::raft::view::View;
-use cluster::records::{EndpointRecord, FailingBackend, Item, Records, Service};
+use cluster::records::{DataRecord, EndpointRecord, FailingBackend, Item, Records, Service};
 use config::Host;
 use config::units::Size;
 use keys::KeyMaterial;
@@ -67,6 +67,8 @@ pub struct HandoffRecords {
     pub(crate) host: HostId,
     records: Vec<EndpointRecord>,
     services: HandoffServices,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    data: Vec<DataRecord>,
     /// What the records have come to: bodies with the keys of `[[remote]]`, by where they are stored.
     #[serde(default)]
     pub(crate) remotes: BTreeMap<String, Value>,
@@ -85,13 +87,14 @@ struct HandoffServices {
 impl HandoffRecords {
     /// That a host has said this, and nothing has come of it.
     pub(crate) fn new(host: HostId, all: &Records) -> Self {
-        let (records, services, remotes, is_dead) = Default::default();
-        let mut said = Self { host, records, services, remotes, is_dead };
+        let (records, services, data, remotes, is_dead) = Default::default();
+        let mut said = Self { host, records, services, data, remotes, is_dead };
         for item in all.iter().cloned() {
             match item {
                 Item::Endpoint(record) => said.records.push(record),
                 Item::Service(service) => said.services.own.push(service),
                 Item::Failing(failing) => said.services.failing.push(failing),
+                Item::Data(record) => said.data.push(record),
             }
         }
         said
@@ -103,6 +106,7 @@ impl HandoffRecords {
         let own = self.services.own.iter().cloned().map(Item::Service);
         endpoints
             .chain(own)
+            .chain(self.data.iter().cloned().map(Item::Data))
             .chain(self.services.failing.iter().cloned().map(Item::Failing))
             .collect()
     }

@@ -19,6 +19,7 @@
 //! | `apply` | plans, stores and applies a change |
 //! | `reconcile` | plans again when the underlay's device changes |
 //! | `cluster` | other hosts' peers, endpoints and services; this host's records and allocations |
+//! | [`plugin_data`] | the records that API clients share within a network |
 //! | `keys` | installs the SAs that the key exchange negotiates |
 //! | `path_probes` | probes the paths to peers for `heddle doctor` |
 //! | [`hot_restart`], `handoff` | `heddle upgrade`: the protocol, and the state that it passes on |
@@ -35,6 +36,7 @@ mod keys;
 mod kind;
 mod merge_patch;
 mod path_probes;
+pub mod plugin_data;
 mod port_conflicts;
 mod reconcile;
 pub mod reload;
@@ -86,6 +88,7 @@ pub struct Daemon {
     leaving: Vec<DeviceLocation>,
     keys: KeyExchange,
     cluster: Cluster,
+    data: plugin_data::PluginData,
     path_probes: PathProbes,
     ending: Rc<ShutdownSignal>,
 }

@@ -20,7 +20,10 @@ impl Daemon {
         let Ok(service) = config::Service::from_json(body.clone()) else { return Ok(()) };
         let services = &self.switch.inventory.model().services;
         let before = services.get(&service.name).map_or(&[][..], |old| &old.ports);
-        let is_new = |port: &&Listener| port.published_ports().is_some() && !before.contains(port);
+        let is_new = |port: &&Listener| {
+            port.published.is_some_and(|own| own.port.is_some() && !own.is_swarm)
+                && !before.contains(port)
+        };
         let new: Vec<_> = service.ports.iter().filter(is_new).collect();
         if new.is_empty() {
             return Ok(());

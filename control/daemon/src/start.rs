@@ -24,6 +24,7 @@ use crate::{Daemon, Error, by_name};
 use crate::cluster::Cluster;
 use crate::hot_restart::HandoffState;
 use crate::keys::KeyExchange;
+use crate::plugin_data::PluginData;
 
 impl Daemon {
     /// Starts the switch with what the file at `path` and the stored state say.
@@ -50,6 +51,8 @@ impl Daemon {
         estate.settings.into_iter().for_each(|settings| settings.keep(&mut config.host));
         let mut store = Store::open(&config.host.state)?;
         let mut kept = store.load()?;
+        let data =
+            PluginData { own: store.load_data()?.into_iter().collect(), ..Default::default() };
         let legacy = estate.plane.map(|plane| (plane, files));
         if legacy.is_some() {
             store.hold();
@@ -83,11 +86,13 @@ impl Daemon {
             leaving: Vec::new(),
             keys,
             cluster: Cluster::new(cluster, own),
+            data,
             path_probes: Default::default(),
             ending: Rc::default(),
         };
         daemon.hear_again(estate.said, estate.services);
         daemon.take_up(kept, estate.register)?;
+        daemon.prune_records();
         daemon.switch.forget_vectors();
         daemon.switch.keep_out(&estate.failing).map_err(Error::Switch)?;
         Ok(daemon)

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::{fmt, fs};
 
 use base::host_listeners::{Listener, listeners};
+use config::Config;
 use config::service::{Backend, BackendTarget};
-use config::{CLUSTER_PORT, Config};
 use dataplane::wire::{esp, protocol};
 use ipnet::IpNet;
 use model::Model;
@@ -113,7 +113,7 @@ pub(crate) fn of(config: &Config, model: &Model, is_raw: bool, is_member: bool) 
         }
         let negotiates = model.peers.values().any(|peer| peer.spec.fingerprint.is_some());
         add(Purpose::KeyExchange, true, at(config.encryption.port), encrypts && negotiates);
-        let cluster = config.cluster.listen.unwrap_or_else(|| at(CLUSTER_PORT));
+        let cluster = config.cluster.address(underlay.address);
         for is_tcp in [true, false] {
             add(Purpose::Cluster, is_tcp, cluster, is_member || !config.cluster.join.is_empty());
         }

@@ -14,8 +14,9 @@ use ipnet::IpNet;
 
 use crate::{Publication, Setup};
 
-/// `NF_IP_PRI_NAT_DST`, `NF_IP_PRI_FILTER` and `NF_IP_PRI_NAT_SRC`.
-const DNAT: i32 = -100;
+/// Before `NF_IP_PRI_NAT_DST`, and so before Docker's rules for a port that its swarm publishes too.
+const DNAT: i32 = -101;
+/// `NF_IP_PRI_FILTER` and `NF_IP_PRI_NAT_SRC`.
 const FILTER: i32 = 0;
 const SNAT: i32 = 100;
 

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use config::service::{BackendTarget, Listener, Mode};
 use config::{
-    Config, Firewall, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, ParentKind, Report, Rule, Sa,
-    Transport, Trunk, UnknownNeighbor, Workers,
+    Config, Firewall, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, ParentKind, Report,
+    Rule, Sa, Transport, Trunk, UnknownNeighbor, Workers,
 };
 use dataplane::ids::{Mtu, SegmentId};
 use ipnet::IpNet;

@@ -5,6 +5,8 @@
 //! applied entirely or not at all. Opening verifies every page, so a file that was altered
 //! externally is rejected as a whole.
 
+mod reserve;
+
 use std::fs::{self, File};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -21,10 +23,12 @@ use thiserror::Error;
 use crate::device_location::DeviceLocation;
 use crate::ipam::{Lease, Record};
 use crate::{DrainRecord, ListenerKey, PublishedRecord, Stored, VniRecord};
+use reserve::Reserve;
 
 /// The format that this version writes; a higher one is of a later version.
 const FORMAT: u64 = 1;
 const FILE_NAME: &str = "heddle.redb";
+const RESERVE_NAME: &str = "reserve";
 
 /// Facts about the file itself, by name.
 const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
@@ -55,6 +59,8 @@ const DRAINS: TableDefinition<'_, (&str, &str), u64> = TableDefinition::new("dra
 /// Services, protocols and services' own ports to the published ports that heddle has chosen. Files of earlier versions
 /// have no such table.
 const PUBLISHED: TableDefinition<'_, (&str, u8, u16), u16> = TableDefinition::new("published");
+/// Networks, tables and keys to the values of plugin data. Files of earlier versions have no such table.
+const DATA: TableDefinition<'_, (&str, &str, &str), &str> = TableDefinition::new("data");
 
 /// Why the state can't be read or written.
 #[derive(Debug, Error)]
@@ -117,6 +123,17 @@ pub struct State {
     pub published: Vec<(ListenerKey, u16)>,
 }
 
+/// Identifies one of this host's records of plugin data.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DataKey {
+    /// The network's name.
+    pub network: String,
+    /// The table's name.
+    pub table: String,
+    /// The key in the table.
+    pub key: String,
+}
+
 /// A service's backend, and since when it drains.
 pub type Drain = ((String, BackendTarget), Duration);
 
@@ -145,6 +162,8 @@ pub enum Edit {
     Drain(DrainRecord),
     /// A published port is chosen for a service, or given up.
     Publish(PublishedRecord),
+    /// A record of plugin data is put or deleted.
+    Data(DataKey, Option<String>),
 }
 
 /// The open state file. Only one process has it open at a time.
@@ -155,6 +174,7 @@ pub struct Store {
     path: PathBuf,
     /// What is written as soon as this heddle is the one that counts.
     held: Option<(Vec<Record>, Vec<Edit>)>,
+    reserve: Reserve,
 }
 
 impl Store {
@@ -171,8 +191,10 @@ impl Store {
         let database = Some(open(&path)?);
         // The file's name must be as durable as what is in it.
         File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed)?;
-        let store = Self { database, path, held: None };
+        let reserve = Reserve::at(directory.join(RESERVE_NAME));
+        let mut store = Self { database, path, held: None, reserve };
         store.prepare()?;
+        store.reserve.fill();
         Ok(store)
     }
 
@@ -183,7 +205,7 @@ impl Store {
         let path = PathBuf::new();
         let opened = Database::builder().create_with_backend(backend);
         let database = Some(opened.map_err(|error| cannot_open(&path, error))?);
-        let store = Self { database, path, held: None };
+        let store = Self { database, path, held: None, reserve: Reserve::default() };
         store.prepare()?;
         Ok(store)
     }
@@ -230,6 +252,24 @@ impl Store {
         state.drains = self.drains(&read)?;
         state.published = self.published(&read)?;
         Ok(state)
+    }
+
+    /// Reads the plugin data.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Storage`].
+    pub fn load_data(&self) -> Result<Vec<(DataKey, String)>, Error> {
+        let table = match self.read()?.open_table(DATA) {
+            Err(TableError::TableDoesNotExist(_)) => return Ok(Vec::new()),
+            table => table.map_err(|e| self.failed(e))?,
+        };
+        let records = table.iter().map_err(|e| self.failed(e))?.map(|entry| {
+            let (id, value) = entry.map_err(|e| self.failed(e))?;
+            let [network, table, key] = <[&str; 3]>::from(id.value()).map(str::to_owned);
+            Ok((DataKey { network, table, key }, value.value().to_owned()))
+        });
+        records.collect()
     }
 
     fn published(&self, read: &ReadTransaction) -> Result<Vec<(ListenerKey, u16)>, Error> {
@@ -290,6 +330,15 @@ impl Store {
             more.extend_from_slice(edits);
             return Ok(());
         }
+        let mut written = self.try_write(records, edits);
+        if written.is_err() && edits.iter().any(Edit::is_removal) && self.reserve.release() {
+            written = self.try_write(records, edits);
+        }
+        self.reserve.fill();
+        written
+    }
+
+    fn try_write(&mut self, records: &[Record], edits: &[Edit]) -> Result<(), Error> {
         if self.database.is_none() {
             self.database = Some(open(&self.path)?);
         }
@@ -412,12 +461,27 @@ impl Store {
     }
 }
 
+impl Edit {
+    fn is_removal(&self) -> bool {
+        matches!(
+            self,
+            Self::RemoveNetwork(_)
+                | Self::RemoveEndpoint(_)
+                | Self::RemovePeer(_)
+                | Self::RemoveRemote(_)
+                | Self::RemoveService(_)
+                | Self::Data(_, None)
+        )
+    }
+}
+
 fn apply(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> {
     let (table, name, body) = match edit {
         Edit::Occupy(site) | Edit::Vacate(site) => return settle(write, edit, site),
         Edit::Number(record) => return number(write, record),
         Edit::Drain(record) => return drain(write, record),
         Edit::Publish(record) => return publish(write, record),
+        Edit::Data(id, value) => return data(write, id, value.as_deref()),
         Edit::Put(stored @ Stored::Network(body)) => (NETWORKS, stored.name(), Some(body)),
         Edit::Put(stored @ Stored::Endpoint(body)) => (ENDPOINTS, stored.name(), Some(body)),
         Edit::Put(stored @ Stored::Peer(body)) => (PEERS, stored.name(), Some(body)),
@@ -433,6 +497,15 @@ fn apply(write: &WriteTransaction, edit: &Edit) -> Result<(), redb::Error> {
     match body {
         Some(body) => table.insert(name, body.to_string().as_str())?,
         None => table.remove(name)?,
+    };
+    Ok(())
+}
+
+fn data(write: &WriteTransaction, id: &DataKey, value: Option<&str>) -> Result<(), redb::Error> {
+    let (mut table, key) = (write.open_table(DATA)?, (&*id.network, &*id.table, &*id.key));
+    match value {
+        Some(value) => table.insert(key, value)?,
+        None => table.remove(key)?,
     };
     Ok(())
 }

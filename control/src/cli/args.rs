@@ -40,14 +40,21 @@ pub(super) enum Command {
     /// leaves the containers' devices in place for the next start; `heddle stop --detach` removes
     /// them. HEDDLE_LOG sets the log level: error, warn, info (default), debug or trace.
     Run {
-        /// The configuration file.
-        #[arg(long, value_name = "FILE", default_value = CONFIG)]
-        config: PathBuf,
+        /// The configuration file. Default: /etc/heddle/heddle.toml, or without that the settings of
+        /// `heddle setup`, which are kept in /var/lib/heddle/default.toml.
+        #[arg(long, value_name = "FILE")]
+        config: Option<PathBuf>,
         /// Handoff protocol version. Passed by the running daemon to the new process; see
         /// `upgrade`.
         #[arg(long, value_name = "PROTOCOL", hide = true)]
         take_over: Option<u32>,
     },
+    /// Configure this host with defaults, and restart the daemon with systemd.
+    ///
+    /// The underlay is the device of the default route. heddle serves Docker Engine, installs its
+    /// plug-in for swarm mode, avoids the swarm's ports, and forms its cluster from the swarm's nodes.
+    /// There is a bridge network `default`. A file with settings of its own is not changed.
+    Setup,
     /// Validate a configuration file and print a summary of it.
     ///
     /// Each error is reported with its line, the value found and the value expected.

@@ -19,6 +19,7 @@ mod perf;
 mod replay;
 mod search;
 mod services;
+mod setup;
 mod show;
 mod top;
 mod trace;
@@ -51,8 +52,11 @@ pub fn main() -> ExitCode {
 /// The command line. Container runtimes and netavark run a link to heddle, and leave the first word out.
 fn words() -> Vec<OsString> {
     let mut words: Vec<OsString> = env::args_os().collect();
+    let is_flag = |word: &OsString| word.as_encoded_bytes().starts_with(b"-");
     match words.get(1) {
         None if env::var_os(cni::COMMAND).is_some() => words.push("cni".into()),
+        // netavark's `setup` has a namespace as its argument.
+        Some(word) if word == "setup" && words[2..].iter().all(is_flag) => {}
         Some(word) if Netavark::NAMES.iter().any(|name| word == name) => {
             words.insert(1, "netavark".into());
         }
@@ -66,8 +70,10 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
     match arguments.command {
         Command::Run { config, take_over } => {
             log::start();
+            let config = config.map_or_else(setup::default_file, Ok)?;
             Ok(crate::run::run(&config, take_over)?)
         }
+        Command::Setup => setup::run(),
         Command::Check { config } => print(model::check::check(&config)?),
         Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),

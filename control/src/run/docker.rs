@@ -5,13 +5,15 @@ use std::path::{Path, PathBuf};
 
 use base::unix_socket::Socket;
 use config::Host;
-use plugins::docker::{Plugin, Scope, Watcher};
+use plugins::docker::{NodeSetup, Plugin, Scope, Watcher};
 use tokio::task::JoinSet;
 
 use super::RunError;
 
 /// Subdirectory of the state directory that records which services belong to a swarm.
 const SWARM_SERVICES_DIR: &str = "services";
+/// That of the managed plug-in.
+const SWARM_PLUGIN_DIR: &str = "swarm";
 
 /// The Docker Engine driver and the swarm watcher, if configured. Dropping this stops them.
 #[derive(Default)]
@@ -45,6 +47,10 @@ impl DockerTasks {
             let watcher = Watcher::open(engine, &host.api, &host.state.join(SWARM_SERVICES_DIR));
             this.tasks
                 .spawn_local(watcher.map_err(|error| RunError::Docker(error.into()))?.watch());
+            if host.swarm_setup {
+                let state = host.state.join(SWARM_PLUGIN_DIR);
+                this.tasks.spawn_local(NodeSetup::new(engine, &host.api, &state).run());
+            }
         }
         Ok(this)
     }

@@ -128,6 +128,7 @@ impl Switch {
             self.choose_routes(model);
         }
         if concerns_host(changes, model) {
+            self.ports.share_with_swarm(setup::swarm_ports(model).collect());
             self.ports.publish(setup::publications(model));
             self.choose_bypassed(model);
         }

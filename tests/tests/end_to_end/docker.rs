@@ -124,10 +124,12 @@ const COMPOSE: &str = r#"
 version: "3"
 services:
   server:
+    container_name: server
     image: busybox
     command: ["httpd", "-f", "-p", "80", "-h", "/bin"]
     networks: [web]
   client:
+    container_name: client
     image: busybox
     command: ["sleep", "3600"]
     mac_address: "02:00:00:00:00:67"
@@ -158,9 +160,9 @@ fn compose_files_work_as_they_are() {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };
     compose(&["up", "--detach"]);
-    engine.wait_until_served("demo_server_1");
-    get(&engine, "demo_client_1", "demo_server_1");
-    let address = engine.run(&["exec", "demo_client_1", "ip", "addr", "show", "eth0"]);
+    engine.wait_until_served("server");
+    get(&engine, "client", "server");
+    let address = engine.run(&["exec", "client", "ip", "addr", "show", "eth0"]);
     for said in ["10.66.0.50/24", "mtu 1400", "02:00:00:00:00:67"] {
         assert!(address.contains(said), "{address}");
     }

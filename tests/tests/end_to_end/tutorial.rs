@@ -1,124 +1,112 @@
 //! Runs the `console` blocks of `docs/tutorial.md` on two hosts, and compares the output that the
-//! page shows. The page's installation step is replaced by `BOOT`.
+//! page shows. The package is replaced by heddle's binary and a stand-in for `systemctl`.
 
-use std::io::{BufRead, BufReader};
-use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
 
-use dataplane::device::netlink::Netlink;
 use perf::lab::Cancel;
 use perf::lab::host::{Container, Lab};
-use tests::{DEVICE, Turn, assign, eventually, heddle};
+use tempfile::TempDir;
+use tests::{Machine, Turn, eventually};
 
 const PAGE: &str = include_str!("../../../docs/tutorial.md");
 
-/// For the daemon to start, and for a change to reach the other host.
+/// For a change to reach the other host.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Gives a host private copies of the directories that the page uses, and starts its daemon. `cat`
-/// is the init process of the host: when its input is closed, all of the host's processes end.
-/// Arguments: the hostname, the binary, the configuration.
-const BOOT: &str = r#"
-    set -e
-    echo "$1" > /proc/sys/kernel/hostname
-    exec 3< "$2"
-    for directory in /run /tmp /var/lib /usr/local/bin; do mount -t tmpfs tmpfs $directory; done
-    mount -t bpf bpf /sys/fs/bpf
-    cat <&3 > /usr/local/bin/heddle
-    chmod +x /usr/local/bin/heddle
-    cp -a /etc /run/etc
-    mount --bind /run/etc /etc
-    # `ip netns exec` mounts over this file, so it must not be a link into /run.
-    rm -f /etc/resolv.conf
-    touch /etc/resolv.conf
-    mkdir -p /etc/heddle
-    echo "$3" > /etc/heddle/heddle.toml
-    ip link set lo up
-    heddle run >&2 &
-    echo booted
-    exec cat
+/// Makes `heddle setup` start the daemon.
+const SYSTEMD: &str = r#"
+    mkdir -p /run/systemd/system
+    cat > /usr/local/bin/systemctl <<'END'
+#!/bin/sh
+[ "$*" = "restart heddle.service" ] || exit 0
+setsid --fork heddle run --config /etc/heddle/heddle.toml < /dev/null >> /var/log/heddle 2>&1
+until heddle show ports > /dev/null 2>&1; do sleep 0.1; done
+END
+    chmod +x /usr/local/bin/systemctl
 "#;
 
-const PATH: &str = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// The page's two hosts, and their router at 192.0.2.1.
+pub(super) struct Site {
+    pub(super) hosts: [Machine; 2],
+    pub(super) router: Container,
+    _namespaces: [Container; 2],
+    _disks: TempDir,
+    _lab: Lab,
+    _turn: Turn,
+}
 
-/// A host with its own network, mount, UTS and PID namespaces.
-struct Host(Child);
-
-impl Host {
-    fn boot(container: &Container, address: &str) -> Self {
-        let up = |netlink: &mut Netlink| {
-            let index = netlink.link(DEVICE)?.expect("the veth").index;
-            netlink.set_up(index)
-        };
-        container.netlink(up).unwrap();
-        assign(container, DEVICE, &[address.parse().unwrap()]);
-
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "--uts", "--pid", "--fork", "--mount-proc", "bash", "-c", BOOT]);
-        command.args(["boot", container.name()]).arg(heddle()).args(blocks("```toml\n"));
-        command.env("PATH", PATH).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut host = Self(container.netns().run(|| command.spawn()).unwrap().unwrap());
-        let mut line = String::new();
-        BufReader::new(host.0.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        assert_eq!(line, "booted\n");
-        eventually("the daemon answers", CONVERGENCE_TIMEOUT, || {
-            host.run("heddle show ports").status.success().then_some(())
+impl Site {
+    pub(super) fn boot() -> Self {
+        let turn = Turn::take();
+        let (lab, disks) = (Lab::new(Cancel::new()).unwrap(), tempfile::tempdir().unwrap());
+        let router = lab.container("router").unwrap();
+        let bridge = router.netlink(|netlink| {
+            netlink.add_bridge("lan")?;
+            let index = netlink.link("lan")?.expect("the bridge").index;
+            netlink.add_address(index, ([192, 0, 2, 1].into(), 24))?;
+            netlink.set_up(index).map(|()| index)
         });
-        host
+        let bridge = bridge.unwrap();
+        let namespaces = ["host-a", "host-b"].map(|name| lab.container(name).unwrap());
+        let hosts = [0, 1].map(|number| {
+            let own = &namespaces[number];
+            let connected = router.netlink(|netlink| {
+                netlink.add_veth(own.name(), "eth0", 1, Some(own.netns()))?;
+                let index = netlink.link(own.name())?.expect("the veth").index;
+                netlink.set_master(index, Some(bridge))?;
+                netlink.set_up(index)
+            });
+            connected.unwrap();
+            let host = Machine::boot(own, &disks.path().join(own.name()));
+            host.run(&format!(
+                "ip link set eth0 up && ip address add 192.0.2.{}/24 dev eth0 && \
+                 ip route add default via 192.0.2.1",
+                11 + number
+            ));
+            host
+        });
+        Self { hosts, router, _namespaces: namespaces, _disks: disks, _lab: lab, _turn: turn }
     }
 
-    fn run(&self, line: &str) -> Output {
-        let pid = self.0.id();
-        let mut command = Command::new("nsenter");
-        command.arg(format!("--target={pid}")).args(["--net", "--mount", "--uts"]);
-        command.arg(format!("--pid=/proc/{pid}/ns/pid_for_children"));
-        command.args(["timeout", "30", "bash", "-o", "pipefail", "-c", line]);
-        command.env_clear().env("PATH", PATH).output().unwrap()
+    /// Runs the `console` blocks under a heading. Returns the number of commands in each block.
+    pub(super) fn follow(&self, heading: &str) -> Vec<usize> {
+        self.hosts.iter().for_each(|host| _ = host.run(SYSTEMD));
+        let blocks = section(heading).split("```console").skip(1);
+        let mut token = String::new();
+        let run_block = |block: &str| {
+            // A step is a prompt and a command, followed by the lines of its expected output.
+            let steps = block.split("\n```").next().unwrap().split("\nhost-").skip(1);
+            steps.map(|step| self.take(step, &mut token)).count()
+        };
+        blocks.map(run_block).collect()
+    }
+
+    fn take(&self, step: &str, token: &mut String) {
+        let (host, rest) = step.split_once("# ").expect("a prompt");
+        let host = &self.hosts[usize::from(host == "b")];
+        let (line, expected) = rest.split_once('\n').unwrap_or((rest, ""));
+        let line = line.replace("TOKEN", token);
+        if !expected.is_empty() {
+            // Only commands with expected output are repeated: they change nothing.
+            return eventually(&line, CONVERGENCE_TIMEOUT, || {
+                let output = host.try_run(&line);
+                (String::from_utf8_lossy(&output.stdout).trim() == expected).then_some(())
+            });
+        }
+        let printed = host.run(&line);
+        let is_token = |word: &&str| word.starts_with("heddle-1-") || word.starts_with("SWMTKN-");
+        if let Some(printed) = printed.split_whitespace().find(is_token) {
+            *token = printed.to_owned();
+        }
     }
 }
 
-impl Drop for Host {
-    fn drop(&mut self) {
-        // `wait` closes the input first.
-        let _ = self.0.wait();
-    }
-}
-
-/// The contents of the page's code blocks that begin with `fence`.
-fn blocks(fence: &'static str) -> impl Iterator<Item = &'static str> {
-    PAGE.split(fence).skip(1).filter_map(|rest| rest.split("```").next())
+pub(super) fn section(heading: &str) -> &'static str {
+    PAGE.split("\n## ").find(|section| section.starts_with(heading)).expect("the heading")
 }
 
 #[test]
-fn the_commands_of_the_tutorial_work() {
-    let _turn = Turn::take();
-    let lab = Lab::new(Cancel::new()).unwrap();
-    let [a, b] = ["host-a", "host-b"].map(|name| lab.container(name).unwrap());
-    a.netlink(|netlink| netlink.add_veth(DEVICE, DEVICE, 1, Some(b.netns()))).unwrap();
-    let hosts = [Host::boot(&a, "192.0.2.11"), Host::boot(&b, "192.0.2.12")];
-
-    // A step is a prompt and a command, followed by the lines of its expected output.
-    let script: String = blocks("```console\n").flat_map(|block| ["\n", block.trim()]).collect();
-    let steps: Vec<&str> = script.split("\nhost-").skip(1).collect();
-    assert!(steps.len() > 20, "{steps:#?}");
-    let mut token = String::new();
-    for step in steps {
-        let (host, rest) = step.split_once("# ").expect("a prompt");
-        let host = &hosts[usize::from(host == "b")];
-        let (line, expected) = rest.split_once('\n').unwrap_or((rest, ""));
-        let line = line.replace("TOKEN", &token);
-        // Only commands with expected output are repeated: they change nothing.
-        let printed = eventually(&line, CONVERGENCE_TIMEOUT, || {
-            let output = host.run(&line);
-            let printed = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-            if expected.is_empty() {
-                assert!(output.status.success(), "{line}: {output:?}");
-                return Some(printed);
-            }
-            (output.status.success() && printed == expected).then_some(printed)
-        });
-        if line == "heddle cluster token" {
-            token = printed;
-        }
-    }
+fn the_commands_without_docker_work() {
+    let commands: usize = Site::boot().follow("Without Docker").iter().sum();
+    assert!(commands > 20, "{commands}");
 }

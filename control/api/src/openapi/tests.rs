@@ -19,6 +19,9 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("post", "/v1/networks", "", r#"{"name": "n", "driver": "bridge", "subnets": "10.8.0.0/24"}"#),
     ("get", "/v1/networks/{name}", "n", ""),
     ("patch", "/v1/networks/{name}", "n", r#"{"isolated": false, "mtu": null}"#),
+    ("put", "/v1/networks/{name}/records/{table}/{key}", "n", r#"{"value": "v"}"#),
+    ("get", "/v1/networks/{name}/records/{table}", "n", ""),
+    ("delete", "/v1/networks/{name}/records/{table}/{key}", "n", ""),
     ("post", "/v1/endpoints", "", r#"{"name": "e", "network": "n", "kind": "memory"}"#),
     ("get", "/v1/endpoints/{name}", "e", ""),
     ("patch", "/v1/endpoints/{name}", "e", r#"{"aliases": ["db"]}"#),
@@ -119,7 +122,7 @@ fn every_call_is_as_it_is_described() {
         for &(path, _) in &made {
             for method in ["get", "post", "patch", "delete", "put"] {
                 if !made.contains(&(path, method)) {
-                    let path = path.replace("{name}", "x");
+                    let path = path.replace(['{', '}'], "");
                     let (status, body) = ask(&socket, &method.to_uppercase(), &path, "").await;
                     assert_eq!(status, 405, "{method} {path} is not described: {body}");
                 }
@@ -142,7 +145,7 @@ async fn call(
         fits(document, schema, &serde_json::from_str(body).unwrap(), path);
     }
     let target = match path.contains("{name}") {
-        true => path.replace("{name}", asked),
+        true => path.replace("{name}", asked).replace(['{', '}'], ""),
         false => format!("{path}{asked}"),
     };
     let (status, answer) = ask(socket, &method.to_uppercase(), &target, body).await;

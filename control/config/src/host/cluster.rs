@@ -1,8 +1,8 @@
 //! The `[cluster]` table: the listen address for cluster traffic and the managers to join through.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use super::seed::Seed;
+use super::seed::{CLUSTER_PORT, Seed};
 use crate::document::fields::Fields;
 use crate::document::report::Problem;
 use crate::document::values::{self, Mismatch};
@@ -14,11 +14,30 @@ use crate::schema;
 pub struct Cluster {
     /// Where it takes what others say about the cluster; `None` is the underlay's address, and the standard port.
     pub listen: Option<SocketAddr>,
+    /// The port on the underlay's address, without `listen`; `None` is the standard one.
+    pub port: Option<u16>,
     /// Managers, by which it joins, and which it asks where it doesn't find the others any more.
     pub join: Vec<Seed>,
 }
 
 impl Cluster {
+    /// Where a host with this underlay address listens.
+    pub fn address(&self, underlay: IpAddr) -> SocketAddr {
+        self.listen.unwrap_or_else(|| SocketAddr::new(underlay, self.port.unwrap_or(CLUSTER_PORT)))
+    }
+
+    /// Where to look for a manager. One that is named without a port is tried at `port` first.
+    pub fn seeds_for(&self, manager: Seed) -> Vec<Seed> {
+        let moved = self.port.and_then(|port| match &manager {
+            Seed::Address(at) if at.port() == CLUSTER_PORT => {
+                Some(Seed::Address((at.ip(), port).into()))
+            }
+            Seed::Name(name, CLUSTER_PORT) => Some(Seed::Name(name.clone(), port)),
+            _ => None,
+        });
+        moved.into_iter().chain([manager]).collect()
+    }
+
     /// Reads the table; what is wrong is left out.
     pub(crate) fn read(node: &Node, path: Path, problems: &mut Vec<Problem>) -> Self {
         let Some(mut fields) = Fields::open(node, path, &schema::CLUSTER, problems) else {
@@ -26,10 +45,15 @@ impl Cluster {
         };
         let manager = "a manager such as \"manager.example\" or \"192.0.2.10:7946\"";
         let join = fields.list("join", values::parsed(manager));
-        Self {
-            listen: fields.optional("listen", listen),
-            join: join.into_iter().map(|(_, seed)| seed).collect(),
+        if fields.has("listen") && fields.has("port") {
+            fields.refuse("port", "with `listen`", "in `listen`, as in \"192.0.2.11:7950\"");
         }
+        let own = Self {
+            listen: fields.optional("listen", listen),
+            port: fields.optional("port", values::port),
+            join: Vec::new(),
+        };
+        Self { join: join.into_iter().flat_map(|(_, seed)| own.seeds_for(seed)).collect(), ..own }
     }
 }
 

@@ -40,8 +40,10 @@ pub struct Host {
     pub netns: String,
     /// The socket by which Docker Engine finds it as a network driver; `None` is for none.
     pub docker: Option<PathBuf>,
-    /// The socket of a Docker Engine that manages a swarm, whose services with labels are heddle's; `None` is for none.
+    /// The socket of a Docker Engine that manages a swarm, whose services heddle serves; `None` is for none.
     pub swarm: Option<PathBuf>,
+    /// Whether heddle installs its plug-in in that engine, and forms its cluster from the swarm.
+    pub swarm_setup: bool,
     /// Whether the kernel forwards established flows.
     pub offload: Offload,
     /// Whether new veth endpoints send TCP in GSO packets above 64 KiB.
@@ -82,6 +84,7 @@ impl Default for Host {
             netns: "heddle".to_owned(),
             docker: None,
             swarm: None,
+            swarm_setup: false,
             offload: Offload::Auto,
             big_tcp: false,
         }
@@ -95,6 +98,10 @@ impl Host {
         let Some(mut fields) = Fields::open(node, path, &schema::HOST, problems) else {
             return default;
         };
+        let swarm_setup = fields.optional("swarm_setup", values::boolean).unwrap_or(false);
+        if swarm_setup && !fields.has("swarm") {
+            fields.refuse("swarm_setup", "without `swarm`", "with `swarm`, the engine's socket");
+        }
         Self {
             name: fields.optional("name", values::name),
             workers: fields.optional("workers", workers).unwrap_or(default.workers),
@@ -110,6 +117,7 @@ impl Host {
             netns: fields.optional("netns", values::name).unwrap_or(default.netns),
             docker: fields.optional("docker", values::path),
             swarm: fields.optional("swarm", values::path),
+            swarm_setup,
             offload: fields.optional("offload", values::choice(OFFLOADS)).unwrap_or_default(),
             big_tcp: fields.optional("big_tcp", values::boolean).unwrap_or(false),
         }

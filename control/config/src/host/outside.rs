@@ -131,6 +131,7 @@ impl Outside {
             addresses: Vec::new(),
             mac: None,
             aliases: Vec::new(),
+            allocate: true,
             reuse: false,
             limits: Limits::default(),
             acl: None,

@@ -36,6 +36,8 @@ pub struct Port {
     pub device: Device,
     /// The addresses that it must have. [Others](Self::is_given) may be allocated.
     pub addresses: Vec<Address>,
+    /// Whether heddle allocates any address for it.
+    pub allocate: bool,
     /// Whether it takes these also while they rest: whoever asks for them keeps account of addresses himself.
     pub reuse: bool,
     /// Its station's address; `None` is made from its IP address.
@@ -76,6 +78,7 @@ impl Port {
             name: name.unwrap_or_default(),
             device: device.unwrap_or(Device::Memory),
             addresses: addresses(&mut fields),
+            allocate: fields.optional("allocate", values::boolean).unwrap_or(true),
             reuse: fields.optional("reuse", values::boolean).unwrap_or(is_an_engines),
             mac: fields.optional("mac", values::mac),
             aliases: fields
@@ -93,7 +96,7 @@ impl Port {
 
     /// Whether heddle adds addresses to those that it names. An engine that names some gives its container no others.
     pub fn takes_more(&self) -> bool {
-        self.addresses.is_empty() || !self.device.is_an_engines()
+        self.allocate && (self.addresses.is_empty() || !self.device.is_an_engines())
     }
 
     /// Whether it is allocated an address of this family, if its network has a subnet of that.
@@ -115,6 +118,9 @@ impl Port {
         let io = self.device.io().map(|io| ("io", io.to_string()));
         for (key, value) in [netns, name, io].into_iter().flatten() {
             json[key] = value.into();
+        }
+        if !self.allocate {
+            json["allocate"] = false.into();
         }
         if self.reuse != self.device.is_an_engines() {
             json["reuse"] = self.reuse.into();

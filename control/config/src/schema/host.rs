@@ -59,9 +59,16 @@ pub(crate) const HOST: Schema = Schema::new(
         Key::new(
             "swarm",
             PATH,
-            "Socket of a Docker Engine that is a swarm manager, normally /run/docker.sock. heddle \
-             serves the swarm services that have the label `heddle.port`.",
+            "Socket of Docker Engine, normally /run/docker.sock. On a swarm manager, heddle serves \
+             the virtual IPs and published ports of the swarm services on its networks.",
         ),
+        Key::new(
+            "swarm_setup",
+            Shape::Boolean,
+            "Install the plug-in heddle:swarm in that engine, and form the cluster from the nodes \
+             of its swarm.",
+        )
+        .or("false"),
         Key::new(
             "offload",
             Shape::Words(&["auto", "off"]),
@@ -126,8 +133,14 @@ pub(crate) const CLUSTER: Schema = Schema::new(
         Key::new(
             "listen",
             SOCKET,
-            "Listen address for cluster traffic. Defaults to the underlay address, port 7946.",
+            "Listen address for cluster traffic. Defaults to the underlay address, at `port`.",
         ),
+        Key::new(
+            "port",
+            Shape::Integer(1, 65_535),
+            "Port of cluster traffic, instead of `listen`.",
+        )
+        .or("7946"),
         Key::new(
             "join",
             Shape::Several(&HOST_AND_PORT),

@@ -47,6 +47,12 @@ pub const PORT: Schema = Schema::new(
         )
         .or("[]"),
         Key::new(
+            "allocate",
+            Shape::Boolean,
+            "Allocate addresses at all. Without, the endpoint has only those in `address`.",
+        )
+        .or("true"),
+        Key::new(
             "reuse",
             Shape::Boolean,
             "Assign the listed addresses even while they are quarantined after release; for \

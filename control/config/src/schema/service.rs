@@ -90,8 +90,9 @@ pub(crate) const SERVICE_PORT: Schema = Schema::new(
         ),
         Key::new(
             "mode",
-            Shape::Words(&["ingress", "host"]),
-            "Publish the port on all hosts (ingress), or only on hosts with a backend (host).",
+            Shape::Words(&["ingress", "host", "swarm"]),
+            "Publish the port on all hosts (ingress), or only on hosts with a backend (host). With \
+             swarm, all hosts publish it even if a local program, such as Docker Engine, has bound it.",
         )
         .or("\"ingress\""),
     ],

@@ -34,6 +34,8 @@ pub struct Published {
     pub port: Option<u16>,
     /// Whether only hosts with a backend have it, and lead to that.
     pub is_local: bool,
+    /// Whether Docker's swarm publishes it too. heddle takes its traffic even if the engine has bound it.
+    pub is_swarm: bool,
     /// The only host address that has it. `0.0.0.0` and `::` are all addresses of one IP version,
     /// and `None` is all addresses.
     pub address: Option<IpAddr>,
@@ -50,15 +52,19 @@ pub fn protocol_name(protocol: u8) -> &'static str {
 impl Published {
     /// As it is written in the configuration.
     pub const fn mode(self) -> &'static str {
-        if self.is_local { "host" } else { "ingress" }
+        match self {
+            Self { is_local: true, .. } => "host",
+            Self { is_swarm: true, .. } => "swarm",
+            _ => "ingress",
+        }
     }
 
     /// Reads the keys `published` and `mode` of a listener whose own ports are `target`.
     fn read(fields: &mut Fields<'_>, protocol: u8, target: Option<PortRange>) -> Option<Self> {
-        let modes = &[("ingress", false), ("host", true)];
-        let is_local = fields.optional("mode", values::choice(modes));
+        let modes = &[("ingress", [false; 2]), ("host", [true, false]), ("swarm", [false, true])];
+        let mode = fields.optional("mode", values::choice(modes));
         let published = fields.optional("published", host_ports);
-        if !fields.has("published") && is_local.is_some() {
+        if !fields.has("published") && mode.is_some() {
             fields.refuse("mode", "without `published`", "with `published`");
         }
         let published = published?;
@@ -70,7 +76,8 @@ impl Published {
             fields.problem(Problem::new(Kind::Conflict, path, found, expected, ""));
         }
         let (port, address) = (published.ports.map(PortRange::first), published.address);
-        Some(Self { port, is_local: is_local.unwrap_or(false), address })
+        let [is_local, is_swarm] = mode.unwrap_or_default();
+        Some(Self { port, is_local, is_swarm, address })
     }
 }
 

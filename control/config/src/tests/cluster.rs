@@ -5,7 +5,7 @@ use super::*;
 
 #[test]
 fn every_key_of_cluster_is_read() {
-    let Cluster { listen, join } = parse(FULL).unwrap().cluster;
+    let Cluster { listen, join, .. } = parse(FULL).unwrap().cluster;
     assert_eq!(listen, Some(([192, 0, 2, 11], 7000).into()));
     let join: Vec<_> = join.iter().map(ToString::to_string).collect();
     assert_eq!(join, ["192.0.2.10:7946", "manager.example:7000"]);
@@ -13,9 +13,12 @@ fn every_key_of_cluster_is_read() {
         assert_eq!(parse(text).unwrap().cluster, Cluster::default(), "{text}");
     }
     let short = "[cluster]\nlisten = \"2001:db8::11\"\njoin = \"manager\"";
-    let Cluster { listen, join } = parse(short).unwrap().cluster;
+    let Cluster { listen, join, .. } = parse(short).unwrap().cluster;
     assert_eq!(listen.unwrap().to_string(), "[2001:db8::11]:7946");
     assert_eq!(join, ["manager".parse().unwrap()]);
+    let moved = parse("[cluster]\nport = 7950\njoin = [\"a\", \"b:7000\"]").unwrap().cluster;
+    assert_eq!(moved.address([192, 0, 2, 11].into()).to_string(), "192.0.2.11:7950");
+    assert_eq!(moved.join, ["a:7950", "a:7946", "b:7000"].map(|seed| seed.parse().unwrap()));
 }
 
 #[test]

@@ -118,7 +118,12 @@ fn listener() -> impl Strategy<Value = Listener> {
     parts.prop_map(|(port, count, is_tcp, is_local, address)| Listener {
         port,
         protocol: if is_tcp { 6 } else { 17 },
-        published: Some(Published { port: Some(port), is_local, address: address.parse().ok() }),
+        published: Some(Published {
+            port: Some(port),
+            is_local,
+            is_swarm: false,
+            address: address.parse().ok(),
+        }),
         count,
     })
 }

@@ -50,7 +50,13 @@ fn parents_are_read() {
     let config = parse(FULL).unwrap();
     let [_, _, lan10, all, house, _] = &config.networks[..] else { panic!("six networks") };
     let parent = |device: &str, io, lan| {
-        Some(Parent { device: device.to_owned(), io, prefer_offload: false, lan, kind: Default::default() })
+        Some(Parent {
+            device: device.to_owned(),
+            io,
+            prefer_offload: false,
+            lan,
+            kind: Default::default(),
+        })
     };
     let vid = Vid::new(10).unwrap();
     assert_eq!(lan10.parent, parent("eth1", Io::AfPacket, Lan::Vlan(vid)));
@@ -284,4 +290,20 @@ fn af_xdp_knows_so_many_stations_and_no_more() {
         (problem.key.to_string(), &*problem.found),
         ("parent".to_owned(), "eth1 has 4097 MAC addresses")
     );
+}
+
+#[test]
+fn ipvlan_and_named_bridges_refuse_what_they_cannot_do() {
+    let plain = |lines: &str| format!("[[network]]\nname = \"n\"\ndriver = \"bridge\"\n{lines}\n");
+    let ipvlan = |driver, lines: &str| plugged("n", driver, &format!("ipvlan = true\n{lines}"));
+    for (text, key) in [
+        (plain("ipvlan = true"), "ipvlan"),
+        (ipvlan("vlan", "trunk = [10]"), "ipvlan"),
+        (ipvlan("bridge", "io = \"af_xdp\""), "io"),
+        (ipvlan("bridge", "anti_spoof = false"), "anti_spoof"),
+        (plain("bridge = \"brnet\"\nparent = \"eth1\""), "parent"),
+        (plugged("n", "vlan", "vlan = 10\nbridge = \"brnet\""), "bridge"),
+    ] {
+        expected(&text, &format!("network[0].{key}"));
+    }
 }

@@ -18,11 +18,15 @@ const REST: &str = r#"
 [host]
 docker = "/run/docker/plugins/heddle.sock"
 swarm  = "/run/docker.sock"
+swarm_setup = true
 offload = "off"
 big_tcp = true
 netns  = "heddle-2"
 viewers = ["prometheus"]
 metrics = "127.0.0.1:9478"
+
+[cluster]
+port = 7950
 
 [outside]
 masquerade = true
@@ -66,6 +70,17 @@ driver  = "bridge"
 subnets = []
 
 [[network]]
+name   = "cloud"
+driver = "bridge"
+parent = "eth1"
+ipvlan = true
+
+[[network]]
+name   = "named"
+driver = "bridge"
+bridge = "brnet"
+
+[[network]]
 name    = "far"
 driver  = "overlay"
 subnets = ["10.0.20.0/24"]
@@ -81,6 +96,7 @@ network = "web"
 name    = "web-1"
 kind    = "handover"
 device  = "web-1"
+allocate = false
 limits  = { rate = "1Gbps", burst = "1MiB", egress = { rate = "67kpps", burst = "64KiB" } }
 
 [[service]]

@@ -148,7 +148,7 @@ fn published_ports_need_no_underlay_and_belong_to_one_service() {
     let listener = parse(&text).unwrap().services[0].ports[0];
     assert_eq!(
         listener.published,
-        Some(Published { port: Some(8080), is_local: false, address: None })
+        Some(Published { port: Some(8080), is_local: false, is_swarm: false, address: None })
     );
     let is_refused = |text: &str, expected: &str| {
         let problems = parse(text).unwrap_err();
@@ -167,7 +167,7 @@ fn published_ports_need_no_underlay_and_belong_to_one_service() {
     let service = &parse(&chosen).unwrap().services[0];
     assert_eq!(
         service.ports[0].published,
-        Some(Published { port: None, is_local: false, address: None })
+        Some(Published { port: None, is_local: false, is_swarm: false, address: None })
     );
     assert_eq!(Service::from_json(service.to_json()).unwrap(), **service);
     parse(&chosen.replace("[underlay]\ndevice = \"eth0\"\n", "")).unwrap();

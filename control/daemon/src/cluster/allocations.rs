@@ -14,7 +14,7 @@ use cluster::ipam_client::local_pool::{
 use cluster::{AddressBlock, GrantError, HostId, PortGrant};
 use config::Driver;
 use ipnet::IpNet;
-use model::Endpoint;
+use model::{Endpoint, Model};
 use serde_json::Value;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
@@ -240,11 +240,15 @@ impl Daemon {
             let own = slices.remove(&network.spec.name).unwrap_or_default();
             if self.shared(&network.spec.name).is_some() {
                 let ipam = self.switch.inventory.ipam();
-                let (missing, more) = if is_used(model, network) {
+                // A block would collide with the addresses that a swarm gives to other hosts.
+                let may_lease = own.iter().any(|slice| slice.first != slice.last)
+                    || allocates_in(model, &network.spec.name);
+                let (mut missing, more) = if is_used(model, network) {
                     local_pool::rebalance(ipam, &network.spec.name, &own, since_epoch())
                 } else {
                     (Vec::new(), own)
                 };
+                missing.retain(|ask| may_lease || !matches!(ask, AllocRequest::Lease { .. }));
                 asks.extend(missing);
                 idle.extend(more);
             } else if self.definition(&network.spec.name).is_none() {
@@ -292,6 +296,13 @@ impl Daemon {
     pub fn give_back(&mut self, slice: AddressBlock) -> AllocRequest {
         self.cluster.supplies.returned.put(slice, Instant::now())
     }
+}
+
+/// Whether heddle may choose addresses for an endpoint or service of a network.
+fn allocates_in(model: &Model, network: &str) -> bool {
+    let mut services = model.services.values().filter(|one| one.spec.network == network);
+    model.endpoints_of(network).any(|one| one.spec.takes_more())
+        || services.any(|one| one.spec.is_allocated())
 }
 
 /// A service with a port that managers have chosen for it, where it leaves one to heddle.

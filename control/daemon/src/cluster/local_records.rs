@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use base::cow_map::Map;
-use cluster::records::{self, EndpointRecord, FailingBackend, Item, LocalRecords};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use cluster::records::{self, DataRecord, EndpointRecord, FailingBackend, Item, LocalRecords};
+use model::store::DataKey;
 use model::{Endpoint, Model, Network, Service};
 
 use super::services::settled;
@@ -16,11 +18,12 @@ pub(super) struct PublishedRecords {
     networks: Map<String, Arc<Network>>,
     endpoints: Map<String, Arc<Endpoint>>,
     services: Map<String, Arc<Service>>,
+    data: Map<DataKey, String>,
 }
 
 impl PublishedRecords {
     /// Says what there is now. Answers whether that is anything else.
-    pub(super) fn follow(&mut self, model: &Model) -> bool {
+    pub(super) fn follow(&mut self, model: &Model, data: &Map<DataKey, String>) -> bool {
         let before = self.own.clone();
         // Any record may be in another one now.
         if model.networks.changes(&self.networks).next().is_some() {
@@ -46,6 +49,11 @@ impl PublishedRecords {
             let new = model.services.get(name).into_iter().flat_map(|one| failing(model, one));
             new.for_each(|new| records.put(new));
         }
+        for (id, old, new) in data.changes(&self.data) {
+            old.and_then(|old| datum(model, id, old)).inspect(|old| records.remove(old));
+            new.and_then(|new| datum(model, id, new)).into_iter().for_each(|new| records.put(new));
+        }
+        self.data = data.clone();
         let Model { networks, endpoints, services, .. } = model.clone();
         (self.networks, self.endpoints, self.services) = (networks, endpoints, services);
         self.own.networks != before.networks
@@ -71,6 +79,11 @@ fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
 fn service(model: &Model, service: &Service) -> Option<Item> {
     let (vni, body) = (vni(model, &service.spec.network)?, settled(service)?.to_json());
     Some(Item::Service(records::Service { vni, body }))
+}
+
+fn datum(model: &Model, id: &DataKey, value: &str) -> Option<Item> {
+    let (table, key, value) = (id.table.clone(), id.key.clone(), BASE64_STANDARD.encode(value));
+    Some(Item::Data(DataRecord { vni: vni(model, &id.network)?, table, key, value }))
 }
 
 fn failing(model: &Model, service: &Service) -> impl Iterator<Item = Item> {

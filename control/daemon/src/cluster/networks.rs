@@ -159,6 +159,7 @@ impl Daemon {
             let is_made = self.stored.contains_key(&(Kind::Network, name.clone()));
             let own = model.networks.get(name).filter(|_| is_made && self.shared(name).is_some());
             own.is_some_and(|network| !is_used(model, network))
+                && self.data.of(name).next().is_none()
         };
         let names = self.cluster.known.networks.iter().map(|network| &network.name);
         let names = names.filter(|&name| !self.cluster.known.publishing.contains(name));

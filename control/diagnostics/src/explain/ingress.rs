@@ -73,7 +73,8 @@ enum IngressPort<'m> {
 impl<'m> IngressPort<'m> {
     fn named(model: &'m Model, name: &str) -> Option<Self> {
         let endpoint = model.endpoints.get(name).map(|one| Self::Endpoint(one));
-        let uplink = || model.uplinks.values().find(|one| one.name == name).map(|one| Self::Uplink(one));
+        let uplink =
+            || model.uplinks.values().find(|one| one.name == name).map(|one| Self::Uplink(one));
         let peer = || model.peers.get(name).map(|one| Self::Peer(one));
         let underlay = || model.underlay.as_deref().filter(|one| one.spec.device == name);
         endpoint.or_else(uplink).or_else(peer).or_else(|| underlay().map(Self::Underlay))

@@ -83,8 +83,12 @@ impl Planner<'_> {
             let protocol = listener.protocol;
             // A new port is free on all addresses, so it stays valid if the address changes.
             let is_free = |&port: &u16| {
-                let published =
-                    Some(Published { port: Some(port), is_local: false, address: None });
+                let published = Some(Published {
+                    port: Some(port),
+                    is_local: false,
+                    is_swarm: false,
+                    address: None,
+                });
                 !taken.contains(&(protocol, port))
                     && !desired.occupied.contains(&(protocol, port))
                     && asked.conflict(Listener { published, ..listener }).is_none()

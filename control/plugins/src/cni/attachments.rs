@@ -7,6 +7,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use client::Client;
 use client::objects::{Endpoint, EndpointSpec, HostPort, Keys, Network, PortState};
 use config::service::PortSyntaxError;
+use ipnet::IpNet;
 use serde_json::json;
 
 use super::error::{CniError, Code};
@@ -94,11 +95,36 @@ impl Attachments {
         let api = self.client.heddle();
         let endpoint = self.client.block_on(api.create_endpoint(spec))?;
         self.check(spec.name)?;
-        for (index, port) in ports.into_iter().enumerate() {
-            let service = publish::service(spec.network, spec.name, index, port);
-            self.client.block_on(api.create_service(&service))?;
-        }
+        self.publish(spec.network, spec.name, ports)?;
         Ok(endpoint)
+    }
+
+    /// Creates a service for each of an endpoint's published ports.
+    pub(super) fn publish(
+        &self,
+        network: &str,
+        name: &str,
+        ports: Vec<HostPort>,
+    ) -> Result<(), CniError> {
+        for (index, port) in ports.into_iter().enumerate() {
+            let service = publish::service(network, name, index, port);
+            self.client.block_on(self.client.heddle().create_service(&service))?;
+        }
+        Ok(())
+    }
+
+    /// Changes keys of a network.
+    pub(super) fn extend(&self, network: &str, patch: &Keys) -> Result<Network, CniError> {
+        Ok(self.client.block_on(self.client.heddle().update_network(network, patch))?)
+    }
+
+    /// Replaces the addresses of an endpoint.
+    pub(super) fn set_addresses(
+        &self,
+        name: &str,
+        addresses: &[IpNet],
+    ) -> Result<Endpoint, CniError> {
+        Ok(self.client.block_on(self.client.heddle().set_endpoint_addresses(name, addresses))?)
     }
 
     /// Removes an endpoint and its services, if they exist.

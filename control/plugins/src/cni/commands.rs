@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::arguments::StaticAddresses;
 use super::attachments::{self, Attachments};
+use super::dhcp;
 use super::error::{CniError, Code};
 use super::ipam::{self, IpamResult, Route};
 use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS, endpoint, variable};
@@ -25,15 +26,22 @@ pub(super) fn add(request: &Request) -> Result<Value, CniError> {
         return Err(CniError::new(Code::InvalidEnvironment, why));
     }
     let heddle = Attachments::at(&request.api)?;
-    let allocated = ipam::add(request)?;
-    attach(request, &heddle, &sandbox, &allocated)
-        .inspect_err(|_| _ = ipam::delegate(request, "DEL"))
+    let allocated = if request.uses_dhcp() { IpamResult::default() } else { ipam::add(request)? };
+    attach(request, &heddle, &sandbox, allocated).inspect_err(|_| {
+        _ = ipam::delegate(request, "DEL");
+        _ = endpoint().and_then(|name| heddle.detach(&name));
+    })
 }
 
 /// DEL: removes whatever remains of an attachment.
 pub(super) fn delete(request: &Request) -> Result<(), CniError> {
-    Attachments::at(&request.api)?.detach(&endpoint()?)?;
-    ipam::delegate(request, "DEL").map(drop)
+    let (heddle, name) = (Attachments::at(&request.api)?, endpoint()?);
+    let release = || ipam::delegate(request, "DEL").map(drop);
+    if request.uses_dhcp() {
+        // The lease is released through the device.
+        return release().and(heddle.detach(&name));
+    }
+    heddle.detach(&name).and_then(|()| release())
 }
 
 /// CHECK: verifies that the container still has what [`add`] configured.
@@ -111,7 +119,7 @@ fn attach(
     request: &Request,
     heddle: &Attachments,
     sandbox: &Sandbox,
-    allocated: &IpamResult,
+    allocated: IpamResult,
 ) -> Result<Value, CniError> {
     let options = &request.config.runtime_config;
     let wanted = StaticAddresses::of(&request.config, &env::var("CNI_ARGS").unwrap_or_default())?;
@@ -122,7 +130,7 @@ fn attach(
         }))?;
     let network = heddle.network(
         &request.config.name,
-        &network(request, allocated),
+        &network(request, &allocated),
         &security_keys(request.network()),
     )?;
     let addresses: Vec<String> = match request.ipam() {
@@ -143,12 +151,16 @@ fn attach(
         reuse: true,
         ..EndpointSpec::default()
     };
-    let endpoint = heddle.attach(&spec, ports)?;
-    let attached = Attached::new(&endpoint, &network, allocated);
+    let (network, endpoint, allocated) = if request.uses_dhcp() {
+        dhcp::attach(request, heddle, network, spec)?
+    } else {
+        (network, heddle.attach(&spec, Vec::new())?, allocated)
+    };
+    heddle.publish(&network.name, &name, ports)?;
+    let attached = Attached::new(&endpoint, &network, &allocated);
     // heddle sets default routes and no others.
     let others = attached.routes.iter().filter(|route| route.dst.prefix_len() > 0);
-    let routed = sandbox.add_routes(&others.copied().collect::<Vec<_>>());
-    let mtu = routed.inspect_err(|_| _ = heddle.detach(&name))?;
+    let mtu = sandbox.add_routes(&others.copied().collect::<Vec<_>>())?;
     let (name, netns) = (sandbox.device.clone(), sandbox.netns.clone());
     Ok(attached
         .result(request, Interface { name, sandbox: netns, mac: None, mtu: mtu.map(u64::from) }))

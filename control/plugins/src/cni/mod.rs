@@ -6,6 +6,7 @@
 mod arguments;
 mod attachments;
 mod commands;
+mod dhcp;
 mod error;
 mod ipam;
 pub mod netavark;

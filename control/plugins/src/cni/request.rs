@@ -198,6 +198,11 @@ impl Request {
         Some(&*self.config.ipam.plugin).filter(|plugin| !plugin.is_empty())
     }
 
+    /// Whether the IPAM plug-in uses the container's device.
+    pub(super) fn uses_dhcp(&self) -> bool {
+        self.ipam() == Some("dhcp")
+    }
+
     /// The endpoints of the runtime's valid attachments; `None` if it sent no list.
     pub(super) fn known(&self) -> Result<Option<BTreeSet<String>>, CniError> {
         let Some(valid) = self.config.others.get(VALID_ATTACHMENTS) else { return Ok(None) };

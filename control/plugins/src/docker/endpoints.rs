@@ -52,7 +52,8 @@ impl Driver {
                     io: entry.has_veths.then_some("auto"),
                     ..EndpointSpec::default()
                 };
-                self.create_replacing_orphans(&spec, &nets).await?
+                let is_exclusive = entry.is_made && self.state.sharers(&entry.name).is_empty();
+                self.create_replacing_orphans(&spec, &nets, is_exclusive).await?
             }
         };
         // Docker rejects a reply that repeats a value from its request.
@@ -61,18 +62,21 @@ impl Driver {
     }
 
     /// Creates an endpoint. If that fails, removes Docker endpoints that have one of its addresses
-    /// but no container, and tries again.
+    /// but no container, and tries again. If the network `is_exclusive`, the engine allocates all its
+    /// addresses, so it has forgotten any such endpoint, even one whose device is in a namespace.
     async fn create_replacing_orphans(
         &self,
         spec: &EndpointSpec<'_>,
         nets: &[IpNet],
+        is_exclusive: bool,
     ) -> Result<Endpoint> {
         let error = match self.api().await.create_endpoint(spec).await {
             Ok(endpoint) => return Ok(endpoint),
             Err(error) => error,
         };
         let is_orphan = |port: &Port| {
-            let is_in_use = port.state == PortState::Serving && !is_unattached(port);
+            let is_in_use =
+                !is_exclusive && port.state == PortState::Serving && !is_unattached(port);
             let conflicts = port.addresses.iter().any(|net| nets.contains(net));
             port.name.starts_with(NAME_PREFIX)
                 && port.network == spec.network

@@ -1,14 +1,15 @@
-//! Client for the Docker Engine API, used by the swarm watcher. It must never be called while Docker
+//! Client for the Docker Engine API, used by the swarm watcher and the node set-up. It must never be called while Docker
 //! waits for a reply from the plug-in.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use http_body_util::{BodyExt, Empty, Limited};
-use hyper::Request;
+use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::Bytes;
 use hyper::client::conn::http1;
+use hyper::http::request;
+use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
@@ -16,8 +17,9 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use thiserror::Error;
 use tokio::net::UnixStream;
+use tokio::time::timeout;
 
-use super::engine_objects::Info;
+use super::engine_objects::{Info, NodeState};
 
 /// Why a request to Docker failed.
 #[derive(Debug, Error)]
@@ -26,8 +28,8 @@ pub(super) enum EngineError {
     Unreachable { socket: PathBuf, source: io::Error },
     #[error("request to Docker failed: {0}")]
     Http(Box<dyn std::error::Error + Send + Sync>),
-    #[error("Docker did not respond within {RESPONSE_TIMEOUT:?}")]
-    Timeout,
+    #[error("Docker did not respond within {0:?}")]
+    Timeout(Duration),
     #[error("unexpected response from Docker: {0}")]
     Decode(#[from] serde_json::Error),
     #[error("{0}")]
@@ -48,6 +50,8 @@ pub(super) struct Engine {
 /// Limits on the duration and size of a response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
+/// The engine compresses a new plug-in.
+const POST_TIMEOUT: Duration = Duration::from_secs(300);
 
 impl Engine {
     pub(super) fn at(socket: &Path) -> Self {
@@ -65,34 +69,67 @@ impl Engine {
         self.fetch(&path).await.map(decode_each)
     }
 
-    /// Whether the node is known not to be a swarm manager; false while Docker starts.
-    pub(super) async fn is_not_manager(&self) -> bool {
-        let Ok(Info { swarm }) = self.fetch("/info").await else { return false };
-        matches!(&*swarm.local_node_state, "active" | "inactive")
-            && swarm.control_available == Some(false)
+    /// The node's state in a swarm. For `/info` the engine runs several programs, so only engines
+    /// before version 23, whose ping lacks the header, are asked for that.
+    pub(super) async fn node_state(&self) -> Result<NodeState, EngineError> {
+        let ping = self.send(Request::get("/_ping"), Vec::new(), RESPONSE_TIMEOUT).await?;
+        Ok(match ping.headers().get("swarm") {
+            Some(state) => NodeState::parse(state.to_str().unwrap_or_default()),
+            None => self.fetch::<Info>("/info").await?.swarm.state(),
+        })
     }
 
-    async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
-        let answer = tokio::time::timeout(RESPONSE_TIMEOUT, self.get(path)).await;
-        let bytes = answer.map_err(|_| EngineError::Timeout)??;
-        Ok(serde_json::from_slice(&bytes)?)
+    /// Gets one object.
+    pub(super) async fn fetch<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
+        let response = self.send(Request::get(path), Vec::new(), RESPONSE_TIMEOUT).await?;
+        Ok(serde_json::from_slice(response.body())?)
     }
 
-    async fn get(&self, path: &str) -> Result<Bytes, EngineError> {
+    /// Posts a body of a content type.
+    pub(super) async fn post(
+        &self,
+        path: &str,
+        kind: &str,
+        body: Vec<u8>,
+    ) -> Result<(), EngineError> {
+        let request = Request::post(path).header("content-type", kind);
+        self.send(request, body, POST_TIMEOUT).await.map(drop)
+    }
+
+    pub(super) async fn post_json(&self, path: &str, body: &Value) -> Result<(), EngineError> {
+        self.post(path, "application/json", body.to_string().into_bytes()).await
+    }
+
+    async fn send(
+        &self,
+        request: request::Builder,
+        body: Vec<u8>,
+        limit: Duration,
+    ) -> Result<Response<Bytes>, EngineError> {
+        timeout(limit, self.exchange(request, body))
+            .await
+            .map_err(|_| EngineError::Timeout(limit))?
+    }
+
+    async fn exchange(
+        &self,
+        request: request::Builder,
+        body: Vec<u8>,
+    ) -> Result<Response<Bytes>, EngineError> {
         let unreachable = |source| EngineError::Unreachable { socket: self.socket.clone(), source };
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
         let broken = |error: hyper::Error| EngineError::Http(error.into());
         let (mut sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
         tokio::spawn(connection);
-        let request = Request::get(path).header("host", "docker").body(Empty::<Bytes>::new());
+        let request = request.header("host", "docker").body(Full::new(Bytes::from(body)));
         let request = request.map_err(|error| EngineError::Http(error.into()))?;
-        let response = sender.send_request(request).await.map_err(broken)?;
-        let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
+        let (head, body) = sender.send_request(request).await.map_err(broken)?.into_parts();
+        let status = head.status;
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         let bytes = body.map_err(EngineError::Http)?.to_bytes();
         if status.is_success() {
-            return Ok(bytes);
+            return Ok(Response::from_parts(head, bytes));
         }
         let message = serde_json::from_slice(&bytes).map(|body: ErrorBody| body.message);
         Err(EngineError::Rejected(message.unwrap_or_else(|_| status.to_string())))

@@ -1,22 +1,96 @@
-//! Objects of the Docker Engine API, with the fields that the swarm watcher uses. Docker omits empty
+//! Objects of the Docker Engine API, with the fields that heddle uses. Docker omits empty
 //! lists and maps, or sends `null` for them.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
+use client::objects::ClusterRole;
 use serde::Deserialize;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct Info {
     pub(super) swarm: SwarmInfo,
+    pub(super) docker_root_dir: PathBuf,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(super) struct SwarmInfo {
-    pub(super) local_node_state: String,
+    local_node_state: String,
     /// Whether the node is a swarm manager.
-    pub(super) control_available: Option<bool>,
+    control_available: Option<bool>,
+    #[serde(rename = "NodeID")]
+    pub(super) node: String,
+    pub(super) remote_managers: Option<Vec<Manager>>,
+}
+
+impl SwarmInfo {
+    pub(super) fn state(&self) -> NodeState {
+        match (&*self.local_node_state, self.control_available) {
+            ("active", Some(true)) => NodeState::Manager,
+            ("active", Some(false)) => NodeState::Worker,
+            ("inactive", Some(false)) => NodeState::Inactive,
+            _ => NodeState::Unknown,
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum NodeState {
+    /// In no swarm.
+    Inactive,
+    Worker,
+    Manager,
+    /// Starting, locked or failed.
+    Unknown,
+}
+
+impl NodeState {
+    /// Parses the header `Swarm` of a ping.
+    pub(super) fn parse(text: &str) -> Self {
+        match text {
+            "inactive" => Self::Inactive,
+            "active/worker" => Self::Worker,
+            "active/manager" => Self::Manager,
+            _ => Self::Unknown,
+        }
+    }
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct Manager {
+    #[serde(rename = "NodeID")]
+    pub(super) id: String,
+    pub(super) addr: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Node {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
+    pub(super) spec: NodeSpec,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NodeSpec {
+    pub(super) role: ClusterRole,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct PluginState {
+    pub(super) name: String,
+    pub(super) enabled: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct SwarmConfig {
+    pub(super) spec: Spec,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -52,6 +126,17 @@ pub(super) struct NetworkTarget {
 pub(super) struct Endpoint {
     #[serde(rename = "VirtualIPs")]
     pub(super) vips: Option<Vec<VirtualIp>>,
+    #[serde(rename = "Ports")]
+    pub(super) ports: Option<Vec<PortConfig>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct PortConfig {
+    pub(super) protocol: String,
+    pub(super) publish_mode: String,
+    pub(super) target_port: u16,
+    pub(super) published_port: u16,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -67,6 +152,7 @@ pub(super) struct VirtualIp {
 pub(super) struct Network {
     #[serde(alias = "ID")]
     pub(super) id: String,
+    pub(super) driver: String,
     pub(super) options: Option<NetworkOptions>,
 }
 

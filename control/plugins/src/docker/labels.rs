@@ -5,15 +5,18 @@ use std::net::IpAddr;
 
 use client::objects::{BackendSpec, Keys, ServiceSpec};
 use client::service_flags::{FlagError, parse_flags};
+use config::service::Listener;
 use ipnet::IpNet;
 use thiserror::Error;
 
+use super::driver::object_name;
 use super::engine_objects::{Network, Service, Task};
+use super::listeners;
 
 /// The prefix of labels that are flags of `heddle service create`.
 const LABEL_PREFIX: &str = "heddle.";
-/// The label that selects a service for heddle: its ports, separated by spaces.
-pub(super) const PORT_LABEL: &str = "heddle.port";
+/// The label that names a service's ports, separated by spaces, in place of all of them.
+const PORT_LABEL: &str = "heddle.port";
 /// The keys of `[[service]]` that come from the swarm.
 pub(super) const SWARM_KEYS: [&str; 4] = ["network", "mode", "vip", "backends"];
 /// The keys of `[[service]]` that come from labels.
@@ -34,40 +37,65 @@ pub(super) enum SpecError {
     SwarmKey(&'static str),
 }
 
-/// Translates the services that are on one of heddle's networks. A service with an unlisted network
-/// is an error instead of being omitted: Docker lists no swarm networks while there is no leader.
+/// Translates each service once for each of its networks that is heddle's. A service with an unlisted
+/// network is an error instead of being omitted: Docker lists no swarm networks while there is no leader.
 pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]) -> Desired {
-    let name = |network: &Network| network.options.as_ref()?.name.clone();
     let networks: BTreeMap<_, _> =
-        networks.iter().map(|network| (&network.id, name(network))).collect();
+        networks.iter().map(|network| (&network.id, heddle_name(network))).collect();
     let mut by_service = BTreeMap::<_, Vec<_>>::new();
     for task in tasks {
         by_service.entry(&task.service).or_default().push(task);
     }
-    let translate = |service: &Service| {
-        let name = service.spec.name.clone()?;
+    let mut desired = Desired::new();
+    for service in services {
+        let Some(first_name) = &service.spec.name else { continue };
+        let tasks = by_service.get(&service.id).map_or(&[][..], Vec::as_slice);
         let targets = service.spec.task_template.networks.iter().flatten();
-        let mut targets = targets.filter_map(|target| target.id.as_ref());
-        let found = targets.clone().find_map(|id| Some((id, networks.get(id)?.as_ref()?)));
-        let Some((id, network)) = found else {
-            let is_listed = targets.all(|id| networks.contains_key(id));
-            return (!is_listed).then_some((name, Err(SpecError::UnknownNetwork)));
-        };
-        let tasks = by_service.get(&service.id).into_iter().flatten();
-        let vips = service.endpoint.vips.iter().flatten();
-        let vip = vips.filter(|vip| vip.network == *id).find_map(|vip| address(&vip.addr));
-        let spec = label_keys(service).map(|options| ServiceSpec {
-            name: name.clone(),
-            network: network.clone(),
-            mode: vip.is_none().then_some("dnsrr"),
-            vip: vip.into_iter().collect(),
-            ports: Vec::new(),
-            backends: tasks.filter_map(|task| backend(task, id)).collect(),
-            options,
-        });
-        Some((name, spec))
-    };
-    services.iter().filter_map(translate).collect()
+        let targets = targets.filter_map(|target| target.id.as_ref());
+        let own = targets.filter(|id| networks.get(id) != Some(&None));
+        for (index, id) in own.enumerate() {
+            let name = match index {
+                0 => first_name.clone(),
+                _ => format!("{}-{}", object_name(&service.id), id.get(..12).unwrap_or(id)),
+            };
+            let network = networks.get(id).copied().flatten().ok_or(SpecError::UnknownNetwork);
+            let spec = network.and_then(|network| {
+                let vips = service.endpoint.vips.iter().flatten();
+                let vip = vips.filter(|vip| vip.network == *id).find_map(|vip| address(&vip.addr));
+                Ok(ServiceSpec {
+                    name: name.clone(),
+                    network: network.clone(),
+                    mode: vip.is_none().then_some("dnsrr"),
+                    vip: vip.into_iter().collect(),
+                    ports: Vec::new(),
+                    backends: tasks.iter().filter_map(|task| backend(task, id)).collect(),
+                    options: keys(service, index == 0, vip.is_some())?,
+                })
+            });
+            desired.insert(name, spec);
+        }
+    }
+    desired
+}
+
+/// The name of heddle's network, if a swarm network is one.
+pub(super) fn heddle_name(network: &Network) -> Option<&String> {
+    network.options.as_ref()?.name.as_ref().filter(|_| network.driver != "overlay")
+}
+
+/// The keys that the swarm does not dictate. Ports are published in a service's first network.
+fn keys(service: &Service, is_first: bool, has_vip: bool) -> Result<Keys, SpecError> {
+    let mut keys = label_keys(service)?;
+    let has_label = service.spec.labels.as_ref().is_some_and(|all| all.contains_key(PORT_LABEL));
+    if !is_first {
+        keys.remove("ports");
+    }
+    if has_vip && !(is_first && has_label) {
+        let published = service.endpoint.ports.as_deref().filter(|_| is_first);
+        let listeners = listeners::all_ports(published.unwrap_or_default());
+        keys.insert("ports".to_owned(), listeners.into_iter().map(Listener::to_json).collect());
+    }
+    Ok(keys)
 }
 
 /// The backend for a running task. A task that is shutting down drains.

@@ -3,10 +3,10 @@
 //! The plug-in forwards no packets; the host's daemon does, whatever happens to the plug-in. Docker 20.10
 //! does not start if the plug-in of one of its networks fails to, so nothing is mounted that may be missing.
 
-use std::env;
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf, absolute};
+use std::{env, io};
 
 use crate::Error;
 use serde_json::{Value, json};
@@ -43,6 +43,23 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     fs::copy(&program, root.join(PROGRAM)).map_err(failed(&root))?;
     let path = directory.join("config.json");
     fs::write(&path, format!("{:#}\n", config(&api, &state))).map_err(failed(&path))
+}
+
+/// The same as a tar archive, for the engine's API.
+pub(super) fn archive(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
+    fs::create_dir_all(state)?;
+    let mut archive = tar::Builder::new(Vec::new());
+    archive.mode(tar::HeaderMode::Deterministic);
+    let config = config(&absolute(api)?, &absolute(state)?).to_string();
+    let mut header = tar::Header::new_gnu();
+    header.set_mode(0o600);
+    header.set_size(config.len() as u64);
+    archive.append_data(&mut header, "config.json", config.as_bytes())?;
+    archive.append_dir("rootfs", "/")?;
+    // The file at the program's path may have been replaced.
+    let mut program = fs::File::open("/proc/self/exe")?;
+    archive.append_file(Path::new("rootfs").join(PROGRAM), &mut program)?;
+    archive.into_inner()
 }
 
 /// As moby's `types.PluginConfig` has it.

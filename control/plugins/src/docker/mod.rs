@@ -9,11 +9,14 @@ mod driver;
 mod endpoints;
 mod engine;
 mod engine_objects;
+mod enrolment;
 mod error;
 mod ipam;
 mod labels;
+mod listeners;
 pub mod managed;
 mod message;
+mod node_setup;
 mod options;
 mod orphans;
 mod reply;
@@ -46,8 +49,8 @@ use driver::Driver;
 use error::{DriverError, Result};
 use state::StateFile;
 
+pub use node_setup::NodeSetup;
 pub use services::Watcher;
-
 pub use swarm::Scope;
 
 /// The maximum size of a request body. Docker sends about 120 bytes for each published port, also

@@ -1,4 +1,4 @@
-//! The swarm watcher: keeps a heddle service for each labelled swarm service, because Docker provides no
+//! The swarm watcher: keeps a heddle service for each swarm service on its networks, because Docker provides no
 //! load balancer for VIPs and published ports on a plug-in's network.
 //!
 //! Docker sends no events for tasks, so the watcher polls the local swarm manager. It runs next to every
@@ -9,13 +9,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use client::AsyncClient;
-use client::objects::ServiceSpec;
+use client::objects::{BackendSpec, ServiceSpec};
 use serde_json::json;
 
 use super::engine::{Engine, EngineError};
-use super::engine_objects::Service;
+use super::engine_objects::{Network, NodeState, Service};
 use super::error::WriteError;
-use super::labels::{self, Desired, LABEL_KEYS, PORT_LABEL, SWARM_KEYS, SpecError};
+use super::labels::{self, Desired, LABEL_KEYS, SWARM_KEYS, SpecError};
 use super::state::{Entry, StateFile};
 use crate::Error;
 
@@ -24,6 +24,8 @@ const ALL: &str = "the swarm's services";
 /// The polling interval: at least this, and at least `POLL_BACKOFF` times the duration of a poll.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_BACKOFF: u32 = 10;
+/// The time allowed for a changed service to reach the other hosts.
+const PROPAGATION_DELAY: Duration = Duration::from_millis(300);
 /// The interval at which unchanged services are applied again.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -42,7 +44,7 @@ enum SyncError {
     NameConflict,
 }
 
-/// Synchronizes heddle's services with the labelled services of a swarm.
+/// Synchronizes heddle's services with the services of a swarm.
 pub struct Watcher {
     engine: Engine,
     heddle: AsyncClient,
@@ -50,6 +52,8 @@ pub struct Watcher {
     state: StateFile,
     /// Their specifications as last applied.
     applied: BTreeMap<String, ServiceSpec>,
+    /// Those that have been applied since the last full resync.
+    verified: BTreeSet<String>,
     /// The time of the last full resync.
     resynced: Instant,
     /// The errors that have been logged, by service name.
@@ -60,10 +64,10 @@ impl Watcher {
     /// Creates a watcher for the Docker socket `engine` and the daemon at `api`, and loads the
     /// state file from the directory `state`.
     pub fn open(engine: &Path, api: &Path, state: &Path) -> Result<Self, Error> {
-        let (applied, reported) = Default::default();
+        let (applied, verified, reported) = Default::default();
         let (state, resynced) = (StateFile::open(state)?, Instant::now());
         let (engine, heddle) = (Engine::at(engine), AsyncClient::at(api));
-        Ok(Self { engine, heddle, state, applied, resynced, reported })
+        Ok(Self { engine, heddle, state, applied, verified, resynced, reported })
     }
 
     /// Polls Docker until the future is dropped.
@@ -73,7 +77,14 @@ impl Watcher {
             let polled = self.poll().await;
             let pause = POLL_INTERVAL.max(begun.elapsed() * POLL_BACKOFF);
             let done = match polled {
-                Ok(desired) => self.reconcile(desired).await,
+                Ok(Some(desired)) => self.reconcile(desired).await,
+                Ok(None) => Ok(()),
+                // Docker may be installed or started later.
+                Err(SyncError::Engine(EngineError::Unreachable { .. }))
+                    if self.state.names().is_empty() =>
+                {
+                    Ok(())
+                }
                 Err(error) => Err(error),
             };
             self.report(ALL, done);
@@ -81,30 +92,41 @@ impl Watcher {
         }
     }
 
-    /// Fetches the desired services from Docker.
-    async fn poll(&self) -> Result<Desired, SyncError> {
-        let services = self.engine.list("/services", &json!({ "label": [PORT_LABEL] })).await;
-        let services: Vec<Service> = match services {
-            Err(error) if self.engine.is_not_manager().await => {
-                tracing::debug!(%error, "this node is not a swarm manager");
-                Vec::new()
-            }
-            services => services?,
+    /// Fetches the desired services from Docker; `None` while the node's role is unknown.
+    async fn poll(&self) -> Result<Option<Desired>, SyncError> {
+        let services: Vec<Service> = match self.engine.node_state().await? {
+            // The engine would log an error for every request.
+            NodeState::Inactive | NodeState::Worker => Vec::new(),
+            NodeState::Manager => self.engine.list("/services", &json!({})).await?,
+            NodeState::Unknown => return Ok(None),
         };
         if services.is_empty() {
-            return Ok(Desired::new());
+            return Ok(Some(Desired::new()));
         }
-        let networks = self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
-        let ids: Vec<_> = services.iter().map(|service| &service.id).collect();
-        let tasks = self.engine.list("/tasks", &json!({ "service": ids })).await?;
-        Ok(labels::desired(&services, &networks, &tasks))
+        let networks: Vec<Network> =
+            self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
+        let own: BTreeSet<_> = networks
+            .iter()
+            .filter(|one| labels::heddle_name(one).is_some())
+            .map(|one| &one.id)
+            .collect();
+        let is_own = |service: &&Service| {
+            let mut targets = service.spec.task_template.networks.iter().flatten();
+            targets.any(|target| target.id.as_ref().is_some_and(|id| own.contains(id)))
+        };
+        let ids: Vec<_> = services.iter().filter(is_own).map(|service| &service.id).collect();
+        let tasks = match ids.is_empty() {
+            true => Vec::new(),
+            false => self.engine.list("/tasks", &json!({ "service": ids })).await?,
+        };
+        Ok(Some(labels::desired(&services, &networks, &tasks)))
     }
 
     /// Creates, updates and deletes services to match `desired`.
     async fn reconcile(&mut self, desired: Desired) -> Result<(), SyncError> {
         if self.resynced.elapsed() > RESYNC_INTERVAL {
             // A user may have changed or removed a service.
-            self.applied.clear();
+            self.verified.clear();
             self.resynced = Instant::now();
         }
         let mut removed = Ok(());
@@ -115,9 +137,14 @@ impl Watcher {
             }
         }
         self.reported.retain(|(name, _)| name == ALL || desired.contains_key(name));
+        self.announce_backends(&desired).await;
         for (name, spec) in desired {
             let done = match spec {
-                Ok(spec) if self.applied.get(&name) == Some(&spec) => Ok(()),
+                Ok(spec)
+                    if self.verified.contains(&name) && self.applied.get(&name) == Some(&spec) =>
+                {
+                    Ok(())
+                }
                 Ok(spec) => self.apply(&name, spec).await,
                 Err(error) => Err(error.into()),
             };
@@ -126,9 +153,25 @@ impl Watcher {
         removed
     }
 
+    /// Adds new backends as draining ones first. A backend's host refuses the clients that another host
+    /// sends before it knows the backend.
+    async fn announce_backends(&mut self, desired: &Desired) {
+        let mut has_announced = false;
+        for (name, spec) in desired {
+            let both = self.applied.get(name).zip(spec.as_ref().ok());
+            if let Some(staged) = both.and_then(|(old, new)| staged(old, new)) {
+                has_announced |= self.apply(name, staged).await.is_ok();
+            }
+        }
+        if has_announced {
+            tokio::time::sleep(PROPAGATION_DELAY).await;
+        }
+    }
+
     /// Gives up ownership of a service.
     fn forget(&mut self, name: &str) -> Result<(), SyncError> {
         self.applied.remove(name);
+        self.verified.remove(name);
         Ok(self.state.write(name, None)?)
     }
 
@@ -153,6 +196,7 @@ impl Watcher {
             }
         }
         self.applied.insert(name.to_owned(), spec);
+        self.verified.insert(name.to_owned());
         Ok(())
     }
 
@@ -167,4 +211,16 @@ impl Watcher {
             }
         }
     }
+}
+
+/// `new`, with the backends that `old` lacks draining; `None` if there are none.
+fn staged(old: &ServiceSpec, new: &ServiceSpec) -> Option<ServiceSpec> {
+    let stage = |backend: &BackendSpec| match backend {
+        BackendSpec::Address { address, .. } if !old.backends.contains(backend) => {
+            BackendSpec::Address { address: *address, state: "draining" }
+        }
+        known => known.clone(),
+    };
+    let backends: Vec<_> = new.backends.iter().map(stage).collect();
+    (backends != new.backends).then(|| ServiceSpec { backends, ..new.clone() })
 }

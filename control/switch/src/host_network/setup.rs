@@ -106,6 +106,14 @@ pub(super) fn publications(model: &Model) -> Vec<Publication> {
     publications
 }
 
+/// The protocols and numbers of the ports with `mode = "swarm"`.
+pub(super) fn swarm_ports(model: &Model) -> impl Iterator<Item = (u8, u16)> {
+    let listeners = model.services.values().flat_map(|service| &service.ports);
+    listeners.filter(|one| one.published.is_some_and(|published| published.is_swarm)).flat_map(
+        |one| one.published_ports().into_iter().flatten().map(|port| (one.protocol, port)),
+    )
+}
+
 /// Whether a service's backends can have an address of this IP version.
 fn has_version(model: &Model, service: &Service, is_v4: bool) -> bool {
     let network = model.networks.get(&service.spec.network);

@@ -56,7 +56,8 @@ impl Bridges {
         }
         let configured = wanted.iter().map(|(name, bridge)| {
             let found = own.iter().find(|link| link.name == *name).cloned();
-            let link = found.map_or_else(|| self.create(&mut netlink, name), |own| Ok(Some(own)))?;
+            let link =
+                found.map_or_else(|| self.create(&mut netlink, name), |own| Ok(Some(own)))?;
             let before = self.applied.as_ref().and_then(|applied| applied.get(name));
             link.map_or(Ok(()), |link| bridge.configure(&mut netlink, &link, before))
         });

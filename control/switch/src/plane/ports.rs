@@ -143,6 +143,11 @@ impl Ports {
         wish
     }
 
+    /// Names the published ports that Docker's swarm has too, for the next [`Ports::publish`].
+    pub(crate) fn share_with_swarm(&mut self, ports: BTreeSet<PublishedPort>) {
+        self.reserved.shared_with_swarm = ports;
+    }
+
     /// Reserves the published ports.
     pub(crate) fn publish(&mut self, publications: Vec<Publication>) {
         self.reserved.hold(publications);

@@ -34,6 +34,8 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct PortReservations {
     wanted: Vec<Publication>,
+    /// The ports that Docker's swarm publishes too: a socket there is no conflict.
+    pub(super) shared_with_swarm: BTreeSet<PublishedPort>,
     held: BTreeMap<Reservation, ReservedSocket>,
     /// The sockets that could not be bound.
     missing: BTreeMap<Reservation, Purpose>,
@@ -224,8 +226,10 @@ impl PortReservations {
             let program = known.map_or_else(|| report(&listener), |known| known.program.clone());
             Some(Conflict { listener, program, is_minor })
         };
-        let foreign =
-            host_listeners::listeners().into_iter().filter(|one| !own.contains(&one.inode));
+        let foreign = host_listeners::listeners().into_iter().filter(|one| {
+            !own.contains(&one.inode)
+                && !self.shared_with_swarm.contains(&(one.protocol, one.address.port()))
+        });
         let conflicts: Vec<_> = foreign.filter_map(conflict).collect();
         std::mem::replace(&mut self.conflicts, conflicts) != self.conflicts
     }

@@ -64,7 +64,7 @@ fn hear(world: &mut TestDaemon, (number, other): (u64, &TestDaemon)) {
 /// What a host says, which is what it would if it began anew.
 fn told(world: &TestDaemon) -> &Records {
     let mut anew = PublishedRecords::default();
-    anew.follow(model(world));
+    anew.follow(model(world), &Default::default());
     let own = &world.daemon.cluster.told.as_ref().unwrap().own;
     assert_eq!(*own, anew.own);
     &own.records
@@ -513,10 +513,15 @@ fn costs(count: u16) -> [u64; 4] {
         cost
     });
     let mut before = PublishedRecords::default();
-    before.follow(model(&world));
+    before.follow(model(&world), &Default::default());
     let new = json!({ "network": "far", "name": "new", "kind": "memory" });
     world.daemon.create(Kind::Endpoint, new).unwrap();
-    [other, backend, service, cost(&mut || assert!(before.follow(model(&world))))]
+    [
+        other,
+        backend,
+        service,
+        cost(&mut || assert!(before.follow(model(&world), &Default::default()))),
+    ]
 }
 
 #[test]

@@ -59,6 +59,17 @@ pub(crate) fn parent_offload(guest: &Guest) {
     heddle.stop();
 }
 
+pub(crate) fn ipvlan(guest: &Guest) {
+    let lan = Lan::with_peer_in_guest(guest).up();
+    let configuration = tagged_parent(&lan).replace("vlan = 100", "vlan = 100, ipvlan = true");
+    let heddle = Heddle::start(guest, &configuration);
+    lan.check_parent();
+    let mac = guest.host().run("cat /sys/class/net/eth0/address");
+    let seen = lan.peer.run(&format!("ip neighbour show {} dev tagged", lan.container_address()));
+    assert!(seen.contains(mac.trim()), "{seen}");
+    heddle.stop();
+}
+
 pub(crate) fn overlay_offload(guest: &Guest) {
     run_overlay(&Lan::new(guest).up());
 }

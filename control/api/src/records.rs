@@ -1,0 +1,189 @@
+//! `/v1/networks/NAME/records/TABLE`: lists, watches, puts and deletes plugin data.
+
+use std::cell::RefCell;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::time::Duration;
+
+use daemon::Daemon;
+use daemon::plugin_data::{DataError, Table};
+use hyper::body::Bytes;
+use hyper::{Method, StatusCode};
+use model::store::DataKey;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::sync::mpsc::{Sender, channel};
+use tokio::time::{sleep, timeout};
+
+use super::response::ApiResponse;
+use super::{Api, CLIENT_TIMEOUT, body, query};
+
+/// Watchers hold API connections, so they get only some of them.
+pub(crate) const MAX_WATCHERS: usize = 32;
+/// Changes within this time are combined, which bounds a watcher's share of the control thread.
+const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+/// Lines queued for a watcher.
+const QUEUE_LEN: usize = 64;
+
+/// A table, or one key in it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RecordPath<'a> {
+    network: &'a str,
+    table: &'a str,
+    key: Option<&'a str>,
+}
+
+/// The body of a `PUT`.
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Put {
+    /// At most 1,024 bytes.
+    value: String,
+}
+
+/// The records of a table.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Records {
+    /// Sorted by key and host.
+    records: Vec<Record>,
+}
+
+/// A record.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Record {
+    /// Unique among the records of its host in the table.
+    key: String,
+    /// The name of the host that owns it.
+    host: String,
+    /// Its value.
+    value: String,
+}
+
+/// One line of a watch.
+#[derive(Serialize, JsonSchema)]
+#[serde(tag = "event", rename_all = "snake_case")]
+pub(crate) enum Event {
+    /// A record exists, is new, or has changed.
+    Put(Record),
+    /// A record is gone.
+    Delete(Record),
+    /// All records that existed at the start have been sent.
+    Synced,
+}
+
+impl<'a> RecordPath<'a> {
+    /// Parses what follows `/v1/networks/`.
+    pub(crate) fn of(path: &'a str) -> Option<Self> {
+        match path.split('/').collect::<Vec<_>>()[..] {
+            [network, "records", table] => Some(Self { network, table, key: None }),
+            [network, "records", table, key] => Some(Self { network, table, key: Some(key) }),
+            _ => None,
+        }
+    }
+}
+
+impl Api {
+    pub(crate) fn records(
+        &self,
+        method: &Method,
+        RecordPath { network, table, key }: RecordPath<'_>,
+        asked: Option<&str>,
+        body: Value,
+    ) -> Result<ApiResponse, ApiResponse> {
+        let id =
+            |key: &str| DataKey { network: network.into(), table: table.into(), key: key.into() };
+        match (method, key, query::value(asked, "watch").as_deref()) {
+            (&Method::GET, None, None | Some("false")) => {
+                let records = self.daemon.borrow().table(network, table)?;
+                let records = records.iter().map(Record::of).collect();
+                return Ok(ApiResponse::ok(Records { records }));
+            }
+            (&Method::GET, None, Some("true")) => return self.watch(network, table),
+            (&Method::GET, None, Some(_)) => {
+                let error = "watch: expected true or false";
+                return Err(ApiResponse::refusal(StatusCode::BAD_REQUEST, error));
+            }
+            (&Method::PUT, Some(key), _) => {
+                let Put { value } = body::parse(body)?;
+                self.daemon.borrow_mut().put_record(id(key), value)?;
+            }
+            (&Method::DELETE, Some(key), _) => self.daemon.borrow_mut().delete_record(&id(key))?,
+            _ => return Err(ApiResponse::method_not_allowed(method)),
+        }
+        Ok(ApiResponse::ok(json!({})))
+    }
+
+    fn watch(&self, network: &str, table: &str) -> Result<ApiResponse, ApiResponse> {
+        self.daemon.borrow().table(network, table)?;
+        let place = Arc::clone(&self.watchers).try_acquire_owned().map_err(|_| {
+            let error = format!("at most {MAX_WATCHERS} clients can watch records");
+            ApiResponse::refusal(StatusCode::CONFLICT, error)
+        })?;
+        let (lines, client) = channel(QUEUE_LEN);
+        let (daemon, network, table) = (Rc::downgrade(&self.daemon), network.into(), table.into());
+        tokio::task::spawn_local(async move {
+            Watch { daemon, network, table, lines }.run().await;
+            drop(place);
+        });
+        Ok(ApiResponse::lines(client))
+    }
+}
+
+struct Watch {
+    daemon: Weak<RefCell<Daemon>>,
+    network: String,
+    table: String,
+    lines: Sender<Bytes>,
+}
+
+impl Watch {
+    /// Sends differences until the client, the daemon or the network is gone.
+    async fn run(self) -> Option<()> {
+        let mut changed = self.daemon.upgrade()?.borrow().watch_tables();
+        let mut known = self.send_changes(&Table::new()).await?;
+        self.send(Event::Synced).await?;
+        loop {
+            tokio::select! {
+                () = self.lines.closed() => return None,
+                signalled = changed.changed() => signalled.ok()?,
+            }
+            known = self.send_changes(&known).await?;
+            sleep(WATCH_INTERVAL).await;
+        }
+    }
+
+    async fn send_changes(&self, known: &Table) -> Option<Table> {
+        let table = self.daemon.upgrade()?.borrow().table(&self.network, &self.table).ok()?;
+        for gone in known.iter().filter(|(id, _)| !table.contains_key(id)) {
+            self.send(Event::Delete(Record::of(gone))).await?;
+        }
+        for new in table.iter().filter(|(id, value)| known.get(id) != Some(value)) {
+            self.send(Event::Put(Record::of(new))).await?;
+        }
+        Some(table)
+    }
+
+    async fn send(&self, event: Event) -> Option<()> {
+        let line = Bytes::from(format!("{}\n", json!(event)));
+        timeout(CLIENT_TIMEOUT, self.lines.send(line)).await.ok()?.ok()
+    }
+}
+
+impl Record {
+    fn of(((key, host), value): (&(String, String), &String)) -> Self {
+        Self { key: key.clone(), host: host.clone(), value: value.clone() }
+    }
+}
+
+impl From<DataError> for ApiResponse {
+    fn from(error: DataError) -> Self {
+        let status = match error {
+            DataError::Daemon(error) => return error.into(),
+            DataError::Name | DataError::TooLong => StatusCode::UNPROCESSABLE_ENTITY,
+            DataError::Full => StatusCode::CONFLICT,
+            DataError::NoRecord(_) | DataError::NoNetwork(_) => StatusCode::NOT_FOUND,
+        };
+        Self::refusal(status, error.to_string())
+    }
+}

@@ -1,0 +1,39 @@
+//! Disk space that is kept for removals: they write new pages too, and must succeed on a full disk.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Read};
+use std::path::PathBuf;
+
+/// Enough for the recovery after a failed write and for one transaction.
+const BYTES: u64 = 1 << 20;
+
+/// A file of zeroes beside the state file. Errors are ignored: a missing reserve harms nothing else.
+#[derive(Debug, Default)]
+pub(super) struct Reserve {
+    /// `None` if the state is not in a file.
+    path: Option<PathBuf>,
+    is_full: bool,
+}
+
+impl Reserve {
+    pub(super) fn at(path: PathBuf) -> Self {
+        Self { path: Some(path), is_full: false }
+    }
+
+    /// Takes as much of the missing space as there is.
+    pub(super) fn fill(&mut self) {
+        let Some(path) = self.path.as_ref().filter(|_| !self.is_full) else { return };
+        let append = || {
+            let mut file = OpenOptions::new().create(true).append(true).open(path)?;
+            let missing = BYTES.saturating_sub(file.metadata()?.len());
+            io::copy(&mut io::repeat(0).take(missing), &mut file)
+        };
+        self.is_full = append().is_ok();
+    }
+
+    /// Gives the space back. Returns whether there was any.
+    pub(super) fn release(&mut self) -> bool {
+        self.is_full = false;
+        self.path.as_ref().is_some_and(|path| fs::remove_file(path).is_ok())
+    }
+}

@@ -1,0 +1,44 @@
+//! ADD with the IPAM plug-in `dhcp`. It needs the container's device, and renews the lease by it, so the
+//! endpoint is created without addresses and gets them afterwards.
+
+use client::objects::{Endpoint, EndpointSpec, Keys, Network};
+use serde_json::json;
+
+use super::attachments::Attachments;
+use super::error::CniError;
+use super::ipam::{self, Ip, IpamResult};
+use super::request::Request;
+
+/// Creates the endpoint and leases its addresses. The caller cleans up after a failure.
+pub(super) fn attach(
+    request: &Request,
+    heddle: &Attachments,
+    network: Network,
+    spec: EndpointSpec<'_>,
+) -> Result<(Network, Endpoint, IpamResult), CniError> {
+    // The default would change with the first IPv4 address.
+    let derived = config::derive_mac([], spec.name, 0).to_string();
+    let mac = spec.mac.or(Some(&derived));
+    let spec = EndpointSpec { mac, allocate: Some(false), ..spec };
+    heddle.attach(&spec, Vec::new())?;
+    let lease = ipam::add(request)?;
+    let patch = additions(&network, &lease.ips);
+    let network = if patch.is_empty() { network } else { heddle.extend(&network.name, &patch)? };
+    let addresses: Vec<_> = lease.ips.iter().map(|ip| ip.address).collect();
+    Ok((network, heddle.set_addresses(spec.name, &addresses)?, lease))
+}
+
+/// The keys that give a network the subnets and the router of a lease, as far as it lacks them.
+fn additions(network: &Network, leased: &[Ip]) -> Keys {
+    let mut patch = Keys::new();
+    let subnets = leased.iter().map(|ip| ip.address.trunc());
+    let new: Vec<_> = subnets.filter(|subnet| !network.subnets.contains(subnet)).collect();
+    if !new.is_empty() {
+        patch.insert("subnets".to_owned(), json!([&network.subnets[..], &new].concat()));
+    }
+    let router = leased.iter().find_map(|ip| ip.gateway);
+    if let Some(router) = router.filter(|_| network.next_hops().is_empty()) {
+        patch.insert("reserved".to_owned(), json!({ "router": router }));
+    }
+    patch
+}

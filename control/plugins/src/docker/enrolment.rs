@@ -1,0 +1,216 @@
+//! Passes heddle's join token from a swarm manager to another node, over TLS that both authenticate
+//! with their swarm certificates.
+//!
+//! The node sends one line of JSON with its ID, and the manager replies with one line.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use rustls::client::verify_server_name;
+use rustls::crypto::aws_lc_rs::default_provider;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ParsedCertificate, VerifierBuilderError, WebPkiClientVerifier};
+use rustls::version::TLS13;
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+/// The TCP port on swarm managers.
+pub(super) const PORT: u16 = 7951;
+/// The DNS name that a swarm's CA puts into the certificates of managers only.
+const MANAGER_NAME: &str = "swarm-manager";
+const TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_LINE_BYTES: u64 = 4096;
+
+/// What a node needs to join the cluster. It has no `Debug`, so that the token is never logged.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Invitation {
+    pub(super) token: String,
+    /// The cluster address of the inviting host.
+    pub(super) manager: SocketAddr,
+}
+
+/// A node's swarm certificate and key, and the swarm's root certificates.
+pub(super) struct Credentials {
+    roots: Arc<RootCertStore>,
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EnrolmentError {
+    #[error("cannot read {}: {source}", path.display())]
+    Read { path: PathBuf, source: io::Error },
+    #[error("the swarm's autolock encrypts this node's key: use `heddle cluster init` or `join`")]
+    Locked,
+    #[error("invalid swarm certificate or key: {0}")]
+    Pem(#[from] pem::Error),
+    #[error("invalid swarm root certificate: {0}")]
+    Roots(#[from] VerifierBuilderError),
+    #[error(transparent)]
+    Tls(#[from] rustls::Error),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("invalid message: {0}")]
+    Decode(#[from] serde_json::Error),
+    #[error("no response within {TIMEOUT:?}")]
+    Timeout,
+    #[error("the certificate is not that of node {0:?}")]
+    OtherNode(String),
+    #[error("refused: {0:?}")]
+    Refused(String),
+}
+
+impl Credentials {
+    /// Reads them from the engine's data directory. The swarm renews them there.
+    pub(super) fn read(docker_root: &Path) -> Result<Self, EnrolmentError> {
+        let read = |name| {
+            let path = docker_root.join("swarm/certificates").join(name);
+            fs::read_to_string(&path).map_err(|source| EnrolmentError::Read { path, source })
+        };
+        let (roots, chain) = (read("swarm-root-ca.crt")?, read("swarm-node.crt")?);
+        Self::parse(&roots, &chain, &read("swarm-node.key")?)
+    }
+
+    fn parse(roots: &str, chain: &str, key: &str) -> Result<Self, EnrolmentError> {
+        if key.contains("ENCRYPTED") {
+            return Err(EnrolmentError::Locked);
+        }
+        let mut store = RootCertStore::empty();
+        for root in CertificateDer::pem_slice_iter(roots.as_bytes()) {
+            store.add(root?)?;
+        }
+        // The swarm keeps its own data in PEM headers, which rustls does not read.
+        let key: Vec<_> = key.lines().filter(|line| !line.contains(':')).collect();
+        Ok(Self {
+            roots: Arc::new(store),
+            chain: CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>()?,
+            key: PrivateKeyDer::from_pem_slice(key.join("\n").as_bytes())?,
+        })
+    }
+
+    /// Asks the manager at an address for an invitation for this `node`.
+    pub(super) async fn request(
+        &self,
+        manager: IpAddr,
+        node: &str,
+    ) -> Result<Invitation, EnrolmentError> {
+        let exchange = async { self.ask(TcpStream::connect((manager, PORT)).await?, node).await };
+        timeout(TIMEOUT, exchange).await.map_err(|_| EnrolmentError::Timeout)?
+    }
+
+    async fn ask(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        node: &str,
+    ) -> Result<Invitation, EnrolmentError> {
+        let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_protocol_versions(&[&TLS13])?
+            .with_root_certificates(Arc::clone(&self.roots))
+            .with_client_auth_cert(self.chain.clone(), self.key.clone_key())?;
+        let name = ServerName::try_from(MANAGER_NAME).map_err(io::Error::other)?;
+        let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
+        send(&mut stream, &node).await?;
+        receive::<Result<Invitation, String>>(&mut stream).await?.map_err(EnrolmentError::Refused)
+    }
+
+    /// Serves one connection. `invite` gets the ID of the authenticated node.
+    pub(super) async fn respond(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin,
+        invite: impl AsyncFnOnce(&str) -> Result<Invitation, String>,
+    ) -> Result<(), EnrolmentError> {
+        let provider = Arc::new(default_provider());
+        let verifier =
+            WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider.clone());
+        let config = ServerConfig::builder_with_provider(provider)
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(verifier.build()?)
+            .with_single_cert(self.chain.clone(), self.key.clone_key())?;
+        let exchange = async {
+            let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
+            let node: String = receive(&mut stream).await?;
+            let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+            if !shown.is_some_and(|certificate| is_of_node(certificate, &node)) {
+                return Err(EnrolmentError::OtherNode(node));
+            }
+            send(&mut stream, &invite(&node).await).await
+        };
+        timeout(TIMEOUT, exchange).await.map_err(|_| EnrolmentError::Timeout)?
+    }
+}
+
+/// A node's ID is a DNS name in its certificate.
+fn is_of_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
+    let both = ParsedCertificate::try_from(certificate).ok().zip(ServerName::try_from(node).ok());
+    both.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
+}
+
+async fn send(
+    stream: &mut (impl AsyncWrite + Unpin),
+    message: &impl Serialize,
+) -> Result<(), EnrolmentError> {
+    stream.write_all(format!("{}\n", serde_json::to_string(message)?).as_bytes()).await?;
+    Ok(stream.flush().await?)
+}
+
+async fn receive<T: DeserializeOwned>(
+    stream: &mut (impl AsyncRead + Unpin),
+) -> Result<T, EnrolmentError> {
+    let mut line = String::new();
+    BufReader::new(stream.take(MAX_LINE_BYTES)).read_line(&mut line).await?;
+    Ok(serde_json::from_str(&line)?)
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
+
+    use super::*;
+
+    type Authority = CertifiedIssuer<'static, KeyPair>;
+
+    fn authority() -> Authority {
+        let mut params = CertificateParams::default();
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    }
+
+    fn node(trusted: &Authority, issuer: &Authority, names: [&str; 2]) -> Credentials {
+        let key = KeyPair::generate().unwrap();
+        let params = CertificateParams::new(names.map(str::to_owned)).unwrap();
+        let certificate = params.signed_by(&key, issuer).unwrap();
+        let key = key.serialize_pem().replacen("KEY-----\n", "KEY-----\nkek-version: 0\n\n", 1);
+        Credentials::parse(&trusted.pem(), &certificate.pem(), &key).unwrap()
+    }
+
+    /// The token that a client gets, which is the ID that the server has authenticated.
+    async fn enrol(server: &Credentials, client: &Credentials, claimed: &str) -> Option<String> {
+        let (near, far) = tokio::io::duplex(1 << 16);
+        let manager = ([192, 0, 2, 1], 7950).into();
+        let invite = async |node: &str| Ok(Invitation { token: node.to_owned(), manager });
+        let (_, received) = tokio::join!(server.respond(near, invite), client.ask(far, claimed));
+        received.ok().map(|invitation| invitation.token)
+    }
+
+    #[tokio::test]
+    async fn only_a_manager_invites_and_only_nodes_of_its_swarm() {
+        let (swarm, other) = (authority(), authority());
+        let manager = node(&swarm, &swarm, [MANAGER_NAME, "m1"]);
+        let worker = node(&swarm, &swarm, ["swarm-worker", "w1"]);
+        assert_eq!(enrol(&manager, &worker, "w1").await.as_deref(), Some("w1"));
+        assert_eq!(enrol(&manager, &worker, "m1").await, None, "another node's ID");
+        assert_eq!(enrol(&worker, &manager, "m1").await, None, "a worker as the server");
+        let foreign = node(&swarm, &other, [MANAGER_NAME, "w1"]);
+        assert_eq!(enrol(&manager, &foreign, "w1").await, None, "a client of another swarm");
+        assert_eq!(enrol(&foreign, &worker, "w1").await, None, "a server of another swarm");
+    }
+}

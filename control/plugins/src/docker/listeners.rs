@@ -1,0 +1,71 @@
+//! The listeners of a swarm service without the label `heddle.port`: as with Docker's overlay driver, its
+//! virtual IP balances every TCP and UDP port.
+
+use std::collections::BTreeMap;
+
+use config::service::{Listener, Published};
+use dataplane::wire::protocol::{TCP, UDP};
+
+use super::engine_objects::PortConfig;
+
+/// Covers all ports, with a listener of its own for each one that is `published` in ingress mode. A
+/// listener has one published port, so further ones for the same target stay with Docker's ingress.
+pub(super) fn all_ports(published: &[PortConfig]) -> Vec<Listener> {
+    let mut listeners = Vec::new();
+    for (protocol, name) in [(TCP, "tcp"), (UDP, "udp")] {
+        let is_ingress = |one: &&PortConfig| {
+            one.protocol == name
+                && one.publish_mode == "ingress"
+                && one.target_port != 0
+                && one.published_port != 0
+        };
+        let ports = published.iter().rev().filter(is_ingress);
+        let ports: BTreeMap<_, _> =
+            ports.map(|one| (one.target_port, one.published_port)).collect();
+        let range = |port, count| Listener { port, protocol, published: None, count };
+        let mut covered = 0;
+        for (target, host_port) in ports {
+            listeners.push(range(covered + 1, target - 1 - covered));
+            let port = Some(host_port);
+            let published = Published { port, is_local: false, is_swarm: true, address: None };
+            listeners.push(Listener { published: Some(published), ..range(target, 1) });
+            covered = target;
+        }
+        listeners.push(range(covered.saturating_add(1), u16::MAX - covered));
+    }
+    listeners.retain(|listener| listener.count > 0);
+    listeners
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_port_has_one_listener() {
+        let port = |(protocol, publish_mode, target_port, published_port): (&str, &str, _, _)| {
+            let (protocol, publish_mode) = (protocol.to_owned(), publish_mode.to_owned());
+            PortConfig { protocol, publish_mode, target_port, published_port }
+        };
+        let given = [
+            ("tcp", "ingress", 81, 8081),
+            ("tcp", "ingress", 80, 8080),
+            ("tcp", "ingress", 80, 9090),
+            ("tcp", "host", 22, 2222),
+            ("udp", "ingress", 1, 7),
+            ("udp", "ingress", 65_535, 8),
+        ];
+        let text = |one: &Listener| (one.to_string(), one.published.and_then(|own| own.port));
+        let expected = [
+            ("tcp 1-79", None),
+            ("tcp 80", Some(8080)),
+            ("tcp 81", Some(8081)),
+            ("tcp 82-65535", None),
+            ("udp 1", Some(7)),
+            ("udp 2-65534", None),
+            ("udp 65535", Some(8)),
+        ];
+        let found: Vec<_> = all_ports(&given.map(port)).iter().map(text).collect();
+        assert_eq!(found, expected.map(|(ports, published)| (ports.to_owned(), published)));
+    }
+}

@@ -1,0 +1,257 @@
+//! `host.swarm_setup`: installs the managed plug-in in the local engine, and forms heddle's cluster from
+//! the nodes of its swarm.
+//!
+//! The first manager to create a swarm config with a fixed name creates the cluster: the swarm keeps such
+//! names unique. Every other node gets a join token from a manager, by [`enrolment`].
+
+use std::io;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use client::AsyncClient;
+use client::objects::{ClusterMember, ClusterRole};
+use serde_json::json;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::engine::{Engine, EngineError};
+use super::engine_objects::{Info, Node, NodeState, PluginState, SwarmConfig};
+use super::enrolment::{self, Credentials, EnrolmentError, Invitation};
+use super::managed;
+
+/// The managed plug-in. With the tag `latest`, it would hide the local driver `heddle`.
+const PLUGIN: &str = "heddle:swarm";
+/// The swarm config whose label of the same name has the ID of the node that creates the cluster.
+const FOUNDER: &str = "heddle-cluster";
+/// The polling interval while something is to be done, and otherwise.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// Limits on unauthenticated clients, whose handshakes run on the control thread.
+const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_CLIENTS: usize = 256;
+/// An error is logged when it has occurred this often in a row. Earlier ones are usual during a start.
+const REPORT_AFTER: u32 = 5;
+
+/// Sets up this host as a node of a swarm.
+pub struct NodeSetup {
+    peers: Rc<Peers>,
+    api: PathBuf,
+    /// The plug-in's state directory.
+    state: PathBuf,
+    has_plugin: bool,
+    /// The enrolment server, while this host is a manager of both the swarm and the cluster.
+    server: JoinSet<()>,
+}
+
+/// The two local APIs.
+struct Peers {
+    engine: Engine,
+    heddle: AsyncClient,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum SetupError {
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(transparent)]
+    Api(#[from] client::Error),
+    #[error(transparent)]
+    Credentials(#[from] EnrolmentError),
+    #[error("cannot package the plug-in: {0}")]
+    Package(io::Error),
+    #[error("cannot listen on TCP port {port}: {0}", port = enrolment::PORT)]
+    Listen(io::Error),
+    #[error(
+        "no swarm manager has sent a join token from TCP port {port} ({0}); if the node that \
+         created the cluster is lost, run `docker config rm {FOUNDER}`",
+        port = enrolment::PORT
+    )]
+    NoInvitation(String),
+    #[error("node {0} is not in the swarm")]
+    UnknownNode(String),
+}
+
+impl NodeSetup {
+    /// For the Docker socket `engine` and the daemon at `api`. The plug-in keeps its files in `state`.
+    pub fn new(engine: &Path, api: &Path, state: &Path) -> Self {
+        let peers = Rc::new(Peers { engine: Engine::at(engine), heddle: AsyncClient::at(api) });
+        let (api, state) = (api.to_owned(), state.to_owned());
+        Self { peers, api, state, has_plugin: false, server: JoinSet::new() }
+    }
+
+    /// Polls Docker until the future is dropped. It must run in a [`LocalSet`](tokio::task::LocalSet).
+    pub async fn run(mut self) {
+        let mut failures = 0;
+        loop {
+            let polled = self.poll().await;
+            match &polled {
+                // Docker may be installed or started later.
+                Ok(_) | Err(SetupError::Engine(EngineError::Unreachable { .. })) => failures = 0,
+                Err(error) => {
+                    failures += 1;
+                    if failures == REPORT_AFTER {
+                        tracing::warn!(%error, "cannot set up this swarm node; retrying");
+                    }
+                }
+            }
+            let is_idle = matches!(polled, Ok(true)) || failures >= REPORT_AFTER;
+            sleep(if is_idle { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        }
+    }
+
+    /// Waits until the engine at a socket has the plug-in enabled. Returns false at once if the
+    /// engine is not running.
+    pub async fn wait_for_plugin(engine: &Path) -> bool {
+        let engine = Engine::at(engine);
+        loop {
+            match find_plugin(&engine).await {
+                Ok(Some(PluginState { enabled: true, .. })) => return true,
+                Err(EngineError::Unreachable { .. }) => return false,
+                _ => sleep(POLL_INTERVAL / 4).await,
+            }
+        }
+    }
+
+    /// Returns whether all is done.
+    async fn poll(&mut self) -> Result<bool, SetupError> {
+        let state = self.peers.engine.node_state().await?;
+        let plugin = if self.has_plugin { Ok(()) } else { self.install_plugin().await };
+        self.has_plugin = plugin.is_ok();
+        let is_done = self.form_cluster(state).await?;
+        plugin.map(|()| is_done)
+    }
+
+    async fn install_plugin(&self) -> Result<(), SetupError> {
+        let engine = &self.peers.engine;
+        let found = find_plugin(engine).await?;
+        if found.is_none() {
+            let (api, state) = (self.api.clone(), self.state.clone());
+            let archive = tokio::task::spawn_blocking(move || managed::archive(&api, &state)).await;
+            let archive =
+                archive.map_err(io::Error::from).flatten().map_err(SetupError::Package)?;
+            let path = format!("/plugins/create?name={PLUGIN}");
+            engine.post(&path, "application/x-tar", archive).await?;
+        }
+        if !found.is_some_and(|plugin| plugin.enabled) {
+            engine.post_json(&format!("/plugins/{PLUGIN}/enable?timeout=0"), &json!({})).await?;
+            tracing::info!("Docker plug-in {PLUGIN} enabled");
+        }
+        Ok(())
+    }
+
+    /// Returns whether this host is in a swarm and a member of a cluster.
+    async fn form_cluster(&mut self, state: NodeState) -> Result<bool, SetupError> {
+        let is_manager = state == NodeState::Manager;
+        let is_active = is_manager || state == NodeState::Worker;
+        let own = if is_active { self.peers.heddle.cluster_member().await? } else { None };
+        match &own {
+            Some(own) if is_manager && own.role == ClusterRole::Manager => {
+                self.start_server(own).await?;
+            }
+            None if is_active => {
+                self.server = JoinSet::new();
+                self.join().await?;
+            }
+            _ => self.server = JoinSet::new(),
+        }
+        Ok(own.is_some())
+    }
+
+    async fn join(&self) -> Result<(), SetupError> {
+        let Info { swarm, docker_root_dir } = &self.peers.engine.fetch("/info").await?;
+        let heddle = &self.peers.heddle;
+        let mut errors = Vec::new();
+        let others = swarm.remote_managers.iter().flatten().filter(|one| one.id != swarm.node);
+        for address in others.filter_map(|one| one.addr.parse::<SocketAddr>().ok()) {
+            match Credentials::read(docker_root_dir)?.request(address.ip(), &swarm.node).await {
+                Ok(Invitation { token, manager }) => {
+                    heddle.join_cluster(&token, manager).await?;
+                    tracing::info!(%manager, "joined the cluster of the swarm");
+                    return Ok(());
+                }
+                Err(error) => errors.push(format!("{}: {error}", address.ip())),
+            }
+        }
+        if swarm.state() != NodeState::Manager || self.founder(&swarm.node).await? != swarm.node {
+            return Err(SetupError::NoInvitation(errors.join("; ")));
+        }
+        heddle.create_cluster().await?;
+        tracing::info!("created the cluster of the swarm");
+        Ok(())
+    }
+
+    /// The node that creates the cluster. That is `own` unless another one was first.
+    async fn founder(&self, own: &str) -> Result<String, SetupError> {
+        let engine = &self.peers.engine;
+        let configs: Vec<SwarmConfig> =
+            engine.list("/configs", &json!({ "label": [FOUNDER] })).await?;
+        if let Some(founder) = configs.into_iter().find_map(|own| own.spec.labels?.remove(FOUNDER))
+        {
+            return Ok(founder);
+        }
+        // A config cannot be empty. The data is a newline.
+        let config = json!({ "Name": FOUNDER, "Labels": { FOUNDER: own }, "Data": "Cg==" });
+        engine.post_json("/configs/create", &config).await?;
+        Ok(own.to_owned())
+    }
+
+    async fn start_server(&mut self, own: &ClusterMember) -> Result<(), SetupError> {
+        if !self.server.is_empty() {
+            return Ok(());
+        }
+        let info: Info = self.peers.engine.fetch("/info").await?;
+        // Also for a cluster that was created by hand, so that no manager creates a second one.
+        self.founder(&info.swarm.node).await?;
+        Credentials::read(&info.docker_root_dir)?;
+        let addresses: [SocketAddr; 2] = [
+            (Ipv6Addr::UNSPECIFIED, enrolment::PORT).into(),
+            (Ipv4Addr::UNSPECIFIED, enrolment::PORT).into(),
+        ];
+        let listener = TcpListener::bind(&addresses[..]).await.map_err(SetupError::Listen)?;
+        let (peers, root) = (Rc::clone(&self.peers), info.docker_root_dir);
+        self.server.spawn_local(peers.serve(listener, root.into()));
+        tracing::debug!(address = %own.address, "inviting swarm nodes to the cluster");
+        Ok(())
+    }
+}
+
+async fn find_plugin(engine: &Engine) -> Result<Option<PluginState>, EngineError> {
+    let plugins: Vec<PluginState> = engine.list("/plugins", &json!({})).await?;
+    Ok(plugins.into_iter().find(|plugin| plugin.name == PLUGIN))
+}
+
+impl Peers {
+    async fn serve(self: Rc<Self>, listener: TcpListener, docker_root: Rc<Path>) {
+        let mut clients = JoinSet::new();
+        loop {
+            sleep(ACCEPT_INTERVAL).await;
+            let Ok((stream, _)) = listener.accept().await else { continue };
+            while clients.try_join_next().is_some() {}
+            if clients.len() < MAX_CLIENTS {
+                clients.spawn_local(Rc::clone(&self).respond(stream, Rc::clone(&docker_root)));
+            }
+        }
+    }
+
+    async fn respond(self: Rc<Self>, stream: TcpStream, docker_root: Rc<Path>) {
+        let invite = async |node: &str| self.invite(node).await.map_err(|error| error.to_string());
+        let served = async { Credentials::read(&docker_root)?.respond(stream, invite).await };
+        if let Err(error) = served.await {
+            tracing::debug!(%error, "an enrolment failed");
+        }
+    }
+
+    /// A certificate outlives its node's removal, so the swarm is asked for the node and its role.
+    async fn invite(&self, id: &str) -> Result<Invitation, SetupError> {
+        let node: Node = self.engine.fetch(&format!("/nodes/{id}")).await?;
+        let own = self.heddle.cluster_member().await?;
+        // The engine also finds a node by its host name.
+        let own = own.filter(|_| node.id == id);
+        let own = own.ok_or_else(|| SetupError::UnknownNode(id.to_owned()))?;
+        let token = self.heddle.join_token(node.spec.role).await?;
+        Ok(Invitation { token, manager: own.address })
+    }
+}

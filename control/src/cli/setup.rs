@@ -1,0 +1,162 @@
+//! The default configuration: `heddle setup` writes it to the configuration file, and `heddle run` uses it
+//! if there is none.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+use std::{fs, io};
+
+use base::files::write_private;
+use config::{Config, Host, Outside};
+use dataplane::device::netlink::{self, Netlink};
+use ipnet::IpNet;
+use plugins::docker::NodeSetup;
+use tokio::time::timeout;
+
+use super::args::CONFIG;
+use super::{Failure, print};
+
+/// The file in the state directory that `heddle run` generates.
+const GENERATED: &str = "default.toml";
+/// Documentation addresses (RFC 5737, RFC 3849), whose route is the default one.
+const ELSEWHERE: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
+];
+/// Exists while systemd is the init system (sd_booted(3)).
+const SYSTEMD: &str = "/run/systemd/system";
+const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The file for `heddle run` without `--config`. It is generated once, so that the network keeps its
+/// subnet, and again only while it has no underlay.
+pub(super) fn default_file() -> Result<PathBuf, Failure> {
+    if fs::symlink_metadata(CONFIG).is_ok() {
+        return Ok(CONFIG.into());
+    }
+    let state = Host::default().state;
+    let path = state.join(GENERATED);
+    let text = match path.exists().then(|| Config::load(&path)).transpose()? {
+        Some(Config { underlay: Some(_), .. }) => None,
+        Some(_) => Some(fs::read_to_string(&path).map_err(failed(&path))? + &underlay()?),
+        None => Some(generate()?),
+    };
+    if let Some(text) = text {
+        let written =
+            fs::create_dir_all(&state).and_then(|()| write_private(&state, GENERATED, &text));
+        written.map_err(failed(&path))?;
+    }
+    tracing::info!("there is no {CONFIG}; using {}", path.display());
+    Ok(path)
+}
+
+/// `heddle setup`.
+pub(super) fn run() -> Result<(), Failure> {
+    let path = Path::new(CONFIG);
+    let existing = path.exists().then(|| Config::load(path)).transpose()?.unwrap_or_default();
+    if existing == Config::default() {
+        let generated = fs::read_to_string(Host::default().state.join(GENERATED));
+        let text = generated.or_else(|_| generate())?;
+        path.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed(path))?;
+        fs::write(path, &text).map_err(failed(path))?;
+        print(format!("wrote {CONFIG}"))?;
+    } else if !existing.host.swarm_setup {
+        let text = generate()?;
+        let why =
+            format!("{CONFIG} has settings of its own; add what it lacks of these:\n\n{text}");
+        return Err(Failure::failed(why));
+    }
+    let config = Config::load(path)?;
+    if config.underlay.is_none() {
+        print("this host has no default route: for overlays, add [underlay] with a `device`")?;
+    }
+    if !Path::new(SYSTEMD).exists() {
+        return print("systemd is not running: start the daemon with `heddle run`");
+    }
+    for action in ["enable", "restart"] {
+        let status = Command::new("systemctl").args([action, "heddle.service"]).status();
+        if !status.map_err(failed(Path::new("systemctl")))?.success() {
+            return Err(Failure::failed(format!("`systemctl {action} heddle.service` failed")));
+        }
+    }
+    print("heddle is running")?;
+    config.host.swarm.as_deref().map_or(Ok(()), wait_for_docker)
+}
+
+/// Waits for the daemon to install the plug-in, so that the next command can use it.
+fn wait_for_docker(engine: &Path) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let wait = async { timeout(PLUGIN_TIMEOUT, NodeSetup::wait_for_plugin(engine)).await };
+    match runtime.map_err(failed(engine))?.block_on(wait) {
+        Ok(true) => print("Docker has the drivers heddle and heddle:swarm"),
+        Ok(false) => print("Docker is not running; it gets heddle's drivers when it starts"),
+        Err(_) => Err(Failure::failed("Docker lacks the plug-in: see `journalctl -u heddle`")),
+    }
+}
+
+fn generate() -> Result<String, Failure> {
+    let routes = hostnet::routes::foreign(&Outside::default().device).map_err(unreadable)?;
+    let network = free_subnet(&routes).map_or_else(String::new, |subnet| {
+        format!(
+            "\n[[network]]\nname    = \"default\"\ndriver  = \"bridge\"\nsubnets = [\"{subnet}\"]\n"
+        )
+    });
+    Ok(format!(
+        "# heddle.toml(5) describes every key. Docker's swarm has the ports 4789 and 7946.\n\n\
+         [host]\n\
+         docker      = \"/run/docker/plugins/heddle.sock\"\n\
+         swarm       = \"/run/docker.sock\"\n\
+         swarm_setup = true\n\n\
+         [cluster]\n\
+         port = 7950\n\
+         {network}{}",
+        underlay()?
+    ))
+}
+
+/// The table for the device of the default route; empty without one.
+fn underlay() -> Result<String, Failure> {
+    let mut netlink = Netlink::open().map_err(unreadable)?;
+    for address in ELSEWHERE {
+        let route = netlink.route(address, None).map_err(unreadable)?.unwrap_or_default();
+        let Some(hop) = route.hops.first() else { continue };
+        if let Some(link) = netlink.link_at(hop.device).map_err(unreadable)? {
+            let name = serde_json::Value::from(link.name);
+            return Ok(format!("\n[underlay]\ndevice     = {name}\nvxlan_port = 4790\n"));
+        }
+    }
+    Ok(String::new())
+}
+
+/// The first that overlaps no route. Swarms and clusters allocate from the other end of 10.0.0.0/8, and
+/// Docker from 172.17.0.0 up to 192.168.255.255.
+fn free_subnet(routes: &[IpNet]) -> Option<IpNet> {
+    let private = (240..=254).map(|second| [10, second, 0, 0]).chain([[172, 16, 0, 0]]);
+    let mut subnets = private.map(|first| IpNet::new_assert(first.into(), 16));
+    subnets.find(|own| !routes.iter().any(|route| route.contains(own) || own.contains(route)))
+}
+
+fn failed(path: &Path) -> impl FnOnce(io::Error) -> Failure {
+    move |error| Failure::failed(format!("{}: {error}", path.display()))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "an argument of `map_err`")]
+fn unreadable(error: netlink::Error) -> Failure {
+    Failure::failed(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_subnet_avoids_the_routes_of_the_host() {
+        let chosen = |routes: &[&str]| {
+            let routes: Vec<_> = routes.iter().map(|route| route.parse().unwrap()).collect();
+            free_subnet(&routes).map(|subnet| subnet.to_string())
+        };
+        assert_eq!(chosen(&["10.240.7.0/24"]).as_deref(), Some("10.241.0.0/16"));
+        assert_eq!(chosen(&["10.0.0.0/8"]).as_deref(), Some("172.16.0.0/16"));
+        assert_eq!(chosen(&["10.0.0.0/8", "172.16.0.0/12"]), None);
+    }
+}

@@ -1,0 +1,77 @@
+//! CNI with a DHCP server on the LAN, and on a full disk.
+
+use std::process::Output;
+
+use tests::Machine;
+
+use super::tutorial::Site;
+
+fn cni(host: &Machine, command: &str, container: &str, keys: &str) -> Output {
+    host.try_run(&format!(
+        "echo '{{\"cniVersion\": \"1.0.0\", \"name\": \"pods\", \"type\": \"heddle\", {keys}}}' | \
+         CNI_COMMAND={command} CNI_CONTAINERID={container} CNI_NETNS=/run/netns/{container} \
+         CNI_IFNAME=eth0 CNI_PATH=/usr/lib/cni heddle cni"
+    ))
+}
+
+#[test]
+fn containers_lease_their_addresses_from_the_lan() {
+    let site = Site::boot();
+    let [host, server] = &site.hosts;
+    server.run(
+        "printf '%s\\n' 'interface eth0' 'start 192.0.2.100' 'end 192.0.2.150' 'lease_file /tmp/leases' \
+         'option subnet 255.255.255.0' 'option router 192.0.2.1' > /tmp/dhcp.conf && touch /tmp/leases",
+    );
+    server.spawn("dhcp", "busybox udhcpd -f -a 10 /tmp/dhcp.conf");
+    host.spawn("dhcp", "/usr/lib/cni/dhcp daemon");
+    host.retry("test -S /run/cni/dhcp.sock");
+    host.start_heddle();
+    let keys = r#""parent": "eth0", "ipam": {"type": "dhcp"}"#;
+    // The first creates the network, and the second finds it with a subnet.
+    for container in ["a", "b"] {
+        host.run(&format!("ip netns add {container}"));
+        let added = cni(host, "ADD", container, keys);
+        assert!(added.status.success(), "{added:?}");
+        let address = host
+            .run(&format!("ip -n {container} -4 -brief address show eth0 | awk '{{print $3 $4}}'"));
+        let address = address.strip_suffix("/24").unwrap();
+        assert!(String::from_utf8_lossy(&added.stdout).contains(address), "{added:?}");
+        server.run(&format!(
+            "grep 'ACK to {address}' /var/log/dhcp && busybox ping -c 1 -W 5 {address}"
+        ));
+        host.run(&format!("ip -n {container} route | grep 'default via 192.0.2.1'"));
+    }
+    for container in ["a", "b"] {
+        let deleted = cni(host, "DEL", container, keys);
+        assert!(deleted.status.success(), "{deleted:?}");
+    }
+    host.run("! heddle show ports | grep cni-");
+}
+
+#[test]
+fn containers_are_deleted_on_a_full_disk() {
+    let site = Site::boot();
+    let host = &site.hosts[0];
+    host.run("mkdir /var/lib/heddle && mount -t tmpfs -o size=16m tmpfs /var/lib/heddle");
+    host.start_heddle();
+    let keys = r#""subnets": ["10.66.0.0/24"]"#;
+    let containers: Vec<_> = (0..30).map(|number| format!("c{number}")).collect();
+    let add = |container: &&String| {
+        host.run(&format!("ip netns add {container}"));
+        cni(host, "ADD", container, keys).status.success()
+    };
+    let fill = || host.run("! cat /dev/zero >> /var/lib/heddle/filler");
+    assert_eq!(containers[..3].iter().take_while(add).count(), 3);
+    fill();
+    let added = 3 + containers[3..].iter().take_while(add).count();
+    assert!(added < containers.len(), "the disk is not full");
+    for container in &containers[..added] {
+        fill();
+        let deleted = cni(host, "DEL", container, keys);
+        assert!(deleted.status.success(), "{deleted:?}");
+    }
+    host.signal("heddle", "KILL");
+    host.run("rm /var/lib/heddle/filler");
+    host.start_heddle();
+    host.run("! heddle show ports | grep cni-");
+}

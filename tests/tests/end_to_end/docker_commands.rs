@@ -1,0 +1,157 @@
+//! Docker's well-known `network create` commands as typed, on a host without a configuration file. Docker's
+//! own drivers are the reference, as far as the kernel has them.
+
+use std::fmt::Write;
+
+use tests::Machine;
+
+use super::tutorial::Site;
+
+/// Serves the client's address on port 80.
+const SERVER: &str = "busybox httpd -p 0.0.0.0:80 -h /tmp/image/www";
+/// A server in the namespace `lan` at `$1`, on the other end of the host's `eth2`.
+const LAN: &str = "ip netns add lan && ip link add eth2 up type veth peer name eth0 netns lan && \
+                   ip -n lan link set eth0 up && ip -n lan address add 192.168.57.1/24 dev eth0";
+const NAMED: &str = "-o com.docker.network.bridge.name=brnet brnet";
+
+fn start() -> Site {
+    let site = Site::boot();
+    let host = &site.hosts[0];
+    host.start_heddle();
+    host.start_docker();
+    host.run(&format!("{LAN} && {SERVER} && ip netns exec lan {SERVER}"));
+    site
+}
+
+/// The address and routes of the container `web`, and for each pair of a client and a URL, whom the server sees.
+fn observe(host: &Machine, requests: &[(&str, &str)]) -> String {
+    host.retry("docker exec web wget -qO- 127.0.0.1");
+    let mut seen = host.run("docker exec web ip route | sed 's/ *$//'");
+    for (client, url) in requests {
+        let reply = host.try_run(&format!("{client} timeout 4 busybox wget -qO- {url}")).stdout;
+        let reply = String::from_utf8_lossy(&reply);
+        write!(seen, "\n{client} {url}: {}", reply.split_whitespace().nth(1).unwrap_or("none"))
+            .unwrap();
+    }
+    seen
+}
+
+const CONTAINER: &str = "nsenter --net=$(docker inspect -f '{{.NetworkSettings.SandboxKey}}' web)";
+const STATION: &str = "ip netns exec lan";
+
+#[test]
+fn a_named_bridge_is_like_dockers() {
+    let site = start();
+    let host = &site.hosts[0];
+    let [expected, actual] = ["bridge", "heddle"].map(|driver| {
+        host.run(&format!("docker network create -d {driver} {NAMED}"));
+        let gateway =
+            host.run("docker network inspect -f '{{(index .IPAM.Config 0).Gateway}}' brnet");
+        host.run(&format!("ip address show brnet | grep 'inet {gateway}/16'"));
+        host.run(&format!("docker run --rm --network brnet web wget -qO- {gateway}"));
+        host.run("docker run --rm --network brnet web ping -c 1 192.0.2.1");
+        host.run("docker network rm brnet && ! ip link show brnet");
+        let router = "--aux-address DefaultGatewayIPv4=192.168.57.1";
+        [router, ""].map(|router| on_bridge_with_a_station(host, driver, router)).join("\n")
+    });
+    assert!(expected.contains("lan 192.168.57.32: 192.168.57.1\n"), "{expected}");
+    assert_eq!(actual, expected);
+    let refused =
+        host.try_run("docker network create -d heddle -o com.docker.network.bridge.name=eth2 x");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("did not create"), "{refused:?}");
+}
+
+fn on_bridge_with_a_station(host: &Machine, driver: &str, router: &str) -> String {
+    host.run(&format!(
+        "docker network create -d {driver} --subnet=192.168.57.0/24 --ip-range=192.168.57.32/28 \
+         --gateway=192.168.57.11 {router} {NAMED} && brctl addif brnet eth2 && ip -n lan neighbour flush all"
+    ));
+    host.run("docker run -d --name web --network brnet -p 8080:80 web");
+    host.retry(&format!("{STATION} busybox ping -c 1 -W 1 192.168.57.32"));
+    if driver == "heddle" {
+        host.signal("heddle", "KILL");
+        host.start_heddle();
+    }
+    let requests = [
+        (STATION, "192.168.57.32"),
+        (STATION, "192.168.57.11"),
+        (CONTAINER, "192.168.57.1"),
+        (CONTAINER, "192.168.57.11"),
+        ("", "192.168.57.1"),
+        ("", "192.168.57.32"),
+    ];
+    let seen = observe(host, &requests);
+    if router.is_empty() {
+        host.run(&format!("{STATION} timeout 10 busybox wget -qO- 192.168.57.11:8080"));
+    }
+    host.run("docker rm --force web && docker network rm brnet && ! ip link show brnet");
+    seen
+}
+
+#[test]
+fn parents_work_on_the_card_of_the_underlay() {
+    let site = start();
+    let [host, other] = &site.hosts;
+    let [expected, actual] = ["macvlan", "heddle"].map(|driver| {
+        host.run(&format!(
+            "docker network create -d {driver} --subnet=192.168.57.0/24 --gateway=192.168.57.1 -o parent=eth2 lan && \
+             ip -n lan neighbour flush all && docker run -d --name web --network lan web"
+        ));
+        let seen = observe(host, &[(STATION, "192.168.57.2"), (CONTAINER, "192.168.57.1")]);
+        host.run("docker rm --force web && docker network rm lan");
+        seen
+    });
+    assert!(expected.contains("lan 192.168.57.2: 192.168.57.1\n"), "{expected}");
+    assert_eq!(actual, expected);
+
+    // The kernel may lack VLAN devices, so the routers are endpoints of the other host.
+    other.start_heddle();
+    for vlan in [10, 20] {
+        other.run(&format!(
+            "heddle network create v{vlan} --driver vlan --parent eth0 --vlan {vlan} --subnet 10.1.{vlan}.0/24 && \
+             ip netns add r{vlan} && \
+             heddle endpoint create r{vlan} --network v{vlan} --netns r{vlan} --address 10.1.{vlan}.1"
+        ));
+    }
+    host.run(
+        "docker network create -d heddle --subnet=10.1.10.0/24 --gateway=10.1.10.1 -o parent=eth0.10 mcvlan10 && \
+         docker network create -d heddle --subnet=10.1.20.0/24 -o parent=eth0.20 -o ipvlan_mode=l2 ipvlan20",
+    );
+    for (vlan, network, mac_of) in [(10, "mcvlan10", CONTAINER), (20, "ipvlan20", "")] {
+        host.run(&format!("docker run -d --name web --network {network} web"));
+        assert!(observe(host, &[]).contains(&format!("default via 10.1.{vlan}.1 dev eth0")));
+        let seen =
+            other.run(&format!("ip netns exec r{vlan} timeout 10 busybox wget -qO- 10.1.{vlan}.2"));
+        assert!(seen.ends_with(&format!(" 10.1.{vlan}.1")), "{seen}");
+        let mac = host.run(&format!("{mac_of} ip -brief link show eth0 | awk '{{print $3}}'"));
+        other.run(&format!("ip -n r{vlan} neighbour show 10.1.{vlan}.2 | grep {mac}"));
+        host.run(&format!("docker rename web c{vlan}"));
+    }
+
+    // The same card carries an overlay and a published port meanwhile.
+    let token = host.run("heddle cluster init && heddle cluster token");
+    other.run(&format!("heddle cluster join {token} 192.0.2.11"));
+    host.run(
+        "docker network create -d heddle --ipam-driver heddle --ipam-opt name=shared shared && \
+         docker run -d --name web --network shared -p 8080:80 web",
+    );
+    let address =
+        host.run("docker inspect -f '{{.NetworkSettings.Networks.shared.IPAddress}}' web");
+    other.retry("ip netns add client; heddle endpoint create client --network shared --netns client --kind veth");
+    other.retry(&format!("ip netns exec client timeout 3 busybox wget -qO- {address}"));
+    assert!(other.retry("timeout 3 busybox wget -qO- 192.0.2.11:8080").ends_with(" 192.0.2.12"));
+    host.run("heddle upgrade");
+    for vlan in [10, 20] {
+        other.run(&format!("ip netns exec r{vlan} timeout 10 busybox wget -qO- 10.1.{vlan}.2"));
+    }
+    host.run("heddle show ports | grep '^eth0:parent ' && heddle show ports | grep '^eth0 '");
+    host.run("docker rm --force c10 c20 && docker network rm mcvlan10 ipvlan20");
+    let filters = host.run("tc filter show dev eth0 ingress; tc filter show dev eth0 egress");
+    assert!(
+        filters.contains("heddle_underlay")
+            && !filters.contains("_lan")
+            && !filters.contains("_parent"),
+        "{filters}"
+    );
+    host.remove_containers();
+}

@@ -1,0 +1,103 @@
+//! Containers with `restart=always` come back in whatever order heddle and Docker Engine stop and start.
+
+use std::time::Instant;
+
+use perf::lab::Cancel;
+use perf::lab::host::Lab;
+use tests::{Machine, Turn};
+
+const SET_UP: &str = "
+    docker network create -d heddle --subnet 10.63.0.0/28 own &&
+    docker network create -d heddle --ipam-driver heddle --ipam-opt name=default shared &&
+    docker run -d --name own --restart always --network own --ip 10.63.0.10 -p 8080:80 web &&
+    docker run -d --name shared --restart always --network shared -p 8081:80 web";
+
+/// Both containers serve their published ports, and heddle has no other endpoint of Docker's.
+const WORKS: &str =
+    "timeout 2 busybox wget -qO- 127.0.0.1:8080 && timeout 2 busybox wget -qO- 127.0.0.1:8081 &&
+    docker ps -q | wc -l | grep -x 2 && heddle show ports | grep -c '^docker-' | grep -x 2";
+
+#[derive(Debug, Clone, Copy)]
+enum Stop {
+    EngineFirst,
+    HeddleFirst,
+    Killed,
+    Reboot,
+}
+
+fn survive(cases: &[(Stop, bool)]) {
+    let _turn = Turn::take();
+    let (lab, disk) = (Lab::new(Cancel::new()).unwrap(), tempfile::tempdir().unwrap());
+    let mut namespace = lab.container("boot").unwrap();
+    let mut host = Machine::boot(&namespace, disk.path());
+    host.start_heddle();
+    host.start_docker();
+    host.run(SET_UP);
+    host.retry(WORKS);
+    for (number, &(stop, is_engine_first)) in cases.iter().enumerate() {
+        let begun = Instant::now();
+        match stop {
+            Stop::EngineFirst => {
+                ["dockerd", "heddle"].iter().for_each(|one| host.signal(one, "TERM"))
+            }
+            Stop::HeddleFirst => {
+                ["heddle", "dockerd"].iter().for_each(|one| host.signal(one, "TERM"))
+            }
+            Stop::Killed => ["heddle", "dockerd"].iter().for_each(|one| host.signal(one, "KILL")),
+            Stop::Reboot => {
+                drop(host);
+                namespace = lab.container(&format!("boot{number}")).unwrap();
+                host = Machine::boot(&namespace, disk.path());
+            }
+        }
+        if is_engine_first {
+            host.run(": > /var/log/dockerd");
+            host.spawn_docker();
+            host.retry("grep -i 'unable to.*plugin' /var/log/dockerd");
+            host.start_heddle();
+        } else {
+            host.start_heddle();
+            host.spawn_docker();
+        }
+        host.retry(&format!("docker version && {WORKS}"));
+        println!("{stop:?}, engine first: {is_engine_first}: {:?}", begun.elapsed());
+    }
+    host.remove_containers();
+}
+
+#[test]
+fn containers_return_after_a_stop_a_crash_and_a_reboot() {
+    let stops = [Stop::EngineFirst, Stop::Killed, Stop::Reboot];
+    survive(&stops.map(|stop| [(stop, false), (stop, true)]).concat());
+}
+
+#[test]
+#[ignore = "the engine waits minutes for the plug-in"]
+fn containers_return_if_heddle_stopped_first() {
+    survive(&[(Stop::HeddleFirst, false), (Stop::HeddleFirst, true)]);
+}
+
+/// An engine that is killed after it has moved a device has no record of the endpoint.
+#[test]
+fn an_endpoint_that_the_engine_has_forgotten_is_replaced() {
+    let _turn = Turn::take();
+    let (lab, disk) = (Lab::new(Cancel::new()).unwrap(), tempfile::tempdir().unwrap());
+    let namespace = lab.container("host").unwrap();
+    let host = Machine::boot(&namespace, disk.path());
+    host.start_heddle();
+    let call = |method: &str, body: &str| {
+        let curl = "curl --silent --fail-with-body --unix-socket /run/docker/plugins/heddle.sock";
+        host.run(&format!(
+            "{curl} --data '{{\"NetworkID\": \"n\", {body}}}' http://x/NetworkDriver.{method}"
+        ))
+    };
+    call("CreateNetwork", r#""IPv4Data": [{"Pool": "10.63.0.0/28", "Gateway": "10.63.0.1/28"}]"#);
+    for id in ["old", "new"] {
+        call(
+            "CreateEndpoint",
+            &format!(r#""EndpointID": "{id}", "Interface": {{"Address": "10.63.0.2/28"}}"#),
+        );
+        host.run(&format!("ip netns add {id} && ip link set hd{id} netns {id} name eth0"));
+    }
+    assert_eq!(host.run("heddle show ports | grep -o '^docker-[a-z]*'"), "docker-new");
+}

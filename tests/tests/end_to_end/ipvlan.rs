@@ -1,0 +1,60 @@
+//! ipvlan networks: on the wire, endpoints have the parent's MAC address.
+
+use super::tutorial::Site;
+
+/// The station drops every frame of the host that has another source address, as a cloud does.
+const FILTER: &str = "nft add table netdev cloud && \
+    nft add chain netdev cloud in '{ type filter hook ingress device eth0 priority 0; }' && \
+    nft add rule netdev cloud in ether saddr != MAC ether saddr != 02:00:00:00:00:01 drop";
+
+#[test]
+fn endpoints_and_the_host_share_one_mac_address() {
+    let site = Site::boot();
+    let [host, station] = &site.hosts;
+    let filter = |mac: &str| {
+        host.run(&format!("ip link set eth0 address {mac}"));
+        station.run(&format!(
+            "nft flush ruleset; ip neighbour flush all; {}",
+            FILTER.replace("MAC", mac)
+        ));
+    };
+    filter("02:00:00:00:00:11");
+    station.run("ip address add 2001:db8::12/64 dev eth0 nodad");
+    station.run("head -c 4M /dev/urandom > /tmp/file && busybox httpd -h /tmp");
+    host.run("echo 1 > /proc/sys/net/ipv4/ip_forward");
+    host.start_heddle();
+    host.run("heddle network create lan --parent eth0 --ipvlan --subnet 192.0.2.0/24 --subnet 2001:db8::/64");
+    for (kind, number) in [("tap", 21), ("veth", 22)] {
+        host.run(&format!(
+            "ip netns add {kind} && heddle endpoint create {kind} --network lan --kind {kind} --netns {kind} \
+             --address 192.0.2.{number} --address 2001:db8::{number}"
+        ));
+    }
+    let sum = station.run("sha256sum < /tmp/file");
+    let check = || {
+        // The station asks first, so that the endpoints' advertisements are used too.
+        for address in ["192.0.2.21", "192.0.2.22", "2001:db8::21", "2001:db8::22", "192.0.2.11"] {
+            station.retry(&format!("busybox ping -c 1 -W 1 {address}"));
+        }
+        station.run("ip neighbour flush all");
+        for client in ["ip netns exec tap", "ip netns exec veth"] {
+            host.run(&format!("{client} ip neighbour flush all"));
+            for server in ["192.0.2.12", "[2001:db8::12]"] {
+                let fetch = format!("{client} timeout 30 busybox wget -qO- http://{server}/file");
+                assert_eq!(host.run(&format!("{fetch} | sha256sum")), sum, "{fetch}");
+            }
+        }
+    };
+    check();
+    host.run("heddle show flows | grep '^eth0:parent  *veth'");
+    let forwarded = "awk '$1 == \"Ip:\" && $7 ~ /^[0-9]/ { print $7 }' /proc/net/snmp";
+    assert_eq!(host.run(forwarded), "0", "the host routes none of the endpoints' packets");
+
+    filter("02:00:00:00:00:12");
+    check();
+    host.signal("heddle", "KILL");
+    host.start_heddle();
+    check();
+    host.run("heddle stop --detach");
+    assert_eq!(host.run("tc filter show dev eth0 ingress; tc filter show dev eth0 egress"), "");
+}

@@ -1,0 +1,76 @@
+//! Records that API clients share within a network of a cluster.
+
+use std::process::Output;
+
+use tests::Machine;
+
+use super::tutorial::Site;
+
+const CURL: &str = "curl --silent --fail-with-body --unix-socket /run/heddle/heddle.sock";
+const TABLE: &str = "http://heddle/v1/networks/web/records/routes";
+
+fn put(host: &Machine, url: &str, value: &str) -> Output {
+    host.try_run(&format!("{CURL} -X PUT --data '{{\"value\": \"{value}\"}}' {url}"))
+}
+
+/// Waits until a host lists exactly these keys, hosts and values.
+fn expect(host: &Machine, records: &[[&str; 3]]) {
+    let record = |[key, host, value]: &[&str; 3]| serde_json::json!({ "key": key, "host": host, "value": value });
+    let listed = serde_json::json!({ "records": records.iter().map(record).collect::<Vec<_>>() });
+    host.retry(&format!("{CURL} {TABLE} | grep -xF '{listed}'"));
+}
+
+#[test]
+fn records_reach_the_hosts_of_a_network_and_leave_with_their_owner() {
+    let site = Site::boot();
+    let [a, b] = &site.hosts;
+    site.hosts.iter().for_each(Machine::start_heddle);
+    let token = a.run("heddle cluster init && heddle cluster token");
+    b.run(&format!("heddle cluster join {token} 192.0.2.11"));
+    a.run(
+        "heddle network create web --driver overlay && heddle network create db --driver overlay",
+    );
+    b.retry("heddle network inspect web && heddle network inspect db");
+
+    assert!(put(a, &format!("{TABLE}/k"), "from a").status.success());
+    a.spawn("watch", &format!("{CURL} --no-buffer {TABLE}?watch=true"));
+    a.retry("grep synced /var/log/watch");
+    for (url, value) in [
+        (format!("{TABLE}/k"), "from b"),
+        (format!("{TABLE}2/k"), "another table"),
+        (format!("{}/k", TABLE.replace("web", "db")), "another network"),
+    ] {
+        assert!(put(b, &url, value).status.success());
+    }
+    let (own, other) = (["k", "host-a", "from a"], ["k", "host-b", "from b"]);
+    site.hosts.iter().for_each(|host| expect(host, &[own, other]));
+    let wait_for_events =
+        |count: usize| a.retry(&format!("wc -l < /var/log/watch | grep -x {count}"));
+    wait_for_events(3);
+
+    // A dead host's records are withdrawn, and return with it.
+    b.signal("heddle", "KILL");
+    wait_for_events(4);
+    b.start_heddle();
+    wait_for_events(5);
+    a.run(&format!("{CURL} -X DELETE {TABLE}/k && ! {CURL} -X DELETE {TABLE}/k"));
+    expect(b, &[other]);
+    wait_for_events(6);
+    b.run("heddle cluster leave");
+    wait_for_events(7);
+    let events = a.run("sed 's/.*\"event\":\"\\([a-z]*\\)\".*/\\1/' /var/log/watch | xargs");
+    assert_eq!(events, "put synced put delete put delete delete");
+
+    for (url, value, why) in [
+        (format!("{TABLE}/k"), "v".repeat(1025), "at most 1024 bytes"),
+        (format!("{TABLE}/k%20"), String::new(), "letters"),
+        (format!("{}/k", TABLE.replace("web", "none")), String::new(), "not in a network"),
+    ] {
+        let refused = put(a, &url, &value);
+        assert!(String::from_utf8_lossy(&refused.stdout).contains(why), "{refused:?}");
+    }
+    assert!(put(a, &format!("{TABLE}/k"), "old").status.success());
+    a.run("heddle network rm web && heddle network create web --driver overlay");
+    assert!(put(a, &format!("{TABLE}2/k"), "new").status.success());
+    expect(a, &[]);
+}

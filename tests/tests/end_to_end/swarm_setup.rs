@@ -1,0 +1,133 @@
+//! The tutorial's swarm: one command per host, and a service without labels.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread;
+use std::time::Duration;
+
+use dataplane::device::netns::Netns;
+use tests::greeter::connect;
+use tests::{Machine, eventually};
+
+use super::tutorial::{Site, section};
+
+const HOSTS: [&str; 2] = ["192.0.2.11", "192.0.2.12"];
+const SETTLED: Duration = Duration::from_secs(60);
+const HEADING: &str = "With Docker";
+/// A task counts as running once it listens.
+const HEALTH: &str = "--health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s";
+
+#[test]
+fn the_tutorials_service_is_balanced_and_published_by_heddle() {
+    let site = Site::boot();
+    let [manager, worker] = &site.hosts;
+    for host in &site.hosts {
+        host.start_docker();
+        host.run("docker tag web nginx");
+    }
+    imitate_ingress(worker);
+    let commands = site.follow(HEADING)[0];
+    assert!(section(HEADING).contains(&format!("{commands} commands")), "{commands}");
+
+    let router = site.router.netns();
+    for host in HOSTS {
+        let mut tasks = BTreeSet::new();
+        eventually("every task serves the published port", SETTLED, || {
+            let (task, client) = fetch(router, host).ok()?;
+            assert_eq!(client, "192.0.2.1");
+            tasks.insert(task);
+            (tasks.len() == 3).then_some(())
+        });
+    }
+    assert!(worker.run("heddle show sas").contains("host-a"), "the network is encrypted");
+    // Port 81 is not published.
+    let requests = "for i in $(seq 40); do timeout 5 docker exec $task wget -qO- frontend:81; done";
+    let tasks = "cut -d ' ' -f 1 | sort -u | wc -l | grep -x 3";
+    worker.retry(&format!("task=$(docker ps -q | sed -n 1p); {requests} | {tasks}"));
+
+    // The local driver works beside the managed one.
+    manager
+        .run("docker network create -d heddle local && docker run --rm --network local web true");
+
+    manager
+        .run(&format!("docker service update --detach {HEALTH} --update-parallelism 0 frontend"));
+    manager.retry("docker service inspect frontend | grep '\"completed\"'");
+    wait_for_tasks(manager, 3);
+    check_changes_refuse_nothing(manager, router);
+
+    let errors = manager.run("docker service ps --no-trunc --format '{{.Error}}' frontend");
+    assert_eq!(errors, "", "no task has failed");
+
+    manager.run("docker service rm frontend");
+    for host in &site.hosts {
+        host.retry("! heddle show services | grep frontend");
+        host.remove_containers();
+    }
+}
+
+/// What the engine does for a published port where the kernel has IPVS.
+fn imitate_ingress(host: &Machine) {
+    host.spawn("ingress", "busybox httpd -f -p 8080");
+    host.run("iptables -t nat -I PREROUTING -p tcp --dport 8080 -j DNAT --to 172.18.255.254");
+}
+
+/// Waits until so many healthy tasks, and no others, are backends, and no update is in progress.
+fn wait_for_tasks(manager: &Machine, count: usize) {
+    manager.retry(&format!(
+        "! docker service inspect frontend | grep '\"updating\"' && \
+         docker service ls | grep ' {count}/{count} ' && \
+         heddle service inspect frontend > /tmp/service && ! grep draining /tmp/service && \
+         grep -c '\"address\"' /tmp/service | grep -x {count}"
+    ));
+}
+
+fn check_changes_refuse_nothing(manager: &Machine, router: &Netns) {
+    let is_done = AtomicBool::new(false);
+    let load = |host| {
+        let mut results = Vec::new();
+        while !is_done.load(Relaxed) && results.len() < 50_000 {
+            results.push(fetch(router, host).err().map(|error| error.kind()));
+            thread::sleep(Duration::from_millis(5));
+        }
+        results
+    };
+    let results = thread::scope(|scope| {
+        let clients = HOSTS.map(|host| scope.spawn(move || load(host)));
+        let changes = scope.spawn(|| {
+            let update = "--force --update-parallelism 1";
+            for (change, count) in [("--replicas 8", 8), ("--replicas 2", 2), (update, 2)] {
+                manager.run(&format!("docker service update --detach {change} frontend"));
+                if change == update {
+                    manager.retry("docker service inspect frontend | grep '\"updating\"'");
+                }
+                wait_for_tasks(manager, count);
+            }
+        });
+        let changed = changes.join();
+        is_done.store(true, Relaxed);
+        changed.unwrap();
+        clients.map(|client| client.join().unwrap()).concat()
+    });
+    let failures: Vec<_> = results.iter().flatten().collect();
+    println!(
+        "figure: {} of {} requests failed in changes of a service",
+        failures.len(),
+        results.len()
+    );
+    assert!(
+        results.len() > 100 && !failures.contains(&&io::ErrorKind::ConnectionRefused),
+        "{failures:?}"
+    );
+}
+
+/// The task that serves a request to a host's published port, and the client address that it sees.
+fn fetch(client: &Netns, host: &str) -> io::Result<(String, String)> {
+    let (mut stream, mut response) = (connect(client, (host, 8080))?, String::new());
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    stream.read_to_string(&mut response)?;
+    let both = response.lines().last().and_then(|line| line.split_once(' '));
+    let (task, client) = both.ok_or(io::ErrorKind::InvalidData)?;
+    Ok((task.to_owned(), client.to_owned()))
+}
