@@ -297,6 +297,8 @@ fn beside_docker(docker_is_first: bool) {
     sh(there.netns(), &format!("ip route add 203.0.113.0/24 via {HOST}"));
 
     let early = docker_is_first.then(|| Engine::start(&sites, 0));
+    // Engine 28 enables it with its first bridge network.
+    early.iter().for_each(|engine| _ = engine.run(&["network", "create", "first"]));
     sites.launch(0);
     let engine = early.unwrap_or_else(|| Engine::start(&sites, 0));
     let host = sites.topology().host(0).netns();
