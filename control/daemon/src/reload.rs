@@ -131,6 +131,8 @@ fn differences(old: &Host, new: &Host) -> Vec<String> {
         ("host.netns", old.netns != new.netns),
         ("host.docker", old.docker != new.docker),
         ("host.swarm", old.swarm != new.swarm),
+        ("host.swarm_setup", old.swarm_setup != new.swarm_setup),
+        ("host.crypto", old.requires_aws_lc != new.requires_aws_lc),
         ("host.offload", old.offload != new.offload),
         ("host.big_tcp", old.big_tcp != new.big_tcp),
     ];

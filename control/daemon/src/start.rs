@@ -9,6 +9,7 @@ use ::keys::Identity;
 use base::clock::since_epoch;
 use base::descriptors::FdList;
 use config::{Config, OUTSIDE, ObjectValidator};
+use dataplane::aead::Backend;
 use model::device_location::DeviceLocation;
 use model::ipam::{self, Ipam};
 use model::store::{State, Store};
@@ -49,6 +50,10 @@ impl Daemon {
     ) -> Result<Self, Error> {
         let mut config = Config::load(path)?;
         estate.settings.into_iter().for_each(|settings| settings.keep(&mut config.host));
+        if config.host.requires_aws_lc {
+            Backend::choose_aws_lc();
+        }
+        tracing::info!(implementation = %Backend::chosen(), "ESP ciphers selected");
         let mut store = Store::open(&config.host.state)?;
         let mut kept = store.load()?;
         let data =

@@ -11,6 +11,8 @@ use super::vaes;
 use super::{Cipher, ICV_LENGTH, Key, Nonce, aws_lc};
 use crate::cpu::tsc;
 
+static CHOSEN: OnceLock<Backend> = OnceLock::new();
+
 /// A library that seals and opens packets.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Backend {
@@ -42,8 +44,12 @@ impl Backend {
     /// The one that expands new keys: of the usable ones the fastest with AES-128-GCM. The first
     /// call tries them, which takes less than a millisecond.
     pub fn chosen() -> Self {
-        static CHOSEN: OnceLock<Backend> = OnceLock::new();
         *CHOSEN.get_or_init(|| Self::usable().min_by_key(|it| it.clocks()).unwrap_or(Self::AwsLc))
+    }
+
+    /// Makes AWS-LC the [chosen](Self::chosen) one, unless the choice has been made.
+    pub fn choose_aws_lc() {
+        CHOSEN.get_or_init(|| Self::AwsLc);
     }
 
     fn runs(self) -> bool {

@@ -326,3 +326,14 @@ fn what_is_in_clear_ends_at_the_host() {
     let lost = || sites.lost([1, 0], Family::V4, 56);
     eventually("everything arrives", PATIENCE, || (lost() == 0).then_some(()));
 }
+
+#[test]
+fn a_setting_selects_aws_lc() {
+    let site = super::tutorial::Site::boot();
+    let host = &site.hosts[0];
+    host.run(
+        r#"mkdir /etc/heddle && printf '[host]\ncrypto = "aws-lc"\n' > /etc/heddle/heddle.toml"#,
+    );
+    host.start_heddle();
+    host.run("grep implementation=aws-lc /var/log/heddle");
+}

@@ -46,6 +46,8 @@ pub struct Host {
     pub swarm_setup: bool,
     /// Whether the kernel forwards established flows.
     pub offload: Offload,
+    /// Whether ESP uses AWS-LC also where another implementation is faster.
+    pub requires_aws_lc: bool,
     /// Whether new veth endpoints send TCP in GSO packets above 64 KiB.
     pub big_tcp: bool,
 }
@@ -60,6 +62,7 @@ pub enum Offload {
     Off,
 }
 
+const CRYPTO: &[(&str, bool)] = &[("auto", false), ("aws-lc", true)];
 const OFFLOADS: &[(&str, Offload)] = &[("auto", Offload::Auto), ("off", Offload::Off)];
 
 /// The cores that workers are pinned to.
@@ -86,6 +89,7 @@ impl Default for Host {
             swarm: None,
             swarm_setup: false,
             offload: Offload::Auto,
+            requires_aws_lc: false,
             big_tcp: false,
         }
     }
@@ -119,6 +123,7 @@ impl Host {
             swarm: fields.optional("swarm", values::path),
             swarm_setup,
             offload: fields.optional("offload", values::choice(OFFLOADS)).unwrap_or_default(),
+            requires_aws_lc: fields.optional("crypto", values::choice(CRYPTO)).unwrap_or(false),
             big_tcp: fields.optional("big_tcp", values::boolean).unwrap_or(false),
         }
     }

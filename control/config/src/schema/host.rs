@@ -70,6 +70,13 @@ pub(crate) const HOST: Schema = Schema::new(
         )
         .or("false"),
         Key::new(
+            "crypto",
+            Shape::Words(&["auto", "aws-lc"]),
+            "Implementation of ESP's ciphers. auto is the fastest one that passes a self-test: \
+             heddle's own AES-GCM on processors with VAES.",
+        )
+        .or("\"auto\""),
+        Key::new(
             "offload",
             Shape::Words(&["auto", "off"]),
             "Whether the kernel forwards established flows of veth endpoints. With off, workers \

@@ -19,6 +19,7 @@ const REST: &str = r#"
 docker = "/run/docker/plugins/heddle.sock"
 swarm  = "/run/docker.sock"
 swarm_setup = true
+crypto = "aws-lc"
 offload = "off"
 big_tcp = true
 netns  = "heddle-2"
