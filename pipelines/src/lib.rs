@@ -9,6 +9,7 @@
 //! | [`worker`], [`switch`] | the entry points of the worker loop, and the passes over a batch |
 //! | [`offload`] | decisions that the kernel repeats |
 //! | [`walk`] | the steps of one packet, in order |
+//! | [`cache`] | decisions that a worker repeats |
 //! | [`overlay`] | VXLAN decapsulation and encapsulation |
 //! | [`ipsec`] | ESP decryption and encryption |
 //! | [`acl`] | access rules and DSCP marking |
@@ -25,6 +26,7 @@
 
 pub mod acl;
 pub mod bridge;
+pub mod cache;
 pub mod context;
 pub mod drops;
 pub mod egress;

@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use dataplane::drops::Reason;
 use dataplane::ids::SegmentId;
 use dataplane::memory::Packet;
-use dataplane::pipeline::{Egress, List, Pipeline, Step, Trace, Verdict};
+use dataplane::pipeline::{Egress, List, Pipeline, Step, Trace, Untraced, Verdict};
 use dataplane::publish::Subscriber;
 use dataplane::sync::Arc;
 use dataplane::time::Nanos;
@@ -20,11 +20,15 @@ use crate::observe::trace::Tracer;
 use crate::offload::Installer;
 use crate::packet::parse::MacAddresses;
 use crate::tables::Tables;
-use crate::{bridge, walk};
-use crate::{ipsec, nat, overlay};
+use crate::{bridge, cache, ipsec, nat, overlay, walk};
 
 /// Packets to be walked, and behind them one whose way has ended, with those that follow it.
 type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
+
+/// The variants of the walk, each compiled into a loop of its own.
+const PLAIN: u8 = 0;
+const RULED: u8 = 1;
+const CACHED: u8 = 2;
 
 /// The decisions of one worker.
 pub struct Switch {
@@ -36,13 +40,18 @@ pub struct Switch {
 impl Switch {
     /// Decides by `tables` from now on.
     pub fn new(state: WorkerState, tables: Subscriber<Tables>) -> Self {
-        let state = WorkerState { worker: tables.worker(), ..state };
+        let state = WorkerState { worker: tables.worker(), cache: Some(Box::default()), ..state };
         Self { state, tables, installer: None }
     }
 
     /// What offloads flows to the kernel, if anything does.
     pub fn installer(&mut self) -> &mut Option<Box<Installer>> {
         &mut self.installer
+    }
+
+    /// Makes every packet take the whole walk, for comparisons.
+    pub fn disable_cache(&mut self) {
+        self.state.cache = None;
     }
 
     /// What the worker keeps.
@@ -109,14 +118,19 @@ impl Switch {
                 classify::classify_inside(state, tables, &origin, packet)
             }
         }));
-        let looks = origin.services.is_some() && !origin.has_turned();
+        let is_cached = !T::ON
+            && cache::is_useful(&origin)
+            && state.cache.as_mut().is_some_and(|cache| cache.admits(part.len()));
+        let looks = !is_cached && origin.services.is_some() && !origin.has_turned();
         if looks {
             nat::prefetch(state, &origin, part, &addresses);
         }
-        if origin.is_ruled() {
+        if is_cached {
+            walk_cached(state, tables, &mut origin, (part, &addresses, looks), verdicts);
+        } else if origin.is_ruled() {
             walk_ruled::<T>(state, tables, &mut origin, (part, &addresses, looks), verdicts);
         } else {
-            walk_each::<T, false>(state, tables, &mut origin, (part, &addresses, looks), verdicts);
+            walk_each::<T, PLAIN>(state, tables, &mut origin, (part, &addresses, looks), verdicts);
         }
         state.addresses = addresses;
     }
@@ -136,11 +150,22 @@ fn walk_ruled<'t, T: Trace>(
     packets: Classified<'_>,
     verdicts: &mut Vec<Verdict>,
 ) {
-    walk_each::<T, true>(state, tables, origin, packets, verdicts);
+    walk_each::<T, RULED>(state, tables, origin, packets, verdicts);
+}
+
+#[inline(never)]
+fn walk_cached<'t>(
+    state: &mut WorkerState,
+    tables: &'t Tables,
+    origin: &mut Origin<'t>,
+    packets: Classified<'_>,
+    verdicts: &mut Vec<Verdict>,
+) {
+    walk_each::<Untraced, CACHED>(state, tables, origin, packets, verdicts);
 }
 
 #[inline(always)]
-fn walk_each<'t, T: Trace, const RULED: bool>(
+fn walk_each<'t, T: Trace, const VARIANT: u8>(
     state: &mut WorkerState,
     tables: &'t Tables,
     origin: &mut Origin<'t>,
@@ -157,7 +182,11 @@ fn walk_each<'t, T: Trace, const RULED: bool>(
             state.hint = state.hints[index];
         }
         state.watched::<T>(|watch, now| watch.enter(packet, origin.id, now));
-        let end = walk::walk::<T, RULED>(state, tables, origin, addresses, packet);
+        let end = match VARIANT {
+            PLAIN => walk::walk::<T, false>(state, tables, origin, addresses, packet),
+            RULED => walk::walk::<T, true>(state, tables, origin, addresses, packet),
+            _ => walk::walk_cached(state, tables, origin, addresses, packet),
+        };
         let (ControlFlow::Continue(verdict) | ControlFlow::Break(verdict)) = end;
         state.watched::<T>(|watch, _| watch.decided(verdict));
         if seals {
@@ -175,6 +204,9 @@ impl Pipeline for Switch {
         self.tables.refresh();
         self.state.now = now;
         self.state.tick = now.tick();
+        if let Some(cache) = &mut self.state.cache {
+            cache.begin(self.tables.generation(), self.state.tick);
+        }
         if let Some(watch) = &mut self.state.watch {
             watch.begin();
             self.state.watch.take_if(|watch| watch.is_empty());

@@ -7,7 +7,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::memory::Packet;
-use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::pipeline::{Egress, Step, Trace, Untraced, Verdict};
 
 use crate::bridge::{anti_spoof, neighbor, vlan};
 use crate::context::origin::Origin;
@@ -18,7 +18,7 @@ use crate::packet::parse::MacAddresses;
 use crate::tables::policy::Policy;
 use crate::tables::trunk::Trunk;
 use crate::tables::{Role, Tables};
-use crate::{acl, bridge, drops, egress, gateway, nat, overlay};
+use crate::{acl, bridge, cache, drops, egress, gateway, nat, overlay};
 
 /// Decides, once per packet. Only if `RULED` may its port have a [`Policy`].
 #[inline(always)]
@@ -29,14 +29,53 @@ pub fn walk<T: Trace, const RULED: bool>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<Verdict> {
+    identify::<T>(state, tables, from, addresses, packet)?;
+    decide::<T, RULED>(state, tables, from, addresses, packet)
+}
+
+/// The same, with the decision from the [`cache`] if that has one.
+#[inline(always)]
+pub(crate) fn walk_cached(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step<Verdict> {
+    identify::<Untraced>(state, tables, from, addresses, packet)?;
+    match cache::forward(state, tables, from, packet) {
+        Some(egress) => Continue(Verdict::Forward(egress)),
+        None => cache::record(state, tables, (from, addresses), packet, |state, packet| {
+            decide::<Untraced, true>(state, tables, from, addresses, packet)
+        }),
+    }
+}
+
+#[inline(always)]
+fn identify<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step {
     // 1. Where does the frame come from, and which network does it belong to? From here on it has
     //    no tag and no outer headers that say so.
     match from.port.role {
-        Role::Endpoint(_) => vlan::accept::<T>(state, from, packet)?,
-        Role::Trunk(_) => vlan::enter::<T>(state, from, packet)?,
-        _ => enter::<T>(state, tables, from, addresses, packet)?,
+        Role::Endpoint(_) => vlan::accept::<T>(state, from, packet),
+        Role::Trunk(_) => vlan::enter::<T>(state, from, packet),
+        _ => enter::<T>(state, tables, from, addresses, packet),
     }
+}
 
+#[inline(always)]
+fn decide<T: Trace, const RULED: bool>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step<Verdict> {
     // 2. May its sender send it, and where is that?
     anti_spoof::admit::<T>(state, tables, from, addresses, packet)?;
     bridge::learn::<T>(state, tables, from, addresses)?;
@@ -116,7 +155,8 @@ pub fn emit<T: Trace>(
             egress::confine(*segment, way)?;
             match &port.policy {
                 None => Continue(()),
-                Some(policy) => acl::deliver::<T>(state, tables, (policy, way), packet),
+                Some(policy) if T::ON => acl::deliver::<T>(state, tables, (policy, way), packet),
+                Some(policy) => cache::deliver(state, tables, (policy, way), packet),
             }
         }
         Role::Trunk(trunk) => match &port.policy {

@@ -173,6 +173,15 @@ impl Harness {
         heddle_measured_batch(&mut self.engine, port, &mut self.batch, self.now);
     }
 
+    /// Processes batches outside of what callgrind counts.
+    pub fn warm_up(&mut self, batches: usize, size: usize) {
+        for _ in 0..batches {
+            let port = self.load(size);
+            pipelines::worker::process(&mut self.engine, port, &mut self.batch, self.now);
+            self.settle();
+        }
+    }
+
     /// Empties the transmit arrays into the sink, and takes the slots back.
     pub fn settle(&mut self) {
         self.engine.flush();

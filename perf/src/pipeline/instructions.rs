@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Error;
 use super::harness::Harness;
-use super::workload::{Frames, Workload};
+use super::workload::{Frames, Network, Workload};
 
 /// What is done with the counts.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -146,7 +146,11 @@ fn per_packet(workload: &Workload, count: u64) -> f64 {
 /// [`Error`](enum@Error) when there is no such workload, or no memory.
 pub fn under_callgrind(name: &str) -> Result<(), Error> {
     let workload = Workload::named(name)?;
-    work(&mut Harness::new(workload)?, workload);
+    let mut rig = Harness::new(workload)?;
+    if matches!(workload.network, Network::Clients(_) | Network::Ruled(_)) {
+        rig.warm_up(WARM_UP_BATCHES, BATCH);
+    }
+    work(&mut rig, workload);
     Ok(())
 }
 
@@ -174,6 +178,8 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
 }
 
 const BATCH: usize = 256;
+/// Enough for the flow cache to fill, or to pause.
+const WARM_UP_BATCHES: usize = 96;
 
 fn packets(workload: &Workload) -> usize {
     if workload.frames == Frames::Super { BATCH } else { 8 * BATCH }

@@ -21,7 +21,9 @@ use crate::drops;
 use crate::gateway::host;
 use crate::observe::trace::TraceEvent;
 use crate::packet::rewrite::{Ends, Headers};
-use crate::tables::conntrack::{Connection, Event, Found, IdleTimeout, Inserted, Lookup, Target};
+use crate::tables::conntrack::{
+    Connection, Event, Found, IdleTimeout, Inserted, Lookup, Reads, Target,
+};
 use crate::tables::policy::{Direction, Flow, Policy, Rules};
 use crate::tables::services::{Listener, Services};
 use crate::tables::{Role, Tables};
@@ -239,5 +241,8 @@ fn find<'s>(
     let answered = Target::FromBackend(ends.source);
     let answered = Lookup { segment, protocol, client: ends.destination, way: answered };
     let found = state.flows.find(&asked, state.tick).map(|found| (found, true));
-    found.or_else(|| state.flows.find(&answered, state.tick).map(|found| (found, false)))
+    let found =
+        found.or_else(|| state.flows.find(&answered, state.tick).map(|found| (found, false)));
+    Reads::note(&state.flow_reads, found.as_ref().map(|(found, _)| found));
+    found
 }

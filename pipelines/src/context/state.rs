@@ -1,5 +1,6 @@
 //! Per-worker state that lasts between packets, with handles to the tables that workers share.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use dataplane::counters::Counter;
@@ -9,11 +10,12 @@ use dataplane::pipeline::Trace;
 use dataplane::shm::SharedLines;
 use dataplane::time::{Nanos, Tick};
 
+use crate::cache::FlowCache;
 use crate::context::undo::Translated;
 use crate::observe::observers::Observers;
 use crate::observe::trace::TraceEvent;
 use crate::packet::parse::MacAddresses;
-use crate::tables::conntrack::{self, Found, Hint, Inserted, Lookup};
+use crate::tables::conntrack::{self, Found, Hint, Inserted, Lookup, Reads};
 use crate::tables::duplicates::{DuplicateEvent, DuplicateLog};
 use crate::tables::fdb;
 use crate::tables::fragments::Fragments;
@@ -54,6 +56,12 @@ pub struct WorkerState {
     pub unsealed: Vec<PortId>,
     /// Whether the last packets that left by tunnels were encrypted: the next will probably be, too.
     pub seals: bool,
+    /// The decisions of recent flows. Only a [`Switch`](crate::switch::Switch) has them.
+    pub cache: Option<Box<FlowCache>>,
+    /// The lookups in `connections` since the cache began to record a decision.
+    pub connection_reads: Cell<Reads>,
+    /// Those in `flows`.
+    pub flow_reads: Cell<Reads>,
     /// Whoever watches at the moment.
     pub watch: Option<Box<Observers>>,
 }
@@ -118,6 +126,9 @@ impl WorkerState {
             hint: Hint::NONE,
             unsealed: Vec::with_capacity(BATCH),
             seals: false,
+            cache: None,
+            connection_reads: Cell::default(),
+            flow_reads: Cell::default(),
             watch: None,
         }
     }
@@ -125,7 +136,9 @@ impl WorkerState {
     /// The connection that the packet at hand belongs to.
     #[inline(always)]
     pub fn find(&self, question: &Lookup) -> Option<Found<'_>> {
-        self.connections.find_near(self.hint, question, self.tick)
+        let found = self.connections.find_near(self.hint, question, self.tick);
+        Reads::note(&self.connection_reads, found.as_ref());
+        found
     }
 
     /// Counts a connection if it is new.

@@ -2,6 +2,7 @@
 //! or the drop reason. Frames are built and parsed by an independent stack.
 
 mod bench;
+mod cache;
 mod capture;
 mod direct;
 mod disguised;

@@ -22,6 +22,12 @@ impl Hint {
     pub(super) fn of(bucket: usize, way: usize) -> Self {
         u32::try_from(bucket * WAYS + way).map_or(Self::NONE, Self)
     }
+
+    /// The bucket and the way.
+    #[inline(always)]
+    pub(super) const fn place(self) -> (usize, usize) {
+        (self.0 as usize / WAYS, self.0 as usize % WAYS)
+    }
 }
 
 impl Table {
@@ -38,7 +44,7 @@ impl Table {
 
     #[inline(always)]
     fn find_at(&self, hint: Hint, question: &Lookup, now: Tick) -> Option<Found<'_>> {
-        let (bucket, way) = (hint.0 as usize / WAYS, hint.0 as usize % WAYS);
+        let (bucket, way) = hint.place();
         let states = self.lines.get(bucket * LINES)?;
         let state = State(states.0[way].load(Ordering::Acquire));
         self.look(bucket, way, state, now, |connection| question.is_about(connection))

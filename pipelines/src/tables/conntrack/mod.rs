@@ -48,11 +48,13 @@ pub mod snat;
 mod state;
 #[cfg(all(test, not(loom)))]
 mod tests;
+mod witness;
 
 use crate::packet::address::Socket;
 pub use hint::Hint;
 use state::State;
 pub use state::{Event, IdleTimeout, Phase};
+pub use witness::{Reads, Witness};
 
 /// What [`SharedLines`] under a table are created with.
 pub const LAYOUT: Layout = Layout { name: *b"heddlCON", version: 2 };

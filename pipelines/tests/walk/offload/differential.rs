@@ -30,7 +30,7 @@ enum Step {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Change {
+pub(crate) enum Change {
     /// Everything as at first.
     Reset,
     Services {
@@ -110,7 +110,7 @@ fn compare(publish: Publish) -> Result<usize, String> {
 }
 
 impl Change {
-    fn apply(self, tables: &mut Tables, first: &Tables) {
+    pub(crate) fn apply(self, tables: &mut Tables, first: &Tables) {
         match self {
             Self::Reset => *tables = first.clone(),
             Self::Services { backend } => {
@@ -142,9 +142,9 @@ impl Change {
     }
 }
 
-fn steps() -> impl Strategy<Value = Step> {
+pub(crate) fn changes() -> impl Strategy<Value = Change> {
     let (port, protocol) = (|| 0..3_u8, prop::sample::select(&[TCP, UDP][..]));
-    let change = prop_oneof![
+    prop_oneof![
         4 => Just(Change::Reset),
         4 => (1..3_u8).prop_map(|backend| Change::Services { backend }),
         1 => (port(), protocol).prop_map(|(port, protocol)| Change::Deny { port, protocol }),
@@ -153,10 +153,13 @@ fn steps() -> impl Strategy<Value = Step> {
         1 => (port(), 1280..1400_u16).prop_map(|(port, bytes)| Change::Mtu { port, bytes }),
         1 => Just(Change::Isolate),
         1 => port().prop_map(|port| Change::Readdress { port }),
-    ];
+    ]
+}
+
+fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         60 => (frames(), 1..4_usize).prop_map(|((port, frame), times)| Step::Send(port, frame, times)),
-        1 => change.prop_map(Step::Change),
+        1 => changes().prop_map(Step::Change),
         1 => (0..1500_u64).prop_map(Step::Wait),
     ]
 }

@@ -1,6 +1,6 @@
 //! Flow offload, with the real tc programs. These tests need root.
 
-mod differential;
+pub(crate) mod differential;
 mod harness;
 mod parents;
 mod templates;
@@ -189,7 +189,7 @@ fn direct(from: u8, port: u16, flags: u8) -> Vec<u8> {
 }
 
 /// A TCP segment with these flags, or else a UDP datagram.
-fn segment(
+pub(crate) fn segment(
     macs: [MacAddr; 2],
     ends: [(IpAddr, u16); 2],
     flags: Option<u8>,

@@ -1,0 +1,253 @@
+//! A worker's flow cache: repeats the walk's decision for the later packets of a TCP or UDP flow that
+//! passes NAT or an ACL.
+//!
+//! A decision is recorded by comparing a packet's headers before and after its walk. It is repeated only
+//! while all that the walk has read is unchanged, so results are the same with and without the cache:
+//!
+//! | the walk reads | the cache |
+//! |---|---|
+//! | addresses, ports, TTL, traffic class, ingress port | has them in its key |
+//! | the tables and the clock's second | is emptied when they change |
+//! | conntrack entries | compares their state words for every packet |
+//! | the length | checks the MTU for every packet |
+//! | SYN, FIN and RST; learned MAC addresses; anything on the way to the gateway or a relay | leaves such packets to the walk |
+//!
+//! With too many misses, as in a scan or with more flows than it holds, the cache pauses.
+
+mod headers;
+mod table;
+
+use std::ops::ControlFlow::Continue;
+
+use dataplane::ids::{MacAddr, PortId, SegmentId};
+use dataplane::memory::{Kind, Packet};
+use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
+use dataplane::publish::Generation;
+use dataplane::time::Tick;
+
+use self::headers::{Snapshot, V4_WORDS, V6_WORDS};
+use self::table::{CAPACITY, Context, Outcome, Table};
+use crate::context::origin::Origin;
+use crate::context::state::WorkerState;
+use crate::nat::published;
+use crate::packet::parse::MacAddresses;
+use crate::packet::rewrite::{Ends, Headers};
+use crate::tables::conntrack::{Reads, Witness};
+use crate::tables::fdb::Key;
+use crate::tables::policy::Policy;
+use crate::tables::services::Listener;
+use crate::tables::{Role, Tables};
+use crate::{acl, egress};
+
+/// The cache pauses if a third of this many lookups miss. A miss costs about half of what a hit saves,
+/// and the conntrack prefetch.
+const WINDOW: u32 = 4 * CAPACITY;
+/// The packets of a pause. At most 0.5 % of all packets then pay for a miss.
+const PAUSE: u32 = 64 * WINDOW;
+
+/// The decisions that one worker has recorded.
+#[derive(Default)]
+pub struct FlowCache {
+    v4: Table<V4_WORDS>,
+    v6: Table<V6_WORDS>,
+    /// The tables and the second that they hold for.
+    epoch: Option<(Generation, Tick)>,
+    /// Of the current window.
+    lookups: u32,
+    misses: u32,
+    /// Packets until the end of the pause.
+    pause: u32,
+    /// Of earlier windows.
+    hits: u64,
+}
+
+impl FlowCache {
+    /// The number of decisions that it has repeated.
+    pub fn hits(&self) -> u64 {
+        self.hits + u64::from(self.lookups - self.misses)
+    }
+
+    /// Starts a batch.
+    #[inline(always)]
+    pub(crate) fn begin(&mut self, generation: Generation, now: Tick) {
+        if self.epoch != Some((generation, now)) {
+            self.epoch = Some((generation, now));
+            self.v4.clear();
+            self.v6.clear();
+        }
+    }
+
+    /// Whether the next packets are to be looked up.
+    #[inline(always)]
+    pub(crate) fn admits(&mut self, packets: usize) -> bool {
+        let packets = u32::try_from(packets).unwrap_or(WINDOW);
+        if self.lookups >= WINDOW || self.misses > WINDOW / 3 {
+            self.end_window();
+        }
+        if self.pause > 0 {
+            self.pause = self.pause.saturating_sub(packets);
+            return false;
+        }
+        self.lookups += packets;
+        true
+    }
+
+    #[cold]
+    fn end_window(&mut self) {
+        self.pause = if self.misses > WINDOW / 3 { PAUSE } else { 0 };
+        (self.hits, self.lookups, self.misses) = (self.hits(), 0, 0);
+    }
+
+    /// Repeats the decision for a packet, if there is one and `holds` confirms it.
+    #[inline(always)]
+    fn replay(
+        &self,
+        context: Context,
+        packet: &mut Packet,
+        holds: impl FnOnce(&Outcome, &Packet) -> bool,
+    ) -> Option<Egress> {
+        match packet.layers.kind {
+            Kind::Ipv4 => self.v4.replay(context, packet, holds),
+            Kind::Ipv6 => self.v6.replay(context, packet, holds),
+            _ => None,
+        }
+    }
+
+    fn insert(&mut self, context: Context, before: &Snapshot, after: &Packet, outcome: Outcome) {
+        match after.layers.kind {
+            Kind::Ipv4 => self.v4.insert(context, before, after, outcome),
+            Kind::Ipv6 => self.v6.insert(context, before, after, outcome),
+            _ => {}
+        }
+    }
+}
+
+/// Whether the packets of an origin cost more than a lookup, and may be cached.
+#[inline(always)]
+pub(crate) fn is_useful(from: &Origin<'_>) -> bool {
+    (from.services.is_some() || from.is_ruled()) && is_static(from)
+}
+
+#[inline(always)]
+fn is_static(from: &Origin<'_>) -> bool {
+    !from.port.learns && matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_))
+}
+
+/// Rewrites a packet as the walk would and returns its way out, if its flow is cached.
+#[inline(always)]
+pub(crate) fn forward(
+    state: &WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    packet: &mut Packet,
+) -> Option<Egress> {
+    let context = Context::new(from.id, from.segment, None);
+    state.cache.as_ref()?.replay(context, packet, |outcome, packet| {
+        let Egress { port, segment } = outcome.way;
+        is_current(state, outcome) && egress::fits(tables.port(port), segment, packet)
+    })
+}
+
+/// Walks a packet that has missed, and records the decision if it can be repeated.
+#[inline(never)]
+pub(crate) fn record(
+    state: &mut WorkerState,
+    tables: &Tables,
+    (from, addresses): (&Origin<'_>, MacAddresses),
+    packet: &mut Packet,
+    walk: impl FnOnce(&mut WorkerState, &mut Packet) -> Step<Verdict>,
+) -> Step<Verdict> {
+    let before = miss(state, packet);
+    let absences = u32::from(is_from_no_backend(from, addresses, packet));
+    let step = walk(state, packet);
+    // All but a bridged packet end the walk early.
+    if let Continue(Verdict::Forward(way)) = step
+        && is_static(from)
+        && !published::is_from_host(from, addresses)
+        && configured_port(tables, way.segment, packet) == Some(way.port)
+    {
+        let context = Context::new(from.id, from.segment, None);
+        insert(state, (context, absences), &before, packet, way);
+    }
+    step
+}
+
+/// [`acl::deliver`], with the cache.
+#[inline(never)]
+pub(crate) fn deliver(
+    state: &mut WorkerState,
+    tables: &Tables,
+    (policy, way): (&Policy, Egress),
+    packet: &mut Packet,
+) -> Step {
+    if !state.cache.as_mut().is_some_and(|cache| cache.admits(1)) {
+        return acl::deliver::<Untraced>(state, tables, (policy, way), packet);
+    }
+    let context = Context::new(packet.in_port, way.segment, Some(way.port));
+    let holds = |outcome: &Outcome, _: &Packet| is_current(state, outcome);
+    if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, holds)).is_none() {
+        let before = miss(state, packet);
+        acl::deliver::<Untraced>(state, tables, (policy, way), packet)?;
+        insert(state, (context, 0), &before, packet, way);
+    }
+    Continue(())
+}
+
+#[inline(always)]
+fn is_current(state: &WorkerState, outcome: &Outcome) -> bool {
+    state.connections.holds(outcome.connection) && state.flows.holds(outcome.flow)
+}
+
+/// Counts a miss, and starts a recording.
+#[inline(never)]
+fn miss(state: &mut WorkerState, packet: &Packet) -> Snapshot {
+    if let Some(cache) = &mut state.cache {
+        cache.misses += 1;
+    }
+    state.connection_reads.take();
+    state.flow_reads.take();
+    Snapshot::of(packet)
+}
+
+/// Ends a recording. `absences` is the number of NAT lookups that are allowed to have found nothing.
+#[inline(never)]
+fn insert(
+    state: &mut WorkerState,
+    (context, absences): (Context, u32),
+    before: &Snapshot,
+    packet: &Packet,
+    way: Egress,
+) {
+    let reads =
+        witness(state.connection_reads.get(), absences).zip(witness(state.flow_reads.get(), 0));
+    let outcome = reads.map(|(connection, flow)| Outcome { way, connection, flow });
+    // A packet that has changed a state word is no pattern for others.
+    if let Some(outcome) = outcome.filter(|outcome| is_current(state, outcome))
+        && let Some(cache) = &mut state.cache
+    {
+        cache.insert(context, before, packet, outcome);
+    }
+}
+
+/// What a decision depends on in one conntrack table; `None` if that is more than one state word.
+fn witness(Reads { count, last }: Reads, absences: u32) -> Option<Witness> {
+    (count <= absences + u32::from(last != Witness::NONE)).then_some(last)
+}
+
+/// Whether NAT's first lookup is for a backend's reply, and the sender is no backend. No such connection
+/// can be created under these tables.
+fn is_from_no_backend(from: &Origin<'_>, addresses: MacAddresses, packet: &Packet) -> bool {
+    let sender = || {
+        let headers = Headers::of(packet)?;
+        let socket = Ends::read(packet.data(), &headers)?.source;
+        Some(Listener { protocol: headers.protocol, socket })
+    };
+    addresses.destination != from.gateway_mac
+        && from.services.is_some_and(|all| sender().is_some_and(|own| !all.has_backend(own)))
+}
+
+/// The port of a packet's destination MAC address, unless that is a learned one.
+fn configured_port(tables: &Tables, segment: SegmentId, packet: &Packet) -> Option<PortId> {
+    let destination = MacAddr(*packet.data().first_chunk()?);
+    tables.stations.find(Key::new(segment, destination)?)
+}

@@ -1,0 +1,147 @@
+//! The cache's storage for one IP version: sets of eight entries, with one tag byte for each.
+
+use dataplane::ids::{PortId, SegmentId};
+use dataplane::memory::Packet;
+use dataplane::pipeline::Egress;
+
+use super::headers::{Header, Rewrite, Snapshot};
+use crate::tables::conntrack::Witness;
+
+const SETS: usize = 512;
+const WAYS: usize = 8;
+/// The number of entries.
+#[expect(clippy::cast_possible_truncation, reason = "a constant")]
+pub(super) const CAPACITY: u32 = (SETS * WAYS) as u32;
+
+/// The lowest and the highest bit of every byte.
+const LOW: u64 = u64::MAX / 0xff;
+const HIGH: u64 = LOW << 7;
+
+/// Where a decision is made: on ingress, or on delivery to a port.
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+pub(super) struct Context(u64);
+
+impl Context {
+    #[inline(always)]
+    pub(super) fn new(from: PortId, segment: SegmentId, to: Option<PortId>) -> Self {
+        let to = to.map_or(0, |to| u64::from(to.0) + 1);
+        Self(to << 32 | u64::from(segment.0) << 16 | u64::from(from.0))
+    }
+}
+
+/// A way out, and the entries of the NAT and ACL tables that it depends on.
+#[derive(Clone, Copy)]
+pub(super) struct Outcome {
+    pub(super) way: Egress,
+    pub(super) connection: Witness,
+    pub(super) flow: Witness,
+}
+
+/// Two cache lines for IPv4, and three for IPv6.
+#[derive(Clone, Copy)]
+#[repr(align(64))]
+struct Entry<const N: usize> {
+    context: Context,
+    header: Header<N>,
+    rewrite: Rewrite<N>,
+    outcome: Outcome,
+}
+
+/// The entries for headers of `N` words.
+pub(super) struct Table<const N: usize> {
+    /// Zero marks a free entry.
+    tags: [[u8; WAYS]; SETS],
+    sets: Box<[[Entry<N>; WAYS]]>,
+    /// Since it was cleared. This also selects the victim in a full set.
+    inserted: usize,
+}
+
+impl<const N: usize> Default for Table<N> {
+    fn default() -> Self {
+        let way = Egress { port: PortId(0), segment: SegmentId::NONE };
+        let outcome = Outcome { way, connection: Witness::NONE, flow: Witness::NONE };
+        let (context, header) = (Context::default(), Header([0; N]));
+        let free = Entry { context, header, rewrite: Rewrite::between(&header, &header), outcome };
+        Self { tags: [[0; WAYS]; SETS], sets: vec![[free; WAYS]; SETS].into(), inserted: 0 }
+    }
+}
+
+impl<const N: usize> Table<N> {
+    #[cold]
+    pub(super) fn clear(&mut self) {
+        if std::mem::take(&mut self.inserted) > 0 {
+            self.tags.fill([0; WAYS]);
+        }
+    }
+
+    /// Rewrites a packet and returns its way out, if it has an entry that `holds` confirms.
+    #[inline(always)]
+    pub(super) fn replay(
+        &self,
+        context: Context,
+        packet: &mut Packet,
+        holds: impl FnOnce(&Outcome, &Packet) -> bool,
+    ) -> Option<Egress> {
+        let header = Header::of(packet.data(), packet.layers)?;
+        let (_, entry) = self.find(place(context, &header), context, &header)?;
+        holds(&entry.outcome, packet).then(|| {
+            entry.rewrite.apply(packet);
+            entry.outcome.way
+        })
+    }
+
+    /// Records what has happened to a packet, if it is of a kind that is cached.
+    pub(super) fn insert(
+        &mut self,
+        context: Context,
+        before: &Snapshot,
+        after: &Packet,
+        outcome: Outcome,
+    ) {
+        let headers = before.header().zip(Header::of(after.data(), after.layers));
+        let Some((header, result)) = headers else { return };
+        let place @ (set, tag) = place(context, &header);
+        let known = self.find(place, context, &header).map(|(way, _)| way);
+        let free = || self.tags[set].iter().position(|tag| *tag == 0);
+        let way = known.or_else(free).unwrap_or(self.inserted % WAYS);
+        self.inserted += 1;
+        self.tags[set][way] = tag;
+        let rewrite = Rewrite::between(&header, &result);
+        self.sets[set][way] = Entry { context, header, rewrite, outcome };
+    }
+
+    #[inline(always)]
+    fn find(
+        &self,
+        (set, tag): (usize, u8),
+        context: Context,
+        header: &Header<N>,
+    ) -> Option<(usize, &Entry<N>)> {
+        let tags = u64::from_le_bytes(self.tags[set]);
+        // The highest bit of each byte that equals the tag. The last operand excludes free entries.
+        let differences = tags ^ (LOW * u64::from(tag));
+        let mut candidates = differences.wrapping_sub(LOW) & !differences & HIGH & tags;
+        let entries = self.sets.get(set)?;
+        while candidates != 0 {
+            let way = candidates.trailing_zeros() as usize / 8 % WAYS;
+            let entry = &entries[way];
+            if entry.context == context && entry.header.equals(header) {
+                return Some((way, entry));
+            }
+            candidates &= candidates - 1;
+        }
+        None
+    }
+}
+
+/// The set and the tag of a key. The hash has no secret: collisions only make the cache pause.
+#[inline(always)]
+#[expect(clippy::cast_possible_truncation, reason = "bits of a hash")]
+fn place<const N: usize>(context: Context, header: &Header<N>) -> (usize, u8) {
+    let word = header.0.iter().fold(context.0, |all, word| all.rotate_left(23) ^ word);
+    let product = u128::from(word) * 0x9e37_79b9_7f4a_7c15;
+    let hash = (product >> 64) as u64 ^ product as u64;
+    ((hash >> 32) as usize % SETS, (hash >> 56) as u8 | 0x80)
+}
+
+const _: () = assert!(size_of::<Entry<{ super::headers::V4_WORDS }>>() == 128);

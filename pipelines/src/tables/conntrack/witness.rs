@@ -1,0 +1,58 @@
+//! The state words that lookups have seen, by which the flow cache checks that an entry is unchanged.
+
+use std::cell::Cell;
+
+use dataplane::sync::Ordering;
+
+use super::{Found, Hint, LINES, Table};
+
+/// A slot, and its state word at the time of a lookup.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(C, packed(4))]
+pub struct Witness {
+    slot: Hint,
+    state: u64,
+}
+
+impl Witness {
+    /// Of no entry. It always holds.
+    pub const NONE: Self = Self { slot: Hint::NONE, state: 0 };
+}
+
+/// A worker's lookups in one table.
+#[derive(Clone, Copy, Debug)]
+pub struct Reads {
+    /// Their number.
+    pub count: u32,
+    /// What the last one has found.
+    pub last: Witness,
+}
+
+impl Default for Reads {
+    fn default() -> Self {
+        Self { count: 0, last: Witness::NONE }
+    }
+}
+
+impl Reads {
+    /// Adds a lookup.
+    #[inline(always)]
+    pub fn note(reads: &Cell<Self>, found: Option<&Found<'_>>) {
+        let last =
+            found.map_or(Witness::NONE, |own| Witness { slot: own.hint, state: own.state.0 });
+        reads.set(Self { count: reads.get().count.wrapping_add(1), last });
+    }
+}
+
+impl Table {
+    /// Whether a slot still has that state word.
+    #[inline(always)]
+    pub fn holds(&self, Witness { slot, state }: Witness) -> bool {
+        let (bucket, way) = slot.place();
+        slot == Hint::NONE
+            || self
+                .lines
+                .get(bucket * LINES)
+                .is_some_and(|states| states.0[way].load(Ordering::Acquire) == state)
+    }
+}

@@ -1,0 +1,131 @@
+//! Random tables, changes and packets give the same bytes, ports and counters with and without the flow cache.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use dataplane::offload::{Checksum, Offload};
+use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+
+use crate::bench::{Bench, GATEWAY, mac};
+use crate::offload::differential::{Change, changes};
+use crate::offload::segment;
+use crate::policy::{ANY, rule};
+use crate::routing::{address, route};
+use crate::services::VIPS;
+
+const STEPS: usize = 30_000;
+
+#[derive(Debug, Clone)]
+enum Step {
+    Send(u16, Vec<u8>, Offload, usize),
+    Change(Change),
+    /// Ends all connections, as control does for a removed backend.
+    Forget,
+    Wait(u64),
+}
+
+fn hits(bench: &mut Bench) -> u64 {
+    bench.switch().state().cache.as_ref().unwrap().hits()
+}
+
+/// Conntrack's entries with their phases, and its counters.
+fn connections(bench: &mut Bench) -> impl PartialEq + std::fmt::Debug + use<> {
+    let (now, state) = (bench.now().tick(), bench.switch().state());
+    let tables = [&state.connections, &state.flows].map(|own| own.iter(now).collect::<Vec<_>>());
+    (tables, state.balancing.begun.read(), state.balancing.allowed.read())
+}
+
+#[test]
+fn the_cache_changes_no_result() {
+    let mut benches = [(); 2].map(|()| Bench::with(route));
+    benches[1].switch().disable_cache();
+    let (first, mut runner) = (benches[0].tables(), TestRunner::deterministic());
+    let steps = steps();
+    for number in 0..STEPS {
+        let step = steps.new_tree(&mut runner).unwrap().current();
+        let [cached, walked] = benches.each_mut().map(|bench| {
+            match &step {
+                Step::Send(port, frame, offload, times) => {
+                    return (0..*times).map(|_| bench.send_with(*port, frame, *offload)).collect();
+                }
+                Step::Change(change) => bench.change(|tables| change.apply(tables, &first)),
+                Step::Forget => {
+                    let (now, state) = (bench.now().tick(), bench.switch().state());
+                    [&state.connections, &state.flows]
+                        .iter()
+                        .for_each(|own| own.retain(now, |_| false));
+                }
+                Step::Wait(milliseconds) => bench.wait(Duration::from_millis(*milliseconds)),
+            }
+            Vec::new()
+        });
+        assert_eq!(cached, walked, "step {number}: {step:02x?}");
+        let [cached, walked] = benches.each_mut().map(connections);
+        assert_eq!(cached, walked, "step {number}: {step:02x?}");
+    }
+    let hits = hits(&mut benches[0]);
+    assert!(hits > STEPS as u64 / 10, "only {hits} hits");
+}
+
+#[test]
+fn a_scan_pauses_the_cache() {
+    let mut bench = Bench::with(|tables| rule(tables, 0, &[ANY]));
+    let to = |port| {
+        let ends = [(address(0, false), 40_000), (address(1, false), port)];
+        segment([mac(0), mac(1)], ends, None, 0)
+    };
+    let hits_of_ten = |bench: &mut Bench| {
+        let before = hits(bench);
+        (0..10).for_each(|_| _ = bench.send(0, &to(1)).only(1));
+        hits(bench) - before
+    };
+    // The first packet creates the flow, and the second is recorded.
+    assert_eq!(hits_of_ten(&mut bench), 8);
+    (2..6000).for_each(|port| _ = bench.send(0, &to(port)).only(1));
+    assert_eq!(hits_of_ten(&mut bench), 0);
+}
+
+fn steps() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        200 => (frames(), 1..5_usize).prop_map(|((port, frame, offload), times)| Step::Send(port, frame, offload, times)),
+        2 => changes().prop_map(Step::Change),
+        1 => Just(Step::Forget),
+        1 => prop_oneof![0..1500_u64, 0..90_000_u64].prop_map(Step::Wait),
+    ]
+}
+
+/// Both directions of a few flows: direct, routed and to a service. Some have a header byte changed.
+fn frames() -> impl Strategy<Value = (u16, Vec<u8>, Offload)> {
+    let edge = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
+    let flags = prop_oneof![6 => Just(ACK), 1 => edge];
+    let flow = (0..2_u8, 0..3_u8, any::<[bool; 4]>(), prop::bool::weighted(0.1));
+    let payload = prop_oneof![4 => 0..67_usize, 1 => 1200..1500_usize];
+    let damage = prop::option::weighted(0.2, (0..74_usize, any::<u8>()));
+    (flow, flags, payload, damage).prop_map(
+        |((client, server, choices, is_routed), flags, payload, damage)| {
+            let [is_v6, is_tcp, is_reply, is_partial] = choices;
+            let vip: IpAddr = VIPS[usize::from(is_v6)].parse().unwrap();
+            let ends = [(address(client, is_v6), 40_000), (address(server, is_v6), 8080)];
+            let (from, station, ends) = if client == server {
+                (client, GATEWAY, [ends[0], (vip, 80)])
+            } else if is_reply {
+                (server, mac(client), [ends[1], ends[0]])
+            } else {
+                (client, mac(server), ends)
+            };
+            let station = if is_routed { GATEWAY } else { station };
+            let mut frame = segment([mac(from), station], ends, is_tcp.then_some(flags), payload);
+            if let Some((at, value)) = damage.filter(|(at, _)| *at < frame.len()) {
+                frame[at] = value;
+            }
+            let (csum_start, csum_offset) =
+                (if is_v6 { 54 } else { 34 }, if is_tcp { 16 } else { 6 });
+            let partial =
+                Offload { checksum: Checksum::Partial, csum_start, csum_offset, ..Offload::PLAIN };
+            (from.into(), frame, if is_partial { partial } else { Offload::PLAIN })
+        },
+    )
+}
