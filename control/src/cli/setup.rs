@@ -26,6 +26,8 @@ const ELSEWHERE: [IpAddr; 2] = [
 ];
 /// Exists while systemd is the init system (sd_booted(3)).
 const SYSTEMD: &str = "/run/systemd/system";
+/// Those of the default configuration.
+const PORTS: &str = "other hosts must reach UDP 4500, 4790 and 7950, and TCP 7947, 7950 and 7951";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The file for `heddle run` without `--config`. It is generated once, so that the network keeps its
@@ -59,7 +61,7 @@ pub(super) fn run() -> Result<(), Failure> {
         let text = generated.or_else(|_| generate())?;
         path.parent().map_or(Ok(()), fs::create_dir_all).map_err(failed(path))?;
         fs::write(path, &text).map_err(failed(path))?;
-        print(format!("wrote {CONFIG}"))?;
+        print(format!("wrote {CONFIG}; {PORTS}"))?;
     } else if !existing.host.swarm_setup {
         let text = generate()?;
         let why =
