@@ -162,9 +162,12 @@ fn to_service<T: Trace>(
     let Ends { source: client, destination } = flow.ends;
     let question = flow.question(from.segment, client, Target::ToService(destination));
     let listener = Listener { protocol: flow.protocol(), socket: destination };
-    let service = || services.find(listener);
-    let is_own = |station: MacAddr| station.to_u64() == addresses.source;
     let turn = Event::of(flow.flags, true);
+    // A hairpin reply goes to the VIP at the client's port, which a port range can include.
+    let is_syn = flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN;
+    let is_reply = || !is_syn && hairpin(state, from, &flow).is_some();
+    let service = || services.find(listener).filter(|_| !is_reply());
+    let is_own = |station: MacAddr| station.to_u64() == addresses.source;
     let request = Request { tables, question: &question, turn, chosen: None, next_hop: None };
     let connection = connect(state, service, request, |backend| {
         // Of several addresses at one station only one can lead to itself.
@@ -199,16 +202,13 @@ fn back<T: Trace>(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let Ends { source: backend, destination } = flow.ends;
-    let find = |client| {
-        let question = flow.question(from.segment, client, Target::FromBackend(backend));
-        state.find(&question)
-    };
-    let itself = Socket { port: destination.port, ..backend };
     let turn = Event::of(flow.flags, false);
     let way = (from.segment, flow.protocol());
     let client =
         client_snat::original_client(state, tables, way, [backend, destination], Some(turn));
-    if let Some(found) = find(client.unwrap_or(destination)) {
+    let question =
+        flow.question(from.segment, client.unwrap_or(destination), Target::FromBackend(backend));
+    if let Some(found) = state.find(&question) {
         let connection = found.connection;
         let neighbor = Neighbor { segment: from.segment, address: connection.client.address };
         // Who has that address here is somebody else.
@@ -226,13 +226,21 @@ fn back<T: Trace>(
         published::address(packet, [MacAddr::from_u64(from.gateway_mac), station]);
         return Continue(MacAddresses { destination: station.to_u64(), ..addresses });
     }
-    let is_it = |found: &Found<'_>| found.connection.service.address == destination.address;
-    let Some(found) = find(itself).filter(is_it) else { return Continue(addresses) };
+    let Some(found) = hairpin(state, from, &flow) else { return Continue(addresses) };
     found.note(turn, state.tick);
     let connection = found.connection;
     let ends = Ends { source: connection.service, destination: connection.client };
     exchange::<T>(state, &connection, (flow, ends), packet);
     turn_around(from, packet)
+}
+
+/// The connection of a backend to itself through a VIP, if the packet is its reply.
+#[inline(never)]
+fn hairpin<'s>(state: &'s WorkerState, from: &Origin<'_>, flow: &Flow) -> Option<Found<'s>> {
+    let Ends { source: backend, destination } = flow.ends;
+    let itself = Socket { port: destination.port, ..backend };
+    let found = state.find(&flow.question(from.segment, itself, Target::FromBackend(backend)))?;
+    (found.connection.service.address == destination.address).then_some(found)
 }
 
 /// Sends a packet back by the port that it came in by, from the gateway's station.

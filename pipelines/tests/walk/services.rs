@@ -209,7 +209,13 @@ fn who_has_no_backend_is_refused() {
 #[test]
 fn an_endpoint_reaches_itself_by_a_service() {
     for (vip, protocol) in [(0, 6), (0, 17), (1, 6), (1, 17)].map(|(n, p)| (VIPS[n], p)) {
-        let mut bench = Bench::with(|tables| offer(tables, [service(vip, protocol, &[(0, 1)])]));
+        // The VIP also listens at the client's port, as one for all ports does.
+        let other = (
+            Listener { protocol, socket: socket(vip, 1_000) },
+            service(vip, protocol, &[(1, 1)]).1,
+        );
+        let mut bench =
+            Bench::with(|tables| offer(tables, [service(vip, protocol, &[(0, 1)]), other]));
         let (me, it) = (own(0, vip.contains(':')), vip.parse().unwrap());
         for payload in [&b""[..], b"odd"] {
             let asked = bench.send(0, &request(1_000, vip, protocol, payload)).only(0);
