@@ -103,7 +103,10 @@ impl Daemon {
 
     /// Does what a plan says, with which it has begun then, and of which all is stored that has to be.
     pub(crate) fn enact(&mut self, plan: Plan, begun: Instant) -> Result<(), Error> {
-        let concerns_keys = plan.changes.iter().any(Change::is_of_sharing);
+        let concerns_keys = plan.changes.iter().any(|change| {
+            let is_own = matches!(change, Change::EndpointAdded(_) | Change::EndpointRemoved(_));
+            change.is_of_sharing() || change.is_of_service() || is_own
+        });
         let concerns_others = !plan.changes.iter().all(cluster::is_of_others);
         // Backends that fail here may be those of another host's service.
         let concerns_records = concerns_others || plan.changes.iter().any(Change::is_of_service);

@@ -106,9 +106,16 @@ impl Daemon {
     fn wish(&self) -> KeyingSpec {
         let model = self.switch.inventory.model();
         let networks = model.networks.values().filter(|network| network.spec.is_encrypted());
-        let encrypted: BTreeSet<_> = networks.map(|network| network.id).collect();
+        let networks: Vec<_> = networks.collect();
+        let encrypted: BTreeSet<_> = networks.iter().map(|network| network.id).collect();
+        // A host without endpoints still relays the clients of published ports to this host's.
+        let mut publishing = networks.iter().filter(|network| network.publishes);
+        let serves_all = publishing.any(|one| model.endpoints_of(&one.spec.name).next().is_some());
         let given = &self.switch.manual;
-        let peers = model.peers.values().filter(|peer| !peer.segments.is_disjoint(&encrypted));
+        let peers = model
+            .peers
+            .values()
+            .filter(|peer| serves_all || !peer.segments.is_disjoint(&encrypted));
         let peers = peers.filter(|peer| !given.iter().any(|sa| sa.spec.peer == peer.spec.name));
         let peers = peers.filter_map(|peer| {
             let fingerprint = peer.spec.fingerprint?;
