@@ -43,7 +43,8 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
     }
     assert!(worker.run("heddle show sas").contains("host-a"), "the network is encrypted");
     // Port 81 is not published.
-    let requests = "for i in $(seq 40); do timeout 5 docker exec $task wget -qO- frontend:81; done";
+    let requests =
+        r#"timeout 30 docker exec $task sh -c "$(yes 'wget -qO- frontend:81' | head -n 40)""#;
     let tasks = "cut -d ' ' -f 1 | sort -u | wc -l | grep -x 3";
     worker.retry(&format!("task=$(docker ps -q | sed -n 1p); {requests} | {tasks}"));
 
@@ -57,6 +58,8 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
     wait_for_tasks(manager, 3);
     check_changes_refuse_nothing(manager, router);
 
+    worker.run("! grep 'removed kind=network' /var/log/heddle");
+    fetch(router, HOSTS[1]).unwrap();
     let errors = manager.run("docker service ps --no-trunc --format '{{.Error}}' frontend");
     assert_eq!(errors, "", "no task has failed");
 
@@ -96,7 +99,8 @@ fn check_changes_refuse_nothing(manager: &Machine, router: &Netns) {
     let results = thread::scope(|scope| {
         let clients = HOSTS.map(|host| scope.spawn(move || load(host)));
         let changes = scope.spawn(|| {
-            let update = "--force --update-parallelism 1";
+            // The worker loses its last task, and still publishes the port.
+            let update = "--force --update-parallelism 1 --constraint-add node.role==manager";
             for (change, count) in [("--replicas 8", 8), ("--replicas 2", 2), (update, 2)] {
                 manager.run(&format!("docker service update --detach {change} frontend"));
                 if change == update {
@@ -125,6 +129,7 @@ fn check_changes_refuse_nothing(manager: &Machine, router: &Netns) {
 /// The task that serves a request to a host's published port, and the client address that it sees.
 fn fetch(client: &Netns, host: &str) -> io::Result<(String, String)> {
     let (mut stream, mut response) = (connect(client, (host, 8080))?, String::new());
+    stream.set_read_timeout(Some(SETTLED))?;
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     stream.read_to_string(&mut response)?;
     let both = response.lines().last().and_then(|line| line.split_once(' '));

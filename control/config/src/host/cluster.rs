@@ -50,7 +50,7 @@ impl Cluster {
         }
         let own = Self {
             listen: fields.optional("listen", listen),
-            port: fields.optional("port", values::port),
+            port: fields.optional("port", values::port).filter(|port| *port != CLUSTER_PORT),
             join: Vec::new(),
         };
         Self { join: join.into_iter().flat_map(|(_, seed)| own.seeds_for(seed)).collect(), ..own }

@@ -21,6 +21,9 @@ const LIBRARIES: [&str; 3] = ["/usr", "/lib", "/lib64"];
 const API: &str = "/host/api";
 const STATE: &str = "/host/state";
 
+/// An environment variable of the plug-in that `swarm_setup` installs.
+pub(super) const CLUSTER_EXPECTED: &str = "HEDDLE_CLUSTER_EXPECTED";
+
 /// Makes a directory for `docker plugin create`. The plugin talks to the heddle whose API is at `api`, and keeps what it must
 /// in `state`, on the host.
 ///
@@ -45,12 +48,14 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
     fs::write(&path, format!("{:#}\n", config(&api, &state))).map_err(failed(&path))
 }
 
-/// The same as a tar archive, for the engine's API.
+/// The same as a tar archive, for `swarm_setup`.
 pub(super) fn archive(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
     fs::create_dir_all(state)?;
     let mut archive = tar::Builder::new(Vec::new());
     archive.mode(tar::HeaderMode::Deterministic);
-    let config = config(&absolute(api)?, &absolute(state)?).to_string();
+    let mut config = config(&absolute(api)?, &absolute(state)?);
+    config["env"] = json!([{ "name": CLUSTER_EXPECTED, "value": "1" }]);
+    let config = config.to_string();
     let mut header = tar::Header::new_gnu();
     header.set_mode(0o600);
     header.set_size(config.len() as u64);

@@ -2,12 +2,15 @@
 //! receives the options that the allocation returned.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::env;
+use std::time::{Duration, Instant};
 
 use client::objects::Network;
 use serde_json::json;
 
 use super::driver::{Driver, object_name};
 use super::error::{DriverError, Result};
+use super::managed::CLUSTER_EXPECTED;
 use super::message::{CreateNetwork, NetworkRequest};
 use super::options;
 use super::reply::AllocatedNetwork;
@@ -36,6 +39,9 @@ impl Scope {
 /// are empty.
 const ALLOCATED: &str = "allocated for ";
 const FREED: &str = "freed by ";
+/// Half of the engine's timeout for a request.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Driver {
     /// Creates a network for all hosts, and returns the options for each node. A new swarm leader
@@ -51,6 +57,7 @@ impl Driver {
         let requested = options::network(&request)?;
         options::entry(&request, &requested)?;
         let name = requested.name.clone();
+        wait_for_cluster(async || Ok(self.api().await.cluster_member().await?.is_some())).await?;
         self.remove_freed(|freed| freed == name).await?;
         let key = format!("{ALLOCATED}{}", request.network);
         // A repeated request carries the returned options, or reaches the same host.
@@ -102,6 +109,7 @@ impl Driver {
         let name = requested.name.clone();
         let shared = options::entry(request, &requested)?;
         let entry = |is_made| Entry { is_made, ..shared.clone() };
+        wait_for_cluster(async || Ok(self.api().await.network(&name).await?.is_some())).await?;
         let Some(existing) = self.api().await.network(&name).await? else {
             return self.create_owned(&request.network, entry(true), &requested.keys).await;
         };
@@ -113,6 +121,17 @@ impl Driver {
         }
         Ok(())
     }
+}
+
+/// Gives a new node the time to join its cluster. A network that it created before would be removed
+/// with its last task, and interrupt its published ports.
+async fn wait_for_cluster(is_ready: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    let deadline = Instant::now() + CLUSTER_TIMEOUT;
+    let is_expected = env::var_os(CLUSTER_EXPECTED).is_some();
+    while is_expected && Instant::now() < deadline && !is_ready().await? {
+        tokio::time::sleep(CLUSTER_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Whether an existing network is the requested one, as allocated by a previous swarm leader.

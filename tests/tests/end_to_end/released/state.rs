@@ -20,7 +20,7 @@ use super::{differing, fail, fixture, lacking, names};
 
 /// Files and tables that were added after the release, as `FILE` or `FILE TABLE`. Any other new name
 /// is taken for a released one that was renamed.
-const ADDED: [&str; 1] = ["host.json"];
+const ADDED: [&str; 2] = ["host.json", "reserve"];
 /// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
 const NEVER_EMPTY: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
 
