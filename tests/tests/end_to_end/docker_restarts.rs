@@ -72,7 +72,7 @@ fn containers_return_after_a_stop_a_crash_and_a_reboot() {
 }
 
 #[test]
-#[ignore = "the engine waits minutes for the plug-in"]
+#[ignore = "the engine waits for the plug-in: use tests/run docker-slow"]
 fn containers_return_if_heddle_stopped_first() {
     survive(&[(Stop::HeddleFirst, false), (Stop::HeddleFirst, true)]);
 }
