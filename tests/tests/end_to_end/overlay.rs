@@ -278,7 +278,6 @@ fn forge(outer: Family, stranger: IpAddr) {
         }
         assert_eq!(seen_twice(mac), None, "it is where it belongs");
         send(&peer, vni, &good);
-        // Its refusal by the container's kernel, which nobody listens to, quotes it.
         eventually("the right one arrives", PATIENCE, || (marked(&heard) > 0).then_some(()));
     }
 }
@@ -307,9 +306,14 @@ fn with_contents(from: Identity, to: Identity, contents: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// Marked frames that came.
+/// The number of marked datagrams since the last call. The container answers a delivered datagram
+/// with an ICMP error that quotes the mark; that error is not counted, as it may be captured later.
 fn marked(heard: &Listener) -> usize {
-    heard.frames().unwrap().iter().filter(|frame| frame.ends_with(MARK)).count()
+    let is_udp = |frame: &[u8]| {
+        let transport = SlicedPacket::from_ethernet(frame).ok().and_then(|packet| packet.transport);
+        matches!(transport, Some(TransportSlice::Udp(_)))
+    };
+    heard.frames().unwrap().iter().filter(|frame| frame.ends_with(MARK) && is_udp(frame)).count()
 }
 
 /// Carries TCP through a path that narrows under it: whether or not routers say so, the transfer
