@@ -36,6 +36,11 @@ fn every_back_end_is_usable() {
     assert!(BACKENDS.contains(&Backend::AwsLc));
     #[cfg(target_arch = "x86_64")]
     assert_eq!(BACKENDS.contains(&Backend::Vaes), has_vaes());
+    #[cfg(target_arch = "x86_64")]
+    assert_eq!(
+        BACKENDS.contains(&Backend::Vaes512),
+        has_vaes() && is_x86_feature_detected!("avx512bw")
+    );
     #[cfg(feature = "ipsec-mb")]
     assert_eq!(BACKENDS.contains(&Backend::IpsecMb), has_vaes());
 }
@@ -108,6 +113,22 @@ proptest! {
             let icv = sealing.seal(iv, &aad, &mut sealed);
             prop_assert_eq!(opening.open(iv, &aad, &mut sealed, &icv), Ok(()));
             prop_assert_eq!(&sealed, &text);
+        }
+    }
+}
+
+/// Every length up to three spans of the AVX-512 code, in the middle of other bytes.
+#[test]
+fn every_length_is_sealed_as_by_aws_lc_and_nothing_around_it_changes() {
+    let buffer: Vec<u8> = (0..=250).cycle().take(3300).collect();
+    for which in all() {
+        let keys = [key(which), key((Backend::AwsLc, which.1))];
+        for length in 0..3100 {
+            let [sealed, expected] = keys.each_ref().map(|key| {
+                let mut buffer = buffer.clone();
+                (key.seal([5; 8], &[6; 12], &mut buffer[67..][..length]), buffer)
+            });
+            assert!(sealed == expected, "{which:?}, {length} bytes");
         }
     }
 }

@@ -24,6 +24,9 @@ pub enum Backend {
     /// Intel's Multi-Buffer Crypto for IPsec: AES-GCM, on processors with VAES.
     #[cfg(feature = "ipsec-mb")]
     IpsecMb,
+    /// Our own: AES-GCM, on processors with VAES and AVX-512.
+    #[cfg(target_arch = "x86_64")]
+    Vaes512,
 }
 
 impl Backend {
@@ -31,6 +34,8 @@ impl Backend {
         Self::AwsLc,
         #[cfg(target_arch = "x86_64")]
         Self::Vaes,
+        #[cfg(target_arch = "x86_64")]
+        Self::Vaes512,
         #[cfg(feature = "ipsec-mb")]
         Self::IpsecMb,
     ];
@@ -61,15 +66,15 @@ impl Backend {
         published && Cipher::ALL.into_iter().all(|cipher| self.agrees(cipher))
     }
 
-    /// Whether it seals as AWS-LC does, and opens that again. The lengths lead through all the ways
-    /// that code for 16 blocks at a time takes, with what remains.
+    /// Whether it seals as AWS-LC does, and opens that again. The lengths cover every remainder
+    /// of code for 16 blocks at a time, and a reduction after 64 blocks.
     fn agrees(self, cipher: Cipher) -> bool {
         let (key, reference) = (self.key(cipher), Self::AwsLc.key(cipher));
         if key.backend() == reference.backend() {
             return true;
         }
-        let (iv, aad, text) = ([1; 8], [2; 8], [3; 2 * 16 * 16 + 1]);
-        (0..=text.len()).all(|length| {
+        let (iv, aad, text) = ([1; 8], [2; 8], [3; LONG]);
+        (0..=2 * 16 * 16 + 1).chain([992, 993, LONG]).all(|length| {
             let (mut sealed, mut expected) = (text, text);
             let icv = key.seal(iv, &aad, &mut sealed[..length]);
             let is_same = icv == reference.seal(iv, &aad, &mut expected[..length]);
@@ -108,6 +113,8 @@ impl fmt::Display for Backend {
             Self::AwsLc => "aws-lc",
             #[cfg(target_arch = "x86_64")]
             Self::Vaes => "vaes",
+            #[cfg(target_arch = "x86_64")]
+            Self::Vaes512 => "vaes-512",
             #[cfg(feature = "ipsec-mb")]
             Self::IpsecMb => "ipsec-mb",
         })
@@ -128,6 +135,8 @@ pub(super) enum Expanded {
     AwsLc(aws_lc::Expanded),
     #[cfg(target_arch = "x86_64")]
     Vaes(vaes::Expanded),
+    #[cfg(target_arch = "x86_64")]
+    Vaes512(vaes::wide::Expanded),
     #[cfg(feature = "ipsec-mb")]
     IpsecMb(ipsec_mb::Expanded),
 }
@@ -140,6 +149,8 @@ impl Expanded {
             Backend::AwsLc => None,
             #[cfg(target_arch = "x86_64")]
             Backend::Vaes => vaes::Expanded::new(cipher, key).map(Self::Vaes),
+            #[cfg(target_arch = "x86_64")]
+            Backend::Vaes512 => vaes::wide::Expanded::new(cipher, key).map(Self::Vaes512),
             #[cfg(feature = "ipsec-mb")]
             Backend::IpsecMb => ipsec_mb::Expanded::new(cipher, key).map(Self::IpsecMb),
         }
@@ -151,6 +162,8 @@ impl Expanded {
             Self::AwsLc(_) => Backend::AwsLc,
             #[cfg(target_arch = "x86_64")]
             Self::Vaes(_) => Backend::Vaes,
+            #[cfg(target_arch = "x86_64")]
+            Self::Vaes512(_) => Backend::Vaes512,
             #[cfg(feature = "ipsec-mb")]
             Self::IpsecMb(_) => Backend::IpsecMb,
         }
@@ -162,6 +175,8 @@ impl Expanded {
             Self::AwsLc(key) => key,
             #[cfg(target_arch = "x86_64")]
             Self::Vaes(key) => key,
+            #[cfg(target_arch = "x86_64")]
+            Self::Vaes512(key) => key,
             #[cfg(feature = "ipsec-mb")]
             Self::IpsecMb(key) => key,
         }

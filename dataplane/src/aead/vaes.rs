@@ -1,4 +1,5 @@
 //! heddle's own AES-GCM, for processors with VAES and VPCLMULQDQ: two blocks per instruction.
+//! [`wide`] is the version for AVX-512.
 //!
 //! Carry-less multiplication is the bottleneck (on Zen 3 two cycles per product, the time of four
 //! AES rounds), so it has to run continuously: a part of sixteen blocks is hashed while a key
@@ -8,23 +9,24 @@
 //! The code is constant-time: no branch and no address depends on a secret, only on lengths.
 #![allow(unsafe_code)]
 
+mod aes;
 mod ghash;
+pub(super) mod wide;
 
 use std::arch::asm;
 use std::arch::x86_64::{
-    __m128i, __m256i, _mm_aesenc_si128, _mm_aesenclast_si128, _mm_aeskeygenassist_si128,
-    _mm_and_si128, _mm_set_epi64x, _mm_set1_epi32, _mm_shuffle_epi8, _mm_xor_si128,
+    __m128i, __m256i, _mm_and_si128, _mm_set_epi64x, _mm_shuffle_epi8, _mm_xor_si128,
     _mm256_add_epi32, _mm256_aesenc_epi128, _mm256_aesenclast_epi128, _mm256_broadcastsi128_si256,
     _mm256_castsi256_si128, _mm256_extracti128_si256, _mm256_set_m128i, _mm256_shuffle_epi8,
     _mm256_xor_si256,
 };
 use std::is_x86_feature_detected as has;
 
-use zerocopy::{transmute, transmute_mut};
-use zeroize::Zeroize;
+use zerocopy::transmute;
 
 use super::backend::Sealer;
 use super::{Cipher, ICV_LENGTH, Nonce};
+use aes::RoundKeys;
 use ghash::{Powers, Sum};
 
 /// Bytes of a block.
@@ -43,28 +45,18 @@ pub(super) struct Expanded(Box<Schedule>);
 
 #[repr(align(64))]
 struct Schedule {
-    /// One more than there are rounds.
-    round_keys: [__m128i; 15],
-    rounds: usize,
+    aes: RoundKeys,
     powers: Powers,
-}
-
-impl Drop for Schedule {
-    fn drop(&mut self) {
-        self.round_keys.zeroize();
-    }
 }
 
 impl Expanded {
     /// Nothing if the cipher is not AES-GCM, the key has another length, or the processor lacks
     /// an instruction.
     pub(super) fn new(cipher: Cipher, key: &[u8]) -> Option<Self> {
-        let is_gcm = matches!(cipher, Cipher::Aes128Gcm | Cipher::Aes256Gcm);
-        if !is_gcm || key.len() != cipher.key_length() || !is_supported() {
+        if !is_gcm_key(cipher, key) || !is_supported() {
             return None;
         }
-        let schedule = Schedule { round_keys: [ZERO; _], rounds: 0, powers: Powers::NONE };
-        let mut schedule = Box::new(schedule);
+        let mut schedule = Box::new(Schedule { aes: RoundKeys::NONE, powers: Powers::NONE });
         // SAFETY: the processor has these instructions.
         unsafe { schedule.expand(key) };
         Some(Self(schedule))
@@ -79,38 +71,15 @@ impl Sealer for Expanded {
 
     fn open(&self, nonce: Nonce, aad: &[u8], text: &mut [u8], icv: &[u8; ICV_LENGTH]) -> bool {
         // SAFETY: as in `seal`.
-        let right = unsafe { self.0.process::<false>(nonce, aad, text) };
-        // Words of 16 bytes: how long it takes doesn't say where they differ.
-        u128::from_ne_bytes(right) == u128::from_ne_bytes(*icv)
+        is_same_icv(unsafe { self.0.process::<false>(nonce, aad, text) }, *icv)
     }
 }
 
 impl Schedule {
-    /// FIPS 197, 5.2, with words as they lie in memory.
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn expand(&mut self, key: &[u8]) {
-        let words: &mut [u32; 60] = transmute_mut!(&mut self.round_keys);
-        let length = key.len() / 4;
-        self.rounds = length + 6;
-        for (word, bytes) in words.iter_mut().zip(key.as_chunks().0) {
-            *word = u32::from_le_bytes(*bytes);
-        }
-        let mut constant = 1;
-        for i in length..4 * (self.rounds + 1) {
-            let last = _mm_set1_epi32(words[i - 1].cast_signed());
-            let [substituted, rotated, ..]: [u32; 4] =
-                transmute!(_mm_aeskeygenassist_si128::<0>(last));
-            let mixed = match i % length {
-                0 => rotated ^ constant,
-                4 if length > 6 => substituted,
-                _ => words[i - 1],
-            };
-            if i % length == 0 {
-                constant = (constant << 1) ^ ((constant >> 7) * 0x11b);
-            }
-            words[i] = words[i - length] ^ mixed;
-        }
-        self.powers.fill(_mm_shuffle_epi8(self.encrypt(ZERO), REVERSE));
+        self.aes.expand(key);
+        self.powers.fill(_mm_shuffle_epi8(self.aes.encrypt(ZERO), REVERSE));
     }
 
     /// Encrypts or decrypts in place. Answers the ICV that the text should have (NIST SP 800-38D, 7).
@@ -124,13 +93,13 @@ impl Schedule {
         let words: [u32; 3] = transmute!(nonce);
         let [a, b, c] = words.map(u64::from);
         let first = block(a | b << 32, c | 1 << 32);
-        let mask = self.encrypt(_mm_shuffle_epi8(first, COUNTER));
+        let mask = self.aes.encrypt(_mm_shuffle_epi8(first, COUNTER));
         let mut counter = _mm256_add_epi32(_mm256_broadcastsi128_si256(first), ONE_AND_TWO);
         let lengths = block(8 * text.len() as u64, 8 * aad.len() as u64);
         // Read before the text is changed.
         let end = last_block(text);
 
-        let mut hash = self.hash_aad(aad);
+        let mut hash = hash_aad(aad, self.powers.first());
         let (pairs, tail) = text.as_chunks_mut();
         let (parts, pairs): (&mut [Part], _) = pairs.as_chunks_mut();
         let blocks = 2 * pairs.len() + tail.len().div_ceil(BLOCK);
@@ -138,7 +107,7 @@ impl Schedule {
         // The last product of the AAD's hash is made with the first of the text's.
         let mut hash_at = at - 1;
         if !parts.is_empty() {
-            (hash, hash_at) = (self.powers.multiply(hash), at);
+            (hash, hash_at) = (ghash::multiply(hash, self.powers.first()), at);
         }
         for index in 0..parts.len() {
             let sealed = if SEAL { index.checked_sub(1) } else { Some(index) };
@@ -169,25 +138,6 @@ impl Schedule {
             sum.add(_mm256_shuffle_epi8(sealed, REVERSE_PAIR), &self.powers, [at, at + 1]);
         }
         transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), REVERSE), mask))
-    }
-
-    /// The hash of the AAD, but for its last product.
-    #[inline]
-    #[target_feature(enable = "vaes,vpclmulqdq")]
-    fn hash_aad(&self, aad: &[u8]) -> __m128i {
-        let mut hash = ZERO;
-        for (index, bytes) in aad.chunks(BLOCK).enumerate() {
-            if index > 0 {
-                hash = self.powers.multiply(hash);
-            }
-            // Read as it was written, in words: see `Key::nonce`.
-            let next = match bytes.split_first_chunk() {
-                Some((high, low)) => block(start_of_word(low), u64::from_be_bytes(*high)),
-                None => block(0, start_of_word(bytes)),
-            };
-            hash = _mm_xor_si128(hash, next);
-        }
-        hash
     }
 
     /// Goes on with the hash of what is sealed, and makes the next pairs of the key stream meanwhile.
@@ -241,7 +191,7 @@ impl Schedule {
         counter: &mut __m256i,
         mut meanwhile: impl FnMut(usize),
     ) -> [__m256i; N] {
-        let key = |round: usize| _mm256_broadcastsi128_si256(self.round_keys[round]);
+        let key = |round: usize| _mm256_broadcastsi128_si256(self.aes.keys[round]);
         let mut pairs = [ZERO_PAIR; N];
         for pair in &mut pairs {
             *pair = _mm256_xor_si256(_mm256_shuffle_epi8(*counter, COUNTER_PAIR), key(0));
@@ -257,32 +207,49 @@ impl Schedule {
             )*};
         }
         rounds!(0 1 2 3 4 5 6 7);
-        for round in PAIRS + 1..self.rounds {
+        for round in PAIRS + 1..self.aes.rounds {
             for pair in &mut pairs {
                 *pair = _mm256_aesenc_epi128(*pair, key(round));
             }
         }
         for pair in &mut pairs {
-            *pair = _mm256_aesenclast_epi128(*pair, key(self.rounds));
+            *pair = _mm256_aesenclast_epi128(*pair, key(self.aes.rounds));
         }
         pairs
-    }
-
-    /// Encrypts one block.
-    #[inline]
-    #[target_feature(enable = "vaes,vpclmulqdq")]
-    fn encrypt(&self, block: __m128i) -> __m128i {
-        let mut block = _mm_xor_si128(block, self.round_keys[0]);
-        for key in &self.round_keys[1..self.rounds] {
-            block = _mm_aesenc_si128(block, *key);
-        }
-        _mm_aesenclast_si128(block, self.round_keys[self.rounds])
     }
 }
 
 /// Whether the processor has what is used here, and the kernel its registers.
 pub(super) fn is_supported() -> bool {
     has!("aes") && has!("pclmulqdq") && has!("avx2") && has!("vaes") && has!("vpclmulqdq")
+}
+
+fn is_gcm_key(cipher: Cipher, key: &[u8]) -> bool {
+    matches!(cipher, Cipher::Aes128Gcm | Cipher::Aes256Gcm) && key.len() == cipher.key_length()
+}
+
+/// Compares words of 16 bytes, so the time does not depend on where they differ.
+fn is_same_icv(a: [u8; ICV_LENGTH], b: [u8; ICV_LENGTH]) -> bool {
+    u128::from_ne_bytes(a) == u128::from_ne_bytes(b)
+}
+
+/// The hash of the AAD, but for its last product.
+#[inline]
+#[target_feature(enable = "vaes,vpclmulqdq")]
+fn hash_aad(aad: &[u8], hash_key: __m128i) -> __m128i {
+    let mut hash = ZERO;
+    for (index, bytes) in aad.chunks(BLOCK).enumerate() {
+        if index > 0 {
+            hash = ghash::multiply(hash, hash_key);
+        }
+        // Read as it was written, in words: see `Key::nonce`.
+        let next = match bytes.split_first_chunk() {
+            Some((high, low)) => block(start_of_word(low), u64::from_be_bytes(*high)),
+            None => block(0, start_of_word(bytes)),
+        };
+        hash = _mm_xor_si128(hash, next);
+    }
+    hash
 }
 
 /// Does nothing at this place in the program. Compilers would take one pair through all rounds before the

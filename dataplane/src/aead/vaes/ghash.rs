@@ -32,22 +32,15 @@ impl Powers {
     /// Those of a hash key, which has its bytes in reverse order.
     #[target_feature(enable = "vaes,vpclmulqdq")]
     pub(super) fn fill(&mut self, hash_key: __m128i) {
-        let hash_key: u128 = transmute!(hash_key);
-        let carry = (hash_key.cast_signed() >> 127).cast_unsigned();
-        let first = transmute!(hash_key << 1 ^ carry & (0xc2 << 120 | 1));
-        let mut power = first;
-        for (place, sum) in self.powers.iter_mut().zip(&mut self.sums).rev() {
-            *place = power;
-            *sum = _mm_xor_si128(power, _mm_shuffle_epi32::<SWAP>(power));
-            power = multiply(power, first);
+        fill(&mut self.powers, hash_key);
+        for (sum, power) in self.sums.iter_mut().zip(&self.powers) {
+            *sum = _mm_xor_si128(*power, _mm_shuffle_epi32::<SWAP>(*power));
         }
     }
 
-    /// The product of a block and the hash key.
     #[inline]
-    #[target_feature(enable = "vaes,vpclmulqdq")]
-    pub(super) fn multiply(&self, block: __m128i) -> __m128i {
-        multiply(block, self.powers[Self::FIRST])
+    pub(super) fn first(&self) -> __m128i {
+        self.powers[Self::FIRST]
     }
 }
 
@@ -94,9 +87,22 @@ impl Sum {
     }
 }
 
+/// Writes the powers of a hash key whose bytes are in reverse order, the highest first.
+#[target_feature(enable = "vaes,vpclmulqdq")]
+pub(super) fn fill(powers: &mut [__m128i], hash_key: __m128i) {
+    let hash_key: u128 = transmute!(hash_key);
+    let carry = (hash_key.cast_signed() >> 127).cast_unsigned();
+    let first = transmute!(hash_key << 1 ^ carry & (0xc2 << 120 | 1));
+    let mut power = first;
+    for place in powers.iter_mut().rev() {
+        *place = power;
+        power = multiply(power, first);
+    }
+}
+
 #[inline]
 #[target_feature(enable = "vaes,vpclmulqdq")]
-fn multiply(a: __m128i, b: __m128i) -> __m128i {
+pub(super) fn multiply(a: __m128i, b: __m128i) -> __m128i {
     let low = _mm_clmulepi64_si128::<0x00>(a, b);
     let high = _mm_clmulepi64_si128::<0x11>(a, b);
     let middle =
@@ -116,8 +122,8 @@ fn reduce(low: __m128i, middle: __m128i, high: __m128i) -> __m128i {
 }
 
 /// x^63 + x^62 + x^57: the polynomial in reverse, without the ends.
-const POLYNOMIAL: __m128i = transmute!([0xc2_u64 << 56, 0]);
+pub(super) const POLYNOMIAL: __m128i = transmute!([0xc2_u64 << 56, 0]);
 /// For a shuffle that swaps halves.
-const SWAP: i32 = 0x4e;
+pub(super) const SWAP: i32 = 0x4e;
 const ZERO: __m128i = transmute!([0_u64; 2]);
 const ZERO_PAIR: __m256i = transmute!([0_u64; 4]);

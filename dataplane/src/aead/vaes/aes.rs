@@ -1,0 +1,61 @@
+//! The AES key schedule (FIPS 197), and the encryption of a single block.
+
+use std::arch::x86_64::{
+    __m128i, _mm_aesenc_si128, _mm_aesenclast_si128, _mm_aeskeygenassist_si128, _mm_set1_epi32,
+    _mm_xor_si128,
+};
+
+use zerocopy::{transmute, transmute_mut};
+use zeroize::Zeroize;
+
+pub(super) struct RoundKeys {
+    /// One more than there are rounds.
+    pub(super) keys: [__m128i; 15],
+    pub(super) rounds: usize,
+}
+
+impl RoundKeys {
+    pub(super) const NONE: Self = Self { keys: [super::ZERO; _], rounds: 0 };
+
+    /// FIPS 197, 5.2, with words as they lie in memory. In place, so that no copy remains.
+    #[target_feature(enable = "aes")]
+    pub(super) fn expand(&mut self, key: &[u8]) {
+        let words: &mut [u32; 60] = transmute_mut!(&mut self.keys);
+        let length = key.len() / 4;
+        self.rounds = length + 6;
+        for (word, bytes) in words.iter_mut().zip(key.as_chunks().0) {
+            *word = u32::from_le_bytes(*bytes);
+        }
+        let mut constant = 1;
+        for i in length..4 * (self.rounds + 1) {
+            let last = _mm_set1_epi32(words[i - 1].cast_signed());
+            let [substituted, rotated, ..]: [u32; 4] =
+                transmute!(_mm_aeskeygenassist_si128::<0>(last));
+            let mixed = match i % length {
+                0 => rotated ^ constant,
+                4 if length > 6 => substituted,
+                _ => words[i - 1],
+            };
+            if i % length == 0 {
+                constant = (constant << 1) ^ ((constant >> 7) * 0x11b);
+            }
+            words[i] = words[i - length] ^ mixed;
+        }
+    }
+
+    #[inline]
+    #[target_feature(enable = "aes")]
+    pub(super) fn encrypt(&self, block: __m128i) -> __m128i {
+        let mut block = _mm_xor_si128(block, self.keys[0]);
+        for key in &self.keys[1..self.rounds] {
+            block = _mm_aesenc_si128(block, *key);
+        }
+        _mm_aesenclast_si128(block, self.keys[self.rounds])
+    }
+}
+
+impl Drop for RoundKeys {
+    fn drop(&mut self) {
+        self.keys.zeroize();
+    }
+}
