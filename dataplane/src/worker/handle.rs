@@ -37,6 +37,7 @@ impl<P: Pipeline + Send + 'static> Handle<P> {
             worker,
             engine: Engine::new(pipeline, pool, neighbours),
             policy,
+            polling: super::Polling::new(policy.linger),
             poll,
             bell: Arc::clone(&bell),
             commands: receiver,

@@ -9,6 +9,7 @@
 //! by the control thread, because the kernel waits 7 to 19 ms per queue for a grace period of its own.
 
 mod handle;
+mod polling;
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -30,13 +31,14 @@ use crate::port::{Port, ReceiveStatus};
 pub use crate::released::worker::*;
 use crate::sleep::{Bell, Doorbell};
 use crate::time::Nanos;
+use polling::Polling;
 
 /// How a worker is to run.
 #[derive(Clone, Copy, Debug)]
 pub struct Policy {
     /// The core to pin to; `None` leaves the choice to the scheduler.
     pub core: Option<usize>,
-    /// How long to poll before sleeping, once nothing is hot.
+    /// How long to poll before sleeping, once nothing is hot; five times as long during request/response traffic.
     /// The default, 20 µs, gave the best TCP throughput of the values from 0 to 100 µs: longer
     /// polling takes CPU time from containers on the same cores.
     pub linger: Duration,
@@ -119,6 +121,7 @@ pub struct Worker<P> {
     worker: WorkerId,
     engine: Engine<P>,
     policy: Policy,
+    polling: Polling,
     poll: Poll,
     bell: Arc<Bell>,
     commands: Receiver<Command<P>>,
@@ -160,22 +163,16 @@ impl<P: Pipeline> Worker<P> {
             core_affinity::set_for_current(core_affinity::CoreId { id: core });
         }
         let mut events = Events::with_capacity(BATCH);
-        let mut quiet_since = None;
         while self.running {
             if self.rest != PauseState::No {
                 self.wait_for_command();
                 continue;
             }
             let now = self.now();
-            if self.turn(now) {
-                quiet_since = None;
-            } else {
-                let since = *quiet_since.get_or_insert(now);
-                if now.since(since) >= Nanos::from(self.policy.linger) {
-                    self.sleep(&mut events);
-                    quiet_since = None;
-                    continue;
-                }
+            let was_busy = self.turn(now);
+            if self.polling.should_sleep(was_busy, now) {
+                self.sleep(&mut events);
+                continue;
             }
             // In every turn, or the answers on other ports would wait for a busy one.
             let looked = self.poll.poll(&mut events, Some(Duration::ZERO));
@@ -207,6 +204,7 @@ impl<P: Pipeline> Worker<P> {
     fn serve(&mut self, port: PortId, now: Nanos) -> bool {
         let intake = self.engine.receive(port, &mut self.batch, BATCH, now);
         if !self.batch.is_empty() {
+            self.polling.received(port, now);
             self.counters.batches.add(1);
             self.counters.packets.add(self.batch.len() as u64);
             self.engine.process(port, &mut self.batch, now);
