@@ -11,7 +11,8 @@
 //! | `memory/arena.rs` | maps the arena, cuts it into frames, unmaps it | one frame per slot; unmapped only when all are home |
 //! | `memory/ledger.rs` | makes the token of a slot that the kernel returns | its last token was consumed when it was lent; an entry is cleared once, by its borrower |
 //! | `memory/frame.rs` | the bytes of a slot | a frame is the only token of its slot, and is never copied |
-//! | `memory/packet.rs` | the bytes of a packet without a bounds check; moves packets out of a batch | `start + len` stays inside the slot |
+//! | `memory/packet.rs` | the bytes of a packet without a bounds check | `start + len` stays inside the slot |
+//! | `memory/drain.rs` | moves packets out of a batch | each is read once, after its vector has given it up |
 //! | `shm.rs` | maps lines of atomics | a file sealed against resizing, mapped until the value goes |
 //! | `flows/table.rs` | maps the flow table, which is all atomics | a BPF array keeps its size, and is mapped until the value goes |
 //! | `port/tap/device.rs` | ioctls of `/dev/net/tun` | arguments outlive the call |
@@ -23,6 +24,7 @@
 //! | `device/ethtool.rs` | SIOCETHTOOL | the buffer is as long as the request says |
 //! | `device/netns.rs` | unshare(2) | on a thread of its own |
 //! | `aead/vaes.rs` | AES-GCM by instructions that not all processors have | there is a key only where they are |
+//! | `aead/vaes/wide.rs` | the same, with masked loads and stores | the masks cover only the text |
 //! | `aead/ipsec_mb.rs` | AES-GCM by Intel's library | a key has the size and the processor the instructions that the calls need |
 //! | `cpu.rs` | prefetch and time-stamp counter; how a thread is scheduled | neither touches memory; arguments outlive the call |
 //! | `socket_activation.rs` | borrows descriptors that systemd has opened | they stay open |

@@ -100,6 +100,10 @@ impl Capabilities {
 pub(crate) struct Accepted(u32);
 
 impl Accepted {
+    /// Packets that need neither a checksum nor segmentation.
+    pub(crate) const NO_OFFLOADS: Self =
+        Self(1 << Checksum::Unverified as u32 | 1 << Checksum::Verified as u32);
+
     pub(crate) fn new(capabilities: Capabilities) -> Self {
         let mut bits = 0;
         for gso in [Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp] {

@@ -7,8 +7,9 @@ use crate::ids::{PortId, SegmentId, WorkerId};
 use crate::memory::Packet;
 use crate::time::Nanos;
 
-/// A way out for one packet, once its copy is made.
+/// A way out for one packet, once its copy is made. Aligned, so that it is compared as one word.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(align(4))]
 pub struct Egress {
     /// The port to leave by.
     pub port: PortId,
@@ -47,6 +48,33 @@ const _: () = assert!(size_of::<Verdict>() <= 8);
 
 /// What a step answers: go on with a value, or end the walk.
 pub type Step<T = ()> = ControlFlow<Verdict, T>;
+
+/// The result of [`Pipeline::emit_run`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Emitted {
+    /// The number of packets, from the first on, that are ready to leave.
+    pub packets: usize,
+    /// Their bytes before they were prepared.
+    pub bytes: u64,
+    /// Why the next one cannot leave, if there is one. Those behind it are unchanged.
+    pub refused: Option<Verdict>,
+}
+
+impl Emitted {
+    /// Applies `emit` to packets until it refuses one.
+    #[inline(always)]
+    pub fn of(packets: &mut [Packet], mut emit: impl FnMut(&mut Packet) -> Step) -> Self {
+        let mut bytes = 0;
+        for (index, packet) in packets.iter_mut().enumerate() {
+            let len = packet.len() as u64;
+            if let ControlFlow::Break(verdict) = emit(packet) {
+                return Self { packets: index, bytes, refused: Some(verdict) };
+            }
+            bytes += len;
+        }
+        Self { packets: packets.len(), bytes, refused: None }
+    }
+}
 
 /// Whether somebody watches a walk, who is told its steps or takes copies of its packets: a type,
 /// so that the copy of the code that nobody watches costs nothing.
@@ -87,6 +115,11 @@ pub trait Pipeline {
 
     /// Prepares one copy or segment for its way out. Only a drop ends it.
     fn emit<T: Trace>(&mut self, egress: Egress, packet: &mut Packet) -> Step;
+
+    /// [`emit`](Self::emit) for untraced packets with the same way out.
+    fn emit_run(&mut self, egress: Egress, packets: &mut [Packet]) -> Emitted {
+        Emitted::of(packets, |packet| self.emit::<Untraced>(egress, packet))
+    }
 
     /// Completes packets that leave by tunnels: those that were emitted since the last time, in their
     /// order. It is called before they are transmitted and before the next [`begin`](Self::begin), for no other

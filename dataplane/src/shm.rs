@@ -124,6 +124,14 @@ impl SharedLines {
         }
     }
 
+    /// Moves up to so many more parts of 2 MiB into huge pages, whatever `shmem_enabled` says except `deny`.
+    /// Each part becomes resident, and a thread that uses it waits while it is copied.
+    pub fn collapse(&self, huge_pages: usize) {
+        if let Backing::Mapped(mapping) = &self.backing {
+            mapping.collapse(huge_pages);
+        }
+    }
+
     fn over(mapping: mapped::Mapping, count: usize) -> Self {
         Self { lines: mapping.lines(), count, backing: Backing::Mapped(mapping) }
     }
@@ -144,6 +152,20 @@ mod tests {
 
     fn duplicate(lines: &SharedLines) -> OwnedFd {
         lines.fd().unwrap().try_clone_to_owned().unwrap()
+    }
+
+    #[test]
+    fn huge_pages_keep_the_words_and_stay_shared() {
+        let lines = SharedLines::create("test", LAYOUT, 100_000).unwrap();
+        let theirs = SharedLines::map(duplicate(&lines), LAYOUT).unwrap();
+        assert_eq!(lines.as_ptr().addr() % crate::memory::HUGE_PAGE, 4096);
+        lines.iter().zip(0..).for_each(|(line, word)| line.0[3].store(word, Ordering::Relaxed));
+        lines.collapse(usize::MAX);
+        assert!(
+            theirs.iter().zip(0..).all(|(line, word)| line.0[3].load(Ordering::Relaxed) == word)
+        );
+        lines[67].0[0].store(257, Ordering::Relaxed);
+        assert_eq!(theirs[67].0[0].load(Ordering::Relaxed), 257);
     }
 
     #[test]

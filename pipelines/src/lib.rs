@@ -9,6 +9,7 @@
 //! | [`worker`], [`switch`] | the entry points of the worker loop, and the passes over a batch |
 //! | [`offload`] | decisions that the kernel repeats |
 //! | [`walk`] | the steps of one packet, in order |
+//! | `fast_path` | the same decision for runs of frames that are only bridged |
 //! | [`cache`] | decisions that a worker repeats |
 //! | [`overlay`] | VXLAN decapsulation and encapsulation |
 //! | [`ipsec`] | ESP decryption and encryption |
@@ -30,6 +31,7 @@ pub mod cache;
 pub mod context;
 pub mod drops;
 pub mod egress;
+mod fast_path;
 pub mod gateway;
 pub mod icmp;
 pub mod ipsec;

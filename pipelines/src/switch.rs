@@ -4,9 +4,10 @@
 use std::ops::ControlFlow;
 
 use dataplane::drops::Reason;
+use dataplane::engine::BATCH;
 use dataplane::ids::SegmentId;
 use dataplane::memory::Packet;
-use dataplane::pipeline::{Egress, List, Pipeline, Step, Trace, Untraced, Verdict};
+use dataplane::pipeline::{Egress, Emitted, List, Pipeline, Step, Trace, Untraced, Verdict};
 use dataplane::publish::Subscriber;
 use dataplane::sync::Arc;
 use dataplane::time::Nanos;
@@ -19,29 +20,26 @@ use crate::observe::observers::Observers;
 use crate::observe::trace::Tracer;
 use crate::offload::Installer;
 use crate::packet::parse::MacAddresses;
-use crate::tables::Tables;
-use crate::{bridge, cache, ipsec, nat, overlay, walk};
+use crate::tables::{Role, Tables};
+use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, walk};
 
 /// Packets to be walked, and behind them one whose way has ended, with those that follow it.
 type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
-
-/// The variants of the walk, each compiled into a loop of its own.
-const PLAIN: u8 = 0;
-const RULED: u8 = 1;
-const CACHED: u8 = 2;
 
 /// The decisions of one worker.
 pub struct Switch {
     state: WorkerState,
     tables: Subscriber<Tables>,
     installer: Option<Box<Installer>>,
+    /// Scratch space of the fast path.
+    frames: Box<[fast_path::Frame]>,
 }
 
 impl Switch {
     /// Decides by `tables` from now on.
     pub fn new(state: WorkerState, tables: Subscriber<Tables>) -> Self {
         let state = WorkerState { worker: tables.worker(), cache: Some(Box::default()), ..state };
-        Self { state, tables, installer: None }
+        Self { state, tables, installer: None, frames: [fast_path::Frame::NONE; BATCH].into() }
     }
 
     /// What offloads flows to the kernel, if anything does.
@@ -101,14 +99,28 @@ impl Switch {
         (part, None)
     }
 
-    /// Decides about packets that are as the walk knows them.
+    /// Decides about cleartext packets: by the fast path as far as that goes, then by the walk.
     #[inline(always)]
-    fn walk<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
-        let Some(first) = part.first() else { return };
+    fn walk<T: Trace>(&mut self, mut part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         let (state, tables) = (&mut self.state, &**self.tables.current());
-        let mut origin = Origin::of(tables, first);
         // Costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold ones.
         part.iter().for_each(Packet::prefetch);
+        if state.seals {
+            // ESP's header and trailer go into cold cache lines, which the cipher then reads. For
+            // cleartext this prefetch only costs cycles.
+            part.iter().for_each(Packet::prefetch_surroundings);
+        }
+        let mut origin = loop {
+            let Some(first) = part.first() else { return };
+            let origin = Origin::of(tables, first);
+            if T::ON {
+                break origin;
+            }
+            match fast_path::decide(state, (tables, &origin), (part, &mut self.frames), verdicts) {
+                0 => break origin,
+                decided => part = &mut part[decided..],
+            }
+        };
         let mut addresses = std::mem::take(&mut state.addresses);
         addresses.clear();
         addresses.extend(part.iter_mut().map(|packet| {
@@ -125,12 +137,11 @@ impl Switch {
         if looks {
             nat::prefetch(state, &origin, part, &addresses);
         }
+        let packets = (part, &*addresses, looks);
         if is_cached {
-            walk_cached(state, tables, &mut origin, (part, &addresses, looks), verdicts);
-        } else if origin.is_ruled() {
-            walk_ruled::<T>(state, tables, &mut origin, (part, &addresses, looks), verdicts);
+            walk_each::<T>(state, (tables, &mut origin), packets, verdicts, walk::walk_cached);
         } else {
-            walk_each::<T, PLAIN>(state, tables, &mut origin, (part, &addresses, looks), verdicts);
+            walk_each::<T>(state, (tables, &mut origin), packets, verdicts, walk::walk::<T, true>);
         }
         state.addresses = addresses;
     }
@@ -139,40 +150,16 @@ impl Switch {
 /// Packets with what classifying has left of them, and whether hints for their connections are there.
 type Classified<'p> = (&'p mut [Packet], &'p [MacAddresses], bool);
 
-/// Packets of which some come from ports with a policy. On its own, so that the others pay nothing for it.
-/// Testing for a policy per packet instead costs every port 2 to 4 % more instructions, because
-/// more values stay live across calls.
+/// Not inlined, so that each kind of walk has the registers to itself.
 #[inline(never)]
-fn walk_ruled<'t, T: Trace>(
+fn walk_each<'t, T: Trace>(
     state: &mut WorkerState,
-    tables: &'t Tables,
-    origin: &mut Origin<'t>,
-    packets: Classified<'_>,
-    verdicts: &mut Vec<Verdict>,
-) {
-    walk_each::<T, RULED>(state, tables, origin, packets, verdicts);
-}
-
-#[inline(never)]
-fn walk_cached<'t>(
-    state: &mut WorkerState,
-    tables: &'t Tables,
-    origin: &mut Origin<'t>,
-    packets: Classified<'_>,
-    verdicts: &mut Vec<Verdict>,
-) {
-    walk_each::<Untraced, CACHED>(state, tables, origin, packets, verdicts);
-}
-
-#[inline(always)]
-fn walk_each<'t, T: Trace, const VARIANT: u8>(
-    state: &mut WorkerState,
-    tables: &'t Tables,
-    origin: &mut Origin<'t>,
+    (tables, origin): (&'t Tables, &mut Origin<'t>),
     (part, addresses, looks): Classified<'_>,
     verdicts: &mut Vec<Verdict>,
+    walk: impl Fn(&mut WorkerState, &Tables, &Origin<'_>, MacAddresses, &mut Packet) -> Step<Verdict>,
 ) {
-    let (mixed, seals) = (origin.has_turned(), state.seals);
+    let mixed = origin.has_turned();
     let packets = part.iter_mut().zip(addresses).enumerate();
     verdicts.extend(packets.map(|(index, (packet, &addresses))| {
         if mixed {
@@ -182,18 +169,9 @@ fn walk_each<'t, T: Trace, const VARIANT: u8>(
             state.hint = state.hints[index];
         }
         state.watched::<T>(|watch, now| watch.enter(packet, origin.id, now));
-        let end = match VARIANT {
-            PLAIN => walk::walk::<T, false>(state, tables, origin, addresses, packet),
-            RULED => walk::walk::<T, true>(state, tables, origin, addresses, packet),
-            _ => walk::walk_cached(state, tables, origin, addresses, packet),
-        };
+        let end = walk(state, tables, origin, addresses, packet);
         let (ControlFlow::Continue(verdict) | ControlFlow::Break(verdict)) = end;
         state.watched::<T>(|watch, _| watch.decided(verdict));
-        if seals {
-            // ESP's header and trailer go into cold cache lines, which the cipher then reads. For
-            // cleartext this prefetch only costs cycles.
-            packet.prefetch_surroundings();
-        }
         verdict
     }));
 }
@@ -242,6 +220,19 @@ impl Pipeline for Switch {
         let step = walk::emit::<T>(state, tables, egress, packet);
         state.watched::<T>(|watch, now| watch.emitted(egress, step, packet, now));
         step
+    }
+
+    #[inline(never)]
+    fn emit_run(&mut self, way: Egress, packets: &mut [Packet]) -> Emitted {
+        let (state, tables) = (&mut self.state, &**self.tables.current());
+        let port = tables.port(way.port);
+        match &port.role {
+            Role::Endpoint(own) if *own == way.segment && port.policy.is_none() => {
+                Emitted::of(packets, |packet| egress::fit(port, way, packet))
+            }
+            Role::Tunnel(tunnel) => overlay::encap::run(state, (port, tunnel), way, packets),
+            _ => Emitted::of(packets, |packet| walk::emit::<Untraced>(state, tables, way, packet)),
+        }
     }
 
     #[inline(always)]

@@ -3,6 +3,9 @@
 //!
 //! The decision is made once per packet, GSO packets whole; emitting happens once per copy and per
 //! segment. Steps only return verdicts: the worker's engine frees, copies and sends.
+//!
+//! Runs of frames that are only bridged get the same result from `fast_path`. A new step that can change or
+//! drop such a frame has to be excluded there.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -15,12 +18,10 @@ use crate::context::state::WorkerState;
 use crate::icmp::too_big;
 use crate::nat::{published, snat};
 use crate::packet::parse::MacAddresses;
-use crate::tables::policy::Policy;
-use crate::tables::trunk::Trunk;
 use crate::tables::{Role, Tables};
 use crate::{acl, bridge, cache, drops, egress, gateway, nat, overlay};
 
-/// Decides, once per packet. Only if `RULED` may its port have a [`Policy`].
+/// Decides, once per packet. Only if `RULED` may its port have a policy.
 #[inline(always)]
 pub fn walk<T: Trace, const RULED: bool>(
     state: &mut WorkerState,
@@ -64,7 +65,14 @@ fn identify<T: Trace>(
     match from.port.role {
         Role::Endpoint(_) => vlan::accept::<T>(state, from, packet),
         Role::Trunk(_) => vlan::enter::<T>(state, from, packet),
-        _ => enter::<T>(state, tables, from, addresses, packet),
+        Role::Tunnel(_) => overlay::enter::<T>(state, tables, from, addresses, packet),
+        Role::Underlay(_) => {
+            published::enter::<T>(state, tables, from, packet)?;
+            snat::enter::<T>(state, tables, from, packet)?;
+            overlay::enter::<T>(state, tables, from, addresses, packet)
+        }
+        Role::Host(_) => Continue(()),
+        Role::Vacant => Break(Verdict::Drop(drops::NO_NETWORK)),
     }
 }
 
@@ -95,51 +103,6 @@ fn decide<T: Trace, const RULED: bool>(
     Continue(Verdict::Forward(egress))
 }
 
-/// The same for what is not from an endpoint. On its own, so that the roles that are asked for first
-/// are not looked up in a table of jumps with the others.
-#[inline(never)]
-fn enter<T: Trace>(
-    state: &mut WorkerState,
-    tables: &Tables,
-    from: &Origin<'_>,
-    addresses: MacAddresses,
-    packet: &mut Packet,
-) -> Step {
-    match from.port.role {
-        Role::Tunnel(_) => overlay::enter::<T>(state, tables, from, addresses, packet),
-        Role::Underlay(_) => arrive::<T>(state, tables, from, addresses, packet),
-        Role::Host(_) => Continue(()),
-        _ => Break(Verdict::Drop(drops::NO_NETWORK)),
-    }
-}
-
-/// What comes to the host's own address and is of no peer, so that nothing of this weighs on peers' frames.
-#[inline(never)]
-fn arrive<T: Trace>(
-    state: &mut WorkerState,
-    tables: &Tables,
-    from: &Origin<'_>,
-    addresses: MacAddresses,
-    packet: &mut Packet,
-) -> Step {
-    published::enter::<T>(state, tables, from, packet)?;
-    snat::enter::<T>(state, tables, from, packet)?;
-    overlay::enter::<T>(state, tables, from, addresses, packet)
-}
-
-/// Gives a trunk with a policy what it may get. On its own, so that others have nothing to keep over the first call.
-#[cold]
-#[inline(never)]
-fn leave_ruled<T: Trace>(
-    state: &mut WorkerState,
-    tables: &Tables,
-    (trunk, policy, way): (&Trunk, &Policy, Egress),
-    packet: &mut Packet,
-) -> Step {
-    acl::deliver::<T>(state, tables, (policy, way), packet)?;
-    vlan::leave::<T>(state, trunk, way, packet)
-}
-
 /// Prepares one copy or one segment for its way out.
 #[inline(always)]
 pub fn emit<T: Trace>(
@@ -159,10 +122,12 @@ pub fn emit<T: Trace>(
                 Some(policy) => cache::deliver(state, tables, (policy, way), packet),
             }
         }
-        Role::Trunk(trunk) => match &port.policy {
-            None => vlan::leave::<T>(state, trunk, way, packet),
-            Some(policy) => leave_ruled::<T>(state, tables, (trunk, policy, way), packet),
-        },
+        Role::Trunk(trunk) => {
+            if let Some(policy) = &port.policy {
+                acl::deliver::<T>(state, tables, (policy, way), packet)?;
+            }
+            vlan::leave::<T>(state, trunk, way, packet)
+        }
         other => overlay::leave::<T>(state, other, way, packet),
     }
 }

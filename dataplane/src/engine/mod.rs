@@ -20,8 +20,8 @@ use std::sync::Arc;
 use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
 use crate::ids::{PortId, WorkerId};
-use crate::memory::{Packet, Pool, drain_each};
-use crate::offload::Capabilities;
+use crate::memory::{Drain, Packet, Pool, drain_each};
+use crate::offload::Accepted;
 use crate::pipeline::{Egress, Pipeline, Trace, Traced, Untraced, Verdict};
 use crate::port::{Port, ReceiveStatus};
 use crate::time::Nanos;
@@ -165,7 +165,7 @@ impl<P: Pipeline> Engine<P> {
         self.pipeline.begin(now);
         if let Some(counters) = self.counters(port) {
             counters.rx_packets.add(batch.len() as u64);
-            counters.rx_bytes.add(batch.iter().map(|packet| packet.len() as u64).sum());
+            counters.rx_bytes.add(bytes(batch));
         }
         self.run(batch);
     }
@@ -245,7 +245,7 @@ impl<P: Pipeline> Engine<P> {
     #[inline(never)]
     fn run_untraced(&mut self, batch: &mut Vec<Packet>) {
         self.decide::<Untraced>(batch);
-        self.dispose::<Untraced>(batch);
+        self.dispose(batch);
     }
 
     /// Packet by packet, so that what is told of one is not mixed with what is told of another.
@@ -276,24 +276,68 @@ impl<P: Pipeline> Engine<P> {
     /// have been decided know which tunnel that was.
     #[inline(never)]
     fn note_arrivals(&self, batch: &[Packet]) {
-        for packet in batch.iter().filter(|packet| Some(packet.in_port) != self.underlay) {
-            if let Some(counters) = self.counters(packet.in_port) {
-                counters.rx_packets.add(1);
-                counters.rx_bytes.add(packet.len() as u64);
+        for run in batch.chunk_by(|packet, next| packet.in_port == next.in_port) {
+            let port = run[0].in_port;
+            if let Some(counters) = self.counters(port).filter(|_| Some(port) != self.underlay) {
+                counters.rx_packets.add(run.len() as u64);
+                counters.rx_bytes.add(bytes(run));
             }
         }
     }
 
+    /// Carries out the verdicts: for runs of packets with the same way out together.
     #[inline(always)]
-    fn dispose<T: Trace>(&mut self, batch: &mut Vec<Packet>) {
+    fn dispose(&mut self, batch: &mut Vec<Packet>) {
         let mut verdicts = std::mem::take(&mut self.verdicts);
-        let mut index = 0;
-        drain_each(batch, |packet| {
-            self.dispatch::<T>(verdicts[index], packet);
-            index += 1;
-        });
+        let mut packets = Drain::new(batch);
+        let mut rest = verdicts.as_slice();
+        while let [verdict, later @ ..] = rest {
+            let mut singles = 1;
+            if let Verdict::Forward(egress) = *verdict {
+                let count = 1 + later
+                    .iter()
+                    .position(|next| *next != Verdict::Forward(egress))
+                    .unwrap_or(later.len());
+                if count > 1 {
+                    singles = count - self.send_run(egress, &mut packets, count);
+                    rest = &rest[count - 1..];
+                }
+            }
+            packets.each(singles, |packet| self.dispatch::<Untraced>(*verdict, packet));
+            rest = &rest[1..];
+        }
         verdicts.clear();
         self.verdicts = verdicts;
+    }
+
+    /// Sends up to `count` packets that a queue of this worker takes as they are. Returns how many it
+    /// has consumed.
+    #[inline(never)]
+    fn send_run(&mut self, egress: Egress, packets: &mut Drain<'_>, count: usize) -> usize {
+        let tunnel = match self.slots.get(egress.port.index()) {
+            Some(Some(Slot { place: Sender::Through(underlay), .. })) => Some(*underlay),
+            _ => None,
+        };
+        let port = tunnel.unwrap_or(egress.port);
+        let Some(Some(Slot { place: Sender::Queue(queue), .. })) = self.slots.get_mut(port.index())
+        else {
+            return 0;
+        };
+        let accepted = if tunnel.is_some() { Accepted::NO_OFFLOADS } else { queue.accepted };
+        let run = &mut packets.rest()[..count.min(BATCH - queue.transmit.len())];
+        let count = run.iter().take_while(|packet| accepted.contains(packet.offload)).count();
+        let emitted = self.pipeline.emit_run(egress, &mut run[..count]);
+        queue.bytes += bytes(&run[..emitted.packets]);
+        if emitted.packets > 0 {
+            queue.mark_dirty(port, &mut self.dirty);
+        }
+        packets.move_to(emitted.packets, &mut queue.transmit);
+        if tunnel.is_some() {
+            self.sent(egress.port, (emitted.packets as u64, emitted.bytes));
+        }
+        let Some(verdict) = emitted.refused else { return emitted.packets };
+        packets.each(1, |packet| self.discard(reason_of(verdict), packet));
+        emitted.packets + 1
     }
 
     #[inline(always)]
@@ -373,7 +417,7 @@ impl<P: Pipeline> Engine<P> {
         };
         match &mut slot.place {
             // What a device could settle is inside, where it does not look.
-            Sender::Queue(queue) if Capabilities::default().takes(packet.offload) => {
+            Sender::Queue(queue) if Accepted::NO_OFFLOADS.contains(packet.offload) => {
                 if queue.transmit.len() == BATCH {
                     queue.complete(&mut self.pipeline);
                     queue.flush(&mut self.pool, &slot.counters);
@@ -384,7 +428,7 @@ impl<P: Pipeline> Engine<P> {
                 queue.bytes += packet.len() as u64;
                 match step {
                     ControlFlow::Break(verdict) => self.retract(through, verdict),
-                    ControlFlow::Continue(()) => self.sent(egress.port, inner),
+                    ControlFlow::Continue(()) => self.sent(egress.port, (1, inner)),
                 }
             }
             Sender::Queue(_) => self.settle::<T>(egress, packet),
@@ -396,10 +440,10 @@ impl<P: Pipeline> Engine<P> {
         }
     }
 
-    /// Counts a packet that has left by a tunnel, beside the port that it leads through.
-    fn sent(&self, tunnel: PortId, bytes: u64) {
+    /// Counts packets that have left by a tunnel, beside the port that it leads through.
+    fn sent(&self, tunnel: PortId, (packets, bytes): (u64, u64)) {
         if let Some(counters) = self.counters(tunnel) {
-            counters.tx_packets.add(1);
+            counters.tx_packets.add(packets);
             counters.tx_bytes.add(bytes);
         }
     }
@@ -453,6 +497,10 @@ impl<P: Pipeline> Engine<P> {
     fn counters(&self, port: PortId) -> Option<&PortCounters> {
         self.slots.get(port.index())?.as_ref().map(|slot| &*slot.counters)
     }
+}
+
+fn bytes(packets: &[Packet]) -> u64 {
+    packets.iter().map(|packet| packet.len() as u64).sum()
 }
 
 /// The reason in a verdict that ended an emission.

@@ -76,11 +76,16 @@ impl Queue {
         port: PortId,
         dirty: &mut Vec<PortId>,
     ) -> &mut Packet {
+        self.mark_dirty(port, dirty);
+        self.transmit.push_mut(packet)
+    }
+
+    #[inline(always)]
+    pub(super) fn mark_dirty(&mut self, port: PortId, dirty: &mut Vec<PortId>) {
         if !self.dirty {
             self.dirty = true;
             dirty.push(port);
         }
-        self.transmit.push_mut(packet)
     }
 
     /// Has the pipeline complete what it has not.

@@ -17,7 +17,7 @@ use super::pool::Pool;
 use crate::ids::WorkerId;
 
 /// Bytes of a huge page (x86-64 and, with pages of 4 KiB, arm64).
-const HUGE_PAGE: usize = 2 << 20;
+pub(crate) const HUGE_PAGE: usize = 2 << 20;
 
 /// How many slots the arena has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,6 +13,7 @@
 //! get at most three quarters of the small ones and are accounted for by the ledger.
 
 mod arena;
+mod drain;
 mod frame;
 mod ledger;
 mod packet;
@@ -21,8 +22,11 @@ pub mod vlan;
 
 #[doc(hidden)]
 pub use crate::released::memory::*;
+pub(crate) use arena::HUGE_PAGE;
 pub use arena::{Arena, ArenaError, Geometry};
+pub(crate) use drain::Drain;
+pub use drain::drain_each;
 pub use frame::{Frame, RUN_BYTES, SMALL_BYTES, Size};
 pub use ledger::{Borrower, Ledger, Lent, Purpose, Reclaim, Return};
-pub use packet::{HEADROOM, Kind, Layers, Packet, TAILROOM, drain_each};
+pub use packet::{HEADROOM, Kind, Layers, Packet, TAILROOM};
 pub use pool::Pool;

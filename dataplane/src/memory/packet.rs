@@ -183,6 +183,12 @@ impl Packet {
         prefetch(self.data().as_ptr());
     }
 
+    /// Asks for the line that outer headers will be written to.
+    #[inline(always)]
+    pub fn prefetch_headroom(&self) {
+        prefetch(self.data().as_ptr().wrapping_sub(LINE));
+    }
+
     /// Asks for the lines around the packet that outer headers and a trailer will be written to.
     #[inline(always)]
     pub fn prefetch_surroundings(&self) {
@@ -265,24 +271,6 @@ impl Packet {
     }
 }
 
-/// Empties `batch`, packet by packet in order.
-///
-/// What `Vec::drain` does, without an `Option<Packet>` in between: that one is told apart by a
-/// byte in the middle of the packet, so each would be copied in pieces that the processor can't
-/// forward to the next copy.
-#[inline(always)]
-pub fn drain_each(batch: &mut Vec<Packet>, mut each: impl FnMut(Packet)) {
-    let length = batch.len();
-    // SAFETY: zero is within the capacity. If `each` panics, the packets left are slots lost.
-    unsafe { batch.set_len(0) };
-    let first = batch.as_ptr();
-    for index in 0..length {
-        // SAFETY: the first `length` packets are initialised, the vector no longer counts them
-        // as its own, and each is read once; `each` can't reach the vector, which is borrowed.
-        each(unsafe { first.add(index).read() });
-    }
-}
-
 const LINE: usize = 64;
 const COLOURS: usize = 16;
 
@@ -325,20 +313,6 @@ mod tests {
         assert_eq!(packet.push_front(u16::MAX), None);
         assert_eq!(packet.data(), b"dy");
         pool.give(packet.into_frame());
-    }
-
-    #[test]
-    fn a_batch_is_emptied_in_order() {
-        let (mut pool, first) = packet();
-        let mut batch = vec![first];
-        batch.extend((4..7).map(|n| Packet::new(pool.take(Size::Small).unwrap(), PortId(n))));
-        let mut ports = Vec::new();
-        drain_each(&mut batch, |packet| {
-            ports.push(packet.in_port.0);
-            pool.give(packet.into_frame());
-        });
-        assert_eq!(ports, [3, 4, 5, 6]);
-        assert!(batch.is_empty() && pool.free().0 == 8);
     }
 
     #[test]

@@ -1,17 +1,19 @@
 //! The memfd behind [`SharedLines`](super::SharedLines): its header, mapping and seals.
 
+use std::ffi::{c_int, c_void};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::ptr::{self, NonNull};
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustix::fs::{
     MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, ftruncate, memfd_create,
 };
-use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, munmap};
 use thiserror::Error;
 
 use super::{Layout, Line};
+use crate::memory::HUGE_PAGE;
 
 /// Bytes of the header, a page; the lines begin behind it.
 const HEADER_BYTES: usize = 4096;
@@ -19,6 +21,9 @@ const HEADER_BYTES: usize = 4096;
 const MAGIC: u64 = u64::from_be_bytes(*b"hdlLINES");
 /// The version of the header itself.
 const HEADER_VERSION: u64 = 1;
+
+/// Linux 6.1 and later (`asm-generic/mman-common.h`).
+const MADV_COLLAPSE: c_int = 25;
 
 /// A file's size can't change any more, and neither can that.
 const SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::SEAL);
@@ -80,6 +85,8 @@ pub(super) struct Mapping {
     pub(super) file: OwnedFd,
     base: NonNull<u8>,
     bytes: usize,
+    /// Bytes from the start that [`Mapping::collapse`] has tried.
+    collapsed: AtomicUsize,
 }
 
 /// The header's first two lines, as they lie in the file.
@@ -127,15 +134,30 @@ impl Mapping {
     fn map(file: OwnedFd, bytes: usize) -> Result<Self, SharedError> {
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
-        // SAFETY: a new mapping at an address of the kernel's choice overlaps nothing.
-        let address = unsafe { mmap(ptr::null_mut(), bytes, protection, flags, &file, 0) }
+        // SAFETY: without `MAP_FIXED`, a new mapping overlaps nothing.
+        let address = unsafe { mmap(aligned_hint(bytes), bytes, protection, flags, &file, 0) }
             .map_err(|source| system("mmap", bytes, source))?;
         // SAFETY: the range was just mapped, and the advice changes no contents. A kernel
         // without huge pages refuses it, which is as good.
         let _ = unsafe { madvise(address, bytes, Advice::LinuxHugepage) };
         let base = NonNull::new(address.cast())
             .ok_or_else(|| system("mmap", bytes, rustix::io::Errno::NOMEM))?;
-        Ok(Self { file, base, bytes })
+        Ok(Self { file, base, bytes, collapsed: AtomicUsize::new(0) })
+    }
+
+    pub(super) fn collapse(&self, huge_pages: usize) {
+        for _ in 0..huge_pages {
+            let offset = self.collapsed.load(Ordering::Relaxed);
+            if self.bytes - offset < HUGE_PAGE {
+                return;
+            }
+            self.collapsed.store(offset + HUGE_PAGE, Ordering::Relaxed);
+            // SAFETY: the range is inside the mapping, and the advice changes no contents. If the
+            // kernel refuses it, the small pages remain.
+            unsafe {
+                libc::madvise(self.base.add(offset).as_ptr().cast(), HUGE_PAGE, MADV_COLLAPSE)
+            };
+        }
     }
 
     /// Where the lines begin.
@@ -152,6 +174,21 @@ impl Mapping {
         // SAFETY: the mapping is page-aligned, has at least `HEADER_BYTES`, is sealed against
         // shrinking and lives as long as `self`; any bytes are a valid `Header` of atomics.
         unsafe { self.base.cast().as_ref() }
+    }
+}
+
+/// A free address on a huge page boundary, or null. The kernel aligns shared memory by itself only where
+/// `shmem_enabled` allows huge pages.
+fn aligned_hint(bytes: usize) -> *mut c_void {
+    let (length, flags) =
+        (bytes.saturating_add(HUGE_PAGE), MapFlags::PRIVATE | MapFlags::NORESERVE);
+    // SAFETY: the range is new, and is unmapped again before anything refers to it.
+    unsafe {
+        let Ok(free) = mmap_anonymous(ptr::null_mut(), length, ProtFlags::empty(), flags) else {
+            return ptr::null_mut();
+        };
+        let _ = munmap(free, length);
+        free.map_addr(|address| address.next_multiple_of(HUGE_PAGE))
     }
 }
 

@@ -82,12 +82,9 @@ impl Sum {
     /// The sum in 16 bits: what a partial checksum's field holds.
     #[inline(always)]
     pub const fn fold(self) -> U16 {
-        let sum = (self.0 >> 32) + (self.0 & 0xffff_ffff);
-        let sum = (sum >> 16) + (sum & 0xffff);
-        let sum = (sum >> 16) + (sum & 0xffff);
-        let sum = (sum >> 16) + (sum & 0xffff);
-        #[expect(clippy::cast_possible_truncation, reason = "three folds leave 16 bits")]
-        let sum = sum as u16;
+        // A word plus its rotation by half has the sum of its halves, with the carry, in the upper half.
+        let sum = (self.0.wrapping_add(self.0.rotate_left(32)) >> 32) as u32;
+        let sum = (sum.wrapping_add(sum.rotate_left(16)) >> 16) as u16;
         U16::from_bytes(sum.to_ne_bytes())
     }
 
@@ -136,7 +133,7 @@ struct Lanes {
 }
 
 // The loops are functions of their own that return the lanes in memory: LLVM vectorises them only
-// when it sees the lanes stored side by side.
+// when it sees the lanes stored side by side. AVX2 is no faster: with packets, memory is the limit.
 impl Lanes {
     #[inline(never)]
     fn of(blocks: &[[u8; BLOCK]]) -> Self {

@@ -9,9 +9,10 @@ pub mod vlan;
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use dataplane::ids::PortId;
+use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, List, Step, Trace, Verdict};
+use dataplane::time::Tick;
 
 use crate::context::origin::Origin;
 use crate::context::state::{Learning, WorkerState};
@@ -19,7 +20,7 @@ use crate::drops;
 use crate::observe::trace::TraceEvent;
 use crate::packet::parse::MacAddresses;
 use crate::tables::duplicates::{DuplicateEvent, Outcome};
-use crate::tables::fdb::{Entry, Key, Learned};
+use crate::tables::fdb::{Entry, Key, Learned, View};
 use crate::tables::{Port, Role, Tables};
 
 /// Notes behind which port the source is (IEEE 802.1Q-2018, 8.7), where that is not configured. Ends the
@@ -104,7 +105,20 @@ pub fn forward<'t, T: Trace>(
         return multicast::forward::<_, T>(state, tables, from, addresses, packet);
     }
     let Some(key) = Key::of_word(from.segment, addresses.destination) else { return all };
-    match locate::<T>(state, tables, from, key) {
+    let located = Location::of(tables, (state.fdb.view(), state.tick, from.ageing), key).and_then(
+        |location| {
+            let (port, row) = location.port(tables, from.segment)?;
+            state.tell::<T>(|| {
+                if location.is_learned() {
+                    TraceEvent::Heard(port)
+                } else {
+                    TraceEvent::Station(port)
+                }
+            });
+            Some((port, row))
+        },
+    );
+    match located {
         Some((port, _)) if port == from.id => Break(Verdict::Drop(drops::HAIRPIN)),
         Some((port, to)) => {
             if from.port.bars.any(to.bars) {
@@ -143,26 +157,43 @@ pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
     port != packet.in_port && bar.is_none()
 }
 
-/// The port of a station, and its row: a configured endpoint's, else where it was heard.
-#[inline(always)]
-fn locate<'t, T: Trace>(
-    state: &mut WorkerState,
-    tables: &'t Tables,
-    from: &Origin<'_>,
-    station: Key,
-) -> Option<(PortId, &'t Port)> {
-    if let Some(port) = tables.stations.find(station) {
-        state.tell::<T>(|| TraceEvent::Station(port));
-        return Some((port, tables.port(port)));
+/// Where a MAC address is: its port in the upper half of a word. The lower half has the port's generation
+/// for a learned address, and zero for a configured one.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Location(u32);
+
+impl Location {
+    /// That of no port.
+    pub(crate) const NONE: Self = Self(u32::MAX);
+
+    /// Learned addresses count if they were heard in the last `ageing` seconds.
+    #[inline(always)]
+    pub(crate) fn of(
+        tables: &Tables,
+        (fdb, now, ageing): (View<'_>, Tick, u32),
+        station: Key,
+    ) -> Option<Self> {
+        if let Some(port) = tables.stations.find(station) {
+            return Some(Self(u32::from(port.0) << 16));
+        }
+        let Entry { port, generation } = fdb.lookup(station, now, ageing)?;
+        Some(Self(u32::from(port.0) << 16 | u32::from(generation.number())))
     }
-    let entry = state.fdb.lookup(station, state.tick, from.ageing)?;
-    let port = tables.port(entry.port);
-    // The number may have another owner since: what was heard of the old one is outdated.
-    if port.generation != entry.generation || !port.role.carries(from.segment) {
-        return None;
+
+    /// The port and its row; `None` if the address was learned for an earlier owner of the port's number.
+    #[inline(always)]
+    pub(crate) fn port(self, tables: &Tables, segment: SegmentId) -> Option<(PortId, &Port)> {
+        let port = PortId((self.0 >> 16) as u16);
+        let row = tables.port(port);
+        let is_current =
+            || u32::from(row.generation.number()) == self.0 & 0xffff && row.role.carries(segment);
+        (!self.is_learned() || is_current()).then_some((port, row))
     }
-    state.tell::<T>(|| TraceEvent::Heard(entry.port));
-    Some((entry.port, port))
+
+    #[inline(always)]
+    fn is_learned(self) -> bool {
+        self.0 & 0xffff != 0
+    }
 }
 
 fn count(learning: &Learning, learned: Learned) {

@@ -131,6 +131,19 @@ impl<'t> Origin<'t> {
         }
     }
 
+    /// The port by which the packets come in.
+    pub(crate) fn entry(&self) -> PortId {
+        self.entry
+    }
+
+    /// What their outer headers have in common, if they have any.
+    pub(crate) fn outer_mark(&self) -> Option<outer::Mark> {
+        match self.mark {
+            Mark::Outer(mark) => Some(mark),
+            Mark::None | Mark::Vid(_) => None,
+        }
+    }
+
     /// Whether packets have come from more than one place since it was first looked up.
     pub fn has_turned(&self) -> bool {
         self.turned

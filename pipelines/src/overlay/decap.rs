@@ -4,7 +4,7 @@
 use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::drops::NO_HOST_STACK;
-use dataplane::ids::{MacAddr, SegmentId};
+use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::{Kind, Packet};
 use dataplane::offload::{Checksum, Offload};
 use dataplane::pipeline::{Step, Trace};
@@ -24,6 +24,7 @@ use crate::packet::outer::Decap;
 use crate::packet::parse::{self, MacAddresses};
 use crate::tables::fdb::Key;
 use crate::tables::maps::Neighbor;
+use crate::tables::tunnels::Underlay;
 use crate::tables::{Role, Tables};
 use crate::{bridge, drops};
 
@@ -48,11 +49,8 @@ fn decap<T: Trace>(
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Step {
-    let (underlay, sealed) = match &tables.port(packet.in_port).role {
-        Role::Underlay(underlay) => (underlay, false),
-        // It has been opened: see `ipsec`.
-        Role::Tunnel(tunnel) => (&tunnel.underlay, true),
-        _ => return drop(drops::NOT_TUNNELED),
+    let Some((underlay, sealed)) = underlay_of(tables, packet.in_port) else {
+        return drop(drops::NOT_TUNNELED);
     };
     let (address, port) = (underlay.address, underlay.port);
     let arrival = match Decap::of(packet.data(), packet.offload, address, port) {
@@ -83,6 +81,17 @@ fn decap<T: Trace>(
     let tunnel = from.id;
     state.tell::<T>(|| TraceEvent::Decapsulated { tunnel, vni, segment });
     Continue(())
+}
+
+/// This host's end of the tunnels for packets from a port, and whether they came encrypted.
+#[inline(always)]
+pub(crate) fn underlay_of(tables: &Tables, port: PortId) -> Option<(&Underlay, bool)> {
+    match &tables.port(port).role {
+        Role::Underlay(underlay) => Some((underlay, false)),
+        // A decrypted packet has the peer's port already: see `ipsec`.
+        Role::Tunnel(tunnel) => Some((&tunnel.underlay, true)),
+        _ => None,
+    }
 }
 
 /// The state of the inner frame of a packet with a partial checksum, behind `outer` bytes of
@@ -135,22 +144,32 @@ fn is_of_peer(
     addresses: MacAddresses,
     packet: &Packet,
 ) -> bool {
-    let station = Key::of_word(from.segment, addresses.source);
-    if station.and_then(|station| tables.stations.find(station)) != Some(from.id) {
-        return false;
-    }
-    if !from.guarded {
-        return true;
-    }
+    let Some(station) = Key::of_word(from.segment, addresses.source) else { return false };
     let claimed = match packet.layers.kind {
         Kind::Ipv4 => layer3::<ipv4::Header>(packet).map(|(ip, _)| Address::v4(ip.source_address)),
         Kind::Ipv6 => layer3::<ipv6::Header>(packet).map(|(ip, _)| Address::v6(ip.source_address)),
         Kind::Arp => layer3::<arp::Packet>(packet)
             .filter(|(arp, _)| arp.sender_hardware_address.to_u64() == addresses.source)
             .map(|(arp, _)| Address::v4(arp.sender_protocol_address)),
-        Kind::Other | Kind::Malformed => return true,
+        Kind::Other | Kind::Malformed => Some(Address::UNSPECIFIED),
     };
-    claimed.is_some_and(|address| owns(tables, from.segment, address, addresses.source))
+    has_station(tables, from, station, claimed)
+}
+
+/// The same for a station that claims an IP address; `None` is a claim that no station may make.
+#[inline(always)]
+pub(crate) fn has_station(
+    tables: &Tables,
+    from: &Origin<'_>,
+    station: Key,
+    claimed: Option<Address>,
+) -> bool {
+    if tables.stations.find(station) != Some(from.id) {
+        return false;
+    }
+    let Some(address) = claimed.filter(|_| from.guarded) else { return !from.guarded };
+    let owner = tables.neighbors.find(Neighbor { segment: from.segment, address });
+    owner.is_some_and(|mac| mac.to_u64() == station.mac_word()) || is_unspecified(address)
 }
 
 /// What is not of the peer's stations may be of another heddle or a bridge, or say something of listeners.
@@ -185,13 +204,6 @@ fn excuse(
     drop(drops::SPOOFED_REMOTE)
 }
 
-/// Whether the station has the address, or none yet.
-#[inline(always)]
-fn owns(tables: &Tables, segment: SegmentId, address: Address, mac: u64) -> bool {
-    let owner = tables.neighbors.find(Neighbor { segment, address });
-    owner == Some(MacAddr::from_u64(mac)) || is_unspecified(address)
-}
-
 /// Explicit congestion notification (RFC 3168, 5).
 const NOT_ECT: u8 = 0b00;
 
@@ -205,10 +217,13 @@ const CE: u8 = 0b11;
 /// where the packet has to be dropped for it.
 #[inline(always)]
 fn carry_congestion(outer: u8, packet: &mut Packet) -> Option<()> {
-    if outer & ECN == NOT_ECT || outer & ECN == ECT_0 {
-        return Some(());
-    }
-    mark(outer, packet)
+    if signals_congestion(outer) { mark(outer, packet) } else { Some(()) }
+}
+
+/// Whether an outer traffic class may change the inner one.
+#[inline(always)]
+pub(crate) fn signals_congestion(outer: u8) -> bool {
+    matches!(outer & ECN, ECT_1 | CE)
 }
 
 #[cold]

@@ -6,16 +6,16 @@ use std::ops::ControlFlow::Continue;
 use dataplane::drops::BAD_OFFLOAD;
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;
-use dataplane::pipeline::{Egress, Step, Trace};
+use dataplane::pipeline::{Egress, Emitted, Step, Trace, Untraced};
 
 use crate::context::state::WorkerState;
 use crate::observe::trace::TraceEvent;
 use crate::overlay::drop;
+use crate::packet::flow;
 use crate::packet::outer::{PerPacket, Template};
-use crate::packet::{class, flow};
 use crate::tables::tunnels::{Network, Tunnel};
-use crate::tables::{Role, Tables};
-use crate::{drops, ipsec};
+use crate::tables::{Port, Role, Tables};
+use crate::{drops, egress, ipsec};
 
 /// Writes the outer headers in front of a copy or a segment that leaves for a peer; the way of what
 /// leaves by a port that is no peer's, nor anybody else's, ends.
@@ -27,28 +27,45 @@ pub fn leave<T: Trace>(
     packet: &mut Packet,
 ) -> Step {
     match role {
-        Role::Tunnel(tunnel) => encap::<T>(state, tunnel, way, packet),
+        Role::Tunnel(tunnel) => {
+            encap::<T>(state, (tunnel, tunnel.network(way.segment)), way, packet)
+        }
         // What goes outside is in no network.
         Role::Underlay(_) if way.segment == SegmentId::NONE => Continue(()),
         _ => drop(drops::STALE_EGRESS),
     }
 }
 
+/// Checks the MTU and writes the outer headers, for a run of packets to one peer.
+#[inline(never)]
+pub(crate) fn run(
+    state: &mut WorkerState,
+    (port, tunnel): (&Port, &Tunnel),
+    way: Egress,
+    packets: &mut [Packet],
+) -> Emitted {
+    let network = tunnel.network(way.segment);
+    // The stores of the headers would otherwise wait for one cache miss after the other.
+    packets.iter().for_each(Packet::prefetch_headroom);
+    Emitted::of(packets, |packet| {
+        egress::fit(port, way, packet)?;
+        encap::<Untraced>(state, (tunnel, network), way, packet)
+    })
+}
+
 #[inline(always)]
 fn encap<T: Trace>(
     state: &mut WorkerState,
-    tunnel: &Tunnel,
+    (tunnel, network): (&Tunnel, Option<Network>),
     way: Egress,
     packet: &mut Packet,
 ) -> Step {
-    let Some(Network { vni, sealed, .. }) = tunnel.network(way.segment) else {
-        return drop(drops::STALE_EGRESS);
-    };
-    let flow = flow::hash(packet);
+    let Some(Network { vni, sealed, .. }) = network else { return drop(drops::STALE_EGRESS) };
+    let (flow, class) = flow::hash_and_class(packet);
     let Some(hop) = tunnel.hop(flow) else { return drop(drops::NO_NEXT_HOP) };
     let fill = PerPacket {
         vni,
-        class: class::of(packet),
+        class,
         source_port: source_port(flow),
         checksum: tunnel.underlay.checksum,
     };
@@ -81,7 +98,7 @@ fn write<T: Trace>(
 
 /// Makes an ESP packet of one that leaves for a peer, or ends its way: in clear it does not go. It is
 /// encrypted with others of its batch by [`complete`], but at once if somebody watches.
-#[inline(never)]
+#[inline(always)]
 fn seal<T: Trace>(
     state: &mut WorkerState,
     (peer, tunnel): (PortId, &Tunnel),

@@ -8,7 +8,7 @@
 //! case for it. It has no queue: its frames are put into the transmit array of the underlay's port.
 //! Inner checksums are completed and GSO packets segmented before the outer headers are written.
 
-mod decap;
+pub(crate) mod decap;
 pub mod encap;
 
 use std::ops::ControlFlow::Break;

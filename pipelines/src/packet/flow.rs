@@ -9,30 +9,38 @@ use crate::packet::headers::layer3;
 /// all pieces of a packet have that of their addresses only. Of what is not IP, that of the stations.
 #[inline(always)]
 pub fn hash(packet: &Packet) -> u32 {
-    let hash = match packet.layers.kind {
+    hash_and_class(packet).0
+}
+
+/// The same with the traffic class, which is zero for what is not IP.
+#[inline(always)]
+pub(crate) fn hash_and_class(packet: &Packet) -> (u32, u8) {
+    let both = match packet.layers.kind {
         Kind::Ipv4 => of_v4(packet),
-        Kind::Ipv6 => of_v6(packet),
-        Kind::Other | Kind::Arp | Kind::Malformed => of_stations(packet),
+        _ => of_other(packet),
     };
-    hash.unwrap_or_default()
+    both.unwrap_or_default()
 }
 
 #[inline(always)]
-fn of_v4(packet: &Packet) -> Option<u32> {
+fn of_v4(packet: &Packet) -> Option<(u32, u8)> {
     let (ip, _) = layer3::<ipv4::Header>(packet)?;
     let (source, destination) = (u32::from(ip.source()), u32::from(ip.destination()));
     let ports = if ip.is_fragment() { 0 } else { ports(packet) };
-    Some(fold(u64::from(source) << 32 | u64::from(destination), ports))
+    Some((fold(u64::from(source) << 32 | u64::from(destination), ports), ip.type_of_service))
 }
 
-#[inline(always)]
-fn of_v6(packet: &Packet) -> Option<u32> {
+#[inline(never)]
+fn of_other(packet: &Packet) -> Option<(u32, u8)> {
+    if packet.layers.kind != Kind::Ipv6 {
+        return Some((of_stations(packet)?, 0));
+    }
     let (ip, _) = layer3::<ipv6::Header>(packet)?;
     let [a, b] = halves(ip.source_address);
     let [c, d] = halves(ip.destination_address);
     // A fragment has no transport header here, the first one neither.
     let addresses = a.wrapping_mul(ODD) ^ b.rotate_left(13) ^ c.rotate_left(31) ^ d.rotate_left(47);
-    Some(fold(addresses, ports(packet)))
+    Some((fold(addresses, ports(packet)), ip.class()))
 }
 
 #[inline(always)]

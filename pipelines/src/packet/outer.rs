@@ -331,9 +331,7 @@ fn write_v4(
     datagram: u16,
 ) -> Option<()> {
     let total = datagram.checked_add(20)?;
-    let (ethernet, rest) = ethernet::Header::mut_from_prefix(frame).ok()?;
-    let (ip, rest) = ipv4::Header::mut_from_prefix(rest).ok()?;
-    (*ethernet, *ip) = (template.ethernet, template.ip);
+    let (ip, rest) = copy_to_ip::<ipv4::Header>(template.as_bytes(), frame)?;
     ip.type_of_service = fill.class;
     ip.total_length = total.into();
     let filled = Sum::word(fill.class.into()).combine(Sum::word(total));
@@ -352,9 +350,7 @@ fn write_v6(
     (fill, gap): (PerPacket, usize),
     datagram: u16,
 ) -> Option<()> {
-    let (ethernet, rest) = ethernet::Header::mut_from_prefix(frame).ok()?;
-    let (ip, rest) = ipv6::Header::mut_from_prefix(rest).ok()?;
-    (*ethernet, *ip) = (template.ethernet, template.ip);
+    let (ip, rest) = copy_to_ip::<ipv6::Header>(template.as_bytes(), frame)?;
     ip.version_class_flow = (6 << 28 | u32::from(fill.class) << 20).into();
     ip.payload_length = datagram.into();
     let pseudo = || {
@@ -362,6 +358,17 @@ fn write_v6(
         checksum::pseudo_v6(source, destination, protocol::UDP, datagram.into())
     };
     write_above(template.udp, rest.get_mut(gap..)?, fill, datagram, pseudo)
+}
+
+/// Copies a template's Ethernet and IP headers in one piece. Returns the new IP header and what follows.
+#[inline(always)]
+fn copy_to_ip<'f, Ip: FromBytes + IntoBytes + KnownLayout>(
+    template: &[u8],
+    frame: &'f mut [u8],
+) -> Option<(&'f mut Ip, &'f mut [u8])> {
+    let len = ethernet::HEADER_LEN + size_of::<Ip>();
+    frame.get_mut(..len)?.copy_from_slice(&template[..len]);
+    Ip::mut_from_prefix(&mut frame[ethernet::HEADER_LEN..]).ok()
 }
 
 /// Writes UDP and VXLAN headers at the start of `datagram`, whose length is `length`.
@@ -373,10 +380,12 @@ fn write_above(
     length: u16,
     pseudo: impl FnOnce() -> Sum,
 ) -> Option<()> {
-    let (udp, rest) = udp::Header::mut_from_prefix(datagram).ok()?;
-    let (vxlan, _) = vxlan::Header::mut_from_prefix(rest).ok()?;
-    *udp = udp::Header { source_port: fill.source_port.into(), length: length.into(), ..template };
-    *vxlan = vxlan::Header::new(fill.vni);
+    // As two words: field by field they take ten stores.
+    let [source, destination, length] =
+        [fill.source_port, template.destination_port.get(), length].map(u64::from);
+    let udp = source << 48 | destination << 32 | length << 16;
+    let vxlan = u64::from(vxlan::VNI_IS_VALID) << 56 | u64::from(fill.vni.to_u32()) << 8;
+    *datagram.first_chunk_mut()? = (u128::from(udp) << 64 | u128::from(vxlan)).to_be_bytes();
     if fill.checksum {
         let sum = pseudo().combine(Sum::of(datagram)).udp_checksum();
         udp::Header::mut_from_prefix(datagram).ok()?.0.checksum = sum;

@@ -6,7 +6,7 @@ use dataplane::ids::GROUP_BIT;
 use dataplane::memory::{Kind, Layers, Packet};
 use dataplane::pipeline::{Step, Verdict};
 use dataplane::wire::{arp, ethernet, ipv4, ipv6, protocol};
-use zerocopy::FromBytes;
+use zerocopy::{FromBytes, IntoBytes};
 
 use crate::drops;
 
@@ -28,8 +28,11 @@ pub struct MacAddresses {
 impl MacAddresses {
     #[inline(always)]
     pub(crate) fn of(header: &ethernet::Header) -> Self {
-        let (destination, source) = (header.destination.to_u64(), header.source.to_u64());
-        Self { destination, source }
+        // Two overlapping words take half the instructions of two addresses.
+        let word = |at: usize| {
+            header.as_bytes()[at..].first_chunk().copied().map_or(0, u64::from_be_bytes)
+        };
+        Self { destination: word(0) >> 16, source: word(4) & (u64::MAX >> 16) }
     }
 
     /// Whether the destination is a group.
@@ -81,6 +84,18 @@ pub(crate) fn plain_ipv4(frame: &[u8], ethertype: u16) -> Option<Layers> {
         && (ipv4::HEADER_LEN..=ipv4::HEADER_LEN + rest.len()).contains(&total)
         && header.fragment_offset_bytes() == 0;
     plain.then(|| found(Kind::Ipv4, L3, L3 + ipv4::HEADER_LEN, header.protocol))
+}
+
+/// The layers of an untagged IPv6 packet with TCP or UDP directly behind its header.
+#[inline(always)]
+pub(crate) fn plain_ipv6(frame: &[u8], ethertype: u16) -> Option<Layers> {
+    const L3: usize = ethernet::HEADER_LEN;
+    let (header, rest) = split::<ipv6::Header>(frame.get(L3..)?)?;
+    let plain = ethertype == ethernet::IPV6
+        && header.is_version_6()
+        && usize::from(header.payload_length.get()) <= rest.len()
+        && matches!(header.next_header, protocol::TCP | protocol::UDP);
+    plain.then(|| found(Kind::Ipv6, L3, L3 + ipv6::HEADER_LEN, header.next_header))
 }
 
 #[inline(never)]

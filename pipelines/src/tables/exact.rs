@@ -1,6 +1,7 @@
 //! Exact-match hash tables for the table snapshot, stored in copy-on-write pages.
 
 use std::fmt;
+use std::hint::select_unpredictable;
 
 use dataplane::cpu::prefetch;
 
@@ -13,6 +14,12 @@ pub trait Key: Copy + Eq + fmt::Debug {
 
     /// The key mixed with a random odd number, so that the upper bits depend on all of it.
     fn mix(self, seed: u64) -> u64;
+
+    /// A cheaper test than equality for long keys: true for equal ones, and seldom for others.
+    #[inline(always)]
+    fn resembles(self, other: Self) -> bool {
+        self == other
+    }
 }
 
 /// What a [`Map`] leads to.
@@ -54,9 +61,16 @@ impl<K: Key, V: Value, const WAYS: usize> Default for Bucket<K, V, WAYS> {
 
 impl<K: Key, V: Value, const WAYS: usize> Bucket<K, V, WAYS> {
     /// The place of `key`, be it the vacant one for the first free place.
-    #[inline(always)]
     fn place(&self, key: K) -> Option<usize> {
         self.keys.iter().position(|&other| other == key)
+    }
+
+    /// The first place whose key resembles `key`. Without branches, since it cannot be predicted.
+    #[inline(always)]
+    fn candidate(&self, key: K) -> Option<usize> {
+        let select =
+            |found, way: usize| select_unpredictable(self.keys[way].resembles(key), way, found);
+        Some((0..WAYS).rev().fold(WAYS, select)).filter(|&way| way < WAYS)
     }
 
     /// Takes an entry out; the last one comes in its place.
@@ -117,10 +131,10 @@ impl<K: Key, V: Value, const WAYS: usize> Map<K, V, WAYS> {
             return None;
         }
         let bucket = self.buckets.row(self.bucket(key))?;
-        match bucket.place(key) {
-            Some(place) => Some(bucket.values[place]),
+        match bucket.candidate(key) {
+            Some(place) if bucket.keys[place] == key => Some(bucket.values[place]),
             None if bucket.spilled == 0 => None,
-            None => self.find_further(key),
+            _ => self.find_further(key),
         }
     }
 

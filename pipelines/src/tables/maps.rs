@@ -51,6 +51,11 @@ impl exact::Key for Neighbor {
         let [high, low] = self.address.to_words();
         Address::from_words([high ^ segment, low]).mix(seed)
     }
+
+    #[inline(always)]
+    fn resembles(self, other: Self) -> bool {
+        self.address.low == other.address.low
+    }
 }
 
 impl exact::Value for MacAddr {
@@ -109,6 +114,9 @@ mod tests {
                 }
             }
             prop_assert_eq!(neighbors.len(), model.len());
+            for (key, mac) in &model {
+                prop_assert_eq!(neighbors.find(*key), Some(*mac));
+            }
             let all: HashMap<_, _> = neighbors.iter().collect();
             prop_assert_eq!(all, model);
         }

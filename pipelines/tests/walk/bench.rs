@@ -228,6 +228,32 @@ impl Bench {
         self.process(packets)
     }
 
+    /// Lets frames come in together by one port, each with its offload state.
+    pub(crate) fn send_batch(&mut self, port: u8, frames: &[(Vec<u8>, Offload)]) -> Fate {
+        let packet = |(frame, offload): &(Vec<u8>, Offload)| {
+            let mut packet =
+                Packet::holding(self.engine.pool(), PortId(port.into()), frame).unwrap();
+            packet.offload = *offload;
+            packet
+        };
+        let packets = frames.iter().map(packet).collect();
+        self.process(packets)
+    }
+
+    /// Packets and bytes in and out, and drops, of every port; then the addresses that were learned.
+    pub(crate) fn counters(&self) -> (Vec<[u64; 5]>, u64) {
+        let ports = self.ports.iter().map(|(_, counters)| counters).chain(&self.tunnels);
+        let of = |own: &Arc<PortCounters>| {
+            let [a, b, c, d] = [&own.rx_packets, &own.rx_bytes, &own.tx_packets, &own.tx_bytes];
+            [a.read(), b.read(), c.read(), d.read(), own.drops.total()]
+        };
+        (ports.map(of).collect(), self.learning.learned.read())
+    }
+
+    pub(crate) fn is_traced(&mut self) -> bool {
+        self.switch().state().watch.is_some()
+    }
+
     fn process(&mut self, mut batch: Vec<Packet>) -> Fate {
         let before = self.drops();
         self.engine.process(batch[0].in_port, &mut batch, self.now);

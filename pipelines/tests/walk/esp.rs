@@ -83,13 +83,29 @@ fn set_sealed(tables: &mut Tables, sealed: bool) {
 }
 
 /// Encrypts the overlay network of a host with two peers.
-fn secure(tables: &mut Tables, in_udp: bool) {
+pub(crate) fn secure(tables: &mut Tables, in_udp: bool) {
     set_sealed(tables, true);
     for (port, peer) in TUNNELS.into_iter().zip(0..) {
         let sealing = Arc::new(OutboundSet::new([Way::Out(peer).outbound(in_udp)]));
         tunnel(tables, port, |tunnel| tunnel.sealing = Some(sealing));
         tables.inbound.insert(Way::In(peer).inbound(port));
     }
+}
+
+/// A peer's VXLAN packet in ESP, built by hand (RFC 4303, 2; RFC 4106). Its IP header has no options.
+pub(crate) fn seal(peer: u32, number: u32, clear: &[u8], is_v6: bool) -> Vec<u8> {
+    let (way, (headers, datagram)) = (Way::In(peer), clear.split_at(if is_v6 { 54 } else { 34 }));
+    let padding = u8::try_from((datagram.len() + 2).wrapping_neg() % 4).unwrap();
+    let mut text: Vec<u8> =
+        datagram.iter().copied().chain(1..=padding).chain([padding, 17]).collect();
+    let (spi, iv) = (way.spi().to_u32().to_be_bytes(), u64::from(number).to_be_bytes());
+    let icv = way.key().seal(iv, &[&spi[..], &iv].concat(), &mut text);
+    let mut frame = [headers, &spi, &number.to_be_bytes(), &iv, &text, &icv].concat();
+    let (length_at, protocol_at, uncounted) = if is_v6 { (18, 20, 54) } else { (16, 23, 14) };
+    let length = u16::try_from(frame.len() - uncounted).unwrap();
+    frame[length_at..][..2].copy_from_slice(&length.to_be_bytes());
+    frame[protocol_at] = 50;
+    frame
 }
 
 /// This host.

@@ -9,6 +9,7 @@ mod disguised;
 mod drops;
 mod duplicates;
 mod esp;
+mod fast_path;
 mod forwarding;
 mod frames;
 mod groups;

@@ -362,6 +362,7 @@ impl Plane {
     /// [`PlaneError::Stuck`] when a worker does not come round.
     pub fn sweep(&mut self) -> Result<(), PlaneError> {
         self.tables.collect();
+        self.collapse_busy_tables();
         // The workers of another heddle would not be waited for.
         if self.fdb.is_empty() || self.heritage.is_some() {
             return Ok(());
@@ -375,6 +376,23 @@ impl Plane {
             self.sweeper.recycle(retired);
         }
         Ok(())
+    }
+
+    /// Moves tables into huge pages once they are used enough to miss the TLB; a few per call, to keep it short.
+    fn collapse_busy_tables(&self) {
+        const HUGE_PAGES: usize = 4;
+        let total =
+            |count: fn(&Balancing) -> u64| self.balancing.iter().map(|own| count(own)).sum::<u64>();
+        if self.fdb.len() >= 256 {
+            self.fdb.collapse(HUGE_PAGES);
+        }
+        let added = [total(|own| own.begun.read()), total(|own| own.allowed.read())];
+        for (table, added) in [&self.connections, &self.flows].into_iter().zip(added) {
+            // By then most of its small pages are resident anyway.
+            if added >= table.lines() as u64 / 32 {
+                table.collapse(HUGE_PAGES);
+            }
+        }
     }
 
     /// Waits until every worker has reported `generation` or is offline.

@@ -306,6 +306,12 @@ impl Table {
         Self { lines, buckets, seed, locks: Locks::new(buckets) }
     }
 
+    /// See [`SharedLines::collapse`].
+    #[cfg(not(loom))]
+    pub fn collapse(&self, huge_pages: usize) {
+        self.lines.collapse(huge_pages);
+    }
+
     /// The file that another process goes on with; `None` for a table on the heap.
     #[cfg(not(loom))]
     pub fn file(&self) -> Option<BorrowedFd<'_>> {

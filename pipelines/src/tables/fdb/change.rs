@@ -35,7 +35,7 @@ impl Table {
         if known.port() == heard.port() {
             return if slot.replace(known, heard) { Learned::Refreshed } else { Learned::Busy };
         }
-        let (hash, now) = (self.hash(key), heard.seen());
+        let (hash, now) = (self.view().hash(key), heard.seen());
         match self.moves.judge(key, hash, now) {
             MoveDecision::Free => {
                 let learned = self.shift(slot, known, heard, limit);
@@ -87,8 +87,8 @@ impl Table {
     /// Makes an entry, or revives a dead one, under the locks of both buckets: whoever inserts
     /// the same key needs the same locks, and so does who retires it.
     fn insert(&self, key: Key, heard: Value, limit: u32) -> Learned {
-        let hash = self.hash(key);
-        let (first, second) = (self.primary_index(hash), self.secondary_index(hash));
+        let hash = self.view().hash(key);
+        let (first, second) = (self.view().primary_index(hash), self.view().secondary_index(hash));
         let Some(_locked) = self.locks.try_both(first, second) else { return Learned::Busy };
         let (primary, secondary) = (&self.lines[first], &self.lines[second]);
 

@@ -51,9 +51,8 @@ use std::num::NonZeroU16;
 #[cfg(not(loom))]
 use std::os::fd::BorrowedFd;
 
-use dataplane::cpu::prefetch;
 use dataplane::ids::{GROUP_BIT, MacAddr, PortId, SegmentId};
-use dataplane::shm::{Layout, Line, SharedLines};
+use dataplane::shm::{Layout, SharedLines};
 use dataplane::sync::Ordering;
 use dataplane::time::Tick;
 use thiserror::Error;
@@ -63,6 +62,7 @@ mod change;
 mod counts;
 mod moves;
 mod sweep;
+mod view;
 
 #[cfg(all(test, loom))]
 mod loom_tests;
@@ -76,6 +76,7 @@ pub use counts::{COUNTS, count_lines_for};
 use moves::Moves;
 pub use moves::{HOLD, MOVES, WINDOW};
 pub use sweep::{Retired, Sweeper};
+pub(crate) use view::View;
 
 /// What [`SharedLines`] under a table are created with.
 pub const LAYOUT: Layout = Layout { name: *b"heddlFDB", version: 1 };
@@ -113,6 +114,13 @@ impl Key {
         Some(Self((segment.0 as u64) << 48 | mac))
     }
 
+    /// The same for an address that is known to be no group's, in a segment.
+    #[inline(always)]
+    pub(crate) const fn of_unicast(segment: SegmentId, mac: u64) -> Self {
+        debug_assert!(Self::of_word(segment, mac).is_some());
+        Self((segment.0 as u64) << 48 | mac)
+    }
+
     /// The key as one word, never zero: the segment above the 48 bits of the address.
     #[inline(always)]
     pub const fn word(self) -> u64 {
@@ -128,6 +136,12 @@ impl Key {
     /// The segment in which the address was heard.
     pub const fn segment(self) -> SegmentId {
         SegmentId((self.0 >> 48) as u16)
+    }
+
+    /// The address as [`MacAddr::to_u64`] gives it.
+    #[inline(always)]
+    pub(crate) const fn mac_word(self) -> u64 {
+        self.0 & (u64::MAX >> 16)
     }
 
     /// The address.
@@ -294,6 +308,12 @@ impl Table {
         Ok(Self { lines, seed: [first, second], locks, counts, moves })
     }
 
+    /// See [`SharedLines::collapse`].
+    #[cfg(not(loom))]
+    pub fn collapse(&self, huge_pages: usize) {
+        self.lines.collapse(huge_pages);
+    }
+
     /// The files that another process goes on with, that of the counts last; `None` for a table on the heap.
     #[cfg(not(loom))]
     pub fn files(&self) -> Option<[BorrowedFd<'_>; 2]> {
@@ -303,28 +323,32 @@ impl Table {
     /// Brings the line on its way that a lookup of `key` will read first.
     #[inline(always)]
     pub fn prefetch(&self, key: Key) {
-        prefetch(self.primary(key));
+        self.view().prefetch(key);
     }
 
     /// Where `key` was heard in the last `ageing` seconds. The caller compares the entry's
     /// generation with the port's.
     #[inline(always)]
     pub fn lookup(&self, key: Key, now: Tick, ageing: u32) -> Option<Entry> {
-        let value = self.find(key)?.value();
-        if value.seen().age(now) > ageing { None } else { value.entry() }
+        self.view().lookup(key, now, ageing)
     }
 
     /// Whether `key` was heard at `at` in this tick, so that there is nothing to learn.
     #[inline(always)]
     pub fn knows(&self, key: Key, at: Entry, now: Tick) -> bool {
-        self.find(key).is_some_and(|slot| slot.value() == Value::new(at, now))
+        self.view().knows(key, at, now)
+    }
+
+    #[inline(always)]
+    pub(crate) fn view(&self) -> View<'_> {
+        View { lines: &self.lines, seed: self.seed }
     }
 
     /// Hears `key` at `at`, whose port may have `limit` entries.
     #[inline(always)]
     pub fn learn(&self, key: Key, at: Entry, now: Tick, limit: u32) -> Learned {
         let heard = Value::new(at, now);
-        match self.find(key) {
+        match self.view().find(key) {
             Some(slot) if slot.value() == heard => Learned::Known,
             found => self.change(found, key, heard, limit),
         }
@@ -355,51 +379,5 @@ impl Table {
     /// The number of slots, which bounds the number of entries.
     pub fn slots(&self) -> usize {
         self.lines.len() * bucket::WAYS
-    }
-}
-
-/// Where keys lie.
-impl Table {
-    #[inline(always)]
-    fn find(&self, key: Key) -> Option<Slot<'_>> {
-        let hash = self.hash(key);
-        let primary = &self.lines[self.primary_index(hash)];
-        match bucket::find(primary, key) {
-            None if bucket::was_full(primary) => {
-                bucket::find(&self.lines[self.secondary_index(hash)], key)
-            }
-            found => found,
-        }
-    }
-
-    #[inline(always)]
-    fn primary(&self, key: Key) -> &Line {
-        &self.lines[self.primary_index(self.hash(key))]
-    }
-
-    /// A folded multiplication by a secret odd number: upper and lower half both depend on all
-    /// bits of the key.
-    #[inline(always)]
-    #[expect(clippy::cast_possible_truncation, reason = "the halves of the product are folded")]
-    fn hash(&self, key: Key) -> u64 {
-        let product = u128::from(key.0 ^ self.seed[0]) * u128::from(self.seed[1]);
-        product as u64 ^ (product >> 64) as u64
-    }
-
-    #[inline(always)]
-    fn primary_index(&self, hash: u64) -> usize {
-        self.scale(hash >> 32)
-    }
-
-    #[inline(always)]
-    fn secondary_index(&self, hash: u64) -> usize {
-        self.scale(hash & 0xffff_ffff)
-    }
-
-    /// Maps 32 bits evenly onto the lines, of which there are at most 2^28: the result is below
-    /// their number.
-    #[inline(always)]
-    fn scale(&self, bits: u64) -> usize {
-        ((bits * self.lines.len() as u64) >> 32) as usize
     }
 }

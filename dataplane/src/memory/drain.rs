@@ -1,0 +1,84 @@
+//! Moves packets out of a batch, singly or in runs.
+//!
+//! `Vec::drain` passes each one through an `Option<Packet>`. That is told apart by a byte in the middle of
+//! the packet, so it is copied in pieces, which the processor cannot forward to the next copy.
+#![allow(unsafe_code)]
+
+use super::Packet;
+
+/// Empties `batch`, packet by packet in order.
+#[inline(always)]
+pub fn drain_each(batch: &mut Vec<Packet>, each: impl FnMut(Packet)) {
+    let count = batch.len();
+    Drain::new(batch).each(count, each);
+}
+
+/// The owner of a batch's remaining packets. The slots of those that are never taken are lost.
+pub(crate) struct Drain<'b>(&'b mut [Packet]);
+
+impl<'b> Drain<'b> {
+    #[inline(always)]
+    pub(crate) fn new(batch: &'b mut Vec<Packet>) -> Self {
+        let length = batch.len();
+        // SAFETY: the first `length` packets stay initialised, and the vector no longer owns them. It
+        // is borrowed for as long as the slice.
+        unsafe {
+            batch.set_len(0);
+            Self(std::slice::from_raw_parts_mut(batch.as_mut_ptr(), length))
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn rest(&mut self) -> &mut [Packet] {
+        self.0
+    }
+
+    /// Passes the next `count` packets to `each`.
+    #[inline(always)]
+    pub(crate) fn each(&mut self, count: usize, mut each: impl FnMut(Packet)) {
+        for packet in self.split_off(count) {
+            // SAFETY: the packet has left the slice, so this is its only copy.
+            each(unsafe { std::ptr::read(packet) });
+        }
+    }
+
+    /// Appends the next `count` packets to `target`.
+    #[inline(always)]
+    pub(crate) fn move_to(&mut self, count: usize, target: &mut Vec<Packet>) {
+        // SAFETY: as in `each`.
+        target.extend(self.split_off(count).iter().map(|packet| unsafe { std::ptr::read(packet) }));
+    }
+
+    #[inline(always)]
+    fn split_off(&mut self, count: usize) -> &'b [Packet] {
+        let (taken, rest) = std::mem::take(&mut self.0).split_at_mut(count);
+        self.0 = rest;
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{Arena, Geometry, Size};
+    use super::*;
+    use crate::ids::PortId;
+
+    #[test]
+    fn a_batch_is_emptied_in_order() {
+        let mut pool = Arena::create(Geometry { owners: 1, small: 8, runs: 1 }).unwrap().remove(0);
+        let packet = |port| Packet::new(pool.take(Size::Small).unwrap(), PortId(port));
+        let (mut batch, mut moved) = ((1..8).map(packet).collect(), Vec::new());
+        let mut drain = Drain::new(&mut batch);
+        drain.each(2, |packet| moved.push(packet));
+        drain.move_to(4, &mut moved);
+        assert_eq!(drain.rest().len(), 1);
+        drain.move_to(1, &mut moved);
+        let mut ports = Vec::new();
+        drain_each(&mut moved, |packet| {
+            ports.push(packet.in_port.0);
+            pool.give(packet.into_frame());
+        });
+        assert_eq!(ports, [1, 2, 3, 4, 5, 6, 7]);
+        assert!(batch.is_empty() && moved.is_empty() && pool.free().0 == 8);
+    }
+}

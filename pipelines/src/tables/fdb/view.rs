@@ -1,0 +1,72 @@
+//! FDB lookups.
+
+use dataplane::cpu::prefetch;
+use dataplane::shm::Line;
+use dataplane::time::Tick;
+
+use super::bucket::{self, Slot, Value};
+use super::{Entry, Key};
+
+/// What a lookup reads of a [`Table`](super::Table). A loop that holds a copy keeps it in registers;
+/// through the table, each acquire load would make the compiler load it again.
+#[derive(Clone, Copy)]
+pub(crate) struct View<'t> {
+    pub(super) lines: &'t [Line],
+    pub(super) seed: [u64; 2],
+}
+
+impl<'t> View<'t> {
+    #[inline(always)]
+    pub(crate) fn prefetch(self, key: Key) {
+        prefetch(self.lines.as_ptr().wrapping_add(self.primary_index(self.hash(key))));
+    }
+
+    #[inline(always)]
+    pub(crate) fn lookup(self, key: Key, now: Tick, ageing: u32) -> Option<Entry> {
+        let value = self.find(key)?.value();
+        if value.seen().age(now) > ageing { None } else { value.entry() }
+    }
+
+    #[inline(always)]
+    pub(crate) fn knows(self, key: Key, at: Entry, now: Tick) -> bool {
+        self.find(key).is_some_and(|slot| slot.value() == Value::new(at, now))
+    }
+
+    #[inline(always)]
+    pub(super) fn find(self, key: Key) -> Option<Slot<'t>> {
+        let hash = self.hash(key);
+        let primary = &self.lines[self.primary_index(hash)];
+        match bucket::find(primary, key) {
+            None if bucket::was_full(primary) => {
+                bucket::find(&self.lines[self.secondary_index(hash)], key)
+            }
+            found => found,
+        }
+    }
+
+    /// A folded multiplication by a secret odd number: upper and lower half both depend on all
+    /// bits of the key.
+    #[inline(always)]
+    #[expect(clippy::cast_possible_truncation, reason = "the halves of the product are folded")]
+    pub(super) fn hash(self, key: Key) -> u64 {
+        let product = u128::from(key.0 ^ self.seed[0]) * u128::from(self.seed[1]);
+        product as u64 ^ (product >> 64) as u64
+    }
+
+    #[inline(always)]
+    pub(super) fn primary_index(self, hash: u64) -> usize {
+        self.scale(hash >> 32)
+    }
+
+    #[inline(always)]
+    pub(super) fn secondary_index(self, hash: u64) -> usize {
+        self.scale(hash & 0xffff_ffff)
+    }
+
+    /// Maps 32 bits evenly onto the lines, of which there are at most 2^28: the result is below
+    /// their number.
+    #[inline(always)]
+    fn scale(self, bits: u64) -> usize {
+        ((bits * self.lines.len() as u64) >> 32) as usize
+    }
+}

@@ -1,0 +1,190 @@
+//! Random batches give the same bytes, ports and counters as in a traced switch, which walks and emits
+//! each packet alone, without the fast path and the flow cache.
+
+use std::time::Duration;
+
+use dataplane::ids::MacAddr;
+use dataplane::offload::{Checksum, Offload};
+use dataplane::wire::tcp::{ACK, SYN};
+use pipelines::observe::filter::Filter;
+use pipelines::observe::trace::Tracer;
+use pipelines::tables::Tables;
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+use rtrb::RingBuffer;
+
+use crate::bench::{Bench, GATEWAY, UNDERLAY, mac};
+use crate::esp::{seal, secure};
+use crate::offload::differential::{Change, changes};
+use crate::offload::segment;
+use crate::overlay::{HERE, HERE6, THERE, THERE6, VNI, overlay, vxlan};
+use crate::routing::address;
+
+const STEPS: usize = 4000;
+
+/// The addresses of this host and of its peers.
+type Hosts = (&'static str, [&'static str; 2]);
+
+#[derive(Debug, Clone)]
+enum Step {
+    /// A batch from a port, as runs of equal frames.
+    Send(u8, Vec<(Frame, usize)>),
+    Change(Change),
+    Wait(u64),
+}
+
+#[derive(Debug, Clone)]
+struct Frame {
+    /// Selects among the stations behind the port, and among those in its network.
+    stations: [usize; 2],
+    is_v6: bool,
+    flags: Option<u8>,
+    payload: usize,
+    checksum: Checksum,
+    /// A byte to overwrite, outer headers included.
+    damage: Option<(usize, u8)>,
+    /// Whether it comes in clear, even in an encrypted network.
+    is_clear: bool,
+}
+
+#[test]
+fn cleartext_over_ipv4() {
+    compare((HERE, THERE), false);
+}
+
+#[test]
+fn cleartext_over_ipv6() {
+    compare((HERE6, THERE6), false);
+}
+
+#[test]
+fn encrypted_over_ipv4() {
+    compare((HERE, THERE), true);
+}
+
+#[test]
+fn encrypted_over_ipv6() {
+    compare((HERE6, THERE6), true);
+}
+
+fn compare(hosts: Hosts, is_encrypted: bool) {
+    let tables = |tables: &mut Tables| {
+        overlay(tables, hosts.0, hosts.1, hosts.0.contains(':'));
+        if is_encrypted {
+            secure(tables, hosts.0.contains(':'));
+        }
+    };
+    let mut benches = [(); 2].map(|()| Bench::with(tables));
+    let first = benches.each_ref().map(Bench::tables);
+    let (events, _reader) = RingBuffer::new(1);
+    benches[1].switch().follow(Some(Tracer::new(Filter::ANY, events)));
+    let (steps, mut runner) = (steps(), TestRunner::deterministic());
+    let (mut sequence_number, mut forwarded) = (0, 0);
+    for number in 0..STEPS {
+        let step = steps.new_tree(&mut runner).unwrap().current();
+        match &step {
+            Step::Send(port, runs) => {
+                let frames =
+                    runs.iter().flat_map(|(frame, count)| std::iter::repeat_n(frame, *count));
+                let build = |frame: &Frame| {
+                    sequence_number += 1;
+                    frame.build(*port, hosts, is_encrypted.then_some(sequence_number))
+                };
+                let batch: Vec<_> = frames.map(build).collect();
+                let [fast, walked] =
+                    benches.each_mut().map(|bench| bench.send_batch(*port, &batch));
+                assert!(fast == walked, "step {number}: {step:?}\n{fast:02x?}\n{walked:02x?}");
+                forwarded += fast.out.len();
+            }
+            Step::Change(change) => {
+                for (bench, first) in benches.iter_mut().zip(&first) {
+                    bench.change(|tables| change.apply(tables, first));
+                }
+            }
+            Step::Wait(seconds) => {
+                benches.iter_mut().for_each(|bench| bench.wait(Duration::from_secs(*seconds)));
+            }
+        }
+        let [fast, walked] = benches.each_ref().map(Bench::counters);
+        assert_eq!(fast, walked, "step {number}: {step:?}");
+    }
+    assert!(benches[1].is_traced());
+    let [fast, _] = &benches;
+    let tunnelled =
+        fast.tunnels.each_ref().map(|own| own.rx_packets.read().min(own.tx_packets.read()));
+    assert!(forwarded > 4 * STEPS && tunnelled.iter().all(|count| *count > 300), "{tunnelled:?}");
+}
+
+impl Frame {
+    /// The bytes at a port. With a sequence number, a peer's frame is encrypted.
+    fn build(&self, port: u8, hosts: Hosts, sequence_number: Option<u32>) -> (Vec<u8>, Offload) {
+        let is_remote = u16::from(port) == UNDERLAY.0;
+        let (behind, network): (&[u8], &[u8]) = match port {
+            3..6 => (&[port, port + 30], &[3, 4, 5, 33, 34, 99]),
+            6..8 => (&[port], &[6, 7]),
+            _ => (if is_remote { &[70, 71] } else { &[port] }, &[0, 1, 2, 70, 71, 99]),
+        };
+        let (from, to) =
+            (behind[self.stations[0] % behind.len()], network[self.stations[1] % network.len()]);
+        let station: MacAddr = if to == 99 && self.is_v6 { GATEWAY } else { mac(to) };
+        let ends = [(address(from, self.is_v6), 40_000), (address(to, self.is_v6), 8080)];
+        let mut frame = segment([mac(from), station], ends, self.flags, self.payload);
+        let mut csum_start = if self.is_v6 { 54 } else { 34 };
+        if is_remote {
+            let inner = frame.len();
+            frame = vxlan(hosts.1[usize::from(from - 70)], hosts.0, VNI, &frame);
+            let outer = frame.len() - inner;
+            csum_start += u16::try_from(outer).unwrap();
+            // Without a UDP checksum, damage is not caught before the inner frame is parsed.
+            frame[outer - 10..outer - 8].fill(0);
+        }
+        if let Some((at, value)) = self.damage.filter(|(at, _)| *at < frame.len()) {
+            frame[at] = value;
+        }
+        if let Some(number) = sequence_number.filter(|_| is_remote && !self.is_clear) {
+            return (
+                seal(u32::from(from - 70), number, &frame, hosts.0.contains(':')),
+                Offload::PLAIN,
+            );
+        }
+        let csum_offset = if self.flags.is_some() { 16 } else { 6 };
+        let offload = match self.checksum {
+            Checksum::Partial => Offload { csum_start, csum_offset, ..Offload::PLAIN },
+            _ => Offload::PLAIN,
+        };
+        (frame, Offload { checksum: self.checksum, ..offload })
+    }
+}
+
+fn steps() -> impl Strategy<Value = Step> {
+    let port = prop_oneof![3 => 0..3_u8, 2 => 3..6_u8, 1 => 6..8_u8, 4 => Just(8)];
+    let runs = prop::collection::vec((frames(), 1..5_usize), 1..7);
+    prop_oneof![
+        60 => (port, runs).prop_map(|(port, runs)| Step::Send(port, runs)),
+        2 => Just(Step::Change(Change::Reset)),
+        3 => changes().prop_map(Step::Change),
+        1 => (0..12_u64).prop_map(Step::Wait),
+    ]
+}
+
+fn frames() -> impl Strategy<Value = Frame> {
+    let flags = prop_oneof![4 => Just(None), 4 => Just(Some(ACK)), 1 => Just(Some(SYN))];
+    let payload = prop_oneof![8 => 0..67_usize, 1 => 1200..1500_usize];
+    let checksum =
+        prop::sample::select(&[Checksum::Unverified, Checksum::Verified, Checksum::Partial][..]);
+    let byte = prop_oneof![any::<u8>(), 0..4_u8];
+    let damage = prop::option::weighted(0.25, (0..140_usize, byte));
+    let choices = (any::<bool>(), prop::bool::weighted(0.1));
+    ([0..6_usize, 0..6], flags, payload, checksum, damage, choices).prop_map(
+        |(stations, flags, payload, checksum, damage, (is_v6, is_clear))| Frame {
+            stations,
+            is_v6,
+            flags,
+            payload,
+            checksum,
+            damage,
+            is_clear,
+        },
+    )
+}
