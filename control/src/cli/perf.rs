@@ -58,12 +58,12 @@ pub(super) enum Perf {
 
 #[derive(Debug, Args)]
 pub(super) struct Compare {
-    /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, changes, pipeline.
-    /// Default: all.
+    /// Tables to measure: packets, tcp, services, published, egress, parent, hosts, encrypted, changes,
+    /// vpp, pipeline. Default: all.
     #[arg(value_parser = table)]
     pub(super) tables: Vec<String>,
     /// Measure this heddle executable, such as an earlier release, instead of the running one. The
-    /// table `pipeline` always measures the running one.
+    /// tables `vpp` and `pipeline` always measure the running one.
     #[arg(long, value_name = "PATH")]
     pub(super) binary: Option<PathBuf>,
     /// Measure briefly and once, as a smoke test: the figures are not reliable.

@@ -11,7 +11,7 @@ use crate::lab::underlay::Underlay;
 use crate::lab::{Error, esp};
 
 /// What two hosts of the kernel's are called.
-const KERNEL: &str = "kernel VXLAN";
+pub(super) const KERNEL: &str = "kernel VXLAN";
 
 /// Subject name of kernel VXLAN inside ESP.
 const KERNEL_ESP: &str = "kernel VXLAN in ESP";
@@ -63,7 +63,7 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
     Ok(())
 }
 
-fn start(
+pub(super) fn start(
     lineup: &Comparison<'_>,
     name: &str,
     (by, variant): (HostKind, Variant),

@@ -2,12 +2,14 @@
 //! and through each available baseline, with interleaved repeats.
 
 mod changes;
+mod encrypted;
 mod flood;
 mod hosts;
 mod limits;
 mod packets;
 mod table;
 mod tcp;
+mod vpp;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -39,7 +41,7 @@ pub struct Options {
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 
 /// All tables: the command line's name, the heading, and who fills it.
-const TABLES: [(&str, &str, Measure); 8] = [
+const TABLES: [(&str, &str, Measure); 10] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
     ("services", "TCP through a virtual IP", tcp::services),
@@ -47,7 +49,9 @@ const TABLES: [(&str, &str, Measure); 8] = [
     ("egress", "TCP from a container to the outside", tcp::egress),
     ("parent", "TCP and UDP from a container to the LAN", tcp::parent),
     ("hosts", "TCP and UDP by the kernel, across hosts", hosts::measure),
+    ("encrypted", "TCP and UDP over an encrypted overlay", encrypted::measure),
     ("changes", "changes, starts and memory", changes::measure),
+    ("vpp", "the pipeline beside VPP", vpp::measure),
 ];
 
 /// The names of all tables.

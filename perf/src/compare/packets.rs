@@ -46,11 +46,8 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
     for (workload, size) in SIZES.into_iter().take(lineup.effort.sizes) {
         let mut contestants = Vec::new();
         for peer in peers() {
-            match SystemUnderTest::new(lineup, &*peer, size) {
-                Ok(contestant) => contestants.push(contestant),
-                Err(Error::Cancelled) => return Err(Error::Cancelled),
-                Err(error) => table.lacks(peer.name(), error.to_string()),
-            }
+            contestants
+                .extend(table.available(peer.name(), SystemUnderTest::new(lineup, &*peer, size))?);
         }
         on_core(tester, || {
             for _ in 0..lineup.effort.repeats {

@@ -1,6 +1,7 @@
 //! Collects the interleaved repeats of one benchmark into the figures of a report table.
 
 use crate::document::{Better, Conditions, Cost, Document, Figure, Key, Note, Point, Unavailable};
+use crate::lab::Error;
 
 /// One measured value, to be one of a figure's repeats.
 #[derive(Clone, PartialEq, Debug)]
@@ -75,6 +76,22 @@ impl<'a> Table<'a> {
     pub(super) fn lacks(&mut self, subject: &str, reason: impl Into<String>) {
         let (table, subject, reason) = (self.name.to_owned(), subject.to_owned(), reason.into());
         self.document.unavailable.push(Unavailable { table, subject, reason });
+    }
+
+    /// Records a baseline's failure as a missing contestant. Only a cancellation remains an error.
+    pub(super) fn available<T>(
+        &mut self,
+        subject: &str,
+        result: Result<T, Error>,
+    ) -> Result<Option<T>, Error> {
+        match result {
+            Ok(value) => Ok(Some(value)),
+            Err(Error::Cancelled) => Err(Error::Cancelled),
+            Err(error) => {
+                self.lacks(subject, error.to_string());
+                Ok(None)
+            }
+        }
     }
 
     /// A sentence for who reads the table.

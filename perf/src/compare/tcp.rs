@@ -127,13 +127,10 @@ fn run_interleaved(
 ) -> Result<(), Error> {
     let mut contestants = Vec::new();
     for peer in peers {
-        match lineup.connect(*peer, "kernel") {
-            Ok((site, mut connection)) => {
-                connection.rest(true)?;
-                contestants.push((peer.name(), site, connection));
-            }
-            Err(Error::Cancelled) => return Err(Error::Cancelled),
-            Err(error) => table.lacks(peer.name(), error.to_string()),
+        let connected = table.available(peer.name(), lineup.connect(*peer, "kernel"))?;
+        if let Some((site, mut connection)) = connected {
+            connection.rest(true)?;
+            contestants.push((peer.name(), site, connection));
         }
     }
     for work in works {

@@ -9,6 +9,7 @@
 pub mod bridge;
 mod checks;
 pub mod cpu;
+pub(crate) mod daemon;
 pub(crate) mod esp;
 mod forwarding;
 pub mod host;
@@ -31,6 +32,7 @@ pub mod traffic;
 pub mod tunnelled;
 pub mod underlay;
 pub mod vxlan;
+pub(crate) mod wireguard;
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};

@@ -1,31 +1,25 @@
 //! Runs Open vSwitch with its userspace datapath and a private database in a namespace, as a
 //! baseline.
 
-use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::path::PathBuf;
+use std::process::Command;
 
 use dataplane::device::netlink::Netlink;
-use dataplane::device::netns::Netns;
 
 use super::Error;
+use super::daemon::Daemon;
 use super::host::{Container, Lab};
 use super::network::DEVICE;
-use super::process::Identity;
 
 /// What the Debian package `openvswitch-switch` brings.
 pub const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
-
-/// Time allowed for its daemons to start.
-const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A bridge of Open vSwitch's, in its userspace datapath. It takes super-packets whole. It ends with
 /// this value.
 #[derive(Debug)]
 pub struct Ovs {
     directory: PathBuf,
-    daemons: Vec<Child>,
+    daemons: Vec<Daemon>,
 }
 
 impl Ovs {
@@ -43,21 +37,26 @@ impl Ovs {
         let (remote, control) = (format!("--remote=p{}", this.database()), this.control("db"));
         let database = this.file("conf.db");
         let arguments = [&*database, &remote, &control];
-        this.spawn(lab, container.netns(), "ovsdb-server", &arguments)?;
-        wait_for(&this.directory.join("db.sock"))?;
+        let server =
+            Daemon::spawn(lab, container.netns(), this.command("ovsdb-server", &arguments))?;
+        this.daemons.push_mut(server).wait_for(&this.directory.join("db.sock"))?;
         this.configure(&["--no-wait", "init"])?;
         let whole = "other_config:userspace-tso-enable=true";
         this.configure(&[&["--no-wait", "set", "Open_vSwitch", ".", whole], columns].concat())?;
         let (database, control) = (this.database(), this.control("switch"));
         let arguments = [&*database, &control, "--disable-system"];
-        this.spawn(lab, container.netns(), "ovs-vswitchd", &arguments)?;
+        this.daemons.push(Daemon::spawn(
+            lab,
+            container.netns(),
+            this.command("ovs-vswitchd", &arguments),
+        )?);
         this.configure(&["add-br", "br0", "--", "set", "bridge", "br0", "datapath_type=netdev"])?;
         Ok(this)
     }
 
     /// The process id of the switch.
     pub fn pid(&self) -> u32 {
-        self.daemons.last().map_or(0, Child::id)
+        self.daemons.last().map_or(0, Daemon::pid)
     }
 
     /// Makes a device of the namespace a port, with these columns of the port's (`tag=10`).
@@ -117,24 +116,6 @@ impl Ovs {
         super::process::run(&mut self.command(program, arguments))
     }
 
-    fn spawn(
-        &mut self,
-        lab: &Lab,
-        netns: &Netns,
-        program: &str,
-        arguments: &[&str],
-    ) -> Result<(), Error> {
-        let mut command = self.command(program, arguments);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let child = netns.run(|| command.spawn())?;
-        let child = child.map_err(|e| Error::file("start", program.as_ref(), e))?;
-        if let Some(identity) = Identity::of(child.id()) {
-            lab.record(identity)?;
-        }
-        self.daemons.push(child);
-        Ok(())
-    }
-
     /// A program with everything of its own in the directory.
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
@@ -155,26 +136,5 @@ impl Ovs {
 
     fn file(&self, name: &str) -> String {
         self.directory.join(name).display().to_string()
-    }
-}
-
-fn wait_for(path: &Path) -> Result<(), Error> {
-    let started = Instant::now();
-    while !path.exists() {
-        if started.elapsed() > START_TIMEOUT {
-            return Err(Error::file("wait for", path, io::ErrorKind::TimedOut.into()));
-        }
-        thread::sleep(Duration::from_millis(5));
-    }
-    Ok(())
-}
-
-impl Drop for Ovs {
-    fn drop(&mut self) {
-        for mut daemon in self.daemons.drain(..).rev() {
-            // One that has ended already can't be ended.
-            let _ = daemon.kill();
-            let _ = daemon.wait();
-        }
     }
 }

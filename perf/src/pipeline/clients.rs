@@ -15,15 +15,15 @@ use super::Error;
 use super::workload::{self, SEGMENT};
 
 /// Where the service is reached, and where the backend listens.
-pub(super) const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 255, 255, 253), 80);
-pub(super) const TARGET: u16 = 8080;
+pub(crate) const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 255, 255, 253), 80);
+pub(crate) const TARGET: u16 = 8080;
 
 /// Connections per client address. Their ports differ in the bits that the table hashes.
 const CONNECTIONS_PER_CLIENT: u32 = 1 << 14;
 
 /// Who has begun a connection.
 #[inline]
-pub(super) fn client(connection: u32) -> (Ipv4Addr, u16) {
+pub(crate) fn client(connection: u32) -> (Ipv4Addr, u16) {
     let port = u16::try_from(CONNECTIONS_PER_CLIENT + connection % CONNECTIONS_PER_CLIENT)
         .unwrap_or_default();
     (Ipv4Addr::from((11 << 24) + 1 + connection / CONNECTIONS_PER_CLIENT), port)
@@ -57,6 +57,7 @@ pub(super) fn table(count: u32, known: u32) -> Result<Table, Error> {
     let table = Table::new(lines, workload::SEEDS[0]);
     // The kernel gives memory as it is touched, which is not what is to be measured.
     let _ = table.iter(Tick(0)).count();
+    table.collapse(usize::MAX);
     for client in (0..known).map(client).map(socket) {
         let connection = Connection {
             segment: SEGMENT,

@@ -5,7 +5,7 @@
 //! ([`instructions`]), cost against table size ([`curves`]), and the gain from a second worker
 //! ([`scaling`]). It drives the production pipeline through a worker's engine ([`harness`]).
 
-mod clients;
+pub(crate) mod clients;
 pub mod curves;
 mod figures;
 pub mod harness;

@@ -23,12 +23,13 @@ pub const UNDERLAY: PortId = PortId(1);
 /// The port of the first peer; those of others follow.
 pub const TUNNEL: PortId = PortId(2);
 
-const HERE: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 255, 254));
+pub(crate) const HERE: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 255, 254));
 /// What the addresses of peers are counted from, by their ports.
 const PEERS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
-const MACS: [MacAddr; 2] = [MacAddr([2, 0x42, 0xfe, 0, 0, 11]), MacAddr([2, 0x42, 0xfe, 0, 0, 12])];
+pub(crate) const MACS: [MacAddr; 2] =
+    [MacAddr([2, 0x42, 0xfe, 0, 0, 11]), MacAddr([2, 0x42, 0xfe, 0, 0, 12])];
 const VXLAN_PORT: u16 = 4789;
-const VNI: Vni = match Vni::new(4097) {
+pub(crate) const VNI: Vni = match Vni::new(4097) {
     Some(vni) => vni,
     None => unreachable!(),
 };
@@ -54,7 +55,7 @@ pub fn role(port: PortId) -> Role {
 }
 
 /// The address of the peer at a port.
-fn address(port: u16) -> IpAddr {
+pub(crate) fn address(port: u16) -> IpAddr {
     IpAddr::V4(Ipv4Addr::from(u32::from(PEERS) + u32::from(port)))
 }
 
@@ -104,10 +105,20 @@ fn outbound(port: PortId, worker: u8) -> Option<Outbound> {
 }
 
 fn association(port: PortId, worker: u8) -> Option<(Spi, Key)> {
-    let spi = Spi::new(0x6865_0000 | u32::from(port.0) << 4 | u32::from(worker))?;
-    let key = spi.to_u32().to_be_bytes().repeat(4);
-    Some((spi, Key::new(Cipher::Aes128Gcm, &key, [0x25, 0x70, 0x67, 0x25]).ok()?))
+    let spi = spi(port, worker);
+    Some((Spi::new(spi)?, Key::new(Cipher::Aes128Gcm, &secret(spi), SALT).ok()?))
 }
+
+pub(crate) fn spi(port: PortId, worker: u8) -> u32 {
+    0x6865_0000 | u32::from(port.0) << 4 | u32::from(worker)
+}
+
+/// The key of an SPI.
+pub(crate) fn secret(spi: u32) -> [u8; 16] {
+    zerocopy::transmute!([spi.to_be_bytes(); 4])
+}
+
+pub(crate) const SALT: [u8; 4] = [0x25, 0x70, 0x67, 0x25];
 
 /// Encapsulates frames as a peer would.
 pub struct PeerEncapsulator {
@@ -124,6 +135,11 @@ impl PeerEncapsulator {
         let sealing = ports.filter_map(|port| outbound(port, worker));
         let sealing = if network.is_sealed() { sealing.collect() } else { Vec::new() };
         network.is_from_peer().then_some(Self { headers, sealing })
+    }
+
+    /// The same with 32-bit sequence numbers.
+    pub(crate) fn without_esn(self) -> Self {
+        Self { sealing: self.sealing.into_iter().map(Outbound::short).collect(), ..self }
     }
 
     /// Wraps a frame as the peer that has this station does. `None` if there is no room.

@@ -265,6 +265,8 @@ impl Network {
         let table = empty_fdb(FDB_LINES)?;
         if let Self::Learned(count) | Self::Trunks(count) = self {
             learn(&table, count);
+            // As the daemon does with a table in use.
+            table.collapse(usize::MAX);
         }
         Ok(Arc::new(table))
     }

@@ -137,7 +137,7 @@ impl<'a> Testbed<'a> {
 }
 
 /// Stops or continues a process.
-fn set_paused(pid: u32, still: bool) {
+pub(crate) fn set_paused(pid: u32, still: bool) {
     let signal = if still { Signal::STOP } else { Signal::CONT };
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
         // Whoever has ended needs no signal.

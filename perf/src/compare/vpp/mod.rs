@@ -1,0 +1,88 @@
+//! The pipeline against VPP: cycles per packet for the same frames, on the same core, alternately.
+
+mod process;
+mod runtime;
+mod scenario;
+
+use super::Comparison;
+use super::table::{Reading, Table};
+use crate::document::{Better, HEDDLE};
+use crate::lab::{Error, daemon};
+use crate::pipeline::harness::Harness;
+use crate::pipeline::measure::{self, SampleCounts, Sweep};
+use crate::pipeline::report::Cache;
+use crate::pipeline::workload::Workload;
+use dataplane::engine::BATCH;
+use process::Vpp;
+use scenario::Scenario;
+
+const VPP: &str = "VPP";
+const CYCLES: &str = "clocks per packet";
+
+/// The workloads that VPP has a counterpart of.
+const WORKLOADS: [&str; 13] = [
+    "bridge-endpoints-2",
+    "bridge-learned-1k",
+    "bridge-learned-100k",
+    "vxlan-encap-1",
+    "vxlan-encap-1k",
+    "vxlan-decap-1",
+    "vxlan-decap-1k",
+    "esp-out-64",
+    "esp-out-1434",
+    "esp-in-64",
+    "esp-in-1434",
+    "vip-1k",
+    "vip-100k",
+];
+
+/// heddle's cycles as a share of VPP's, at most.
+const TARGET: f64 = 0.8;
+
+/// Packets of one repeat, on either side.
+const PACKETS: usize = 1 << 19;
+
+pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let installed = process::PROGRAMS.into_iter().try_for_each(daemon::require);
+    if table.available(VPP, installed)?.is_none() {
+        return Ok(());
+    }
+    table.note(
+        "Batches of 256 with warm caches. VPP's figure is the sum over its worker's nodes, without \
+         the packet generator's input and output. VPP has no anti-spoofing, replay window or \
+         extended sequence numbers here, and its NAT (nat44-ed) gets UDP in one direction where \
+         heddle's gets TCP in both.",
+    );
+    for name in WORKLOADS {
+        lineup.begin(&format!("{name}: {VPP}"));
+        let compared = compare(lineup, table, Workload::named(name)?);
+        table.available(&format!("{VPP}, {name}"), compared)?;
+    }
+    Ok(())
+}
+
+fn compare(
+    lineup: &Comparison<'_>,
+    table: &mut Table<'_>,
+    workload: &Workload,
+) -> Result<(), Error> {
+    let vpp = Vpp::start(lineup.lab, workload.name, lineup.cores, &Scenario::of(workload)?)?;
+    let cycles = |value| Reading::new(CYCLES, "clocks", Better::Lower, value);
+    let counts = SampleCounts { repeats: 15, packets: PACKETS / 16, sweeps: 0 };
+    measure::on_core(lineup.cores[1], || {
+        let mut harness = Harness::new(workload)?;
+        for _ in 0..lineup.effort.repeats {
+            let cell = (BATCH, Cache::Hot);
+            let row = measure::row(&mut harness, workload, cell, counts, &mut Sweep::default())?;
+            // The thread that polls VPP must not share its worker's core.
+            let theirs = measure::on_core(lineup.cores[0], || vpp.cycles_per_packet(PACKETS))??;
+            let ours =
+                Reading { conditions: Some(row.conditions), ..cycles(row.clocks.spread.median) };
+            table.add(workload.name, HEDDLE, ours);
+            table.add(workload.name, VPP, cycles(theirs));
+        }
+        Ok::<_, Error>(())
+    })??;
+    table.target(workload.name, CYCLES, VPP, TARGET);
+    Ok(())
+}

@@ -1,0 +1,170 @@
+//! Runs VPP with one worker and two packet-generator interfaces, and drives it through `vppctl`.
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use pcap_file::pcap::{PcapPacket, PcapWriter};
+
+use super::runtime::Runtime;
+use super::scenario::{Scenario, Stream};
+use crate::cancel::Cancel;
+use crate::lab::Error;
+use crate::lab::daemon::Daemon;
+use crate::lab::host::Lab;
+use crate::lab::peers::set_paused;
+
+pub(super) const PROGRAMS: [&str; 2] = ["vpp", "vppctl"];
+
+const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// VPP gets huge pages if this many are free. heddle's packet memory takes them too.
+const HUGE_PAGES: u64 = 512;
+
+/// A VPP that has its scenario's state. It is stopped between measurements, since its worker polls.
+pub(super) struct Vpp {
+    daemon: Daemon,
+    directory: PathBuf,
+    /// The name of the stream that is measured.
+    measured: String,
+    cancel: Cancel,
+}
+
+impl Vpp {
+    /// `cores` are those of the main thread and of the worker.
+    pub(super) fn start(
+        lab: &Lab,
+        name: &str,
+        cores: [usize; 2],
+        scenario: &Scenario,
+    ) -> Result<Self, Error> {
+        let host = lab.container(&format!("vpp-{name}"))?;
+        let directory = lab.directory().join(host.name());
+        fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
+        let file = directory.join("startup.conf");
+        let text = startup(&directory, cores, scenario.plugin);
+        fs::write(&file, text).map_err(|e| Error::file("write", &file, e))?;
+        let mut command = Command::new(PROGRAMS[0]);
+        command.arg("-c").arg(&file);
+        let mut daemon = Daemon::spawn(lab, host.netns(), command)?;
+        daemon.wait_for(&directory.join("cli.sock"))?;
+        let mut vpp =
+            Self { daemon, directory, measured: String::new(), cancel: lab.cancel().clone() };
+        for command in scenario.commands.lines() {
+            vpp.run(command)?;
+        }
+        for (number, stream) in scenario.streams.iter().enumerate() {
+            vpp.measured = format!("stream{number}");
+            vpp.add(stream)?;
+            vpp.send(stream.frames.len())?;
+        }
+        set_paused(vpp.daemon.pid(), true);
+        Ok(vpp)
+    }
+
+    /// Sends packets of the last stream. Fails unless all of them leave.
+    pub(super) fn cycles_per_packet(&self, packets: usize) -> Result<f64, Error> {
+        set_paused(self.daemon.pid(), false);
+        // The first round refills the caches.
+        let runtime = self.send(packets / 4).and_then(|_| self.send(packets));
+        set_paused(self.daemon.pid(), true);
+        let Runtime { cycles, sent } = runtime?;
+        if sent != packets as u64 {
+            let errors = format!("VPP forwarded {sent} of {packets} packets");
+            return Err(Error::Unavailable(errors));
+        }
+        Ok(cycles / packets as f64)
+    }
+
+    fn add(&self, stream: &Stream) -> Result<(), Error> {
+        let path = self.directory.join("stream.pcap");
+        write_capture(&path, &stream.frames).map_err(|e| Error::file("write", &path, e))?;
+        self.run(&format!(
+            "packet-generator new name {} source pg{} node ethernet-input worker 0 pcap {}",
+            self.measured,
+            stream.interface,
+            path.display()
+        ))?;
+        fs::remove_file(&path).map_err(|e| Error::file("remove", &path, e))
+    }
+
+    fn send(&self, packets: usize) -> Result<Runtime, Error> {
+        let name = self.measured.as_str();
+        self.run(&format!("packet-generator configure {name} limit {packets}"))?;
+        self.run("clear runtime")?;
+        self.run(&format!("packet-generator enable-stream {name}"))?;
+        let started = Instant::now();
+        let is_enabled = |line: &str| line.split_whitespace().take(2).eq([name, "Yes"]);
+        loop {
+            thread::sleep(Duration::from_millis(50));
+            if !self.run("show packet-generator")?.lines().any(is_enabled) {
+                return Ok(Runtime::parse(&self.run("show runtime")?));
+            }
+            self.cancel.check()?;
+            if started.elapsed() > STREAM_TIMEOUT {
+                return Err(Error::Unavailable("VPP's packet generator did not finish".to_owned()));
+            }
+        }
+    }
+
+    /// Returns a command's output. `vppctl` exits with 0 after a refused command too.
+    fn run(&self, command: &str) -> Result<String, Error> {
+        let failed = |said| Error::Command { command: format!("vppctl {command}"), said };
+        let mut vppctl = Command::new(PROGRAMS[1]);
+        vppctl.arg("-s").arg(self.directory.join("cli.sock")).arg(command);
+        let output = vppctl.output().map_err(|error| failed(error.to_string()))?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        let is_refused = ["unknown input", "parse error"].iter().any(|words| text.contains(words));
+        if output.status.success() && !is_refused {
+            Ok(text)
+        } else {
+            Err(failed(text.trim().to_owned()))
+        }
+    }
+}
+
+impl Drop for Vpp {
+    fn drop(&mut self) {
+        // A killed VPP leaves its API segments behind.
+        for segment in ["global_vm", "vpe-api"] {
+            let _ = fs::remove_file(format!("/dev/shm/{}-{segment}", segment_prefix()));
+        }
+    }
+}
+
+fn segment_prefix() -> String {
+    format!("heddle-vpp-{}", std::process::id())
+}
+
+fn startup(directory: &Path, [main, worker]: [usize; 2], plugin: Option<&str>) -> String {
+    let (directory, prefix) = (directory.display(), segment_prefix());
+    let free = fs::read_to_string("/sys/kernel/mm/hugepages/hugepages-2048kB/free_hugepages");
+    let is_huge =
+        free.is_ok_and(|free| free.trim().parse().is_ok_and(|free: u64| free >= HUGE_PAGES));
+    let page = if is_huge { "2M" } else { "default" };
+    let plugin =
+        plugin.map_or(String::new(), |name| format!("plugin {name}_plugin.so {{ enable }}"));
+    format!(
+        "unix {{ nodaemon runtime-dir {directory} cli-listen {directory}/cli.sock }}\n\
+         cpu {{ main-core {main} corelist-workers {worker} }}\n\
+         memory {{ main-heap-size 512M main-heap-page-size {page} }}\n\
+         buffers {{ buffers-per-numa 32768 page-size {page} }}\n\
+         api-segment {{ prefix {prefix} }}\n\
+         plugins {{ plugin default {{ disable }} {plugin} }}\n"
+    )
+}
+
+fn write_capture(path: &Path, frames: &[Vec<u8>]) -> io::Result<()> {
+    let mut writer =
+        PcapWriter::new(BufWriter::new(File::create(path)?)).map_err(io::Error::other)?;
+    for frame in frames {
+        let length = u32::try_from(frame.len()).map_err(io::Error::other)?;
+        let record = PcapPacket::new(Duration::ZERO, length, frame);
+        writer.write_packet(&record).map_err(io::Error::other)?;
+    }
+    writer.into_writer().into_inner()?;
+    Ok(())
+}

@@ -1,0 +1,156 @@
+//! VPP's counterpart of a pipeline workload: its configuration, and the workload's frames.
+//!
+//! Interface `pg0` is heddle's port 0, and `pg1` is its port 1 or the underlay.
+
+use dataplane::ids::PortId;
+use dataplane::memory::{Arena, Geometry, Packet};
+use dataplane::wire::{ethernet, ipv4, protocol};
+
+use crate::headers::{at, over_ethernet, over_ipv4, over_udp};
+use crate::lab::Error;
+use crate::pipeline::overlay::{self, HERE, MACS, PeerEncapsulator, SALT, TUNNEL, VNI};
+use crate::pipeline::traffic::{FRAME_LEN, Traffic};
+use crate::pipeline::workload::{self, GATEWAY_MAC, Network, Workload};
+use crate::pipeline::{self, clients};
+
+pub(super) struct Scenario {
+    pub(super) plugin: Option<&'static str>,
+    /// One per line.
+    pub(super) commands: String,
+    /// Each is sent once to create state. The last one is measured.
+    pub(super) streams: Vec<Stream>,
+}
+
+pub(super) struct Stream {
+    pub(super) interface: u16,
+    pub(super) frames: Vec<Vec<u8>>,
+}
+
+const BRIDGE: &str = "create bridge-domain 1 learn 1 forward 1 uu-flood 1 flood 1 arp-term 0\n\
+                      set interface l2 bridge pg0 1\n";
+
+impl Scenario {
+    pub(super) fn of(workload: &Workload) -> Result<Self, Error> {
+        let network = workload.network;
+        let (plugin, commands, streams) = match network {
+            Network::Clients(count) => (Some("nat"), nat(), vec![datagrams(count)]),
+            _ if network.remote().is_some() => {
+                let inward = match network {
+                    Network::Encap(remote) => Network::Decap(remote),
+                    Network::Seal(peers) => Network::Open(peers),
+                    _ => network,
+                };
+                let outward = Network::Encap(network.stations() - 1);
+                let mut streams = vec![stream(workload, outward, 0)?, stream(workload, inward, 1)?];
+                if !network.is_from_peer() {
+                    streams.push(stream(workload, network, 0)?);
+                }
+                (Some("vxlan"), tunnel(network.is_sealed()), streams)
+            }
+            _ => {
+                let streams = [0, 1].map(|port| every_station(workload, port));
+                let streams = streams.into_iter().chain([stream(workload, network, 0)]);
+                let commands = format!("{BRIDGE}set interface l2 bridge pg1 1\n");
+                (None, commands, streams.collect::<Result<_, _>>()?)
+            }
+        };
+        let interface = |(number, mac)| {
+            format!(
+                "create packet-generator interface pg{number} hw-addr {mac}\n\
+                 set interface mtu packet 9000 pg{number}\nset interface state pg{number} up\n"
+            )
+        };
+        let commands = [(0, GATEWAY_MAC), (1, MACS[0])].map(interface).concat() + &commands;
+        Ok(Self { plugin, commands, streams })
+    }
+}
+
+fn tunnel(is_encrypted: bool) -> String {
+    let (peer, next_hop) = (overlay::address(TUNNEL.0), MACS[1]);
+    let vxlan = format!(
+        "{BRIDGE}set interface ip address pg1 {HERE}/15\nset ip neighbor pg1 {peer} {next_hop}\n\
+         create vxlan tunnel src {HERE} dst {peer} vni {VNI}\n\
+         set interface l2 bridge vxlan_tunnel0 1 1\n"
+    );
+    if !is_encrypted {
+        // Skips the route and UDP lookups, which is VPP's fastest way to decapsulate.
+        return vxlan + "set interface ip vxlan-bypass pg1\n";
+    }
+    let (spi, salt) = (overlay::spi(TUNNEL, 0), u32::from_be_bytes(SALT));
+    let key = format!("{:032x}", u128::from_be_bytes(overlay::secret(spi)));
+    let cipher = format!("esp crypto-alg aes-gcm-128 crypto-key {key} salt {salt:#x}");
+    let ranges = format!("local-ip-range {HERE} - {HERE} remote-ip-range {peer} - {peer}");
+    format!(
+        "set crypto handler all both native\n{vxlan}\
+         ipsec sa add 10 spi 1000 {cipher}\nipsec sa add 20 spi {spi} {cipher} inbound\n\
+         ipsec spd add 1\nset interface ipsec spd pg1 1\n\
+         ipsec policy add spd 1 priority 100 outbound action protect sa 10 {ranges}\n\
+         ipsec policy add spd 1 priority 100 inbound action protect sa 20 {ranges}\n"
+    )
+}
+
+/// A load-balancing mapping needs two backends.
+fn nat() -> String {
+    let ((vip, port), target, mac) = (clients::VIP, clients::TARGET, workload::mac(1));
+    let [first, second] = [1, 2].map(workload::ipv4);
+    format!(
+        "set interface ip address pg0 192.0.2.1/24\nset interface ip address pg1 10.0.0.254/24\n\
+         set ip neighbor pg0 192.0.2.2 {mac}\nip route add 11.0.0.0/8 via 192.0.2.2 pg0\n\
+         set ip neighbor pg1 {first} {mac}\nset ip neighbor pg1 {second} {mac}\n\
+         nat44 plugin enable sessions 500000\nset interface nat44 in pg1 out pg0\n\
+         nat44 add address {vip}\n\
+         nat44 add load-balancing static mapping protocol udp external {vip}:{port} \
+         local {first}:{target} probability 50 local {second}:{target} probability 50\n"
+    )
+}
+
+/// The workload's frames in `network`, as they arrive at a port.
+fn stream(workload: &Workload, network: Network, interface: u16) -> Result<Stream, Error> {
+    let (workload, port) = (Workload { network, ..*workload }, PortId(interface));
+    let mut traffic = Traffic::new(&workload, 0);
+    // A replayed capture repeats its sequence numbers, which extended ones would take for a wrap.
+    let peer = PeerEncapsulator::new(network, 0).map(PeerEncapsulator::without_esn);
+    let pools = Arena::create(Geometry { owners: 1, small: 1, runs: 1 });
+    let mut pool = pools.map_err(pipeline::Error::from)?.remove(0);
+    let mut bytes = vec![0; traffic.frame_len()];
+    let frame = |_| {
+        let station = traffic.write(port, &mut bytes);
+        let mut packet = Packet::holding(&mut pool, port, &bytes).ok()?;
+        let wrapped = peer.as_ref().map_or(Some(()), |peer| peer.wrap(station, &mut packet));
+        let frame = wrapped.map(|()| packet.data().to_vec());
+        pool.give(packet.into_frame());
+        frame
+    };
+    Ok(Stream { interface, frames: (0..length(network.stations())).filter_map(frame).collect() })
+}
+
+/// Frames from all stations behind a port, for the bridge to learn them.
+fn every_station(workload: &Workload, interface: u16) -> Result<Stream, Error> {
+    let mut stream = stream(workload, workload.network, interface)?;
+    let stations = (u32::from(interface)..workload.network.stations()).step_by(2);
+    for (frame, station) in stream.frames.iter_mut().zip(stations) {
+        at::<ethernet::Header>(frame, 0).source = workload::mac(station);
+    }
+    Ok(stream)
+}
+
+/// Datagrams of so many clients to the service, in a scattered order.
+fn datagrams(count: u32) -> Stream {
+    let frame = |number: u32| {
+        let (address, port) = clients::client((number.wrapping_mul(0x9e37_79b1) >> 8) % count);
+        let packet =
+            over_ipv4(protocol::UDP, &over_udp(port, clients::VIP.1, &[0; FRAME_LEN - 42]));
+        let mut frame =
+            over_ethernet([workload::mac(0), GATEWAY_MAC], &[], ethernet::IPV4, &packet);
+        let ip: &mut ipv4::Header = at(&mut frame, ethernet::HEADER_LEN);
+        (ip.source_address, ip.destination_address) = (address.octets(), clients::VIP.0.octets());
+        ipv4::fill_checksum(&mut frame[ethernet::HEADER_LEN..][..ipv4::HEADER_LEN]);
+        frame
+    };
+    Stream { interface: 0, frames: (0..length(count)).map(frame).collect() }
+}
+
+/// Frames of a stream: enough for most of a table's entries, and too many for a branch predictor to learn.
+fn length(entries: u32) -> u32 {
+    (64 * entries).next_power_of_two().clamp(256, 1 << 18)
+}

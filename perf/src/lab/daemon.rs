@@ -1,0 +1,77 @@
+//! A baseline's daemon in a namespace of the lab.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+use std::{env, fs, io, thread};
+
+use dataplane::device::netns::Netns;
+
+use super::Error;
+use super::host::Lab;
+use super::process::Identity;
+
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A running program, which is killed when this value or the lab is dropped.
+#[derive(Debug)]
+pub(crate) struct Daemon {
+    child: Child,
+    program: String,
+    log: PathBuf,
+}
+
+impl Daemon {
+    pub(crate) fn spawn(lab: &Lab, netns: &Netns, mut command: Command) -> Result<Self, Error> {
+        let program = command.get_program().to_string_lossy().into_owned();
+        let log = (0..).map(|number| lab.directory().join(format!("daemon-{number}.log")));
+        let log = { log }.find(|path| !path.exists()).unwrap_or_default();
+        let open = || File::options().create(true).append(true).open(&log);
+        let open = || open().map_err(|e| Error::file("create", &log, e));
+        command.stdin(Stdio::null()).stdout(open()?).stderr(open()?);
+        let child = netns.run(|| command.spawn())?;
+        let child = child.map_err(|e| Error::file("start", program.as_ref(), e))?;
+        let daemon = Self { child, program, log };
+        Identity::of(daemon.pid()).map_or(Ok(()), |identity| lab.record(identity))?;
+        Ok(daemon)
+    }
+
+    pub(crate) fn pid(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Waits until the daemon has created a file. If it exits first, the error has its last line.
+    pub(crate) fn wait_for(&mut self, path: &Path) -> Result<(), Error> {
+        let started = Instant::now();
+        while !path.exists() {
+            if let Ok(Some(status)) = self.child.try_wait() {
+                let log = fs::read_to_string(&self.log).unwrap_or_default();
+                let said = format!("{status}: {}", log.lines().last().unwrap_or_default());
+                return Err(Error::Command { command: self.program.clone(), said });
+            }
+            if started.elapsed() > START_TIMEOUT {
+                return Err(Error::file("wait for", path, io::ErrorKind::TimedOut.into()));
+            }
+            thread::sleep(Duration::from_millis(5));
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        // Fails only if it has exited already.
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Fails with [`Error::Unavailable`] unless a program of this name is in `PATH`.
+pub(crate) fn require(program: &str) -> Result<(), Error> {
+    let path = env::var_os("PATH").unwrap_or_default();
+    if env::split_paths(&path).any(|directory| directory.join(program).is_file()) {
+        return Ok(());
+    }
+    Err(Error::Unavailable(format!("`{program}` is not installed, or not in PATH")))
+}

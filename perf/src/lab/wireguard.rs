@@ -1,0 +1,102 @@
+//! Baseline: two hosts joined by wireguard-go, configured through its control socket.
+//!
+//! Traffic runs in the hosts' own namespaces, so it crosses no veth or bridge on its way to the tunnel.
+
+use std::io::{BufRead, BufReader, Write};
+use std::net::SocketAddr;
+use std::os::unix::net::UnixStream;
+use std::path::PathBuf;
+use std::process::Command;
+use std::{fs, io};
+
+use super::Error;
+use super::bridge::{self, Member};
+use super::daemon::{self, Daemon};
+use super::host::{Container, Lab};
+use super::peers::NETWORK;
+use super::traffic::Pair;
+use super::underlay::{Fabric, Underlay};
+
+pub(crate) const PROGRAM: &str = "wireguard-go";
+
+const PORT: u16 = 51_820;
+/// What wg-quick chooses for an underlay of 1,500 bytes.
+const MTU: u32 = 1420;
+
+/// Private and public keys: the published ones of RFC 7748, 6.1. The traffic stays on this machine.
+const KEYS: [[&str; 2]; 2] = [
+    [
+        "77076d0a7318a57d3c16c17251b26645df4c2f87ebc0992ab177fba51db92c2a",
+        "8520f0098930a754748b7ddcb43ef75a0dbf3a0d26381af4eba4a98eaa9b4e6a",
+    ],
+    [
+        "5dab087e624a8a4b79e17f8b83800ee66f3bb1292618b6fd1c2f8b27ff88e0eb",
+        "de9edb7d7b7dc1b4d35b61c2ece435373f8343c85b78674dadfc7e146f882b4f",
+    ],
+];
+
+/// Both hosts and their tunnel.
+pub(crate) struct Tunnel {
+    hosts: [Container; 2],
+    /// Each host's daemon and control socket.
+    ends: Vec<(Daemon, PathBuf)>,
+}
+
+impl Tunnel {
+    pub(crate) fn start(lab: &Lab, underlay: Underlay) -> Result<Self, Error> {
+        daemon::require(PROGRAM)?;
+        let hosts = [lab.container("wireguard-1")?, lab.container("wireguard-2")?];
+        Fabric::join(lab, "wireguard-", underlay, &hosts.each_ref())?;
+        let mut tunnel = Self { hosts, ends: Vec::new() };
+        (0..2).try_for_each(|host| tunnel.start_end(lab, underlay, host))?;
+        Ok(tunnel)
+    }
+
+    pub(crate) fn pair(&self, v6: bool) -> Pair<'_> {
+        let [client, server] = self.hosts.each_ref().map(Container::netns);
+        Pair { client, server, address: NETWORK.hosts_of(1)[usize::from(v6)] }
+    }
+
+    fn start_end(&mut self, lab: &Lab, underlay: Underlay, number: u8) -> Result<(), Error> {
+        let (own, other) = (usize::from(number), usize::from(1 - number));
+        // The socket's directory is fixed and shared by all namespaces, so the name has to be unique.
+        let device = format!("hdl{}-{number}", std::process::id());
+        let socket = PathBuf::from(format!("/var/run/wireguard/{device}.sock"));
+        let mut command = Command::new(PROGRAM);
+        command.args(["--foreground", &device]);
+        let host = &self.hosts[own];
+        let daemon = Daemon::spawn(lab, host.netns(), command)?;
+        let (daemon, socket) = self.ends.push_mut((daemon, socket));
+        daemon.wait_for(socket)?;
+        let endpoint = SocketAddr::new(underlay.address(other), PORT);
+        let request = format!(
+            "set=1\nprivate_key={}\nlisten_port={PORT}\npublic_key={}\nendpoint={endpoint}\n\
+             allowed_ip=0.0.0.0/0\nallowed_ip=::/0\n\n",
+            KEYS[own][0], KEYS[other][1]
+        );
+        let configured = UnixStream::connect(&*socket).and_then(|stream| set(stream, &request));
+        configured.map_err(|e| Error::file("configure", socket, e))?;
+        let member =
+            Member { container: host, device: &device, addresses: &NETWORK.addresses(number) };
+        host.netlink(|netlink| bridge::address(netlink, &member, MTU))
+    }
+}
+
+impl Drop for Tunnel {
+    fn drop(&mut self) {
+        for (_, socket) in &self.ends {
+            // A daemon that failed to start has none.
+            let _ = fs::remove_file(socket);
+        }
+    }
+}
+
+fn set(mut stream: UnixStream, request: &str) -> io::Result<()> {
+    stream.write_all(request.as_bytes())?;
+    let mut response = String::new();
+    BufReader::new(stream).read_line(&mut response)?;
+    match response.trim() {
+        "errno=0" => Ok(()),
+        other => Err(io::Error::other(format!("the response is {other:?}"))),
+    }
+}
