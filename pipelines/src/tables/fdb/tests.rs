@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use dataplane::shm::Line;
 use proptest::prelude::*;
 
 use super::*;
