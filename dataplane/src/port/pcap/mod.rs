@@ -3,6 +3,8 @@
 //! It receives nothing: a replay merges the records of several [`Reader`]s by time stamp, which
 //! determines the next frame and the current time.
 
+mod link;
+mod pcapng;
 mod reader;
 
 use std::io::{self, Write};

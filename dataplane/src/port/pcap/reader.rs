@@ -1,16 +1,15 @@
-//! Reads captures of Ethernet frames, in pcap and in pcapng.
+//! Reads captures in pcap and pcapng, also compressed with gzip, as Ethernet frames.
 
-use std::io::{Chain, Cursor, Read};
+use std::io::{self, BufReader, Chain, Cursor, Read};
 use std::time::Duration;
 
+use flate2::read::MultiGzDecoder;
 use pcap_file::pcap::{PcapReader, RawPcapPacket};
-use pcap_file::pcapng::blocks::interface_description::{
-    InterfaceDescriptionBlock, InterfaceDescriptionOption,
-};
-use pcap_file::pcapng::{Block, PcapNgReader};
 use pcap_file::{DataLink, PcapError, TsResolution};
 use thiserror::Error;
 
+use super::link::Link;
+use super::pcapng;
 use crate::time::Nanos;
 
 /// One captured frame.
@@ -18,7 +17,7 @@ use crate::time::Nanos;
 pub struct Record {
     /// When it was captured, in nanoseconds since 1970.
     pub time: Nanos,
-    /// The frame, from its Ethernet header on.
+    /// The frame, from its Ethernet header on. MAC addresses and bytes that were not captured are zero.
     pub bytes: Vec<u8>,
 }
 
@@ -39,8 +38,16 @@ pub enum Fault {
     /// Neither format, cut short, or a field that contradicts another.
     #[error("not a readable capture: {}", in_full(.0))]
     Format(#[from] PcapError),
-    /// A link type that is not Ethernet.
-    #[error("its link type is {0:?}, not Ethernet")]
+    /// A file without any content.
+    #[error("the file is empty")]
+    Empty,
+    /// A file with a UTF-16 byte order mark.
+    #[error(
+        "the file is UTF-16 text; PowerShell's `>` converts a capture to that, so write it with `-w FILE`"
+    )]
+    Utf16,
+    /// A link type that is not supported.
+    #[error("its link type is {0:?}, not Ethernet, raw IP or Linux cooked")]
     LinkType(DataLink),
     /// The record is of an interface that was not described.
     #[error("its interface {0} was not described")]
@@ -51,8 +58,8 @@ pub enum Fault {
     /// A time later than captures can hold: the year 2106.
     #[error("its time stamp, {0:?} after 1970, is out of range")]
     Time(Duration),
-    /// The rest of the frame was not captured.
-    #[error("it holds {captured} of {original} bytes: capture whole frames (`tcpdump -s 0`)")]
+    /// The frame is too long to be padded.
+    #[error("it holds {captured} of {original} bytes, which is more than any frame has")]
     Snapped {
         /// Bytes in the record.
         captured: usize,
@@ -68,23 +75,25 @@ pub struct Reader<R: Read> {
     records: u64,
 }
 
-/// The first bytes, which were read to tell the formats apart, and the rest.
-type Whole<R> = Chain<Cursor<[u8; 4]>, R>;
+/// The first bytes, which were read to tell formats apart, and the rest.
+type Whole<R> = Chain<Cursor<Vec<u8>>, R>;
 
-enum Format<R: Read> {
-    Pcap(PcapReader<Whole<R>>),
-    PcapNg(PcapNgReader<Whole<R>>),
+enum Source<R> {
+    Plain(Whole<R>),
+    Gzip(Box<MultiGzDecoder<Whole<R>>>),
 }
 
-/// The type of a pcapng section header block, the same in both byte orders.
-const PCAPNG: [u8; 4] = [0x0a, 0x0d, 0x0d, 0x0a];
+enum Format<R: Read> {
+    Pcap(PcapReader<Whole<Source<R>>>),
+    PcapNg(pcapng::Reader<BufReader<Whole<Source<R>>>>),
+}
 
 impl<R: Read> Reader<R> {
     /// Begins to read a capture.
     ///
     /// # Errors
     ///
-    /// [`CaptureError`] of record 0 when it is not a capture, or not of Ethernet.
+    /// [`CaptureError`] of record 0 when it is not a capture, or not of a supported link type.
     pub fn new(source: R) -> Result<Self, CaptureError> {
         let failed = |fault| CaptureError { record: 0, fault };
         Ok(Self { format: Format::open(source).map_err(failed)?, records: 0 })
@@ -94,96 +103,72 @@ impl<R: Read> Reader<R> {
     ///
     /// # Errors
     ///
-    /// [`CaptureError`] when the record is unreadable, without a time, or not a whole frame.
+    /// [`CaptureError`] when the record is unreadable or has no time.
     pub fn record(&mut self) -> Result<Option<Record>, CaptureError> {
         let record = match &mut self.format {
             Format::Pcap(reader) => next_of_pcap(reader),
-            Format::PcapNg(reader) => next_of_pcapng(reader),
+            Format::PcapNg(reader) => reader.frame(),
         };
+        let record = record.and_then(|frame| frame.map(in_range).transpose());
         self.records += 1;
         record.map_err(|fault| CaptureError { record: self.records, fault })
     }
 }
 
 impl<R: Read> Format<R> {
-    fn open(mut source: R) -> Result<Self, Fault> {
-        let mut magic = [0; 4];
-        source.read_exact(&mut magic).map_err(PcapError::IoError)?;
-        let source = Cursor::new(magic).chain(source);
-        if magic == PCAPNG {
-            return Ok(Self::PcapNg(PcapNgReader::new(source)?));
+    fn open(source: R) -> Result<Self, Fault> {
+        let source = match peek(source)? {
+            (start, source) if start.starts_with(&[0x1f, 0x8b]) => {
+                Source::Gzip(Box::new(MultiGzDecoder::new(source)))
+            }
+            (_, source) => Source::Plain(source),
+        };
+        let (start, source) = peek(source)?;
+        match start[..] {
+            [] => Err(Fault::Empty),
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => Err(Fault::Utf16),
+            _ if start == pcapng::MAGIC => {
+                Ok(Self::PcapNg(pcapng::Reader::new(BufReader::new(source))))
+            }
+            _ => {
+                let reader = PcapReader::new(source)?;
+                Link::of_pcap(reader.header().datalink).check()?;
+                Ok(Self::Pcap(reader))
+            }
         }
-        let reader = PcapReader::new(source)?;
-        check_link(reader.header().datalink)?;
-        Ok(Self::Pcap(reader))
     }
 }
 
-fn next_of_pcap<R: Read>(reader: &mut PcapReader<R>) -> Result<Option<Record>, Fault> {
-    let resolution = reader.header().ts_resolution;
+impl<R: Read> Read for Source<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self {
+            Self::Plain(source) => source.read(buffer),
+            Self::Gzip(source) => source.read(buffer),
+        }
+    }
+}
+
+/// Up to four bytes, and the source with them.
+fn peek<R: Read>(mut source: R) -> Result<(Vec<u8>, Whole<R>), Fault> {
+    let mut start = Vec::new();
+    source.by_ref().take(4).read_to_end(&mut start).map_err(PcapError::IoError)?;
+    Ok((start.clone(), Cursor::new(start).chain(source)))
+}
+
+fn next_of_pcap<R: Read>(reader: &mut PcapReader<R>) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
+    let header = reader.header();
     // Raw, since a checked one must not be longer on the wire than the capture's limit.
     let Some(raw) = reader.next_raw_packet().transpose()? else { return Ok(None) };
     let RawPcapPacket { ts_sec, ts_frac, orig_len, data, .. } = raw;
-    let unit = if resolution == TsResolution::MicroSecond { 1_000 } else { 1 };
-    let nanos = u64::from(ts_frac) * unit;
-    record(Duration::from_secs(ts_sec.into()) + Duration::from_nanos(nanos), orig_len, &data)
-}
-
-/// The next frame, past all other blocks.
-fn next_of_pcapng<R: Read>(reader: &mut PcapNgReader<R>) -> Result<Option<Record>, Fault> {
-    loop {
-        let Some(block) = reader.next_block().transpose()? else { return Ok(None) };
-        let packet = match block {
-            Block::EnhancedPacket(packet) => packet.into_owned(),
-            Block::SimplePacket(_) | Block::Packet(_) => return Err(Fault::Timeless),
-            _ => continue,
-        };
-        let interface = reader.packet_interface(&packet);
-        let interface = interface.ok_or(Fault::Interface(packet.interface_id))?;
-        check_link(interface.linktype)?;
-        // The library answers the field's number as if it were nanoseconds.
-        let units = packet.timestamp.as_nanos();
-        return record(time_of(interface, units), packet.original_len, &packet.data);
-    }
-}
-
-/// A time in an interface's units: microseconds, unless it says otherwise (draft-ietf-opsawg-pcapng,
-/// 4.2: `if_tsresol`, `if_tsoffset`).
-fn time_of(interface: &InterfaceDescriptionBlock<'_>, units: u128) -> Duration {
-    const NANOS: u128 = 1_000_000_000;
-    let (mut per_second, mut offset) = (1_000_000, 0);
-    for option in &interface.options {
-        match *option {
-            InterfaceDescriptionOption::IfTsResol(bits) if bits & 0x80 != 0 => {
-                per_second = 1_u128.checked_shl(u32::from(bits & 0x7f)).unwrap_or(u128::MAX);
-            }
-            InterfaceDescriptionOption::IfTsResol(digits) => {
-                per_second = 10_u128.checked_pow(digits.into()).unwrap_or(u128::MAX);
-            }
-            InterfaceDescriptionOption::IfTsOffset(seconds) => offset = seconds,
-            _ => {}
-        }
-    }
-    // Units have 64 bits, so neither product overflows.
-    let (seconds, rest) = (units / per_second, units % per_second);
-    let nanos = rest * NANOS / per_second;
-    let seconds = u64::try_from(seconds).unwrap_or(u64::MAX).saturating_add(offset);
-    Duration::from_secs(seconds).saturating_add(Duration::from_nanos(nanos.try_into().unwrap_or(0)))
+    let unit = if header.ts_resolution == TsResolution::MicroSecond { 1_000 } else { 1 };
+    let time = Duration::from_secs(ts_sec.into()) + Duration::from_nanos(u64::from(ts_frac) * unit);
+    Ok(Some((time, Link::of_pcap(header.datalink).frame(&data, orig_len)?)))
 }
 
 /// A record whose time fits into any capture, so that it can be written again.
-fn record(time: Duration, original: u32, bytes: &[u8]) -> Result<Option<Record>, Fault> {
-    if u32::try_from(time.as_secs()).is_err() {
-        return Err(Fault::Time(time));
-    }
-    if usize::try_from(original).is_ok_and(|original| original > bytes.len()) {
-        return Err(Fault::Snapped { captured: bytes.len(), original });
-    }
-    Ok(Some(Record { time: Nanos::from(time), bytes: bytes.to_vec() }))
-}
-
-fn check_link(link: DataLink) -> Result<(), Fault> {
-    if link == DataLink::ETHERNET { Ok(()) } else { Err(Fault::LinkType(link)) }
+fn in_range((time, bytes): (Duration, Vec<u8>)) -> Result<Record, Fault> {
+    let fits = u32::try_from(time.as_secs()).is_ok();
+    fits.then(|| Record { time: Nanos::from(time), bytes }).ok_or(Fault::Time(time))
 }
 
 /// The library's message leaves out what the system said.
@@ -198,6 +183,9 @@ fn in_full(error: &PcapError) -> String {
 mod tests {
     use pcap_file::pcap::{PcapHeader, PcapPacket, PcapWriter};
     use pcap_file::pcapng::blocks::enhanced_packet::EnhancedPacketBlock;
+    use pcap_file::pcapng::blocks::interface_description::{
+        InterfaceDescriptionBlock, InterfaceDescriptionOption,
+    };
     use pcap_file::pcapng::blocks::simple_packet::SimplePacketBlock;
     use pcap_file::pcapng::{PcapNgBlock, PcapNgWriter};
 
@@ -258,26 +246,56 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_no_whole_frame_is_named() {
+    fn a_truncated_frame_is_padded_unless_its_length_is_impossible() {
         let header = PcapHeader { snaplen: 96, ..PcapHeader::default() };
         let second = Duration::from_secs(1);
-        let file = pcap(header, &[(second, 67, 67), (second, 1514, 96)]);
+        let file = pcap(header, &[(second, 1514, 96), (second, 1 << 20, 96)]);
         let mut reader = Reader::new(&file[..]).unwrap();
-        assert!(reader.record().unwrap().is_some());
-        let error = reader.record().unwrap_err();
+        assert_eq!(reader.record().unwrap().unwrap().bytes, [vec![7; 96], vec![0; 1418]].concat());
+        let error = reader.record().unwrap_err().to_string();
         assert_eq!(
-            error.to_string(),
-            "record 2: it holds 96 of 1514 bytes: capture whole frames (`tcpdump -s 0`)"
+            error,
+            "record 2: it holds 96 of 1048576 bytes, which is more than any frame has"
+        );
+    }
+
+    #[test]
+    fn gzip_is_read() {
+        for file in [pcap(PcapHeader::default(), &[(Duration::ZERO, 67, 67)]), pcapng(vec![], 1)] {
+            let mut compressed = Vec::new();
+            let mut encoder = flate2::read::GzEncoder::new(&file[..], flate2::Compression::fast());
+            encoder.read_to_end(&mut compressed).unwrap();
+            assert_eq!(first(&compressed).unwrap().unwrap().bytes, [7; 67]);
+            assert!(first(&compressed[..compressed.len() / 2]).is_err());
+        }
+    }
+
+    #[test]
+    fn pcapng_options_need_no_end_marker() {
+        let block = |kind: u32, body: &[u32]| {
+            let length = 12 + 4 * u32::try_from(body.len()).unwrap();
+            [&[kind, length], body, &[length]].concat()
+        };
+        let section = block(0x0a0d_0d0a, &[0x1a2b_3c4d, 1 << 16, u32::MAX, u32::MAX]);
+        // An FCS of 32 bits.
+        let interface = block(1, &[1 << 16, 0, 13 << 16 | 1, 32 << 24]);
+        let packet = block(6, &[0, 0, 67, 8, 8, 0x0102_0304, 0x0506_0708]);
+        let file: Vec<u8> =
+            [section, interface, packet].concat().into_iter().flat_map(u32::to_be_bytes).collect();
+        assert_eq!(
+            first(&file).unwrap(),
+            Some(Record { time: Nanos(67_000), bytes: vec![1, 2, 3, 4] })
         );
     }
 
     #[test]
     fn what_is_no_ethernet_capture_is_refused() {
-        let header = PcapHeader { datalink: DataLink::RAW, ..PcapHeader::default() };
+        let header = PcapHeader { datalink: DataLink::PPP, ..PcapHeader::default() };
         let refused = |file: &[u8]| first(file).unwrap_err();
         let CaptureError { record, fault } = refused(&pcap(header, &[]));
-        assert!(record == 0 && matches!(fault, Fault::LinkType(DataLink::RAW)), "{fault}");
-        assert!(matches!(refused(b"").fault, Fault::Format(_)));
+        assert!(record == 0 && matches!(fault, Fault::LinkType(DataLink::PPP)), "{fault}");
+        assert!(matches!(refused(b"").fault, Fault::Empty));
+        assert!(matches!(refused(b"\xff\xfe\xd4\0").fault, Fault::Utf16));
         assert!(matches!(refused(b"this is no capture").fault, Fault::Format(_)));
         let late = pcapng(vec![InterfaceDescriptionOption::IfTsResol(0)], u64::from(u32::MAX) + 1);
         assert!(matches!(refused(&late).fault, Fault::Time(_)));

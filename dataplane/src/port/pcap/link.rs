@@ -1,0 +1,103 @@
+//! Turns a captured record into an Ethernet frame, whatever its link type, snap length and FCS.
+
+use pcap_file::DataLink;
+
+use super::Fault;
+use crate::wire::ethernet;
+
+/// The longest frame that a truncated record is padded to: tcpdump's default snap length.
+const MAX_PADDED: usize = 256 << 10;
+
+/// The link layer of a capture or of one of its interfaces.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Link {
+    pub(super) kind: DataLink,
+    /// Bytes of frame check sequence at the end of each frame.
+    pub(super) fcs: usize,
+}
+
+impl Link {
+    /// From a pcap header's field. If bit 26 is set, the top four count the 16-bit words of an FCS
+    /// (draft-ietf-opsawg-pcap, 4).
+    pub(super) fn of_pcap(field: DataLink) -> Self {
+        let field = u32::from(field);
+        let fcs = if field & 1 << 26 == 0 { 0 } else { 2 * (field >> 28) as usize };
+        Self { kind: DataLink::from(field & 0xffff), fcs }
+    }
+
+    pub(super) fn check(self) -> Result<(), Fault> {
+        self.to_ethernet(Vec::new()).map(drop)
+    }
+
+    /// The frame of a record that had `original` bytes. Zeroes replace what was not captured.
+    pub(super) fn frame(self, captured: &[u8], original: u32) -> Result<Vec<u8>, Fault> {
+        let length = usize::try_from(original).unwrap_or(usize::MAX).max(captured.len());
+        if length > captured.len().max(MAX_PADDED) {
+            return Err(Fault::Snapped { captured: captured.len(), original });
+        }
+        let mut bytes = captured.to_vec();
+        bytes.resize(length.saturating_sub(self.fcs), 0);
+        self.to_ethernet(bytes)
+    }
+
+    /// MAC addresses that the link type lacks are zero. A record that is shorter than its link header
+    /// becomes an empty frame.
+    fn to_ethernet(self, record: Vec<u8>) -> Result<Vec<u8>, Fault> {
+        let frame = match self.kind {
+            DataLink::ETHERNET => return Ok(record),
+            DataLink::LINUX_SLL => cooked(&record, [14, 5, 6, 16]),
+            kind if u32::from(kind) == LINUX_SLL2 => cooked(&record, [0, 11, 12, 20]),
+            DataLink::RAW | DataLink::IPV4 | DataLink::IPV6 => record.first().map(|first| {
+                let ethertype = if first >> 4 == 6 { ethernet::IPV6 } else { ethernet::IPV4 };
+                [&[0; 12][..], &ethertype.to_be_bytes(), &record].concat()
+            }),
+            other => return Err(Fault::LinkType(other)),
+        };
+        Ok(frame.unwrap_or_default())
+    }
+}
+
+const LINUX_SLL2: u32 = 276;
+
+/// A record of `tcpdump -i any`, with the offsets of its ethertype, of the sender's address length and
+/// address, and of the payload.
+fn cooked(record: &[u8], [ethertype, length, address, payload]: [usize; 4]) -> Option<Vec<u8>> {
+    let (header, payload) = record.split_at_checked(payload)?;
+    let source = if header[length] == 6 { &header[address..][..6] } else { &[0; 6] };
+    Some([&[0; 6], source, &header[ethertype..][..2], payload].concat())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SOURCE: [u8; 6] = [2, 0, 0, 0, 9, 1];
+    const IP: [u8; 3] = [0x60, 6, 7];
+
+    fn frame(field: u32, record: &[u8]) -> Vec<u8> {
+        let link = Link::of_pcap(field.into());
+        link.frame(record, record.len().try_into().unwrap()).unwrap()
+    }
+
+    #[test]
+    fn other_link_types_get_an_ethernet_header() {
+        let expected = [&[0; 6][..], &SOURCE, &[0x86, 0xdd], &IP].concat();
+        let sll = [&[0, 4, 0, 1, 0, 6][..], &SOURCE, &[0, 0, 0x86, 0xdd], &IP].concat();
+        assert_eq!(frame(113, &sll), expected);
+        let sll2 =
+            [&[0x86, 0xdd, 0, 0, 0, 0, 0, 2, 0, 1, 4, 6][..], &SOURCE, &[0, 0], &IP].concat();
+        assert_eq!(frame(276, &sll2), expected);
+        assert_eq!(frame(101, &IP), [&[0; 12][..], &[0x86, 0xdd], &IP].concat());
+        assert_eq!(frame(228, &[0x45])[12..], [8, 0, 0x45]);
+        assert_eq!(frame(113, &sll[..15]), []);
+    }
+
+    #[test]
+    fn an_fcs_is_removed_and_missing_bytes_are_zero() {
+        assert_eq!(frame(0x2400_0001, &[7; 68]), [7; 64]);
+        assert_eq!(frame(0x2000_0001, &[7; 68]), [7; 68], "the length alone is no FCS");
+        let link = Link::of_pcap(0x2400_0001.into());
+        assert_eq!(link.frame(&[7; 2], 7).unwrap(), [7, 7, 0]);
+        assert!(matches!(link.frame(&[7; 2], u32::MAX), Err(Fault::Snapped { .. })));
+    }
+}

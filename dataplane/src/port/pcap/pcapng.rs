@@ -1,0 +1,160 @@
+//! Reads pcapng (draft-ietf-opsawg-pcapng). `pcap-file` refuses options without an end marker, which
+//! the format allows.
+
+use std::io::{BufRead, Read};
+use std::time::Duration;
+
+use pcap_file::PcapError;
+
+use super::Fault;
+use super::link::Link;
+
+/// The type of a section header block, the same in both byte orders.
+pub(super) const MAGIC: [u8; 4] = [0x0a, 0x0d, 0x0d, 0x0a];
+
+const INTERFACE: u32 = 1;
+const OBSOLETE_PACKET: u32 = 2;
+const SIMPLE_PACKET: u32 = 3;
+const ENHANCED_PACKET: u32 = 6;
+
+const IF_TSRESOL: u64 = 9;
+const IF_FCSLEN: u64 = 13;
+const IF_TSOFFSET: u64 = 14;
+
+const MAX_BLOCK: u32 = 16 << 20;
+const MAX_INTERFACES: usize = 1 << 17;
+
+pub(super) struct Reader<R> {
+    source: R,
+    is_big_endian: bool,
+    /// Those of the current section.
+    interfaces: Vec<Interface>,
+}
+
+struct Interface {
+    link: Link,
+    units_per_second: u128,
+    offset_seconds: u64,
+}
+
+impl<R: BufRead> Reader<R> {
+    pub(super) fn new(source: R) -> Self {
+        Self { source, is_big_endian: false, interfaces: Vec::new() }
+    }
+
+    /// The next frame and its time, past all other blocks.
+    pub(super) fn frame(&mut self) -> Result<Option<(Duration, Vec<u8>)>, Fault> {
+        while let Some((kind, body)) = self.block()? {
+            match kind {
+                INTERFACE if self.interfaces.len() == MAX_INTERFACES => {
+                    return Err(invalid("too many interfaces"));
+                }
+                INTERFACE => {
+                    let interface =
+                        self.interface(&body).ok_or(invalid("interface description"))?;
+                    self.interfaces.push(interface);
+                }
+                ENHANCED_PACKET => return self.packet(&body).map(Some),
+                OBSOLETE_PACKET | SIMPLE_PACKET => return Err(Fault::Timeless),
+                _ => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// The type and body of the next block. A section header starts a new section.
+    fn block(&mut self) -> Result<Option<(u32, Vec<u8>)>, Fault> {
+        let mut block = Vec::new();
+        if self.source.fill_buf().map_err(PcapError::IoError)?.is_empty() {
+            return Ok(None);
+        }
+        self.append(&mut block, 12)?;
+        if block.starts_with(&MAGIC) {
+            self.interfaces.clear();
+            self.is_big_endian = match block.get(8..) {
+                Some([0x1a, 0x2b, 0x3c, 0x4d]) => true,
+                Some([0x4d, 0x3c, 0x2b, 0x1a]) => false,
+                _ => return Err(invalid("byte-order magic")),
+            };
+        }
+        let is_valid = |length: &u32| (12..=MAX_BLOCK).contains(length);
+        let (kind, length) = self
+            .word(&block, 0)
+            .zip(self.word(&block, 4).filter(is_valid))
+            .ok_or(invalid("block length"))?;
+        self.append(&mut block, length - 12)?;
+        if self.word(&block, block.len() - 4) != Some(length) {
+            return Err(invalid("trailing block length"));
+        }
+        Ok(Some((kind, block[8..block.len() - 4].to_vec())))
+    }
+
+    fn append(&mut self, block: &mut Vec<u8>, length: u32) -> Result<(), Fault> {
+        let read = self.source.by_ref().take(length.into()).read_to_end(block);
+        match read.map_err(PcapError::IoError)? {
+            read if read == length as usize => Ok(()),
+            _ => Err(PcapError::IoError(std::io::ErrorKind::UnexpectedEof.into()).into()),
+        }
+    }
+
+    fn interface(&self, body: &[u8]) -> Option<Interface> {
+        let link = Link { kind: u32::try_from(self.number(body.get(..2)?)).ok()?.into(), fcs: 0 };
+        let mut interface = Interface { link, units_per_second: 1_000_000, offset_seconds: 0 };
+        let mut options = body.get(8..)?;
+        while let Some((head, rest)) = options.split_first_chunk::<4>() {
+            let length = usize::try_from(self.number(&head[2..])).ok()?;
+            match (self.number(&head[..2]), rest.get(..length)?) {
+                (IF_TSRESOL, &[bits @ 0x80..=0xff]) => {
+                    interface.units_per_second = 1 << (bits & 0x7f)
+                }
+                (IF_TSRESOL, &[digits]) => {
+                    interface.units_per_second = 10_u128.saturating_pow(digits.into())
+                }
+                // The format counts bits, but some programs write bytes.
+                (IF_FCSLEN, &[size]) => {
+                    interface.link.fcs = if size < 8 { size } else { size / 8 }.into()
+                }
+                (IF_TSOFFSET, seconds) => interface.offset_seconds = self.number(seconds),
+                _ => {}
+            }
+            options = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        }
+        Some(interface)
+    }
+
+    fn packet(&self, body: &[u8]) -> Result<(Duration, Vec<u8>), Fault> {
+        let (head, data) = body.split_first_chunk::<20>().ok_or(invalid("packet block"))?;
+        let [id, high, low, captured, original] =
+            [0, 4, 8, 12, 16].map(|at| self.word(head, at).unwrap_or(0));
+        let interface = self.interfaces.get(id as usize).ok_or(Fault::Interface(id))?;
+        let data = data.get(..captured as usize).ok_or(invalid("captured length"))?;
+        Ok((
+            interface.time(u128::from(high) << 32 | u128::from(low)),
+            interface.link.frame(data, original)?,
+        ))
+    }
+
+    fn word(&self, bytes: &[u8], at: usize) -> Option<u32> {
+        u32::try_from(self.number(bytes.get(at..at + 4)?)).ok()
+    }
+
+    /// In the section's byte order.
+    fn number(&self, bytes: &[u8]) -> u64 {
+        let push = |number: u64, byte: &u8| number << 8 | u64::from(*byte);
+        if self.is_big_endian { bytes.iter().fold(0, push) } else { bytes.iter().rfold(0, push) }
+    }
+}
+
+impl Interface {
+    fn time(&self, units: u128) -> Duration {
+        // Units have 64 bits, so the product does not overflow.
+        let nanos = units % self.units_per_second * 1_000_000_000 / self.units_per_second;
+        let seconds = u64::try_from(units / self.units_per_second).unwrap_or(u64::MAX);
+        let seconds = Duration::from_secs(seconds.saturating_add(self.offset_seconds));
+        seconds.saturating_add(Duration::from_nanos(nanos.try_into().unwrap_or(0)))
+    }
+}
+
+fn invalid(field: &'static str) -> Fault {
+    PcapError::InvalidField(field).into()
+}
