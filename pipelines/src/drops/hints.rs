@@ -125,6 +125,7 @@ const HINTS: &[(Reason, &str)] = &[
         "Add a rule that allows the flow to the `acl` of the endpoint or its network, ahead of any that denies it: `heddle show rules` lists them.",
     ),
     (SEQUENCE_EXHAUSTED, "The hosts must negotiate new keys, or be given new ones in [[sa]]."),
+    (BAD_CHECKSUM, "The sender must compute its checksums."),
     (UNANSWERABLE, "The sender must send valid packets from an address of the network."),
     (BAD_MEMBERSHIP, "Listeners must send valid reports on the link itself."),
 ];

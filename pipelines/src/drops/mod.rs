@@ -55,6 +55,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     OVERLAPPING_FRAGMENT = "overlapping_fragment", "A fragment to or from a service overlapped the first fragment of its packet.";
     DENIED = "denied", "An ACL rule of the endpoint or its network denies the flow, or no rule allows it.";
     SEQUENCE_EXHAUSTED = "sequence_exhausted", "The security association has used all its sequence numbers; it should have been rekeyed long before.";
+    BAD_CHECKSUM = "bad_checksum", "A packet for the gateway had a wrong IPv4 header checksum or ICMP checksum.";
 }
 
 /// The first number of the host stack's reasons, well above the walk's.

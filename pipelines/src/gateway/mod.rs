@@ -13,6 +13,7 @@ use dataplane::memory::{Kind, Packet};
 use dataplane::offload::Checksum;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::checksum::{self, Sum};
+use dataplane::wire::layers::{Layers, Version};
 use dataplane::wire::{arp, icmp, icmpv6, ipv4, ipv6, protocol, udp};
 use zerocopy::FromBytes;
 use zerocopy::network_endian::U16;
@@ -43,12 +44,37 @@ pub fn answer<T: Trace>(
         return Continue(());
     }
     let Some(gateway) = from.gateway else { return Continue(()) };
+    if mine && has_bad_checksum(gateway, packet) {
+        return Break(Verdict::Drop(drops::BAD_CHECKSUM));
+    }
     if reply(gateway, packet).is_some() {
         let kind = packet.layers.kind;
         state.tell::<T>(|| TraceEvent::Answered(kind));
         return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
     }
     if mine { receive::<T>(state, tables, from, gateway, packet) } else { Continue(()) }
+}
+
+/// Checks the IPv4 header (RFC 1812, 5.2.2), and an ICMP message that is addressed to the gateway.
+#[inline(never)]
+fn has_bad_checksum(gateway: &Identity, packet: &Packet) -> bool {
+    let frame = packet.data();
+    let Some(layers) = Layers::of(frame) else { return false };
+    let header = frame.get(layers.l3..layers.l4).filter(|_| layers.version == Version::V4);
+    if header.is_some_and(|header| !Sum::of(header).is_right()) {
+        return true;
+    }
+    let is_own_icmp = match (layers.version, layers.protocol) {
+        (Version::V4, protocol::ICMP) => layer3::<ipv4::Header>(packet)
+            .is_some_and(|(ip, _)| gateway.v4.contains(&ip.destination())),
+        (Version::V6, protocol::ICMPV6) => layer3::<ipv6::Header>(packet)
+            .is_some_and(|(ip, _)| gateway.v6.contains(&ip.destination())),
+        _ => false,
+    };
+    is_own_icmp
+        && !layers.fragment
+        && packet.offload.checksum == Checksum::Unverified
+        && !checksum::verify(frame, &layers)
 }
 
 /// What becomes of a packet for the gateway's station that has no answer in place.

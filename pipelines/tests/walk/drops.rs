@@ -11,7 +11,9 @@ use pipelines::tables::fdb::Key;
 use pipelines::tables::rate_limit::RateLimiter;
 
 use crate::bench::{Bench, GATEWAY, GUARDED, PUNTS, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
-use crate::frames::{Neighbor, arp, behind_options, dhcp, echo, tagged, tcp, udp, udp6};
+use crate::frames::{
+    Neighbor, arp, as_first_fragment, behind_options, dhcp, echo, echo6, tagged, tcp, udp, udp6,
+};
 use crate::too_big;
 
 /// A frame that is dropped, with the port that it comes in by and the reason.
@@ -64,7 +66,16 @@ fn refused() -> Vec<Case> {
         frame[12..14].copy_from_slice(&0x88cc_u16.to_be_bytes());
         frame
     };
+    let corrupted = |mut frame: Vec<u8>, at: usize| {
+        frame[at] ^= 1;
+        frame
+    };
+    let to_gateway = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67);
     vec![
+        ("bad_checksum", 0, corrupted(to_gateway.clone(), 24)),
+        ("bad_checksum", 0, corrupted(to_gateway, 67)),
+        ("bad_checksum", 0, corrupted(echo(mac(0), GATEWAY, (v4(0), [192, 0, 2, 1]), 67), 24)),
+        ("bad_checksum", 0, corrupted(echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), 67), 67)),
         ("no_network", 8, udp(mac(8), mac(0), v4(8), 67)),
         ("runt", 0, udp(mac(0), mac(1), v4(0), 67)[..13].to_vec()),
         ("runt", 0, Vec::new()),
@@ -113,11 +124,7 @@ fn every_reason_is_met_by_a_frame() {
 #[test]
 fn the_host_stack_takes_so_much_from_one_network() {
     let mut bench = Bench::new();
-    let fragment = |port: u8| {
-        let mut fragment = echo(mac(port), GATEWAY, (v4(port), V4_GATEWAY), 67);
-        fragment[20] = 0x20;
-        fragment
-    };
+    let fragment = |port| as_first_fragment(echo(mac(port), GATEWAY, (v4(port), V4_GATEWAY), 67));
     for _ in 0..PUNTS / 10 {
         assert_eq!(bench.send(0, &fragment(0)).punted, 1);
     }

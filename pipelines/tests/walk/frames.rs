@@ -79,6 +79,14 @@ pub(crate) fn echo(
     frame
 }
 
+/// The same as the first fragment of a longer datagram.
+pub(crate) fn as_first_fragment(mut frame: Vec<u8>) -> Vec<u8> {
+    let (mut header, _) = etherparse::Ipv4Header::from_slice(&frame[14..]).unwrap();
+    (header.dont_fragment, header.more_fragments) = (false, true);
+    header.write(&mut &mut frame[14..]).unwrap();
+    frame
+}
+
 /// An echo request over IPv6.
 pub(crate) fn echo6(
     source: MacAddr,

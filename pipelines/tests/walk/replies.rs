@@ -3,11 +3,12 @@
 use dataplane::ids::MacAddr;
 use dataplane::offload::{Checksum, Offload};
 use etherparse::{
-    ArpOperation, Icmpv4Type, Icmpv6Type, LinkSlice, NetSlice, SlicedPacket, TransportSlice,
+    ArpOperation, Icmpv4Type, Icmpv6Type, LinkSlice, NetSlice, PacketBuilder, SlicedPacket,
+    TransportSlice,
 };
 
 use crate::bench::{Bench, GATEWAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
-use crate::frames::{Neighbor, arp, counting, echo, echo6, tagged};
+use crate::frames::{Neighbor, arp, as_first_fragment, counting, echo, echo6, tagged};
 
 /// Payloads of an echo, in bytes: odd ones and even ones.
 const LENGTHS: [usize; 9] = [0, 1, 2, 3, 56, 67, 257, 1_471, 1_472];
@@ -149,26 +150,14 @@ fn echoes_over_ipv6_are_answered() {
 }
 
 #[test]
-fn a_wrong_checksum_stays_wrong() {
-    let mut bench = Bench::new();
-    let mut request = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67);
-    request[50] ^= 1;
-    let reply = bench.send(0, &request).only(0);
-    let packet = SlicedPacket::from_ethernet(&reply).unwrap();
-    let Some(TransportSlice::Icmpv4(icmp)) = &packet.transport else { panic!("no ICMP") };
-    assert_ne!(icmp.checksum(), icmp.icmp_type().calc_checksum(icmp.payload()));
-}
-
-#[test]
 fn what_the_gateway_cant_answer_in_place_is_punted() {
     let mut bench = Bench::new();
-    let mut fragment = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67);
-    fragment[20] = 0x20;
-    let mut reply = echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67);
-    reply[34] = 0;
-    let mut code = echo6(mac(0), GATEWAY, (v6(0), V6_GATEWAY), 67);
-    code[54] = 129;
-    for frame in [fragment, reply, code] {
+    let fragment = as_first_fragment(echo(mac(0), GATEWAY, (v4(0), V4_GATEWAY), 67));
+    let link = || PacketBuilder::ethernet2(mac(0).0, GATEWAY.0);
+    let (mut reply, mut reply6) = (Vec::new(), Vec::new());
+    link().ipv4(v4(0), V4_GATEWAY, 64).icmpv4_echo_reply(1, 1).write(&mut reply, &[]).unwrap();
+    link().ipv6(v6(0), V6_GATEWAY, 64).icmpv6_echo_reply(1, 1).write(&mut reply6, &[]).unwrap();
+    for frame in [fragment, reply, reply6] {
         let fate = bench.send(0, &frame);
         assert_eq!((fate.punted, fate.out.len(), fate.dropped.len()), (1, 0, 0));
     }

@@ -18,7 +18,7 @@ use pipelines::tables::{Port, Role, Tables};
 use crate::bench::{
     Bench, Fate, GATEWAY, GUARDED, LONELY, MAC_LIMIT, OPEN, V4_GATEWAY, V6_GATEWAY, mac, v4, v6,
 };
-use crate::frames::{Neighbor, arp, echo, udp};
+use crate::frames::{Neighbor, arp, as_first_fragment, echo, udp};
 
 /// A virtual machine that takes every offload: the open network untagged, the guarded one as
 /// VLAN 100.
@@ -281,8 +281,7 @@ fn the_gateway_answers_hosts_outside_in_their_vlan() {
     // And untagged where that is the network.
     let reply = bench.send(MACHINE, &request).only(MACHINE);
     assert_eq!((reply.len(), &reply[12..14]), (request.len(), &[8, 6][..]));
-    let mut fragment = ping;
-    fragment[20] = 0x20;
+    let fragment = as_first_fragment(ping);
     assert_eq!(
         bench.send(UPLINK, &tagged(&fragment, 67)).punted,
         1,
