@@ -322,6 +322,14 @@ fn what_has_come_does_not_come_again() {
 }
 
 #[test]
+fn a_forged_number_far_ahead_is_a_bad_icv_without_extended_numbers() {
+    let mut both = Loop::new(Kind { extended: false, ..PLAIN });
+    let (_, mut sealed) = both.sealed(&counting(67));
+    sealed[38..42].copy_from_slice(&0xf000_0000_u32.to_be_bytes());
+    assert_eq!(both.open(&sealed), Outcome::Refused(drops::BAD_ICV));
+}
+
+#[test]
 fn extended_numbers_go_on_beyond_32_bits_and_short_ones_end() {
     const LAST: u64 = u32::MAX as u64;
     for extended in [true, false] {

@@ -116,7 +116,7 @@ impl Inbound {
     #[cold]
     pub(crate) fn suspicion(&self, number: u64) -> Reason {
         let ahead = number.saturating_sub(self.window.top());
-        if ahead > 1 << 31 { drops::TOO_OLD } else { drops::BAD_ICV }
+        if self.extended && ahead > 1 << 31 { drops::TOO_OLD } else { drops::BAD_ICV }
     }
 
     /// Notes an authentic packet.
