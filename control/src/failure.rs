@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use config::Report;
+use dataplane::columns::{LAYOUT, escape_controls};
 
 /// The reason that a command ended early.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,8 +52,8 @@ impl Failure {
         if !self.message.is_empty() {
             let colour = std::io::stderr().is_terminal();
             let (red, plain) = if colour { ("\x1b[1;31m", "\x1b[0m") } else { ("", "") };
-            let message = self.message.trim_end();
-            let message = message.strip_prefix("error: ").unwrap_or(message);
+            let message = escape_controls(self.message.trim_end(), LAYOUT);
+            let message = message.strip_prefix("error: ").unwrap_or(&message);
             eprintln!("{red}error:{plain} {message}");
         }
         ExitCode::from(self.code)

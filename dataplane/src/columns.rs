@@ -26,7 +26,9 @@ pub fn write(
     rows: &[Vec<String>],
 ) -> fmt::Result {
     let headings: Vec<String> = columns.iter().map(|column| column.heading.clone()).collect();
-    let lines = || std::iter::once(&headings).chain(rows);
+    let escape = |cell: &String| escape_controls(cell, &[]);
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(escape).collect()).collect();
+    let lines = || std::iter::once(&headings).chain(&rows);
     let width = |at: usize| lines().filter_map(|row| Some(row.get(at)?.chars().count())).max();
     let widths: Vec<usize> = (0..columns.len()).map(|at| width(at).unwrap_or(0)).collect();
     for row in lines() {
@@ -37,6 +39,24 @@ pub fn write(
     }
     Ok(())
 }
+
+/// Replaces characters that a terminal would obey, except those in `kept`, by escapes such as `\u001b`.
+/// JSON keeps its meaning.
+pub fn escape_controls(text: &str, kept: &[char]) -> String {
+    let is_bidi = |c: char| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if (c.is_control() || is_bidi(c)) && !kept.contains(&c) {
+            escaped += &format!("\\u{:04x}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+/// The control characters that lay out a text.
+pub const LAYOUT: &[char] = &['\n', '\t'];
 
 /// Writes a left-aligned table without the columns that are empty in every row.
 ///
@@ -76,5 +96,16 @@ mod tests {
     #[test]
     fn columns_are_aligned_and_empty_ones_omitted() {
         assert_eq!(Fruit.to_string(), "name    µs\na       67\nlonger  5\n");
+    }
+
+    #[test]
+    fn text_does_not_control_the_terminal() {
+        assert_eq!(
+            escape_controls("a\n\x1b[2J\u{9b}\u{202e}é", LAYOUT),
+            "a\n\\u001b[2J\\u009b\\u202eé"
+        );
+        let table =
+            fmt::from_fn(|f| write_compact(f, ["a", "b"], [["1\n2".to_owned(), "3".to_owned()]]));
+        assert_eq!(table.to_string(), "a         b\n1\\u000a2  3\n");
     }
 }

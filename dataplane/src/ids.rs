@@ -74,7 +74,7 @@ impl fmt::Debug for MacAddr {
     }
 }
 
-/// A text that is not six octets in hex, separated by colons.
+/// A text that is not six octets in hex.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("`{0}` is not a MAC address like 02:42:0a:00:09:41")]
 pub struct BadMac(pub String);
@@ -83,14 +83,18 @@ impl FromStr for MacAddr {
     type Err = BadMac;
 
     fn from_str(text: &str) -> Result<Self, BadMac> {
-        let bad = || BadMac(text.to_owned());
-        let mut octets = [0; 6];
-        let mut parts = text.split(':');
-        for octet in &mut octets {
-            let part = parts.next().filter(|p| p.len() == 2).ok_or_else(bad)?;
-            *octet = u8::from_str_radix(part, 16).map_err(|_| bad())?;
-        }
-        parts.next().is_none().then_some(Self(octets)).ok_or_else(bad)
+        // Six octets, Cisco's three groups, or one number.
+        let (parts, width): (Vec<_>, _) = match text.chars().find(|c| ":-.".contains(*c)) {
+            Some('.') => (text.split('.').collect(), 4),
+            Some(separator) => (text.split(separator).collect(), 2),
+            None => (vec![text], 12),
+        };
+        let is_hex = |part: &&str| {
+            part.len() == width && part.bytes().all(|digit| digit.is_ascii_hexdigit())
+        };
+        let is_whole = parts.len() * width == 12 && parts.iter().all(is_hex);
+        let word = u64::from_str_radix(&parts.concat(), 16).ok().filter(|_| is_whole);
+        word.map(Self::from_u64).ok_or_else(|| BadMac(text.to_owned()))
     }
 }
 
@@ -297,5 +301,21 @@ mod tests {
     fn an_mtu_has_a_floor() {
         assert_eq!(Mtu::new(67), None);
         assert_eq!(Mtu::new(68).map(Mtu::bytes), Some(68));
+    }
+
+    #[test]
+    fn macs_are_read_in_all_common_notations() {
+        for text in ["02:42:0A:00:09:41", "02-42-0a-00-09-41", "0242.0a00.0941", "02420a000941"] {
+            assert_eq!(text.parse(), Ok(MacAddr([2, 0x42, 10, 0, 9, 0x41])), "{text}");
+        }
+        for text in [
+            "02:42:0a:00:09:+1",
+            "02:42-0a:00:09:41",
+            "242.0a00.0941",
+            "+2420a000941",
+            "2:42:a::9:41",
+        ] {
+            assert!(text.parse::<MacAddr>().is_err(), "{text}");
+        }
     }
 }

@@ -1,6 +1,8 @@
 //! `/v1/cluster/*`: admin commands, passed to the cluster thread. The control thread does other
 //! work while the managers respond.
 
+use std::time::Duration;
+
 use base::unix_socket::access::Role;
 use cluster::Role::Manager;
 use cluster::ipam::allocator::Pool;
@@ -12,6 +14,9 @@ use serde_json::{Value, json};
 
 use super::response::ApiResponse;
 use super::{Api, body};
+
+/// How long a response waits for a change of membership to reach the daemon.
+const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The body of `join`.
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -78,10 +83,20 @@ impl Api {
             let sentence = "permission denied: adding a manager requires root";
             return Err(ApiResponse::refusal(StatusCode::FORBIDDEN, sentence));
         }
+        let membership = match order {
+            AdminCommand::Found(_) | AdminCommand::Join(..) => Some(true),
+            AdminCommand::Leave(_) => Some(false),
+            _ => None,
+        };
         // Nobody else waits for the daemon meanwhile.
         let outcome = self.daemon.borrow().cluster().order(order);
         match outcome.await.unwrap_or(Err(Error::Ended)) {
-            Ok(AdminReply::Done) => Ok(ApiResponse::ok(json!({}))),
+            Ok(AdminReply::Done) => {
+                if let Some(is_member) = membership {
+                    self.wait_for_membership(is_member).await;
+                }
+                Ok(ApiResponse::ok(json!({})))
+            }
             Ok(AdminReply::Usage(usage)) => Ok(ApiResponse::ok(json!({ "usage": usage }))),
             Ok(AdminReply::Token(token)) => {
                 Ok(ApiResponse::ok(json!({ "token": token.to_string() })))
@@ -95,6 +110,17 @@ impl Api {
                 Err(ApiResponse::refusal(status, error.to_string()))
             }
         }
+    }
+
+    /// Lets the next request see the change. It is committed, so a timeout is no failure.
+    async fn wait_for_membership(&self, is_member: bool) {
+        let is_pending = || self.daemon.borrow().known_of_cluster().members.is_empty() == is_member;
+        let applied = async {
+            while is_pending() {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        let _ = tokio::time::timeout(MEMBERSHIP_TIMEOUT, applied).await;
     }
 
     fn order(

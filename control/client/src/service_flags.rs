@@ -1,7 +1,7 @@
 //! The flags of `heddle service create`, which the labels of swarm services use too.
 
 use clap::{Args, Parser};
-use config::service::{BackendTarget, HostPorts, PortRange, PortSyntaxError};
+use config::service::{BackendTarget, short_port};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
@@ -134,33 +134,9 @@ pub fn parse_flags<'f>(
 pub struct FlagError(String);
 
 fn listener(text: &str) -> Result<Value, String> {
-    let (ports, mode) = match text.split_once(",mode=") {
-        Some((ports, mode)) => (ports, Some(mode)),
-        None => (text, None),
-    };
-    let (ports, protocol) = ports.split_once('/').unwrap_or((ports, "tcp"));
-    let (published, target) = match ports.rsplit_once(':') {
-        Some((published, target)) => (Some(published), target),
-        None => (None, ports),
-    };
-    let invalid = |error: PortSyntaxError| {
+    short_port(text).map_err(|error| {
         format!("{error}; expected a port such as 80, 53/udp, 8080:80 or 127.0.0.1:8080-8090:80-90")
-    };
-    let target: PortRange = target.parse().map_err(invalid)?;
-    let mut listener = json!({ "target": target, "protocol": protocol });
-    if let Some(published) = published {
-        listener["published"] = json!(host_ports(published).map_err(invalid)?);
-    }
-    if let Some(mode) = mode {
-        listener["mode"] = mode.into();
-    }
-    Ok(listener)
-}
-
-/// Parses `IP:PUBLISHED`. An address without a port, as in Docker's `127.0.0.1::80`, means `auto`.
-fn host_ports(text: &str) -> Result<HostPorts, PortSyntaxError> {
-    let with_auto = || format!("{}:auto", text.strip_suffix(':').unwrap_or(text)).parse();
-    text.parse().or_else(|error| with_auto().map_err(|_: PortSyntaxError| error))
+    })
 }
 
 /// An `idle` table as the API takes it.

@@ -5,6 +5,7 @@ use std::path::Path as FilePath;
 use std::sync::Arc;
 use std::time::Duration;
 
+use toml::Spanned;
 use toml::de::DeTable;
 
 use crate::document::fields::Fields;
@@ -26,6 +27,8 @@ use crate::validator::ObjectValidator;
 
 /// Maximum size of a configuration file.
 pub const MAX_FILE_BYTES: usize = 16 << 20;
+/// Bytes of text in which syntax errors are collected.
+const ERROR_WINDOW: usize = 64 << 10;
 /// How long a file must have been unmodified before its content is used.
 const SETTLE_TIME: Duration = Duration::from_millis(20);
 /// How many times a file that keeps changing is read.
@@ -84,11 +87,13 @@ impl Config {
             let (found, expected) = (format!("{} bytes", text.len()), "at most 16 MiB");
             return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
         }
-        let (root, errors) = DeTable::parse_recoverable(text);
-        if !errors.is_empty() {
-            let problems = errors.iter().map(syntax_problem).collect();
-            return Err(Report::at(file_name, text, problems));
-        }
+        let root = parse_toml(text).map_err(|errors| {
+            Report::at(
+                file_name,
+                text,
+                errors.iter().take(MAX_PROBLEMS).map(syntax_problem).collect(),
+            )
+        })?;
         let root = Node::from_toml(root);
         let mut problems = Vec::new();
         let config = read(&root, &mut problems);
@@ -128,6 +133,31 @@ pub(crate) fn read_text(path: &FilePath, quiet: Duration) -> std::io::Result<Str
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
         Error::new(ErrorKind::InvalidData, format!("a byte that is not UTF-8 at offset {at}"))
+    })
+}
+
+/// The document, or its syntax errors up to `ERROR_WINDOW` bytes behind the first. The parser's cost grows
+/// with the errors that it collects, and with the text that it splits into tokens.
+fn parse_toml(text: &str) -> Result<Spanned<DeTable<'_>>, Vec<toml::de::Error>> {
+    let errors_until = |end: usize| {
+        let start = &text[..text.floor_char_boundary(end)];
+        let mut errors = DeTable::parse_recoverable(start).1;
+        // The cut causes errors of its own.
+        let is_real = |error: &toml::de::Error| {
+            error.span().is_some_and(|span| span.end + 1024 < start.len())
+        };
+        errors.retain(|error| start.len() == text.len() || is_real(error));
+        errors
+    };
+    if text.len() > ERROR_WINDOW {
+        let errors = errors_until(ERROR_WINDOW);
+        if errors.len() >= MAX_PROBLEMS {
+            return Err(errors);
+        }
+    }
+    DeTable::parse(text).map_err(|first| {
+        let errors = errors_until(first.span().map_or(0, |span| span.end) + ERROR_WINDOW);
+        if errors.is_empty() { vec![first] } else { errors }
     })
 }
 

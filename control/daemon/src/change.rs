@@ -88,6 +88,7 @@ impl Daemon {
         self.check_ports(&object)?;
         self.go_on(kind, &name, Some(object))?;
         tracing::info!(%kind, name, "created");
+        self.warn_of_rules(kind, &name);
         Ok(name)
     }
 
@@ -120,7 +121,21 @@ impl Daemon {
         self.check_ports(&object)?;
         self.go_on(kind, name, Some(object))?;
         tracing::info!(%kind, name, "changed");
+        self.warn_of_rules(kind, name);
         Ok(())
+    }
+
+    fn warn_of_rules(&self, kind: Kind, name: &str) {
+        let model = self.switch.inventory.model();
+        let rules = match kind {
+            Kind::Network => model.networks.get(name).map(|one| (one.id, &one.spec.acl)),
+            Kind::Endpoint => model.endpoints.get(name).map(|one| (one.segment, &one.spec.acl)),
+            _ => None,
+        };
+        let Some((segment, Some(acl))) = rules else { return };
+        model::check::rule_warnings(model, (segment, name), acl)
+            .iter()
+            .for_each(|warning| tracing::warn!("{warning}"));
     }
 
     /// Removes an object that was made at run time. Its addresses rest before they are given
@@ -321,10 +336,14 @@ impl Kind {
     /// Reads the body for itself, to say everything that is wrong with it.
     pub(crate) fn check(self, body: &Value) -> Result<(), Error> {
         let body = body.clone();
+        let check_rules = |acl: Option<Vec<config::Rule>>| {
+            let problems = config::malformed_addresses(acl.as_deref());
+            if problems.is_empty() { Ok(()) } else { Err(problems) }
+        };
         let read: Result<(), Vec<Problem>> = match self {
             Self::Peer => config::Peer::from_json(body).map(drop),
-            Self::Network => config::Network::from_json(body).map(drop),
-            Self::Endpoint => config::Port::from_json(body).map(drop),
+            Self::Network => config::Network::from_json(body).and_then(|one| check_rules(one.acl)),
+            Self::Endpoint => config::Port::from_json(body).and_then(|one| check_rules(one.acl)),
             Self::Remote => config::Remote::from_json(body).map(drop),
             Self::Service => config::Service::from_json(body).map(drop),
         };

@@ -119,6 +119,16 @@ impl Daemon {
         Rc::clone(&self.ending)
     }
 
+    /// Logs what can have no effect in the configuration, but does not prevent its use.
+    fn warn_of_mistakes(&self) {
+        let unresolved = model::check::unresolved_references(self.switch.inventory.model());
+        self.config
+            .mistakes()
+            .iter()
+            .chain(&unresolved)
+            .for_each(|warning| tracing::warn!("{warning}"));
+    }
+
     fn warn_of_skipped(&self) {
         for skipped in &self.skipped {
             tracing::warn!("{skipped}");

@@ -75,6 +75,7 @@ impl Daemon {
         self.follow_again();
         self.follow_sharing();
         self.warn_of_skipped();
+        self.warn_of_mistakes();
         for key in &reloaded.needs_restart {
             tracing::warn!(key, "the new value takes effect after a restart");
         }

@@ -147,7 +147,9 @@ impl Daemon {
         if !self.switch.plane.is_heir() {
             self.clear_stale(plan.next.model());
         }
-        self.carry_out(plan, &[])
+        self.carry_out(plan, &[])?;
+        self.warn_of_mistakes();
+        Ok(())
     }
 
     /// Removes devices of endpoints that are no more: they went while heddle was down, or just

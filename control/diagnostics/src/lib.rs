@@ -11,6 +11,7 @@
 //! gives for each drop reason is in `pipelines` too.
 #![forbid(unsafe_code)]
 
+mod addresses;
 pub mod capture;
 pub mod explain;
 pub mod replay;

@@ -1,21 +1,24 @@
 //! `heddle check`: validates a configuration file and prints a summary of what it would create.
 
-use std::collections::{BTreeSet, HashMap};
+mod warnings;
+
+use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use config::service::{BackendTarget, Listener, Mode};
+use config::service::{Listener, Mode};
 use config::{
     Config, Firewall, Host, Io, Kind, Lan, Network, OUTSIDE, Outside, Parent, ParentKind, Report,
-    Rule, Sa, Transport, Trunk, UnknownNeighbor, Workers,
+    Sa, Transport, Trunk, UnknownNeighbor, Workers,
 };
 use dataplane::ids::{Mtu, SegmentId};
 use ipnet::IpNet;
 use pipelines::tables::trunk::Tagging;
 
 use crate::{Desired, Endpoint, Inventory, Link, Model, Uplink};
+pub use warnings::{rule_warnings, unknown_names, unresolved_references};
 
 /// What a configuration comes to on a host that has nothing yet. Its `Display` is for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,45 +88,6 @@ impl fmt::Display for Summary {
         }
         unresolved_references(model).iter().try_for_each(|sentence| writeln!(f, "\n{sentence}"))
     }
-}
-
-/// One warning for each name in an access rule or mirror that matches no object. The object may be
-/// created later, or the name may be misspelt.
-pub fn unresolved_references(model: &Model) -> Vec<String> {
-    let knows = |segment: SegmentId, name: &str| {
-        model.resident(segment, &BackendTarget::Endpoint(name.to_owned())).is_some()
-            || model.services.get(name).is_some_and(|service| service.segment == segment)
-            || model.networks.contains_key(name)
-    };
-    let mut sentences = Vec::new();
-    let networks = model.networks.values().map(|one| (one.id, &one.spec.name, &one.spec.acl));
-    let endpoints =
-        model.endpoints.values().map(|one| (one.segment, &one.spec.name, &one.spec.acl));
-    for (segment, whose, acl) in networks.chain(endpoints) {
-        let names: BTreeSet<&str> = acl.iter().flatten().flat_map(Rule::names).collect();
-        sentences.extend(names.into_iter().filter(|name| !knows(segment, name)).map(|name| {
-            format!(
-                "nothing is named `{name}`: access rules of {whose} that refer to it match nothing \
-                 yet"
-            )
-        }));
-    }
-    for endpoint in model.endpoints.values() {
-        let (name, Some(mirror)) = (&endpoint.spec.name, &endpoint.spec.mirror) else { continue };
-        let port = &mirror.port;
-        match model.endpoints.get(port) {
-            None => {
-                sentences.push(format!("no port is named `{port}`: {name} is not mirrored yet"));
-            }
-            Some(probe) if probe.spec.mirror.is_some() => {
-                sentences.push(format!(
-                    "`{port}` is itself mirrored, so it receives no mirrored packets of {name}"
-                ));
-            }
-            Some(_) => {}
-        }
-    }
-    sentences
 }
 
 fn counted(count: usize, what: &str) -> String {

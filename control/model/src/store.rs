@@ -87,6 +87,15 @@ pub enum Error {
         /// Its format.
         found: u64,
     },
+    /// The file has an older format of the database library.
+    #[error("{}: intact, but in redb's file format {found}, which this version cannot read; keep the file, \
+         and convert a copy with `Database::upgrade` of redb 2.6", path.display())]
+    Older {
+        /// The file.
+        path: PathBuf,
+        /// Its format.
+        found: u8,
+    },
     /// The file is not what heddle wrote.
     #[error("{}: damaged ({detail}); restore it from a backup, or move it away to start with empty \
          state", path.display())]
@@ -580,9 +589,7 @@ fn cannot_open(path: &Path, error: DatabaseError) -> Error {
         {
             Error::Corrupt { path, detail: error.to_string() }
         }
-        DatabaseError::UpgradeRequired(version) => {
-            Error::Corrupt { path, detail: format!("unsupported redb file format {version}") }
-        }
+        DatabaseError::UpgradeRequired(found) => Error::Older { path, found },
         error => Error::Storage { path, source: Box::new(error.into()) },
     }
 }

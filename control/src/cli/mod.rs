@@ -3,6 +3,7 @@
 
 mod args;
 mod capture;
+mod check;
 mod cluster;
 mod contracts;
 mod control;
@@ -74,7 +75,7 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             Ok(crate::run::run(&config, take_over)?)
         }
         Command::Setup => setup::run(),
-        Command::Check { config } => print(model::check::check(&config)?),
+        Command::Check { config } => check::run(&config),
         Command::Doctor(options) => doctor::run(&arguments.api, &options),
         Command::Lab(options) => lab::run(options),
         Command::Replay(options) => replay::run(options),

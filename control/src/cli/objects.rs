@@ -1,6 +1,8 @@
 //! `create`, `update`, `rm`, `ls` and `inspect` for every kind of object.
 
-use api::show::Topic;
+use std::io::IsTerminal;
+
+use api::show::{Topic, rules};
 use clap::{Args, Subcommand};
 use client::Client;
 use hyper::Method;
@@ -11,7 +13,7 @@ use super::{Failure, print};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Object<K: Args> {
-    /// Create an object and print it with its defaults filled in.
+    /// Create an object. Prints one line on a terminal, and otherwise JSON with the defaults filled in.
     #[command(visible_alias = "add")]
     Create {
         /// The object's name, which cannot be changed later.
@@ -19,7 +21,7 @@ pub(super) enum Object<K: Args> {
         #[command(flatten)]
         keys: K,
     },
-    /// Change the given keys and print the result.
+    /// Change the given keys and print the result, as `create` does.
     Update {
         /// The object's name.
         name: String,
@@ -68,18 +70,16 @@ pub(super) fn run<K: Keys + Args>(client: &Client, command: Object<K>) -> Result
     match command {
         Object::Create { name, keys } => {
             let mut body = keys.json();
-            body.insert("name".to_owned(), name.into());
+            body.insert("name".to_owned(), name.clone().into());
             if let Some((key, usual)) = K::USUAL {
                 body.entry(key).or_insert_with(|| usual.into());
             }
-            let path = format!("/v1/{}", K::PATH);
-            print(pretty(&client.call(Method::POST, &path, Some(&Value::Object(body)))?)?)
+            submit(client, (Method::POST, &format!("/v1/{}", K::PATH)), &name, body)
         }
         Object::Update { name, unset, keys } => {
             let mut body = keys.json();
             body.extend(unset.into_iter().map(|key| (key, Value::Null)));
-            let body = Value::Object(body);
-            print(pretty(&client.call(Method::PATCH, &path(&name), Some(&body))?)?)
+            submit(client, (Method::PATCH, &path(&name)), &name, body)
         }
         Object::Rm { names } => names
             .iter()
@@ -90,5 +90,54 @@ pub(super) fn run<K: Keys + Args>(client: &Client, command: Object<K>) -> Result
             print(if json { pretty(&body)? } else { text(K::LIST, body)? })
         }
         Object::Inspect { name } => print(pretty(&client.fetch(&path(&name))?)?),
+    }
+}
+
+/// Creates or changes an object, prints it, and warns of its new access rules that match nothing.
+fn submit(
+    client: &Client,
+    (method, path): (Method, &str),
+    name: &str,
+    body: Map<String, Value>,
+) -> Result<(), Failure> {
+    let has_rules = body.contains_key("acl");
+    let verb = if method == Method::POST { "created" } else { "updated" };
+    let object = client.call(method, path, Some(&Value::Object(body)))?;
+    print(if std::io::stdout().is_terminal() {
+        summary(verb, name, &object)
+    } else {
+        pretty(&object)?
+    })?;
+    if has_rules {
+        let rules = client.fetch(&format!("/v1/{}", Topic::Rules.name()))?;
+        let view: rules::View = serde_json::from_value(rules).map_err(Failure::version_mismatch)?;
+        let own =
+            view.rules.iter().filter(|row| row.endpoint.as_ref().unwrap_or(&row.network) == name);
+        for row in own.filter(|row| !row.unknown_names.is_empty()) {
+            eprintln!("warning: rule {} matches nothing yet: {}", row.number, row.annotated());
+        }
+    }
+    Ok(())
+}
+
+/// One line with the addresses that the object has, which may have been allocated.
+fn summary(verb: &str, name: &str, object: &Value) -> String {
+    let values = ["address", "vip", "subnets"].iter().flat_map(|key| match &object[key] {
+        Value::Array(list) => list.as_slice(),
+        one => std::slice::from_ref(one),
+    });
+    let addresses = values.filter_map(|one| one.as_str().or_else(|| one["subnet"].as_str()));
+    [verb, name].into_iter().chain(addresses).collect::<Vec<_>>().join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_summary_has_the_addresses() {
+        let body = serde_json::json!({ "name": "web", "driver": "bridge", "subnets": ["10.0.9.0/24", "fd00:9::/64"] });
+        let network = config::Network::from_json(body).unwrap().to_json();
+        assert_eq!(summary("created", "web", &network), "created web 10.0.9.0/24 fd00:9::/64");
     }
 }

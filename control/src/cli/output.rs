@@ -1,15 +1,22 @@
 //! Standard output of commands.
 
+use dataplane::columns::{LAYOUT, escape_controls};
 use plugins::cni::Reply;
 use serde_json::Value;
 
 use super::Failure;
 
 /// Writes to standard output. Whoever closes it early, such as `head`, ends the command with it.
+/// Control characters are escaped.
 pub(crate) fn print(text: impl std::fmt::Display) -> Result<(), Failure> {
+    print_raw(&escape_controls(&text.to_string(), LAYOUT))
+}
+
+/// The same for text with terminal commands.
+pub(super) fn print_raw(text: &str) -> Result<(), Failure> {
     use std::io::Write;
     let mut out = std::io::stdout().lock();
-    match writeln!(out, "{}", text.to_string().trim_end()).and_then(|()| out.flush()) {
+    match writeln!(out, "{}", text.trim_end()).and_then(|()| out.flush()) {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Err(Failure::enough()),
         written => written.map_err(|error| Failure::failed(format!("standard output: {error}"))),
     }

@@ -7,9 +7,11 @@ use api::show::{Shown, Table, Topic};
 use clap::{Args, ValueEnum};
 use client::Client;
 use config::units::Interval;
+use dataplane::columns::{LAYOUT, escape_controls};
 use ratatui::crossterm::terminal;
 use serde_json::Value;
 
+use super::output::print_raw;
 use super::{Failure, print};
 
 #[derive(Debug, Args)]
@@ -144,7 +146,11 @@ fn watch(client: &Client, topic: Topic, path: &str, interval: Interval) -> Resul
             // Some terminals don't know how large they are.
             let size = terminal::size().ok().filter(|(width, height)| *width > 0 && *height > 0);
             let (width, height) = size.unwrap_or((80, 24));
-            print(page(&title, &text, (width.into(), height.into())))?;
+            print_raw(&page(
+                &title,
+                &escape_controls(&text, LAYOUT),
+                (width.into(), height.into()),
+            ))?;
         } else {
             print(format!("{}\n", text.trim_end()))?;
         }

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use config::Balance;
 use dataplane::ids::PortId;
 use dataplane::time::Tick;
+use model::Model;
+use pipelines::tables::Tables;
 use pipelines::tables::conntrack::{self, Connection};
 
 use super::{Switch, SwitchError};
@@ -64,26 +66,12 @@ impl Switch {
     /// Tells services with `balance = "least_connections"` what each backend has: what workers add up themselves
     /// only grows.
     pub(crate) fn weigh(&mut self) {
-        let services = self.inventory.model().services.values();
-        let counting = |balance| balance == Balance::LeastConnections;
-        let tables = self.plane.tables();
-        let rows: HashMap<_, _> = services
-            .filter(|service| counting(service.spec.sharing.balance))
-            .filter_map(|one| Some((one.segment, tables.segment(one.segment)?.services.clone()?)))
-            .collect();
         let begun = self.begun();
-        if rows.is_empty() || self.loads.weighed == (false, begun) {
-            return;
-        }
-        let kind = |one: &Connection| (one.segment, one.protocol, one.backend);
-        let counts = count(self.plane.connections(), self.plane.now().tick(), kind);
-        self.loads.weighed = (!counts.is_empty(), begun);
-        for (segment, services) in rows {
-            for (protocol, service) in services.all() {
-                let of = |socket| counts.get(&(segment, protocol, socket)).copied();
-                let backends = service.backends().iter();
-                service.load(backends.map(|backend| service.sockets(backend).filter_map(of).sum()));
-            }
+        if self.loads.weighed != (false, begun) {
+            let (model, now) = (self.inventory.model(), self.plane.now().tick());
+            let counted =
+                recount_backends(model, &self.plane.tables(), self.plane.connections(), now);
+            self.loads.weighed = counted.map_or(self.loads.weighed, |has_any| (has_any, begun));
         }
     }
 
@@ -131,6 +119,34 @@ impl Switch {
     fn begun(&self) -> u64 {
         self.plane.balancing().iter().map(|worker| worker.begun.read()).sum()
     }
+}
+
+/// Sets the connection counts of backends with `balance = "least_connections"`. Returns whether the table has
+/// any connections, or `None` if there is no such service.
+pub fn recount_backends(
+    model: &Model,
+    tables: &Tables,
+    connections: &conntrack::Table,
+    now: Tick,
+) -> Option<bool> {
+    let rows: HashMap<_, _> = model
+        .services
+        .values()
+        .filter(|service| service.spec.sharing.balance == Balance::LeastConnections)
+        .filter_map(|one| Some((one.segment, tables.segment(one.segment)?.services.clone()?)))
+        .collect();
+    if rows.is_empty() {
+        return None;
+    }
+    let counts = count(connections, now, |one| (one.segment, one.protocol, one.backend));
+    for (segment, services) in rows {
+        for (protocol, service) in services.all() {
+            let of = |socket| counts.get(&(segment, protocol, socket)).copied();
+            let backends = service.backends().iter();
+            service.load(backends.map(|backend| service.sockets(backend).filter_map(of).sum()));
+        }
+    }
+    Some(!counts.is_empty())
 }
 
 /// How many connections of a table there are of each kind, but for those that close.

@@ -11,6 +11,11 @@ use rustix::thread::{CpuSet, sched_getaffinity};
 const MIN_CPUS_TO_PIN: usize = 4;
 const MAX_AUTO_WORKERS: usize = 8;
 
+/// How many workers this configuration has on this host.
+pub fn worker_count(config: &Config) -> usize {
+    choose(config).len()
+}
+
 /// The CPU of each worker; `None` leaves the choice to the scheduler.
 pub(crate) fn choose(config: &Config) -> Vec<Option<usize>> {
     if let Workers::Cores(cores) = &config.host.workers {

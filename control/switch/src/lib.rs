@@ -54,6 +54,8 @@ use protocols::snooping::Snooper;
 use adjacency::PeerPaths;
 use backends::BackendHealth;
 use conntrack_usage::ConntrackUsage;
+pub use conntrack_usage::recount_backends;
+pub use cores::worker_count;
 use duplicates::Duplicates;
 use host_network::HostNetwork;
 use next_hops::NextHopTracker;

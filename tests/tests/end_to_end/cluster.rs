@@ -192,6 +192,26 @@ fn echoes_lost(sites: &Sites, from: usize, to: IpAddr) -> u64 {
 }
 
 #[test]
+fn the_next_command_sees_what_was_acknowledged() {
+    let plan = Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]);
+    let mut sites = Sites::start(plan.clone());
+    (0..2).for_each(|host| sites.reconfigure(host, |text| bare(&text)));
+    run(&sites, 0, &["cluster", "init"]);
+    assert_eq!(members(&sites, 0), 1);
+    let token = run(&sites, 0, &["cluster", "token"]);
+    run(&sites, 1, &["cluster", "join", token.trim(), &plan.host_address(0).to_string()]);
+    assert_eq!(members(&sites, 1), 2);
+
+    run(&sites, 0, &["network", "create", "app", "--driver", "overlay", "--encrypted"]);
+    let listed = run(&sites, 0, &["network", "ls"]);
+    let row = listed.lines().find(|row| row.starts_with("app ")).expect(&listed);
+    assert!(row.contains(" 1408 ") && row.contains("encrypted"), "{listed}");
+
+    run(&sites, 1, &["cluster", "leave"]);
+    assert_eq!(members(&sites, 1), 0);
+}
+
+#[test]
 fn a_network_is_made_on_one_host_and_used_on_all() {
     let plan =
         (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(HostKind::Heddle, 2));

@@ -170,6 +170,7 @@ fn everything_that_is_there_is_compared_and_written_down() {
         "egress",
         "parent",
         "hosts",
+        "encrypted",
         "changes",
     ]);
     let report = Document::read(&directory.path().join("report.json")).unwrap();
@@ -187,6 +188,8 @@ fn everything_that_is_there_is_compared_and_written_down() {
     let hosts =
         [HEDDLE, "heddle, TAP ports", "heddle, encrypted", "heddle, offload off", "kernel VXLAN"];
     assert_eq!(subjects("across hosts"), hosts, "{report}");
+    // wireguard-go is there only if it is installed.
+    assert!(subjects("encrypted overlay").starts_with(&[HEDDLE, "kernel VXLAN"]), "{report}");
     assert!(subjects("to the LAN").contains(&HEDDLE), "{report}");
     assert!(subjects("virtual IP").contains(&"nftables DNAT"), "{report}");
     for table in ["published port", "to the outside"] {

@@ -74,6 +74,24 @@ fn connections_are_allowed_by_rules_and_go_on_while_these_change() {
     eventually("the connection goes on", PATIENCE, || echo(&mut open).then_some(()));
 }
 
+#[test]
+fn mistyped_rules_are_refused_or_reported() {
+    let mut world = World::start(plan("acl = [\"deny tcp to ANY port 81\", \"allow any\"]"));
+    serve(world.netns("b"), 81, 81);
+    assert!(is_denied(&world, "a", (world.plan().address("b", Family::V4), 81)));
+
+    let create = ["network", "create", "more", "--subnet", "10.201.0.0/24", "--acl"];
+    let error = world.call(&[&create[..], &["deny tcp to 10.0.9.066"]].concat()).unwrap_err();
+    assert!(error.contains("10.0.9.066") && error.contains("not an address"), "{error}");
+
+    let output = world.command(&[&create[..], &["deny tcp to dbb"]].concat()).output().unwrap();
+    let warning = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && warning.contains("nothing is named `dbb`"), "{warning}");
+    assert!(world.call(&["show", "rules"]).unwrap().contains("nothing is named `dbb`"));
+    let log = world.switch().log_tail();
+    assert!(log.contains("`dbb`"), "{log}");
+}
+
 /// All packets before a change pass, and none behind it: one gap for each time that a flow is denied.
 #[test]
 fn a_change_under_load_is_exact() {

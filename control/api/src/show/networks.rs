@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use config::{Lan, Parent, Trunk, gateway_mac};
+use config::{Lan, Parent, Trunk, gateway_mac, overlay_mtu};
 use daemon::Daemon;
 use dataplane::wire::vlan::Vid;
 use model::Origin;
@@ -40,6 +40,9 @@ pub struct Network {
     pub gateway_mac: String,
     /// The largest layer 3 packet, in bytes.
     pub mtu: u16,
+    /// Traffic between hosts is encrypted.
+    #[serde(default)]
+    pub encrypted: bool,
     /// Endpoints get no default route.
     pub internal: bool,
     /// Endpoints can reach the gateway but not each other.
@@ -96,7 +99,13 @@ impl View {
             row
         });
         let elsewhere = daemon.networks_elsewhere();
-        let elsewhere = elsewhere.iter().map(|spec| row(spec, CLUSTER.to_owned(), 0));
+        let elsewhere = elsewhere.iter().map(|spec| {
+            let overlay = spec.overlay.filter(|overlay| overlay.derives_mtu);
+            let mtu = overlay.zip(model.underlay.as_ref()).and_then(|(overlay, underlay)| {
+                overlay_mtu(underlay.mtu, underlay.address.is_ipv6(), overlay.encrypted)
+            });
+            Network { mtu: mtu.unwrap_or(spec.mtu).bytes(), ..row(spec, CLUSTER.to_owned(), 0) }
+        });
         let mut networks: Vec<_> = networks.chain(elsewhere).collect();
         networks.sort_by(|one, other| one.name.cmp(&other.name));
         Self { networks }
@@ -152,6 +161,7 @@ impl Network {
 
     fn traits(&self) -> String {
         let all = [
+            (self.encrypted, "encrypted"),
             (self.internal, "internal"),
             (self.isolated, "isolated"),
             (!self.anti_spoof, "any source"),
@@ -192,6 +202,7 @@ fn row(spec: &config::Network, origin: String, endpoints: usize) -> Network {
         subnets: spec.subnets.iter().map(subnet).collect(),
         gateway_mac: gateway_mac(spec).to_string(),
         mtu: spec.mtu.bytes(),
+        encrypted: spec.overlay.is_some_and(|overlay| overlay.encrypted),
         internal: spec.internal,
         isolated: spec.isolated,
         anti_spoof: spec.anti_spoof,
@@ -220,6 +231,7 @@ mod tests {
             subnets: vec![],
             gateway_mac: "02:00:00:00:00:01".to_owned(),
             mtu: 9000,
+            encrypted: false,
             internal: true,
             isolated: true,
             anti_spoof: false,

@@ -1,5 +1,8 @@
 //! `show rules`: the access rules (ACLs) of endpoints and networks, with hit counts.
 
+use dataplane::ids::SegmentId;
+use model::Model;
+use model::check::unknown_names;
 use pipelines::tables::policy::Rules;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
@@ -28,6 +31,19 @@ pub struct Row {
     pub rule: String,
     /// Flows for which this rule was the first match. A deny rule counts every packet.
     pub hits: u64,
+    /// Names in the rule that no object has, so that it matches nothing.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unknown_names: Vec<String>,
+}
+
+impl Row {
+    /// The rule's text, with a remark if it matches nothing.
+    pub fn annotated(&self) -> String {
+        match self.unknown_names.join("` or `") {
+            names if names.is_empty() => self.rule.clone(),
+            names => format!("{} (nothing is named `{names}`)", self.rule),
+        }
+    }
 }
 
 impl View {
@@ -39,18 +55,24 @@ impl View {
             let policy = tables.port(endpoint.id).policy.as_ref();
             let rules = policy.and_then(|policy| policy.rules.as_deref());
             let owner = (&*endpoint.spec.network, Some(&*endpoint.spec.name));
-            view.add(owner, endpoint.spec.acl.as_deref().zip(rules), limit);
+            view.add(
+                (model, endpoint.segment),
+                owner,
+                endpoint.spec.acl.as_deref().zip(rules),
+                limit,
+            );
         }
         for network in model.networks.values() {
             let rules = tables.rules.row(network.id.index()).and_then(Option::as_deref);
             let owner = (&*network.spec.name, None);
-            view.add(owner, network.spec.acl.as_deref().zip(rules), limit);
+            view.add((model, network.id), owner, network.spec.acl.as_deref().zip(rules), limit);
         }
         view
     }
 
     fn add(
         &mut self,
+        (model, segment): (&Model, SegmentId),
         (network, endpoint): (&str, Option<&str>),
         rules: Option<(&[config::Rule], &Rules)>,
         limit: usize,
@@ -65,6 +87,8 @@ impl View {
             number,
             rule: rule.to_string(),
             hits,
+            unknown_names:
+                unknown_names(model, segment, rule).into_iter().map(str::to_owned).collect(),
         }));
     }
 
@@ -83,7 +107,7 @@ impl View {
                 row.network.clone(),
                 row.endpoint.clone().unwrap_or_else(|| "all".to_owned()),
                 row.number.to_string(),
-                row.rule.clone(),
+                row.annotated(),
                 row.hits.to_string(),
             ]);
         }

@@ -68,7 +68,7 @@ pub struct Backend {
     pub address: Option<SocketAddr>,
     /// The relative weight; zero means no new connections.
     pub weight: u16,
-    /// `active`, `draining`, `drained` or `down`.
+    /// `active`, `draining`, `drained`, `down`, or `missing` if no endpoint has its name.
     pub state: String,
     /// Seconds since draining began.
     pub draining_for: Option<u64>,
@@ -325,6 +325,8 @@ impl ViewBuilder<'_> {
                 weight: backend.weight,
                 state: if share == BackendEligibility::Rest {
                     "drained"
+                } else if at.is_none() && backend.state == service::State::Active {
+                    "missing"
                 } else {
                     backend.state.name()
                 }

@@ -131,6 +131,17 @@ impl<'a> Fields<'a> {
         &mut self,
         key: &'static str,
         schema: &'static Schema,
+        read: impl FnMut(&mut Fields<'_>) -> Option<T>,
+    ) -> Vec<T> {
+        self.tables_or_short(key, schema, |_| None, read)
+    }
+
+    /// The same, where `expand` turns the short form of an element into its table.
+    pub(crate) fn tables_or_short<T>(
+        &mut self,
+        key: &'static str,
+        schema: &'static Schema,
+        expand: impl Fn(&Node) -> Option<Result<Node, Mismatch>>,
         mut read: impl FnMut(&mut Fields<'_>) -> Option<T>,
     ) -> Vec<T> {
         let path = self.path.key(key);
@@ -143,7 +154,19 @@ impl<'a> Fields<'a> {
         };
         let mut tables = Vec::new();
         for (index, item) in items.iter().enumerate() {
-            let fields = Fields::open(item, path.index(index), schema, self.problems);
+            let table = match expand(item).transpose() {
+                Ok(table) => table,
+                Err(mismatch) => {
+                    self.problem(mismatch.at(path.index(index), item));
+                    continue;
+                }
+            };
+            let fields = Fields::open(
+                table.as_ref().unwrap_or(item),
+                path.index(index),
+                schema,
+                self.problems,
+            );
             tables.extend(fields.and_then(|mut fields| read(&mut fields)));
         }
         tables

@@ -220,6 +220,19 @@ pub(crate) fn choice<T: Copy>(
     }
 }
 
+/// The same, in small letters or capitals.
+pub(crate) fn choice_in_any_case<T: Copy>(
+    choices: &'static [(&'static str, T)],
+) -> impl Fn(&Node) -> Result<T, Mismatch> {
+    move |node| {
+        let is_it = |word: &str| matches!(&node.value, Value::Text(text) if text.eq_ignore_ascii_case(word));
+        choices
+            .iter()
+            .find(|(word, _)| is_it(word))
+            .map_or_else(|| choice(choices)(node), |found| Ok(found.1))
+    }
+}
+
 fn did_you_mean(word: &str) -> String {
     format!("did you mean \"{word}\"?")
 }

@@ -121,18 +121,19 @@ impl FromStr for Rule {
     fn from_str(text: &str) -> Result<Self, BadRule> {
         let mut words = text.split_whitespace().peekable();
         let allows = match words.next() {
-            Some("allow") => true,
-            Some("deny") => false,
+            Some(word) if word.eq_ignore_ascii_case("allow") => true,
+            Some(word) if word.eq_ignore_ascii_case("deny") => false,
             other => return Err(BadRule::Verdict(other.unwrap_or_default().to_owned())),
         };
-        let first = words.next_if(|word| !["from", "to", "port"].contains(word));
+        let keyword = |word: &str| {
+            ["from", "to", "port"].into_iter().find(|key| key.eq_ignore_ascii_case(word))
+        };
+        let first = words.next_if(|word| keyword(word).is_none());
         let protocol = first.map(read_protocol).transpose()?.flatten();
         let mut rule = Self { allows, protocol, from: None, to: None, ports: None };
         let mut seen = Vec::new();
         while let Some(word) = words.next() {
-            let keys = ["from", "to", "port"];
-            let key = keys.into_iter().find(|key| *key == word);
-            let key = key.ok_or_else(|| BadRule::Word(word.to_owned()))?;
+            let key = keyword(word).ok_or_else(|| BadRule::Word(word.to_owned()))?;
             if seen.contains(&key) {
                 return Err(BadRule::Twice(key));
             }
@@ -156,16 +157,19 @@ impl FromStr for Rule {
 }
 
 fn read_protocol(word: &str) -> Result<Option<u8>, BadRule> {
-    if word == "any" {
+    if word.eq_ignore_ascii_case("any") {
         return Ok(None);
     }
-    let known = PROTOCOLS.iter().find(|(name, _)| *name == word).map(|(_, number)| *number);
+    let known = PROTOCOLS
+        .iter()
+        .find(|(name, _)| name.eq_ignore_ascii_case(word))
+        .map(|(_, number)| *number);
     let number = known.or_else(|| word.parse().ok());
     number.map(Some).ok_or_else(|| BadRule::Word(word.to_owned()))
 }
 
 fn read_who(word: &str) -> Result<RuleTarget, BadRule> {
-    if word == "any" {
+    if word.eq_ignore_ascii_case("any") {
         return Ok(RuleTarget::Any);
     }
     if let Ok(address) = word.parse::<IpAddr>() {
@@ -233,6 +237,8 @@ mod tests {
         for (text, canonical) in [
             ("deny tcp port 25 to any", "deny tcp to any port 25"),
             ("allow any", "allow any"),
+            ("DENY Tcp To ANY PORT 25", "deny tcp to any port 25"),
+            ("deny ANY from Web-1", "deny any from Web-1"),
             ("allow", "allow any"),
             ("allow  udp port 53 to 10.0.9.1", "allow udp to 10.0.9.1 port 53"),
             ("deny from web-1", "deny any from web-1"),

@@ -56,4 +56,5 @@ pub(crate) const ROOT: Schema = Schema {
         ),
     ],
     reserved: &["dns"],
+    short: None,
 };

@@ -1,8 +1,8 @@
 //! The keys of `[[service]]`.
 
 use super::shape::{
-    ADDRESS, AFFINITY, AUTO, HOST_PORTS, Key, NAME, PORT_NUMBER, PORT_RANGE, SOCKET, Schema, Shape,
-    TIME, URL_PATH,
+    ADDRESS, AFFINITY, AUTO, HOST_PORTS, Key, NAME, PORT_NUMBER, PORT_RANGE, PROTOCOL_IN_ANY_CASE,
+    SHORT_PORT, SOCKET, Schema, Shape, TIME, URL_PATH,
 };
 
 /// The keys of `[[service]]`.
@@ -79,7 +79,7 @@ pub(crate) const SERVICE_PORT: Schema = Schema::new(
              first port.",
         )
         .needed(),
-        Key::new("protocol", Shape::Words(&["tcp", "udp", "sctp"]), "The transport protocol.")
+        Key::new("protocol", Shape::Either(&[Shape::Words(&["tcp", "udp", "sctp"]), PROTOCOL_IN_ANY_CASE]), "The transport protocol.")
             .or("\"tcp\""),
         Key::new(
             "published",
@@ -96,7 +96,7 @@ pub(crate) const SERVICE_PORT: Schema = Schema::new(
         )
         .or("\"ingress\""),
     ],
-);
+).or_short(Shape::Either(&[PORT_NUMBER, SHORT_PORT]));
 
 pub(crate) const HEALTH: Schema = Schema::new(
     "health",

@@ -17,6 +17,8 @@ pub struct Schema {
     pub(crate) keys: &'static [Key],
     /// Keys reserved for a later version, which this version rejects as not supported.
     pub(crate) reserved: &'static [&'static str],
+    /// What may stand for the table in a list.
+    pub(crate) short: Option<Shape>,
 }
 
 /// A key of a table.
@@ -76,27 +78,27 @@ pub(crate) const NETNS: Shape = Shape::Text(&Text {
 pub(crate) const TIME: Shape = Shape::Text(&Text {
     title: "a duration",
     example: "30s",
-    pattern: "^([0-9]+(d|h|m|s|ms|us|ns))+$",
+    pattern: "^([0-9]+(\\.[0-9]*)? *[A-Za-zµ]+ *)+$",
 });
 pub(crate) const SIZE: Shape = Shape::Text(&Text {
     title: "a size",
     example: "512MiB",
-    pattern: "^[0-9]+([KMGT]i|[kMGT])?B$",
+    pattern: "^[0-9]+(\\.[0-9]*)? *([kKmMgGtT][iI]?[bB]?|[bB]) *$",
 });
 pub(crate) const PACKET_RATE: Shape = Shape::Text(&Text {
     title: "a rate in packets per second",
     example: "1000pps",
-    pattern: "^[0-9]+[kM]?pps$",
+    pattern: "^[0-9]+(\\.[0-9]*)? *[kKmM]?[pP]{2}[sS] *$",
 });
 pub(crate) const RATE: Shape = Shape::Text(&Text {
     title: "a rate in bits or packets per second",
     example: "1Gbps",
-    pattern: "^[0-9]+([kMGT]?bps|[kM]?pps)$",
+    pattern: "^[0-9]+(\\.[0-9]*)? *[A-Za-z/]+ *$",
 });
 pub(crate) const RULE: Shape = Shape::Text(&Text {
     title: "an access rule",
     example: "deny tcp to any port 25",
-    pattern: "^ *(allow|deny)( +[0-9A-Za-z_.:/-]+)* *$",
+    pattern: "^ *([Aa][Ll]{2}[Oo][Ww]|[Dd][Ee][Nn][Yy])( +[0-9A-Za-z_.:/-]+)* *$",
 });
 pub(crate) const CODEPOINT: Shape = Shape::Text(&Text {
     title: "a DSCP name",
@@ -146,7 +148,7 @@ pub(crate) const HOST_AND_PORT: Shape = Shape::Text(&Text {
 pub(crate) const MAC: Shape = Shape::Text(&Text {
     title: "a MAC address",
     example: "02:42:0a:00:09:41",
-    pattern: "^[0-9A-Fa-f]{2}(:[0-9A-Fa-f]{2}){5}$",
+    pattern: "^[0-9A-Fa-f:.-]{11,17}$",
 });
 pub(crate) const FINGERPRINT: Shape = Shape::Text(&Text {
     title: "`sha256:` followed by 64 hex digits",
@@ -158,7 +160,17 @@ pub(crate) const SPI: Shape =
 pub(crate) const AFFINITY: Shape = Shape::Text(&Text {
     title: "`client_ip` with an optional duration",
     example: "client_ip 3h",
-    pattern: "^client_ip( ([0-9]+(d|h|m|s|ms|us|ns))+)?$",
+    pattern: "^client_ip( ([0-9]+(\\.[0-9]*)? *[A-Za-zµ]+ *)+)?$",
+});
+pub(crate) const PROTOCOL_IN_ANY_CASE: Shape = Shape::Text(&Text {
+    title: "one of these in capitals",
+    example: "TCP",
+    pattern: "^([Tt][Cc]|[Uu][Dd]|[Ss][Cc][Tt])[Pp]$",
+});
+pub(crate) const SHORT_PORT: Shape = Shape::Text(&Text {
+    title: "a port as for `docker run -p`",
+    example: "8080:80/tcp",
+    pattern: "^[^ ]+$",
 });
 pub(crate) const URL_PATH: Shape =
     Shape::Text(&Text { title: "an HTTP path", example: "/health", pattern: "^/[!-~]*$" });
@@ -198,7 +210,11 @@ impl Key {
 
 impl Schema {
     pub(crate) const fn new(title: &'static str, keys: &'static [Key]) -> Self {
-        Self { title, keys, reserved: &[] }
+        Self { title, keys, reserved: &[], short: None }
+    }
+
+    pub(crate) const fn or_short(self, short: Shape) -> Self {
+        Self { short: Some(short), ..self }
     }
 
     /// Whether this version knows the key.
@@ -264,6 +280,9 @@ impl Shape {
                 json!({ "anyOf": all.iter().map(|one| one.to_json()).collect::<Vec<_>>() })
             }
             Self::Table(schema) => schema.to_json(),
+            Self::Tables(schema @ Schema { short: Some(short), .. }) => {
+                json!({ "type": "array", "items": { "anyOf": [schema.to_json(), short.to_json()] } })
+            }
             Self::Tables(schema) => json!({ "type": "array", "items": schema.to_json() }),
             Self::Members(one) => {
                 json!({ "type": "object", "additionalProperties": one.to_json() })
@@ -290,6 +309,9 @@ impl fmt::Display for Shape {
                 f.write_str(&all.join(", or "))
             }
             Self::Table(_) => f.write_str("a table"),
+            Self::Tables(Schema { short: Some(short), .. }) => {
+                write!(f, "a list, each a table, or {short}")
+            }
             Self::Tables(_) => f.write_str("a list of tables"),
             Self::Members(one) => write!(f, "a table whose values are each {one}"),
         }

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use dataplane::wire::protocol;
 use serde_json::{Value, json};
 
-use super::syntax::{HostPorts, PortRange};
+use super::syntax::{HostPorts, PortRange, short_port};
 use crate::document::fields::Fields;
 use crate::document::report::{Kind, Problem};
 use crate::document::values::{self, Mismatch};
@@ -82,8 +82,21 @@ impl Published {
 }
 
 impl Listener {
+    /// The table that `80` or `"8080:80/tcp"` stands for.
+    pub(super) fn expand(node: &Node) -> Option<Result<Node, Mismatch>> {
+        let (document::Value::Text(text) | document::Value::Integer(_, text)) = &node.value else {
+            return None;
+        };
+        let expected = "a port such as 80, \"53/udp\" or \"127.0.0.1:8080:80\", or a table";
+        Some(
+            short_port(text)
+                .map(Node::from_json)
+                .map_err(|error| Mismatch::value(expected, error.to_string())),
+        )
+    }
+
     pub(super) fn read(fields: &mut Fields<'_>) -> Option<Self> {
-        let protocol = fields.optional("protocol", values::choice(PROTOCOLS));
+        let protocol = fields.optional("protocol", values::choice_in_any_case(PROTOCOLS));
         let protocol = protocol.unwrap_or(protocol::TCP);
         let target = fields.required("target", "a port", port_range);
         let published = Published::read(fields, protocol, target);

@@ -25,7 +25,7 @@ use crate::{schema, text};
 
 pub use self::claims::{PortClaims, addresses_overlap, unspecified};
 pub use self::listener::{Listener, Published, protocol_name};
-pub use self::syntax::{HostPorts, PortRange, PortSyntaxError, host_address};
+pub use self::syntax::{HostPorts, PortRange, PortSyntaxError, host_address, short_port};
 
 /// Maximum number of backends of a service.
 const MAX_BACKENDS: usize = 1000;
@@ -149,7 +149,12 @@ impl Service {
         if mode == Mode::Dnsrr && fields.has("vip") {
             fields.refuse("vip", "with mode = \"dnsrr\"", "with mode = \"vip\"");
         }
-        let ports = fields.tables("ports", &schema::SERVICE_PORT, Listener::read);
+        let ports = fields.tables_or_short(
+            "ports",
+            &schema::SERVICE_PORT,
+            Listener::expand,
+            Listener::read,
+        );
         if ports.is_empty() && fields.problems() == before {
             fields.missing("ports", "the service's ports, such as [{ target = 80 }]");
         }

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use serde::{Serialize, Serializer};
+use serde_json::{Value, json};
 use thiserror::Error;
 
 /// Consecutive ports from 1 to 65535: `80` or `10000-19999`. One port is serialised as a number.
@@ -140,6 +141,31 @@ impl Serialize for HostPorts {
             _ => to.collect_str(self),
         }
     }
+}
+
+/// Parses `[IP:][PUBLISHED:]PORT[/PROTOCOL][,mode=MODE]` into an element of a service's `ports`.
+///
+/// # Errors
+///
+/// [`PortSyntaxError`] for the ports and the address. The protocol and the mode are not checked.
+pub fn short_port(text: &str) -> Result<Value, PortSyntaxError> {
+    let (ports, mode) =
+        text.split_once(",mode=").map_or((text, None), |(ports, mode)| (ports, Some(mode)));
+    let (ports, protocol) = ports.split_once('/').unwrap_or((ports, "tcp"));
+    let (published, target) = ports
+        .rsplit_once(':')
+        .map_or((None, ports), |(published, target)| (Some(published), target));
+    let mut listener = json!({ "target": target.parse::<PortRange>()?, "protocol": protocol });
+    if let Some(text) = published {
+        // An address without a port, as in Docker's `127.0.0.1::80`, means `auto`.
+        let with_auto = || format!("{}:auto", text.strip_suffix(':').unwrap_or(text)).parse().ok();
+        listener["published"] =
+            json!(text.parse::<HostPorts>().or_else(|error| with_auto().ok_or(error))?);
+    }
+    if let Some(mode) = mode {
+        listener["mode"] = mode.into();
+    }
+    Ok(listener)
 }
 
 /// Parses an address, without brackets, on which a port can be published. An IPv4-mapped address

@@ -169,3 +169,20 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_port_may_be_written_as_for_docker() {
+    let service = |ports: &str| {
+        parse(&format!(
+            "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = \"10.0.9.0/24\"\n\
+             [[service]]\nname = \"front\"\nnetwork = \"web\"\nports = [{ports}]\n"
+        ))
+    };
+    let long = "{ target = 80, published = 8080, protocol = \"TCP\" }, { target = 53, protocol = \"udp\" }, { target = 443 }";
+    assert_eq!(service("\"8080:80/tcp\", \"53/UDP\", 443").unwrap(), service(long).unwrap());
+    let error = service("\"8080:http\"").unwrap_err().to_string();
+    assert!(
+        error.contains("service[0].ports[0]") && error.contains("`http` is not a port"),
+        "{error}"
+    );
+}

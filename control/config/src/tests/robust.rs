@@ -124,3 +124,15 @@ proptest! {
         prop_assert!(Port::from_json(body).is_err());
     }
 }
+
+#[test]
+fn syntax_errors_are_collected_up_to_a_limit() {
+    let errors = |text: String| {
+        let report = parse(&text).unwrap_err();
+        (report.problems[0].place.as_ref().unwrap().line, report.problems.len() + report.omitted)
+    };
+    assert_eq!(errors("= =\n".repeat(4 << 20)), (1, 1000));
+    let comments = "# a comment\n".repeat(10_000);
+    assert_eq!(errors(comments.clone() + &"= =\n".repeat(100_000)), (10_001, 1000));
+    assert_eq!(errors(format!("{comments}a\n{comments}")), (10_001, 1));
+}

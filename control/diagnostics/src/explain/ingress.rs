@@ -121,7 +121,8 @@ pub(super) fn arrive(
             }
         }
         Packet::Frame(hex) => {
-            let frame = bytes(hex).ok_or(RequestError::NotHex)?;
+            let mut frame = bytes(hex).ok_or(RequestError::NotHex)?;
+            crate::addresses::complete(model, from.map(port), &mut frame);
             let port = from.map_or_else(|| station(model, &frame), |from| Ok(port(from)))?;
             Ok(Arrival { port, frame, ends: None, note: None })
         }

@@ -79,7 +79,12 @@ impl OfflineEngine {
     /// A stage for the networks and endpoints of `model` and the ways to its peers, with `memory` bytes.
     pub(crate) fn new(model: &Model, ways: &PeerPaths, memory: usize) -> Result<Self, PlaneError> {
         let tables = compile::compile_all(model, ways, SEED);
-        Self::set(model, tables, memory, WorkerState::new)
+        let [connections, flows] = plane::conntrack_tables(memory, SEED)?;
+        Self::set(model, tables, memory, |fdb| WorkerState {
+            connections,
+            flows,
+            ..WorkerState::new(fdb)
+        })
     }
 
     /// The same with these tables, and with what the worker knows over the learned addresses that it is given.
@@ -135,7 +140,13 @@ impl OfflineEngine {
     }
 
     /// Takes one frame through the pipeline, and sends what comes of it.
-    pub(super) fn take(&mut self, frame: &Frame) -> FrameOutcome {
+    /// As the daemon does, it counts the connections of backends once per second.
+    pub(super) fn take(&mut self, model: &Model, frame: &Frame) -> FrameOutcome {
+        let tick = frame.time.tick();
+        if self.swept.is_some_and(|swept| swept != tick) {
+            let connections = &self.engine.pipeline().state().connections;
+            switch::recount_backends(model, &self.tables.current(), connections, tick);
+        }
         FrameOutcome::of(&self.walk((frame.time, frame.port), &frame.bytes))
     }
 

@@ -146,9 +146,10 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
         stage.attach(port, Box::new(capture.map_err(failed)?));
     }
     let mut summary = Summary::new(&names);
-    while let Some(frame) = merge.next_frame()? {
+    while let Some(mut frame) = merge.next_frame()? {
+        crate::addresses::complete(&model, Some(frame.port), &mut frame.bytes);
         tape.set(frame.time);
-        let fate = stage.take(&frame);
+        let fate = stage.take(&model, &frame);
         check_written(options, &names, &tape)?;
         if options.json {
             Line::new(&names, &frame, &fate).write_to(lines).map_err(Error::Lines)?;

@@ -2,6 +2,7 @@
 //! three networks.
 
 mod overlays;
+mod services;
 mod vlans;
 
 use std::net::Ipv6Addr;

@@ -98,3 +98,36 @@ fn a_published_range_is_one_entry_with_its_address() {
     let words = check(&path).unwrap().to_string();
     assert!(words.contains("tcp 80-90 published as [::1]:8080-8090, tcp 91,"), "{words}");
 }
+
+#[test]
+fn check_warns_of_backends_that_get_no_connections() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("heddle.toml");
+    let text = r#"
+        [[network]]
+        name = "web"
+        driver = "bridge"
+        subnets = "10.0.9.0/24"
+        [[port]]
+        network = "web"
+        name = "web-1"
+        kind = "memory"
+        address = "10.0.9.65"
+        [[service]]
+        name = "front"
+        network = "web"
+        vip = "10.0.9.2"
+        ports = [80]
+        backends = [
+            { endpoint = "web-1" }, { endpoint = "wbe-1" }, { address = "10.9.9.9" },
+            { address = "10.0.9.66:0" }, { address = "10.0.9.2" },
+        ]"#;
+    std::fs::write(&path, text).unwrap();
+    let expected = [
+        "backend `wbe-1` of service front is no endpoint of its network, and gets no connections yet",
+        "backend `10.9.9.9` of service front is outside the network's subnets, and can never be reached",
+        "backend `10.0.9.66:0` of service front has port 0, and can never be reached",
+        "backend `10.0.9.2` of service front is the service's own address, and can never be reached",
+    ];
+    assert_eq!(unresolved_references(&check(&path).unwrap().model), expected);
+}

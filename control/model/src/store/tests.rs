@@ -208,3 +208,12 @@ fn write_for_ever(directory: &Path) {
         }
     }
 }
+
+#[test]
+fn an_older_database_format_is_not_called_damage() {
+    let error = cannot_open(Path::new("state.redb"), DatabaseError::UpgradeRequired(2)).to_string();
+    assert!(
+        error.contains("format 2") && error.contains("keep the file") && !error.contains("damaged"),
+        "{error}"
+    );
+}

@@ -2,9 +2,14 @@
 
 mod released;
 
+use std::fmt;
 use std::io::IsTerminal;
 
+use dataplane::columns::{LAYOUT, escape_controls};
+use tracing::field::Field;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::MakeExt;
+use tracing_subscriber::fmt::format::{Writer, debug_fn};
 
 /// The variable with the log filter, such as `debug` or `switch::plane=trace`.
 const VARIABLE: &str = "HEDDLE_LOG";
@@ -20,6 +25,7 @@ pub(super) fn start() {
     let filter = wanted.or_else(|| filter("info")).unwrap_or_default();
     let colour = std::io::stderr().is_terminal();
     let log = tracing_subscriber::fmt()
+        .fmt_fields(debug_fn(write_field).delimited(" "))
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(colour);
@@ -31,4 +37,10 @@ pub(super) fn start() {
     };
     // An error means that logging has already been started.
     let _ = result;
+}
+
+/// The default format escapes control characters only in the message.
+fn write_field(line: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug) -> fmt::Result {
+    let value = escape_controls(&format!("{value:?}"), LAYOUT);
+    if field.name() == "message" { line.write_str(&value) } else { write!(line, "{field}={value}") }
 }

@@ -213,12 +213,7 @@ impl Plane {
         let first = first.ok_or(ArenaError::Owners(0))?;
         let mut wiring = Wiring::new().map_err(PlaneError::Host)?;
         let (neighbours, from_host) = neighbours(&seats, &mut wiring);
-        let table = |name| {
-            let lines = conntrack::lines_for(settings.memory / CONNECTION_PART);
-            let lines = SharedLines::create(name, conntrack::LAYOUT, lines)?;
-            Ok::<_, SharedError>(Arc::new(conntrack::Table::new(lines, seed[0])))
-        };
-        let (connections, flows) = (table("heddle-connections")?, table("heddle-flows")?);
+        let [connections, flows] = conntrack_tables(settings.memory, seed[0])?;
         let start = Start { fdb, connections, flows, origin: Instant::now(), heritage: None };
         let Start { fdb, connections, flows, origin, heritage } = match legacy {
             Some((legacy, files)) => start.take_over(legacy, files),
@@ -418,6 +413,26 @@ pub fn memory(
     seed: [u64; 2],
 ) -> Result<(Arc<fdb::Table>, Vec<Pool>), PlaneError> {
     Ok((learned_table(bytes / FDB_PART, seed)?, Arena::create(geometry(bytes, owners))?))
+}
+
+/// The conntrack tables of NAT and of ACLs that go with a memory budget.
+///
+/// # Errors
+///
+/// [`SharedError`] when there is no memory.
+pub fn conntrack_tables(
+    bytes: usize,
+    seed: u64,
+) -> Result<[Arc<conntrack::Table>; 2], SharedError> {
+    let table = |name| {
+        let lines = SharedLines::create(
+            name,
+            conntrack::LAYOUT,
+            conntrack::lines_for(bytes / CONNECTION_PART),
+        )?;
+        Ok::<_, SharedError>(Arc::new(conntrack::Table::new(lines, seed)))
+    };
+    Ok([table("heddle-connections")?, table("heddle-flows")?])
 }
 
 fn geometry(bytes: usize, owners: u16) -> Geometry {

@@ -1,13 +1,17 @@
 //! Values with a unit: `"30s"`, `"64KiB"`, `"1Gbps"`, `"1000pps"`.
 //!
-//! Each type round-trips through `to_string` and `parse`. Numbers are integers; a fraction is
-//! written in the next smaller unit.
+//! Each type round-trips through `to_string` and `parse`. A number may have a fraction, and a space before its
+//! unit; the value is rounded down to the smallest unit.
+
+mod spelling;
 
 use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
 use thiserror::Error;
+
+use spelling::Reading;
 
 /// A text that is not a number with a unit of the expected kind.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -36,8 +40,18 @@ pub enum BadUnit {
         /// The units of this kind of value.
         units: &'static str,
     },
-    /// A decimal point.
-    #[error("`{text}` has a fraction; write a whole number of a smaller unit")]
+    /// A unit that tools read differently.
+    #[error("`{text}` is ambiguous: it may mean {readings}")]
+    Ambiguous {
+        /// The whole text.
+        text: String,
+        /// Both meanings, with their clear spellings.
+        readings: String,
+    },
+    /// A decimal comma, or a fraction of the smallest unit.
+    #[error(
+        "`{text}` has an invalid fraction; write a decimal point, and no fraction of the smallest unit"
+    )]
     Fraction {
         /// The whole text.
         text: String,
@@ -123,7 +137,7 @@ impl FromStr for Interval {
     fn from_str(text: &str) -> Result<Self, BadUnit> {
         let (mut total, mut rest, mut previous) = (0_u64, text, u64::MAX);
         loop {
-            let (value, scale, after) = part(text, rest, &TIMES, TIME_NAMES)?;
+            let (value, scale, after) = part(text, rest, spelling::time, TIME_NAMES)?;
             if scale >= previous {
                 return Err(BadUnit::Order { text: text.to_owned() });
             }
@@ -153,7 +167,7 @@ impl fmt::Display for Interval {
 }
 
 macro_rules! one_unit {
-    ($(#[$doc:meta])* $name:ident, $accessor:ident, $units:ident, $names:ident) => {
+    ($(#[$doc:meta])* $name:ident, $accessor:ident, $units:ident, $read:path, $names:ident) => {
         $(#[$doc])*
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(pub u64);
@@ -169,7 +183,7 @@ macro_rules! one_unit {
             type Err = BadUnit;
 
             fn from_str(text: &str) -> Result<Self, BadUnit> {
-                let (value, _, rest) = part(text, text, &$units, $names)?;
+                let (value, _, rest) = part(text, text, $read, $names)?;
                 rest.is_empty().then_some(Self(value)).ok_or_else(|| unknown(text, rest, $names))
             }
         }
@@ -184,15 +198,15 @@ macro_rules! one_unit {
 
 one_unit!(
     /// An amount of memory in bytes: `"64KiB"`, `"512MiB"`.
-    Size, bytes, SIZES, SIZE_NAMES
+    Size, bytes, SIZES, spelling::size, SIZE_NAMES
 );
 one_unit!(
     /// A rate in bits per second: `"1Gbps"`.
-    BitRate, bits_per_second, BIT_RATES, BIT_RATE_NAMES
+    BitRate, bits_per_second, BIT_RATES, spelling::bit_rate, BIT_RATE_NAMES
 );
 one_unit!(
     /// A rate in packets per second: `"1000pps"`.
-    PacketRate, packets_per_second, PACKET_RATES, PACKET_RATE_NAMES
+    PacketRate, packets_per_second, PACKET_RATES, spelling::packet_rate, PACKET_RATE_NAMES
 );
 
 /// Reads one number with its unit from the start of `rest`: its value in the smallest unit, the
@@ -200,26 +214,39 @@ one_unit!(
 fn part<'t>(
     text: &str,
     rest: &'t str,
-    units: &[Unit],
+    read: fn(&str) -> Option<Reading>,
     names: &'static str,
 ) -> Result<(u64, u64, &'t str), BadUnit> {
-    let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
-    let (number, rest) = rest.split_at(digits);
-    if number.is_empty() {
+    let digits = |rest: &'t str| {
+        rest.split_at(rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len()))
+    };
+    let (whole, rest) = digits(rest);
+    if whole.is_empty() {
         return Err(BadUnit::NoNumber { text: text.to_owned() });
     }
+    let (fraction, rest) = rest.strip_prefix('.').map_or(("", rest), digits);
     if rest.starts_with(['.', ',']) {
         return Err(BadUnit::Fraction { text: text.to_owned() });
     }
-    let end = rest.find(|c: char| c.is_ascii_digit()).unwrap_or(rest.len());
-    let (unit, rest) = rest.split_at(end);
+    let rest = rest.trim_start_matches(' ');
+    let (unit, rest) =
+        rest.split_at(rest.find(|c: char| c.is_ascii_digit() || c == ' ').unwrap_or(rest.len()));
     if unit.is_empty() {
         return Err(BadUnit::NoUnit { text: text.to_owned(), units: names });
     }
-    let scale = units.iter().find(|(name, _)| *name == unit).map(|(_, scale)| *scale);
-    let scale = scale.ok_or_else(|| unknown(text, unit, names))?;
-    let value = number.parse::<u64>().ok().and_then(|n| n.checked_mul(scale));
-    Ok((value.ok_or_else(|| too_large(text))?, scale, rest))
+    let scale = match read(unit).ok_or_else(|| unknown(text, unit, names))? {
+        Reading::Scale(1) if fraction.contains(|digit| digit != '0') => {
+            Err(BadUnit::Fraction { text: text.to_owned() })
+        }
+        Reading::Scale(scale) => Ok(scale),
+        Reading::Ambiguous(readings) => Err(BadUnit::Ambiguous { text: text.to_owned(), readings }),
+    }?;
+    // Horner's method, from the last digit on, rounds down exactly.
+    let part =
+        fraction.bytes().rfold(0, |part, digit| (part + u64::from(digit - b'0') * scale) / 10);
+    let value =
+        whole.parse::<u64>().ok().and_then(|whole| whole.checked_mul(scale)?.checked_add(part));
+    Ok((value.ok_or_else(|| too_large(text))?, scale, rest.trim_start_matches(' ')))
 }
 
 fn unknown(text: &str, unit: &str, units: &'static str) -> BadUnit {
@@ -264,15 +291,40 @@ mod tests {
     }
 
     #[test]
+    fn the_spellings_of_other_tools_are_read() {
+        for text in ["512M", "512m", "512mb", "512Mi", "512 MiB", "0.5G", "524288KB"] {
+            assert_eq!(text.parse(), Ok(Size(512 << 20)), "{text}");
+        }
+        assert_eq!("512MB".parse(), Ok(Size(512_000_000)));
+        assert_eq!("1.5GiB".parse(), Ok(Size(3 << 29)));
+        assert_eq!("0.1KiB".parse(), Ok(Size(102)));
+        for text in
+            ["10Mbit", "10mbit", "10 Mbps", "10M", "0.01Gbit/s", "10000Kbps", "10Mb/s", "1.25MB/s"]
+        {
+            assert_eq!(text.parse(), Ok(BitRate(10_000_000)), "{text}");
+        }
+        assert_eq!("2.5Gbps".parse(), Ok(BitRate(2_500_000_000)));
+        assert_eq!("1mibit".parse(), Ok(BitRate(1 << 20)));
+        assert_eq!("1.5 Kpps".parse(), Ok(PacketRate(1500)));
+        for text in ["1.5min", "90 s", "1m 30s", "90S", "1 minute 30 seconds", "0.025h"] {
+            assert_eq!(text.parse(), Ok(Interval::from_secs(90)), "{text}");
+        }
+    }
+
+    #[test]
     fn each_mistake_has_its_own_error() {
         let error = |text: &str| text.parse::<Size>().unwrap_err();
         assert!(matches!(error(""), BadUnit::NoNumber { .. }));
         assert!(matches!(error("-1B"), BadUnit::NoNumber { .. }));
         assert!(matches!(error("64"), BadUnit::NoUnit { .. }));
-        assert!(matches!(error("1.5GiB"), BadUnit::Fraction { .. }));
+        assert!(matches!(error("1,5GiB"), BadUnit::Fraction { .. }));
+        assert!(matches!(error("1.5B"), BadUnit::Fraction { .. }));
         assert!(matches!(error("1GiB2"), BadUnit::UnknownUnit { .. }));
         assert!(matches!(error("99999999999TiB"), BadUnit::TooLarge { .. }));
-        assert!(matches!("1gbps".parse::<BitRate>(), Err(BadUnit::UnknownUnit { .. })));
+        let both = "`1gbps` is ambiguous: it may mean bytes per second, as for tc (`GB/s`), or bits (`Gbit`)";
+        assert_eq!("1gbps".parse::<BitRate>().unwrap_err().to_string(), both);
+        assert!(matches!("5M".parse::<Interval>(), Err(BadUnit::Ambiguous { .. })));
+        assert!(matches!("10m".parse::<BitRate>(), Err(BadUnit::UnknownUnit { .. })));
         let most = format!("{}ns", u64::MAX);
         assert!(most.parse::<Interval>().is_ok());
         assert!(matches!(format!("1s{most}").parse::<Interval>(), Err(BadUnit::TooLarge { .. })));

@@ -1,0 +1,50 @@
+//! Mistakes that the first release accepted. `heddle check` and the API refuse them, but a file or a stored
+//! object that has one still loads, with a warning.
+
+use crate::document::Path;
+use crate::document::report::{Kind, Problem};
+use crate::{Config, Rule};
+
+impl Config {
+    /// One sentence for each mistake.
+    pub fn mistakes(&self) -> Vec<String> {
+        let networks = self.networks.iter().map(|one| ("network", &one.name, &one.acl));
+        let ports = self.ports.iter().map(|one| ("port", &one.name, &one.acl));
+        let rules = networks.chain(ports).flat_map(|(kind, name, acl)| {
+            let problems = malformed_addresses(acl.as_deref());
+            problems.into_iter().map(move |problem| format!("{kind} `{name}`: {}", problem.advice))
+        });
+        let device = &self.outside.device;
+        let device = (!is_nft_identifier(device)).then(|| {
+            format!(
+                "outside.device: {device:?} also names an nftables table, and `nft -f` cannot load a \
+                 saved ruleset with that name; use letters, digits, `_`, `.` and `-`, and start with a letter"
+            )
+        });
+        rules.chain(device).collect()
+    }
+}
+
+/// The names in access rules that are mistyped IPv4 addresses.
+pub fn malformed_addresses(acl: Option<&[Rule]>) -> Vec<Problem> {
+    let is_mistyped = |name: &&str| {
+        name.contains('.') && name.bytes().all(|byte| byte == b'.' || byte.is_ascii_digit())
+    };
+    let rules = acl.into_iter().flatten().enumerate();
+    let problems = rules.flat_map(|(index, rule)| {
+        rule.names().filter(is_mistyped).map(move |name| {
+            let advice = format!(
+                "`{name}` in the rule \"{rule}\" is not an address; write four numbers up to 255 without leading zeroes"
+            );
+            let path = Path::default().key("acl").index(index);
+            Problem::new(Kind::BadValue, path, format!("`{name}`"), "an address, a prefix or a name", advice)
+        })
+    });
+    problems.collect()
+}
+
+/// Whether nft's scanner takes it for a table name.
+fn is_nft_identifier(name: &str) -> bool {
+    name.starts_with(|c: char| c.is_ascii_alphabetic() || "_.".contains(c))
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+}

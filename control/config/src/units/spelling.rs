@@ -1,0 +1,69 @@
+//! The spellings of units, as heddle, Docker, tc and Kubernetes have them.
+
+/// What a unit is worth.
+pub(super) enum Reading {
+    /// So many of the smallest unit.
+    Scale(u64),
+    /// Tools disagree; the text names both readings.
+    Ambiguous(String),
+}
+
+pub(super) fn time(unit: &str) -> Option<Reading> {
+    const SECOND: u64 = 1_000_000_000;
+    if unit == "M" {
+        return Some(Reading::Ambiguous("minutes (`min`) or months".to_owned()));
+    }
+    Some(Reading::Scale(match &*unit.to_lowercase() {
+        "d" | "day" | "days" => 86_400 * SECOND,
+        "h" | "hr" | "hour" | "hours" => 3_600 * SECOND,
+        "m" | "min" | "mins" | "minute" | "minutes" => 60 * SECOND,
+        "s" | "sec" | "secs" | "second" | "seconds" => SECOND,
+        "ms" | "msec" => 1_000_000,
+        "us" | "µs" | "usec" => 1_000,
+        "ns" | "nsec" => 1,
+        _ => return None,
+    }))
+}
+
+/// The exact SI spellings are powers of 1,000. All others are powers of 1,024, as for Docker and tc.
+pub(super) fn size(unit: &str) -> Option<Reading> {
+    let (power, rest) = prefix(unit);
+    let base: u64 = if matches!(unit, "kB" | "MB" | "GB" | "TB") { 1000 } else { 1024 };
+    let rest = rest.to_ascii_lowercase();
+    let is_size = rest == "b" || power > 0 && matches!(&*rest, "" | "i" | "ib");
+    is_size.then(|| Reading::Scale(base.pow(power)))
+}
+
+pub(super) fn bit_rate(unit: &str) -> Option<Reading> {
+    let (power, rest) = prefix(unit);
+    if matches!(unit, "mbps" | "gbps" | "tbps") || rest == "BPS" {
+        let prefix = ["", "k", "M", "G", "T"].get(power as usize)?;
+        return Some(Reading::Ambiguous(format!(
+            "bytes per second, as for tc (`{prefix}B/s`), or bits (`{prefix}bit`)"
+        )));
+    }
+    let binary = rest.strip_prefix(['i', 'I']).filter(|_| power > 0);
+    let (base, rest): (u64, _) = binary.map_or((1000, rest), |rest| (1024, rest));
+    let bits = match rest {
+        "Bps" | "B/s" => 8,
+        "bps" | "b/s" => 1,
+        // As in Kubernetes' bandwidth annotations.
+        "" if unit == "k" || unit.starts_with(char::is_uppercase) => 1,
+        _ if matches!(&*rest.to_ascii_lowercase(), "bit" | "bit/s" | "bits/s") => 1,
+        _ => return None,
+    };
+    Some(Reading::Scale(bits * base.pow(power)))
+}
+
+pub(super) fn packet_rate(unit: &str) -> Option<Reading> {
+    let (power, rest) = prefix(unit);
+    (power <= 2 && rest.eq_ignore_ascii_case("pps")).then(|| Reading::Scale(1000_u64.pow(power)))
+}
+
+/// The power that a leading k, M, G or T stands for in either case, and the rest.
+fn prefix(unit: &str) -> (u32, &str) {
+    let mut prefixes = (1..).zip([['k', 'K'], ['m', 'M'], ['g', 'G'], ['t', 'T']]);
+    prefixes
+        .find_map(|(power, letters)| Some((power, unit.strip_prefix(letters)?)))
+        .unwrap_or((0, unit))
+}

@@ -1,0 +1,56 @@
+//! Replays of connections to a service, and of captures without MAC addresses.
+
+use super::*;
+
+const VIP: [u8; 4] = [10, 0, 9, 2];
+
+fn with_service(balance: &str) -> String {
+    let service = "[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"10.0.9.2\"\nports = [80]\n\
+                   backends = [{ endpoint = \"w2\" }, { endpoint = \"w3\" }]\n";
+    format!("{}{service}balance = \"{balance}\"\n", configuration())
+}
+
+/// A SYN of `w1`, or its reset.
+fn segment(macs: [[u8; 6]; 2], to: [u8; 4], port: u16, is_reset: bool) -> Vec<u8> {
+    let tcp = PacketBuilder::ethernet2(macs[0], macs[1])
+        .ipv4([10, 0, 9, 11], to, 64)
+        .tcp(port, 80, 1, 67);
+    let mut frame = Vec::new();
+    if is_reset { tcp.rst() } else { tcp.syn() }.write(&mut frame, &[]).unwrap();
+    frame
+}
+
+fn to_vip(time: u64, port: u16, is_reset: bool) -> Shot {
+    ("w1", time, segment([W1, GATEWAY], VIP, port, is_reset))
+}
+
+#[test]
+fn conntrack_has_the_size_of_the_daemons() {
+    let shots: Vec<_> = (1000..2000).map(|port| to_vip(0, port, false)).collect();
+    let scene = Scene::with(&with_service("maglev"), &shots);
+    assert_eq!(scene.run().0.dropped, BTreeMap::new());
+    assert_eq!(scene.left_by("w2").len() + scene.left_by("w3").len(), 1000);
+}
+
+#[test]
+fn closed_connections_no_longer_count_for_a_backend() {
+    let configuration = with_service("least_connections");
+    let mut shots: Vec<_> = (1000..1020).map(|port| to_vip(0, port, false)).collect();
+    let first = Scene::with(&configuration, &shots);
+    first.run();
+    let source_port = |frame: &[u8]| u16::from_be_bytes([frame[34], frame[35]]);
+    shots.extend(first.left_by("w2").iter().map(|(_, frame)| to_vip(1, source_port(frame), true)));
+    shots.extend((2000..2006).map(|port| to_vip(2_000_000_000, port, false)));
+    let scene = Scene::with(&configuration, &shots);
+    scene.run();
+    assert_eq!(scene.left_by("w2").iter().filter(|(time, _)| *time > 1).count(), 6);
+}
+
+#[test]
+fn missing_mac_addresses_are_derived() {
+    let shots = [[10, 0, 9, 12], VIP].map(|to| ("w1", 0, segment([[0; 6]; 2], to, 1000, false)));
+    let scene = Scene::with(&with_service("maglev"), &shots);
+    assert_eq!(scene.run().0.dropped, BTreeMap::new());
+    assert_eq!(scene.left_by("w2")[0].1, segment([W1, W2], [10, 0, 9, 12], 1000, false));
+    assert_eq!(scene.left_by("w2").len() + scene.left_by("w3").len(), 2);
+}

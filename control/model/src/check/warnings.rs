@@ -1,0 +1,94 @@
+//! Warnings about references that lead nowhere. The object may be created later, or the name may be misspelt.
+
+use std::collections::BTreeSet;
+
+use config::Rule;
+use config::service::BackendTarget;
+use dataplane::ids::SegmentId;
+
+use crate::{Model, Service};
+
+/// One warning for each such reference in an access rule, a mirror or a service of this host.
+pub fn unresolved_references(model: &Model) -> Vec<String> {
+    let mut sentences = Vec::new();
+    let networks = model.networks.values().map(|one| (one.id, &one.spec.name, &one.spec.acl));
+    let endpoints =
+        model.endpoints.values().map(|one| (one.segment, &one.spec.name, &one.spec.acl));
+    for (segment, owner, acl) in networks.chain(endpoints) {
+        sentences.extend(rule_warnings(
+            model,
+            (segment, owner),
+            acl.as_deref().unwrap_or_default(),
+        ));
+    }
+    for endpoint in model.endpoints.values() {
+        let (name, Some(mirror)) = (&endpoint.spec.name, &endpoint.spec.mirror) else { continue };
+        let port = &mirror.port;
+        match model.endpoints.get(port) {
+            None => {
+                sentences.push(format!("no port is named `{port}`: {name} is not mirrored yet"));
+            }
+            Some(probe) if probe.spec.mirror.is_some() => {
+                sentences.push(format!(
+                    "`{port}` is itself mirrored, so it receives no mirrored packets of {name}"
+                ));
+            }
+            Some(_) => {}
+        }
+    }
+    for service in model.services.values().filter(|service| service.spec.host.is_none()) {
+        sentences.extend(service.spec.backends.iter().filter_map(|backend| {
+            let (place, name) = (&backend.place, &service.spec.name);
+            Some(format!(
+                "backend `{place}` of service {name} {}",
+                backend_fault(model, service, place)?
+            ))
+        }));
+    }
+    sentences
+}
+
+/// Those of the access rules of one network or endpoint.
+pub fn rule_warnings(
+    model: &Model,
+    (segment, owner): (SegmentId, &str),
+    acl: &[Rule],
+) -> Vec<String> {
+    let names: BTreeSet<&str> =
+        acl.iter().flat_map(|rule| unknown_names(model, segment, rule)).collect();
+    let warning = |name| {
+        format!(
+            "nothing is named `{name}`: access rules of {owner} that refer to it match nothing yet"
+        )
+    };
+    names.into_iter().map(warning).collect()
+}
+
+/// The names in a rule that no endpoint or service of the segment has, and no network.
+pub fn unknown_names<'r>(model: &Model, segment: SegmentId, rule: &'r Rule) -> Vec<&'r str> {
+    let is_known = |name: &str| {
+        model.resident(segment, &BackendTarget::Endpoint(name.to_owned())).is_some()
+            || model.services.get(name).is_some_and(|service| service.segment == segment)
+            || model.networks.contains_key(name)
+    };
+    rule.names().filter(|name| !is_known(name)).collect()
+}
+
+fn backend_fault(model: &Model, service: &Service, place: &BackendTarget) -> Option<&'static str> {
+    let subnets = &model.networks.get(&service.spec.network)?.spec.subnets;
+    match place {
+        BackendTarget::Address(_, Some(0)) => Some("has port 0, and can never be reached"),
+        BackendTarget::Address(address, _) if service.vips.contains(address) => {
+            Some("is the service's own address, and can never be reached")
+        }
+        BackendTarget::Address(address, _)
+            if !subnets.iter().any(|subnet| subnet.prefix.contains(address)) =>
+        {
+            Some("is outside the network's subnets, and can never be reached")
+        }
+        _ => model
+            .resident(service.segment, place)
+            .is_none()
+            .then_some("is no endpoint of its network, and gets no connections yet"),
+    }
+}

@@ -1,0 +1,50 @@
+//! `heddle check`: the summary of a configuration, or what is wrong with it or with its key files.
+
+use std::path::Path;
+
+use switch::sa::static_keys::StaticSa;
+
+use super::{Failure, print};
+
+pub(super) fn run(path: &Path) -> Result<(), Failure> {
+    print(check(path)?)
+}
+
+fn check(path: &Path) -> Result<model::check::Summary, Failure> {
+    let summary = model::check::check(path)?;
+    let mut errors = summary.config.mistakes();
+    let keys = StaticSa::load(&summary.config, switch::worker_count(&summary.config));
+    errors.extend(keys.err().map(|error| error.to_string()));
+    if errors.is_empty() { Ok(summary) } else { Err(Failure::wrong(errors.join("\nerror: "))) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn error(text: &str) -> String {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("heddle.toml");
+        std::fs::write(&path, text).unwrap();
+        check(&path).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn key_files_are_read() {
+        let error = error(
+            "[underlay]\ndevice = \"eth0\"\n[[peer]]\nname = \"b\"\naddress = \"192.0.2.12\"\n\
+             [[sa]]\npeer = \"b\"\ndirection = \"in\"\nspi = 257\nkey_file = \"/nonexistent/key\"\n",
+        );
+        assert!(error.starts_with("cannot read the key file /nonexistent/key"), "{error}");
+    }
+
+    #[test]
+    fn mistakes_that_do_not_prevent_a_start_are_errors_here() {
+        let error = error(
+            "[outside]\ndevice = 'a\"b'\n[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
+             acl = [\"deny tcp to 10.0.9.066\"]\n",
+        );
+        assert!(error.contains("outside.device"), "{error}");
+        assert!(error.contains("network `web`: `10.0.9.066` in the rule"), "{error}");
+    }
+}
