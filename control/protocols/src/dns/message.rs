@@ -3,6 +3,8 @@
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Record, RecordType};
 
+use super::compression::Compressor;
+
 /// The largest datagram that gets through everywhere (dnsflagday.net/2020): no path has a smaller MTU than IPv6's.
 pub(super) const MAX_UDP_PAYLOAD: u16 = 1232;
 /// The response size that every client accepts (RFC 1035, 4.2.1).
@@ -10,8 +12,10 @@ const MIN_UDP_PAYLOAD: u16 = 512;
 /// A message's header (RFC 1035, 4.1.1).
 const HEADER: usize = 12;
 
-/// A record with the shortest name and no data (RFC 1035, 4.1.3).
-const MIN_RECORD_LEN: usize = 11;
+/// The flag TC in the header's third byte.
+const TRUNCATED: u8 = 0x02;
+/// An OPT record without options (RFC 6891, 6.1.2).
+const OPT_LEN: usize = 11;
 
 /// The transport on which a query arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -137,15 +141,12 @@ impl Request {
         (head.response_code, head.checking_disabled) = (response.code, self.head.checking_disabled);
         head.recursion_desired = self.head.recursion_desired;
         message.add_query(self.question.clone());
-        message.answers = response.answers;
-        message.authorities = response.authorities;
-        message.additionals = response.additionals;
         message.edns = self.edns.as_ref().map(|asked| {
             let mut edns = Edns::new();
             edns.set_max_payload(MAX_UDP_PAYLOAD).set_dnssec_ok(asked.flags().dnssec_ok);
             edns
         });
-        self.fit(message)
+        self.fit(&message, &response).unwrap_or_else(|| failure(message.metadata))
     }
 
     fn objection(&self) -> Option<ResponseCode> {
@@ -159,36 +160,42 @@ impl Request {
         }
     }
 
-    /// Many clients use what there is of an answer, and some know no streams: so as much as fits.
-    fn fit(&self, mut message: Message) -> Vec<u8> {
-        let fits = |bytes: &Vec<u8>| !bytes.is_empty() && bytes.len() <= self.most;
-        let mut bytes = message.to_vec().unwrap_or_default();
-        if !fits(&bytes) && !message.additionals.is_empty() {
-            // They are a courtesy (RFC 2181, 9).
-            message.additionals.clear();
-            bytes = message.to_vec().unwrap_or_default();
-        }
-        if fits(&bytes) {
-            return bytes;
-        }
-        message.metadata.truncation = true;
-        message.authorities.clear();
-        let answers = std::mem::take(&mut message.answers);
-        let bare = message.to_vec().unwrap_or_default();
-        let mut best = if fits(&bare) { bare } else { return failure(message.metadata) };
-        // Between none and as many as would fit if they had no data.
-        let (mut fitting, mut most) = (0, answers.len().min(self.most / MIN_RECORD_LEN));
-        while fitting < most {
-            let count = (fitting + most).div_ceil(2);
-            message.answers = answers.iter().take(count).cloned().collect();
-            let bytes = message.to_vec().unwrap_or_default();
-            if fits(&bytes) {
-                (fitting, best) = (count, bytes);
-            } else {
-                most = count - 1;
+    /// Adds the records to a message without any. Many clients use a truncated answer, and some cannot
+    /// use TCP, so it has as many as fit.
+    fn fit(&self, empty: &Message, response: &Response) -> Option<Vec<u8>> {
+        let empty = empty.to_vec().ok()?;
+        let opt_len = if self.edns.is_some() { OPT_LEN } else { 0 };
+        let (start, opt) = empty.split_at_checked(empty.len().checked_sub(opt_len)?)?;
+        let (header, question) = start.split_at_checked(HEADER)?;
+        let mut message = Compressor::new(header, question)?;
+        let sections = [&response.answers, &response.authorities, &response.additionals];
+        // The length of the message with no record, with one, and so on.
+        let mut lengths = vec![message.bytes.len()];
+        for record in sections.into_iter().flatten() {
+            if message.push(record).is_none() || message.bytes.len() + opt_len > self.most {
+                break;
             }
+            lengths.push(message.bytes.len());
         }
-        best
+        let (fitting, [answers, authorities, additionals]) =
+            (lengths.len() - 1, sections.map(Vec::len));
+        let mut bytes = message.bytes;
+        let mut counts = if fitting == answers + authorities + additionals {
+            [answers, authorities, additionals]
+        } else if fitting >= answers + authorities {
+            // Additional records are optional (RFC 2181, 9).
+            [answers, authorities, 0]
+        } else {
+            bytes[2] |= TRUNCATED;
+            [answers.min(fitting), 0, 0]
+        };
+        bytes.truncate(lengths[counts.iter().sum::<usize>()]);
+        bytes.extend(opt);
+        counts[2] += usize::from(self.edns.is_some());
+        for (field, count) in bytes[HEADER - 6..HEADER].chunks_exact_mut(2).zip(counts) {
+            field.copy_from_slice(&u16::try_from(count).ok()?.to_be_bytes());
+        }
+        Some(bytes)
     }
 }
 

@@ -19,6 +19,7 @@
 
 mod answer;
 mod cache;
+mod compression;
 pub(crate) mod connection_limit;
 mod forward;
 #[cfg(any(test, feature = "fuzzing"))]

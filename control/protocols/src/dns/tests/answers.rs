@@ -236,3 +236,23 @@ proptest! {
         fuzz::ask(&bytes);
     }
 }
+
+#[test]
+fn names_of_a_large_answer_are_compressed() {
+    use hickory_proto::rr::{RData, Record, rdata};
+
+    let name = Name::from_ascii("a-rather-long-name.in-a-long-zone.example.").unwrap();
+    let address = |number: u32| RData::A(rdata::A(number.into()));
+    let pointer =
+        |number: u32| RData::PTR(rdata::PTR(name.prepend_label(format!("h{number}")).unwrap()));
+    for data in [&address as &dyn Fn(u32) -> RData, &pointer] {
+        let answers = (0..2_000).map(|number| Record::from_rdata(name.clone(), 60, data(number)));
+        let response = Response { answers: answers.collect(), ..Response::own() };
+        let asked = question(&name.to_ascii(), RecordType::ANY).to_vec().unwrap();
+        let bytes =
+            Request::read(&asked, QueryTransport::Stream).unwrap().respond(response.clone());
+        let heard = Message::from_vec(&bytes).unwrap();
+        assert!(!heard.metadata.truncation && heard.edns.is_some());
+        assert!(heard.answers == response.answers, "{} records", heard.answers.len());
+    }
+}
