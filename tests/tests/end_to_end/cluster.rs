@@ -542,6 +542,39 @@ fn versions(sites: &Sites, host: usize) -> Vec<u64> {
     members.iter().map(|member| member["version"].as_u64().unwrap()).collect()
 }
 
+/// The manager that a host knows as the leader.
+fn leader(sites: &Sites, host: usize) -> Option<usize> {
+    status(sites, host)["members"].as_array()?.iter().position(|member| member["leads"] == true)
+}
+
+#[test]
+fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
+    let plan =
+        (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(HostKind::Heddle, 1));
+    let mut sites = Sites::start(plan.clone());
+    (0..3).for_each(|host| sites.reconfigure(host, |text| alone(&text)));
+    gather(&sites, 3, plan.host_address(0));
+    for name in ["host-2", "host-3"] {
+        run(&sites, 0, &["cluster", "promote", name]);
+    }
+    eventually("all three decide", ELECTION, || {
+        let members = status(&sites, 0)["members"].take();
+        members.as_array()?.iter().all(|member| member["decides"] == true).then_some(())
+    });
+    sites.topology().wire().part(&[2]).unwrap();
+    eventually("it is missed", PATIENCE, || (state(&sites, 0, 2) == "dead").then_some(()));
+    sites.topology().wire().part(&[]).unwrap();
+    run(&sites, 2, &["network", "create", "before", "--driver", "overlay"]);
+    (0..3).for_each(|host| wait_for_network(&sites, host, "before"));
+    assert_eq!([0, 1, 2].map(|host| leader(&sites, host)), [Some(0); 3]);
+
+    sites.topology().wire().part(&[0]).unwrap();
+    let begun = Instant::now();
+    run(&sites, 1, &["network", "create", "after", "--driver", "overlay"]);
+    println!("figure: a network is created {:.1?} after the leader was cut off", begun.elapsed());
+    eventually("the leader is known", PATIENCE, || leader(&sites, 1).filter(|host| *host != 0));
+}
+
 #[test]
 fn hosts_are_upgraded_one_by_one() {
     let plan =

@@ -497,8 +497,10 @@ impl LocalNode {
             side.client(Arc::new(trusted)).ok()
         };
         let wires = RaftTransport { client: Rc::new(client), places: self.office.places() };
-        let manager = Manager::open(host, &self.directory, wires, decides).await?;
+        let manager = Manager::open(host, &self.directory, wires.clone(), decides).await?;
         self.office.appoint(Some(manager.clone()));
+        let pre_vote = move |to, address, poll| wires.clone().pre_vote(to, address, poll);
+        self.managing.spawn_local(manager.clone().keep_leader(pre_vote));
         self.managing.spawn_local(manager.clone().tend());
         self.managing.spawn_local(manager.clone().turn_keys());
         Ok(manager)

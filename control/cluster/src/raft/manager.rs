@@ -2,6 +2,7 @@
 //! keeps voters and learners in step with member roles and rotates the gossip keys.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::log_store::{self, LogStore};
 use super::state_machine::StateMachine;
-use super::transport::{APPEND, RaftTransport, SNAPSHOT, SnapshotMessage, VOTE};
+use super::transport::{APPEND, PRE_VOTE, RaftTransport, SNAPSHOT, SnapshotMessage, VOTE};
 use super::types::{RaftTypes, config};
 use crate::rpc::transport::RpcError;
 use crate::state::members::Change;
@@ -63,7 +64,7 @@ pub enum Error {
 /// This host as a manager. Copies are the same one.
 #[derive(Clone)]
 pub(crate) struct Manager {
-    own: HostId,
+    pub(super) own: HostId,
     pub(crate) raft: Raft<RaftTypes>,
     machine: StateMachine,
 }
@@ -269,6 +270,10 @@ impl Manager {
                 self.answer(body, async |entries| self.raft.append_entries(entries).await).await
             }
             VOTE => self.answer(body, async |vote| self.raft.vote(vote).await).await,
+            PRE_VOTE => {
+                let answer = async |poll| Ok::<_, Infallible>(self.would_vote(poll).await);
+                self.answer(body, answer).await
+            }
             SNAPSHOT => {
                 let install = async |SnapshotMessage { vote, meta, state }| {
                     let snapshot = Box::new(state.get().as_bytes().to_vec());

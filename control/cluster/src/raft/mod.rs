@@ -2,6 +2,7 @@
 //!
 //! A manager writes log entries to `managers.redb` before it acknowledges them.
 
+pub(crate) mod election;
 pub mod log_store;
 pub mod manager;
 pub mod state_machine;

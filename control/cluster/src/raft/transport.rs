@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use tokio::time::timeout;
 
+use super::election::PreVote;
 use super::types::{RaftTypes, Vote};
 use crate::HostId;
 use crate::rpc::client::RpcClient;
@@ -27,6 +28,8 @@ use crate::rpc::transport::RpcError;
 pub(super) const APPEND: &str = "/v1/managers/append";
 
 pub(super) const VOTE: &str = "/v1/managers/vote";
+
+pub(super) const PRE_VOTE: &str = "/v1/managers/pre-vote";
 
 pub(super) const SNAPSHOT: &str = "/v1/managers/snapshot";
 
@@ -46,6 +49,7 @@ pub(crate) type TlsClientFactory = Rc<dyn Fn(HostId) -> Option<Arc<ClientConfig>
 pub(crate) type HostAddresses = Rc<RefCell<BTreeMap<HostId, SocketAddr>>>;
 
 /// Creates Raft connections to other managers.
+#[derive(Clone)]
 pub(crate) struct RaftTransport {
     pub(crate) client: TlsClientFactory,
     pub(crate) places: HostAddresses,
@@ -57,6 +61,22 @@ pub(crate) struct RaftConnection {
     places: HostAddresses,
     /// There is none if its address makes no sense.
     line: Option<RpcClient>,
+}
+
+impl RaftTransport {
+    /// Sends a pre-vote by a new connection. A manager that does not know the request refuses.
+    pub(crate) async fn pre_vote(
+        self,
+        to: HostId,
+        address: SocketAddr,
+        poll: PreVote,
+    ) -> Option<bool> {
+        let address = self.places.borrow().get(&to).copied().unwrap_or(address);
+        match RpcClient::new(address, (self.client)(to)?).ask(PRE_VOTE, &poll).await {
+            Ok(agrees) => agrees,
+            Err(error) => (!error.is_passing()).then_some(false),
+        }
+    }
 }
 
 impl RaftNetworkFactory<RaftTypes> for RaftTransport {

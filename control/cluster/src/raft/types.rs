@@ -33,19 +33,25 @@ pub type Vote = openraft::Vote<HostId>;
 /// Why something could not be kept. It ends this manager's part.
 pub type StorageError = openraft::StorageError<HostId>;
 
-/// The leader's heartbeat interval. Followers have the same time to respond.
-const HEARTBEAT_INTERVAL_MS: u64 = 1_000;
-/// The range of the election timeout. It allows for slow disks.
-const ELECTION_TIMEOUT_MS: (u64, u64) = (3_000, 6_000);
+/// How long a follower has to store entries and respond.
+pub(super) const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a voter has to store its vote and respond.
+pub(super) const VOTE_TIMEOUT: Duration = Duration::from_millis(1_400);
+/// For so long after a heartbeat, a follower votes for no other manager.
+pub(super) const LEADER_LEASE: Duration = Duration::from_millis(1_500);
 
 /// How managers take turns. A snapshot is made after so many `entries`, and an eighth of them kept for those who are a
 /// little behind.
 pub fn config(entries: u64) -> Config {
+    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Config {
         cluster_name: "heddle".to_owned(),
-        heartbeat_interval: HEARTBEAT_INTERVAL_MS,
-        election_timeout_min: ELECTION_TIMEOUT_MS.0,
-        election_timeout_max: ELECTION_TIMEOUT_MS.1,
+        // Without its timers (see `election`), openraft uses the three times only in these roles.
+        enable_heartbeat: false,
+        enable_elect: false,
+        heartbeat_interval: millis(RPC_TIMEOUT),
+        election_timeout_min: millis(VOTE_TIMEOUT),
+        election_timeout_max: millis(LEADER_LEASE),
         install_snapshot_timeout: 30_000,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(entries),
         replication_lag_threshold: entries,

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::Request;
@@ -28,11 +29,18 @@ pub(crate) struct RpcClient {
     tls: Arc<ClientConfig>,
     open: Option<SendRequest<Full<Bytes>>>,
     is_alert: bool,
+    /// The timeout of the TCP handshake alone.
+    handshake_timeout: Duration,
 }
 
 impl RpcClient {
     pub(crate) fn new(to: SocketAddr, tls: Arc<ClientConfig>) -> Self {
-        Self { to, tls, open: None, is_alert: false }
+        Self { to, tls, open: None, is_alert: false, handshake_timeout: CONNECT_TIMEOUT }
+    }
+
+    /// Gives up after this time if the TCP handshake is not complete.
+    pub(crate) fn within(self, handshake_timeout: Duration) -> Self {
+        Self { handshake_timeout, ..self }
     }
 
     /// Notices within seconds that nobody is there any more, also while it waits for an answer.
@@ -82,7 +90,8 @@ impl RpcClient {
 
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, RpcError> {
         let unreachable = |error| RpcError::Unreachable(self.to, error);
-        let stream = TcpStream::connect(self.to).await.map_err(unreachable)?;
+        let stream = timeout(self.handshake_timeout, TcpStream::connect(self.to)).await;
+        let stream = stream.map_err(|_| RpcError::Silent(self.to))?.map_err(unreachable)?;
         stream.set_nodelay(true).map_err(unreachable)?;
         if self.is_alert {
             keep_alive(&stream).map_err(unreachable)?;

@@ -9,16 +9,20 @@ use rustls::client::ClientConfig;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::rpc::client::RpcClient;
-use crate::rpc::transport::RpcError;
+use crate::rpc::transport::{CONNECT_TIMEOUT, RpcError};
 
 /// How long a request to the managers may take, including retries.
 pub(crate) const MANAGER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The delay before the next manager is tried.
 pub(crate) const FAILOVER_DELAY: Duration = Duration::from_millis(300);
+
+/// The TCP handshake timeout of a request's first attempts, so that a leader that is cut off delays it
+/// little beyond the election.
+const FIRST_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Asks one manager after the other, until one answers. Meanwhile it may become known where they are.
 pub(crate) async fn ask_any<T: DeserializeOwned>(
@@ -37,8 +41,13 @@ pub(crate) async fn ask_for<T: DeserializeOwned>(
     path: &str,
     body: &impl Serialize,
 ) -> Result<(T, SocketAddr), RpcError> {
-    try_each(managers, async |to| RpcClient::new(to, Arc::clone(client)).ask(path, body).await)
-        .await
+    let begun = Instant::now();
+    let ask = async |to| {
+        let is_early = begun.elapsed() < CONNECT_TIMEOUT;
+        let handshake = if is_early { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
+        RpcClient::new(to, Arc::clone(client)).within(handshake).ask(path, body).await
+    };
+    try_each(managers, ask).await
 }
 
 /// The same, whatever the way to a manager is.

@@ -217,6 +217,58 @@ fn nothing_is_given_twice_whatever_goes_wrong() {
     assert!(heard > 5 * count && containers > 5 * count, "hardly anything happens");
 }
 
+/// Runs a scenario with managers that all vote, of which the first one leads.
+fn with_voters(seed: u64, scenario: impl AsyncFnOnce(&World)) {
+    let _named = SeedReporter(seed);
+    types::seed(seed);
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    let runtime = runtime.enable_time().start_paused(true).build().unwrap();
+    runtime.block_on(LocalSet::new().run_until(async {
+        let world = Rc::new(World::new());
+        found(&world).await;
+        for id in (2..=MANAGERS).map(HostId) {
+            world.start(id).await;
+        }
+        sleep(Duration::from_millis(20_000 + Random.gen_range(0..1_000))).await;
+        assert_eq!(leader_and_term(&world, HostId(2)).0, Some(HostId(1)));
+        scenario(&world).await;
+    }));
+}
+
+fn leader_and_term(world: &World, id: HostId) -> (Option<HostId>, u64) {
+    let metrics = world.manager(id).unwrap().raft.metrics().borrow().clone();
+    (metrics.current_leader, metrics.current_term)
+}
+
+#[test]
+fn a_new_leader_is_elected_within_three_simulated_seconds() {
+    each(&seeds(50), |seed| {
+        with_voters(seed, async |world| {
+            world.crash(HostId(1));
+            sleep(Duration::from_secs(3)).await;
+            let (leader, _) = leader_and_term(world, HostId(2));
+            assert!(leader.is_some_and(|leader| leader != HostId(1)), "{leader:?}");
+        });
+    });
+}
+
+#[test]
+fn losses_and_an_isolated_follower_cause_no_election() {
+    each(&seeds(20), |seed| {
+        with_voters(seed, async |world| {
+            let before = leader_and_term(world, HostId(2));
+            let others = (1..=MANAGERS).map(HostId);
+            world.cut(others.flat_map(|other| [(HostId(2), other), (other, HostId(2))]));
+            sleep(Duration::from_secs(8)).await;
+            world.cut([]);
+            sleep(Duration::from_secs(3)).await;
+            world.loss.set(20);
+            sleep(Duration::from_secs(60)).await;
+            assert_eq!(leader_and_term(world, HostId(2)), before);
+        });
+    });
+}
+
 #[test]
 fn one_seed_is_one_history() {
     assert_eq!(history(67), history(67));

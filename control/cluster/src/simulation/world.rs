@@ -81,6 +81,11 @@ impl World {
         let disk = self.disk(id);
         let (told, started) = tokio::sync::oneshot::channel();
         let wires = SimulatedTransport { from: id, world: Rc::clone(self) };
+        let world = Rc::clone(self);
+        let pre_vote = move |to, _, poll| {
+            let world = Rc::clone(&world);
+            async move { world.call((id, to), async |one| one.would_vote(poll).await).await.ok()? }
+        };
         // All that it does ends with its own set of tasks.
         let work = async move {
             let opened = async {
@@ -89,6 +94,7 @@ impl World {
             match opened.await {
                 Ok(manager) => {
                     let _ = told.send(manager.clone());
+                    spawn_local(manager.clone().keep_leader(pre_vote));
                     manager.tend().await;
                 }
                 Err(error) => assert!(disk.is_full(), "what was synced is there: {error}"),

@@ -1,0 +1,127 @@
+//! Heartbeats and the start of elections.
+//!
+//! openraft's own timers add its leader lease to the election timeout, and tie the heartbeat interval to the
+//! timeout of a disk write, so they are not used. A follower that hears no leader first polls the other
+//! voters (pre-vote: D. Ongaro, Consensus: bridging theory and practice, 2014, 9.6). It starts an election
+//! if a majority agrees and the leader does not object, so one slow or isolated follower disturbs nobody.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use openraft::ServerState;
+use rand::Rng;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::manager::Manager;
+use super::types::{LEADER_LEASE, LogId, RPC_TIMEOUT, Random, VOTE_TIMEOUT};
+use crate::HostId;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+/// How long after the leader's lease a follower polls, and between two polls.
+const POLL_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
+/// How long a poll waits for the leader's objection.
+const OBJECTION_TIMEOUT: Duration = Duration::from_millis(300);
+/// After so long a follower needs no poll. Managers of the first release answer none.
+const FALLBACK_TIMEOUT: Range<Duration> = Duration::from_secs(9)..Duration::from_secs(12);
+
+/// Asks whether the sender would get a vote. The response is a boolean, or null.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct PreVote {
+    last_log: Option<LogId>,
+}
+
+/// What a manager knows of the leader.
+struct Leadership {
+    is_leader: bool,
+    /// The leader that this manager follows.
+    leader: Option<HostId>,
+    /// The time since its last heartbeat, or since this manager's last vote.
+    silence: Duration,
+}
+
+impl Manager {
+    /// Sends heartbeats as the leader, and starts elections as a follower, until Raft fails. `ask` sends a
+    /// pre-vote to a manager: `None` if there is no response, and `false` for a refusal.
+    pub(crate) async fn keep_leader<F: Future<Output = Option<bool>> + 'static>(
+        self,
+        ask: impl Fn(HostId, SocketAddr, PreVote) -> F,
+    ) {
+        let mut fallback = Random.gen_range(FALLBACK_TIMEOUT);
+        while let Some(Leadership { is_leader, leader, silence }) = self.leadership().await {
+            let pause = if is_leader {
+                let _ = self.raft.trigger().heartbeat().await;
+                HEARTBEAT_INTERVAL
+            } else if silence <= LEADER_LEASE {
+                // Short enough to send the first heartbeats after winning an election.
+                let left = LEADER_LEASE - silence + Random.gen_range(POLL_DELAY);
+                if leader.is_some() { left } else { left.min(RPC_TIMEOUT) }
+            } else {
+                let is_agreed = silence > fallback || self.poll(leader, &ask).await;
+                // The leader may have been heard during the poll.
+                if is_agreed && self.leadership().await.is_some_and(|now| now.silence >= silence) {
+                    let _ = self.raft.trigger().elect().await;
+                    fallback = Random.gen_range(FALLBACK_TIMEOUT);
+                }
+                Random.gen_range(POLL_DELAY)
+            };
+            sleep(pause).await;
+        }
+    }
+
+    /// Answers a pre-vote; `None` if Raft has failed here, so that a failed leader does not object.
+    pub(crate) async fn would_vote(&self, candidate: PreVote) -> Option<bool> {
+        let Leadership { is_leader, silence, .. } = self.leadership().await?;
+        Some(!is_leader && silence > LEADER_LEASE && candidate.last_log >= self.last_log())
+    }
+
+    /// Whether this manager is a voter, a majority would vote for it, and `leader` does not object.
+    async fn poll<F: Future<Output = Option<bool>> + 'static>(
+        &self,
+        leader: Option<HostId>,
+        ask: impl Fn(HostId, SocketAddr, PreVote) -> F,
+    ) -> bool {
+        let membership = self.raft.metrics().borrow().membership_config.membership().clone();
+        if !membership.voter_ids().any(|voter| voter == self.own) {
+            return false;
+        }
+        let (begun, mut answers) = (Instant::now(), JoinSet::new());
+        for voter in membership.voter_ids().filter(|voter| *voter != self.own) {
+            if let Some(address) = membership.get_node(&voter).and_then(|at| at.addr.parse().ok()) {
+                let answer = ask(voter, address, PreVote { last_log: self.last_log() });
+                answers.spawn_local(async move { (voter, answer.await) });
+            }
+        }
+        let mut agreed = BTreeSet::from([self.own]);
+        loop {
+            let mut groups = membership.get_joint_config().iter();
+            let is_majority = groups.all(|all| 2 * all.intersection(&agreed).count() > all.len());
+            let deadline = begun + if is_majority { OBJECTION_TIMEOUT } else { VOTE_TIMEOUT };
+            match timeout_at(deadline, answers.join_next()).await {
+                Ok(Some(Ok((voter, Some(true))))) => _ = agreed.insert(voter),
+                Ok(Some(Ok((voter, Some(false))))) if Some(voter) == leader => return false,
+                Ok(Some(_)) => {}
+                Ok(None) | Err(_) => return is_majority,
+            }
+        }
+    }
+
+    async fn leadership(&self) -> Option<Leadership> {
+        let leadership = self.raft.with_raft_state(|state| {
+            let vote = state.vote_ref();
+            Leadership {
+                is_leader: state.server_state == ServerState::Leader,
+                leader: vote.leader_id().voted_for().filter(|_| vote.is_committed()),
+                silence: state.vote_last_modified().map_or(Duration::ZERO, |at| at.elapsed()),
+            }
+        });
+        leadership.await.ok()
+    }
+
+    fn last_log(&self) -> Option<LogId> {
+        self.raft.data_metrics().borrow().last_log
+    }
+}
