@@ -55,7 +55,7 @@ pub use host::cluster::Cluster;
 pub use host::outside::{Firewall, OUTSIDE, Outside};
 pub use host::seed::{BadSeed, CLUSTER_PORT, Seed, UnresolvedSeeds, resolve_seeds};
 pub use host::{Host, MEMORY_FLOOR, Offload, Workers};
-pub use mistakes::malformed_addresses;
+pub use mistakes::{malformed_addresses, nft_identifier};
 pub use network::acl::{BadRule, Rule, RuleTarget};
 pub use network::dns::Dns;
 pub use network::driver::Driver;

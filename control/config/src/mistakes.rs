@@ -15,10 +15,11 @@ impl Config {
             problems.into_iter().map(move |problem| format!("{kind} `{name}`: {}", problem.advice))
         });
         let device = &self.outside.device;
-        let device = (!is_nft_identifier(device)).then(|| {
+        let device = (nft_identifier(device) != *device).then(|| {
             format!(
-                "outside.device: {device:?} also names an nftables table, and `nft -f` cannot load a \
-                 saved ruleset with that name; use letters, digits, `_`, `.` and `-`, and start with a letter"
+                "outside.device: nftables cannot name a table {device:?}, so heddle's is `{}`; use letters, \
+                 digits, `_`, `.` and `-`, and start with a letter",
+                nft_identifier(device)
             )
         });
         rules.chain(device).collect()
@@ -43,8 +44,9 @@ pub fn malformed_addresses(acl: Option<&[Rule]>) -> Vec<Problem> {
     problems.collect()
 }
 
-/// Whether nft's scanner takes it for a table name.
-fn is_nft_identifier(name: &str) -> bool {
-    name.starts_with(|c: char| c.is_ascii_alphabetic() || "_.".contains(c))
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+/// The nearest name that nft's scanner accepts for a table, so that a saved ruleset loads again.
+pub fn nft_identifier(name: &str) -> String {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+    let prefix = if name.starts_with(|c: char| c.is_ascii_digit() || c == '-') { "_" } else { "" };
+    format!("{prefix}{}", name.replace(|c| !is_allowed(c), "_"))
 }

@@ -141,7 +141,7 @@ impl Setup {
             netns: Self::current_netns(),
             underlay: underlay.map(|one| one.address).filter(|address| !address.is_unspecified()),
             vxlan_port: underlay.map_or(0, |underlay| underlay.spec.vxlan_port),
-            host_device: has_host_device.then(|| config.outside.device.clone()),
+            host_device: has_host_device.then(|| config.outside.device_name()),
             installs_nat: config.outside.firewall != Firewall::Off,
             adds_allow_rules: config.outside.firewall == Firewall::Auto,
             uses_veth: endpoints().any(|device| {
@@ -181,11 +181,11 @@ impl Setup {
         let members = setup.networks.iter().filter(|network| network.includes_host);
         let candidates: Vec<_> = members.flat_map(Network::candidates).collect();
         let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();
-        let foreign = routes::foreign(&config.outside.device)?;
+        let foreign = routes::foreign(&config.outside.device_name())?;
         let choice = routes::choose(&candidates, &BTreeMap::new(), &foreign, &peers);
         setup.note_unrouted(|candidate| choice.conflicts.get(candidate));
         if is_assumed {
-            setup.host_device = Some(config.outside.device.clone());
+            setup.host_device = Some(config.outside.device_name());
         }
         Ok(setup)
     }

@@ -172,7 +172,7 @@ impl Host {
 
     /// Removes the NAT table and the allow rules that an earlier process has left for a device.
     pub fn clear(&self, device: &str) {
-        remove_table(device);
+        remove_table(&config::nft_identifier(device));
         self.firewalls.clear(device);
     }
 
@@ -317,9 +317,11 @@ impl Host {
         let before = self.record.clone();
         if self.tables.is_empty() {
             // An earlier process may have installed these.
-            let guard = before.guarded.as_deref().map(ruleset::guard_name);
+            let guard = before.guarded.as_ref().map(|device| format!("{device}-guard"));
             let names =
                 guard.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
+            // The first release used names that nft cannot parse as they were.
+            let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
             self.tables.extend(names.map(|name| (name, Table::default())));
         }
         let enabling = VERSIONS.map(|is_v4| self.needs(is_v4) && forwarding::is_off(is_v4));

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
 
+use config::nft_identifier;
 use dataplane::device::netlink::address::Prefix;
 use dataplane::device::netlink::nftables::{
     Action, Chain, ChainKind, Hook, Match, Rule, Table, state, status,
@@ -70,7 +71,7 @@ pub(crate) fn nat(setup: &Setup) -> Table {
     if !proxied.is_empty() {
         chains.push(chain("input", ChainKind::Filter, Hook::Input, FILTER, proxied));
     }
-    Table { name: setup.device.clone(), port_sets, chains }
+    Table { name: nft_identifier(&setup.device), port_sets, chains }
 }
 
 /// Keeps internal networks from the proxy, which would connect them to other networks.
@@ -101,7 +102,7 @@ fn proxy_filter(setup: &Setup, sets: &mut PortSets) -> Vec<Rule> {
 
 /// The name of the [`guard`] table.
 pub(crate) fn guard_name(device: &str) -> String {
-    format!("{device}-guard")
+    format!("{}-guard", nft_identifier(device))
 }
 
 /// The table that keeps the host from routing between its links, for the IP versions whose

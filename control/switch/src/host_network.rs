@@ -219,7 +219,7 @@ impl Switch {
         let bridges = model.networks.values().filter_map(|network| network.spec.bridge());
         host.set_bridges(bridges.map(str::to_owned).collect());
         let has_changed =
-            host.choose_routes(&settings.device, &setup::candidates(model), &peers(model));
+            host.choose_routes(&settings.device_name(), &setup::candidates(model), &peers(model));
         self.ways.host_routes = Arc::new(host.choice().routed.clone());
         has_changed
     }

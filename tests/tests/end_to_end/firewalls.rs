@@ -317,3 +317,13 @@ fn beside_docker(docker_is_first: bool) {
     assert!(greeter::connect(neighbour.netns(), (HOST, PORT)).is_ok());
     assert!(!reaches(neighbour.netns(), THERE[0], PORT), "the host routes for its neighbour");
 }
+
+#[test]
+fn the_ruleset_loads_again_whatever_the_device_is_called() {
+    let world = World::start(plan("own\"\ndevice = '1a\"b;c'\n#"));
+    let saved = eventually("the table is installed", PATIENCE, || {
+        Some(on_host(&world, "nft list ruleset")).filter(|text| text.contains("masquerade"))
+    });
+    assert!(saved.contains("table inet _1a_b_c {"), "{saved}");
+    on_host(&world, "nft list ruleset | nft --check --file -");
+}

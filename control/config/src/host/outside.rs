@@ -96,6 +96,11 @@ impl Outside {
         has_gateway && !network.is_on_lan() && network.name != OUTSIDE
     }
 
+    /// The name that the device gets. nft cannot quote a `"` in it.
+    pub fn device_name(&self) -> String {
+        self.device.replace('"', "_")
+    }
+
     /// The network that leads outside.
     pub fn network(&self) -> Network {
         Network {
@@ -127,7 +132,7 @@ impl Outside {
         Port {
             network: OUTSIDE.to_owned(),
             name: OUTSIDE.to_owned(),
-            device: Device::Tap { netns, name: self.device.clone() },
+            device: Device::Tap { netns, name: self.device_name() },
             addresses: Vec::new(),
             mac: None,
             aliases: Vec::new(),

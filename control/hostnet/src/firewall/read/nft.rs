@@ -13,7 +13,7 @@ use super::{sets, xtables};
 
 /// The tables with a chain for received or forwarded packets, except heddle's own.
 pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<Vec<Table>, Error> {
-    let own = [device.to_owned(), format!("{device}-guard")];
+    let own = [config::nft_identifier(device), crate::ruleset::guard_name(device)];
     let mut tables = BTreeMap::new();
     for ListedChain { id, hook, drops } in nftables.chains()? {
         let version = match id.family {
