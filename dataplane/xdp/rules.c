@@ -40,6 +40,9 @@ struct tunnel {
     u16 zero;
 };
 
+/* The `vni` of an entry that only says that the port is heddle's. */
+enum { ANY_VNI = 0xffffffff };
+
 struct map tunnels SECTION("maps") = { MAP_HASH, sizeof(struct tunnel), sizeof(u32), 8192, NO_PREALLOC };
 
 /* The ports of an address that are heddle's: a bit each, lowest first, in blocks. A range costs nothing that way. */
@@ -76,7 +79,7 @@ enum { FRAGMENT_SECONDS = 30 };
 enum { MOST_EXTENSIONS = 4 };
 
 /* The first fragment of a tunnel's packet is neither: heddle does not put packets together, and the host may. */
-enum whose { OTHERS, OURS, MALFORMED, FRAGMENTED };
+enum whose { OTHERS, OURS, MALFORMED, FRAGMENTED, UNKNOWN_VNI };
 
 /* Why there is no protocol. */
 enum { CUT_SHORT = -1, IN_TRANSIT = -2 };
@@ -113,6 +116,7 @@ SECTION("xdp.frags") int heddle_rules(struct xdp_md *context)
     counters->passed++;
     counters->malformed += whose == MALFORMED;
     counters->fragments += whose == FRAGMENTED;
+    counters->unknown_vni += whose == UNKNOWN_VNI;
     return XDP_PASS;
 }
 
@@ -309,7 +313,10 @@ INLINE enum whose whose_datagram(
     if (!(local->services & TUNNELS && first & NET32(VXLAN_VNI_VALID)))
         return OTHERS;
     struct tunnel tunnel = { packet->destination, second & NET32(0xffffff00), port, 0 };
-    return !map_lookup(&tunnels, &tunnel) ? OTHERS : more ? FRAGMENTED : OURS;
+    if (map_lookup(&tunnels, &tunnel))
+        return more ? FRAGMENTED : OURS;
+    tunnel.vni = ANY_VNI;
+    return map_lookup(&tunnels, &tunnel) ? UNKNOWN_VNI : OTHERS;
 }
 
 /* Whether it is an error, and quotes what one of our ports has sent (RFC 1812, 4.3.2.3). */

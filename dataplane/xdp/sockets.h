@@ -7,13 +7,14 @@
 /* Sockets by receive queue. */
 struct map sockets SECTION("maps") = { MAP_XSKMAP, sizeof(u32), sizeof(u32), 256, 0 };
 
-/* What happened to frames, counted per CPU. Malformed ones and fragments are passed, too. */
+/* What happened to frames, counted per CPU. The last three are passed, too. */
 struct counters {
     u64 taken;
     u64 passed;
     u64 unserved;
     u64 malformed;
     u64 fragments;
+    u64 unknown_vni;
 };
 
 struct map counters SECTION("maps") = { MAP_PERCPU_ARRAY, sizeof(u32), sizeof(struct counters), 1, 0 };

@@ -210,7 +210,11 @@ fn the_host_keeps_what_is_its_own() {
     hosts.check_containers();
     hosts.check_host(&session);
 
+    let unknown = hosts.program("unknown_vni");
     hosts.send_vxlan(LATER, 67);
+    eventually("it is counted", PATIENCE, || {
+        (hosts.program("unknown_vni") > unknown).then_some(())
+    });
     let mut plan = hosts.topology.plan().clone();
     plan.settings.more =
         format!("[[network]]\nname = \"later\"\ndriver = \"overlay\"\nvni = {LATER}\n");

@@ -16,7 +16,7 @@ use crate::show::workers::Worker;
 /// and an accessor for the value, if there is one.
 type PortCounter = (&'static str, &'static str, fn(&Counts) -> Option<u64>);
 
-const PORT_COUNTERS: [PortCounter; 16] = [
+const PORT_COUNTERS: [PortCounter; 17] = [
     ("received_packets_total", "rx_packets", |c| Some(c.rx_packets)),
     ("received_bytes_total", "rx_bytes", |c| Some(c.rx_bytes)),
     ("transmitted_packets_total", "tx_packets", |c| Some(c.tx_packets)),
@@ -29,6 +29,7 @@ const PORT_COUNTERS: [PortCounter; 16] = [
     ("xdp_unserved_packets_total", "xdp.unserved", |c| c.xdp.map(|x| x.unserved)),
     ("xdp_malformed_packets_total", "xdp.malformed", |c| c.xdp.map(|x| x.malformed)),
     ("xdp_fragments_total", "xdp.fragments", |c| c.xdp.map(|x| x.fragments)),
+    ("xdp_unknown_vni_packets_total", "xdp.unknown_vni", |c| c.xdp.map(|x| x.unknown_vni)),
     ("af_xdp_empty_total", "af_xdp.fill_ring_empty", |c| c.af_xdp.map(|x| x.fill_ring_empty)),
     ("af_xdp_invalid_packets_total", "af_xdp.tx_invalid", |c| c.af_xdp.map(|x| x.tx_invalid)),
     ("af_xdp_foreign_frames_total", "af_xdp.foreign", |c| c.af_xdp.map(|x| x.foreign)),

@@ -72,6 +72,9 @@ pub struct Xdp {
     pub malformed: u64,
     /// Passed packets from peers that were IP fragments.
     pub fragments: u64,
+    /// Passed VXLAN packets for heddle's port with a VNI that it does not have.
+    #[serde(default)]
+    pub unknown_vni: u64,
 }
 
 /// AF_XDP socket counters since the port was created. Frames lost at these sockets are counted as
@@ -183,13 +186,14 @@ impl Counts {
 }
 
 impl Xdp {
-    fn named(self) -> [(&'static str, u64); 5] {
+    fn named(self) -> [(&'static str, u64); 6] {
         [
             ("xdp.taken", self.taken),
             ("xdp.passed", self.passed),
             ("xdp.unserved", self.unserved),
             ("xdp.malformed", self.malformed),
             ("xdp.fragments", self.fragments),
+            ("xdp.unknown_vni", self.unknown_vni),
         ]
     }
 }
@@ -263,8 +267,8 @@ pub(crate) fn drops(count: impl Fn(Reason) -> u64) -> BTreeMap<String, u64> {
 
 impl From<xdp::Counters> for Xdp {
     fn from(counters: xdp::Counters) -> Self {
-        let xdp::Counters { taken, passed, unserved, malformed, fragments } = counters;
-        Self { taken, passed, unserved, malformed, fragments }
+        let xdp::Counters { taken, passed, unserved, malformed, fragments, unknown_vni } = counters;
+        Self { taken, passed, unserved, malformed, fragments, unknown_vni }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Descriptions by counter name, without the port prefix. Drop reasons have their own.
-const DESCRIPTIONS: [(&str, &str); 27] = [
+const DESCRIPTIONS: [(&str, &str); 28] = [
     ("rx_packets", "Frames received. A GSO packet counts as one."),
     ("rx_bytes", "Bytes received, including the Ethernet header, excluding FCS."),
     ("tx_packets", "Frames passed to the device for transmission. A GSO packet counts as one."),
@@ -23,6 +23,11 @@ const DESCRIPTIONS: [(&str, &str); 27] = [
         "xdp.fragments",
         "Fragmented packets from peers, passed to the kernel: the path MTU is below the \
          underlay MTU.",
+    ),
+    (
+        "xdp.unknown_vni",
+        "VXLAN packets with a VNI that heddle does not have, passed to the kernel: a peer's `vni` \
+         differs, or they are for a VXLAN device of the host.",
     ),
     (
         "af_xdp.fill_ring_empty",

@@ -63,6 +63,7 @@ impl Port {
             unserved: sum.unserved + one.unserved,
             malformed: sum.malformed + one.malformed,
             fragments: sum.fragments + one.fragments,
+            unknown_vni: sum.unknown_vni + one.unknown_vni,
         })
     }
 

@@ -60,6 +60,8 @@ pub struct Counters {
     /// Packets of tunnels of heddle's that came in fragments: their first ones, left to the kernel
     /// as the others are; part of `passed`.
     pub fragments: u64,
+    /// VXLAN packets for heddle's port with another VNI, which may be the kernel's; part of `passed`.
+    pub unknown_vni: u64,
 }
 
 /// heddle's program for one device. Dropping it leaves an attached one where it is.
@@ -70,7 +72,7 @@ pub struct Program {
     /// What is loaded, until it is attached.
     ebpf: Option<Ebpf>,
     sockets: XskMap<MapData>,
-    counters: PerCpuArray<MapData, [u64; 5]>,
+    counters: PerCpuArray<MapData, [u64; 6]>,
     tables: Option<Tables>,
     rules: BTreeSet<Rule>,
 }
@@ -214,6 +216,7 @@ impl Program {
             unserved: sum(2),
             malformed: sum(3),
             fragments: sum(4),
+            unknown_vni: sum(5),
         })
     }
 

@@ -50,7 +50,7 @@ pub(super) static RULES: Object = Object {
 };
 
 const SOCKETS: Shape = Shape::new("sockets", MapType::XskMap, 4, 4, 256);
-const COUNTERS: Shape = Shape::new("counters", MapType::PerCpuArray, 4, 40, 1);
+const COUNTERS: Shape = Shape::new("counters", MapType::PerCpuArray, 4, 48, 1);
 
 impl Object {
     /// Gives the program to the kernel, over those pinned maps that are as it needs them; others

@@ -159,6 +159,9 @@ const VLAN_SHIFT: u32 = 16;
 /// The value of maps of which only the keys say something.
 const PRESENT: [u8; 4] = [1, 0, 0, 0];
 
+/// The VNI of an entry that only says that the port is heddle's.
+const ANY_VNI: u32 = u32::MAX;
+
 const SERVICE_TUNNELS: u32 = 1;
 const SERVICE_PORTS: u32 = 2;
 const SERVICE_SEALED: u32 = 4;
@@ -222,7 +225,8 @@ impl Compiled {
     fn finish(mut self) -> Result<Self, BadRules> {
         within("stations", self.stations.len(), MAX_MACS)?;
         within("addresses", self.addresses.len(), MAX_ADDRESSES)?;
-        within("VXLAN tunnels", self.tunnels.len(), MAX_TUNNELS)?;
+        let tunnels = self.tunnels.keys().filter(|key| key[16..20] != ANY_VNI.to_be_bytes());
+        within("VXLAN tunnels", tunnels.count(), MAX_TUNNELS)?;
         within("blocks of ports", self.ports.len(), MAX_BLOCKS)?;
         let kind = |kind, used: bool| if used { kind } else { 0 };
         self.kinds |= kind(KIND_STATIONS, !self.stations.is_empty())
@@ -237,13 +241,10 @@ impl Compiled {
     }
 
     fn add_tunnel(&mut self, address: IpAddr, port: u16, vni: Vni) {
-        let key = Tunnel {
-            address: octets(address),
-            vni: U32::new(vni.to_u32() << 8),
-            port: U16::new(port),
-            zero: [0; 2],
-        };
-        self.tunnels.insert(transmute!(key), PRESENT);
+        for vni in [vni.to_u32() << 8, ANY_VNI] {
+            let (address, vni, port) = (octets(address), U32::new(vni), U16::new(port));
+            self.tunnels.insert(transmute!(Tunnel { address, vni, port, zero: [0; 2] }), PRESENT);
+        }
     }
 
     fn add_ports(&mut self, address: IpAddr, transport: Transport, ports: PortRange) {
