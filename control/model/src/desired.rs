@@ -104,6 +104,8 @@ pub struct Desired {
     pub(crate) services: Vec<(Origin, Arc<config::Service>)>,
     /// What of the host's ports is not chosen for services: protocols and numbers.
     pub(crate) occupied: BTreeSet<(u8, u16)>,
+    /// Whether a static SA sends in tunnel mode.
+    pub(crate) has_tunnel_sa: bool,
     census: ObjectValidator,
 }
 
@@ -121,6 +123,7 @@ impl Desired {
         }
         for sa in &config.sas {
             note(&mut skipped, &sa.peer, desired.census.add_sa(sa));
+            desired.has_tunnel_sa |= sa.tunnel && sa.direction == config::Direction::Out;
         }
         for network in &config.networks {
             note(&mut skipped, &network.name, desired.network(Origin::File, network.clone()));

@@ -5,6 +5,7 @@ use std::os::fd::BorrowedFd;
 
 use super::{Port, ReceiveStatus, Refused};
 use crate::counters::PortCounters;
+use crate::engine::BATCH;
 use crate::memory::{Frame, Lent, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
@@ -14,7 +15,11 @@ pub struct Bundle {
     queues: Vec<Box<dyn Port>>,
     /// The queue that the next receive starts with, so that a busy one cannot starve the others.
     next: usize,
+    /// Selects the packets that the last queue transmits instead; and room for them.
+    diversion: Option<(Selector, Vec<Packet>)>,
 }
+
+type Selector = fn(&Packet) -> bool;
 
 impl Bundle {
     /// One port of these queues.
@@ -25,7 +30,12 @@ impl Bundle {
     pub fn new(queues: impl Into<Vec<Box<dyn Port>>>) -> Self {
         let queues = queues.into();
         assert!(!queues.is_empty(), "a bundle needs a queue to transmit by");
-        Self { queues, next: 0 }
+        Self { queues, next: 0, diversion: None }
+    }
+
+    /// The same, with the last queue transmitting the packets that `selects` returns true for.
+    pub(super) fn diverting(self, selects: Selector) -> Self {
+        Self { diversion: Some((selects, Vec::with_capacity(BATCH))), ..self }
     }
 }
 
@@ -59,7 +69,15 @@ impl Port for Bundle {
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
-        self.queues[0].transmit(pool, packets)
+        let Some((selects, diverted)) = &mut self.diversion else {
+            return self.queues[0].transmit(pool, packets);
+        };
+        diverted.extend(packets.extract_if(.., |packet| selects(packet)));
+        let mut refused = self.queues[0].transmit(pool, packets);
+        if let Some(last) = self.queues.last_mut() {
+            refused.add(last.transmit(pool, diverted));
+        }
+        refused
     }
 
     fn capabilities(&self) -> Capabilities {

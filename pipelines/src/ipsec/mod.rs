@@ -21,5 +21,6 @@ mod seal;
 #[cfg(all(test, not(loom)))]
 mod tests;
 
+pub(crate) use open::is_esp;
 pub use open::open;
 pub use seal::{encrypt, wrap};

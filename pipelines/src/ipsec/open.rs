@@ -27,11 +27,7 @@ use crate::tables::{Role, Tables};
 #[inline(always)]
 pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Packet) -> Step {
     let Role::Underlay(underlay) = &tables.port(packet.in_port).role else { return Continue(()) };
-    let place = match underlay.address {
-        IpAddr::V4(own) => find::<V4>(packet.data(), &own.octets()),
-        IpAddr::V6(own) => find::<V6>(packet.data(), &own.octets()),
-    };
-    let Some(place) = place else { return Continue(()) };
+    let Some(place) = locate(underlay.address, packet) else { return Continue(()) };
     if T::ON {
         packet.layers = parse(packet.data());
         let sealed = packet.data().get(place.sealed.clone()).unwrap_or_default();
@@ -47,6 +43,20 @@ pub fn open<T: Trace>(state: &mut WorkerState, tables: &Tables, packet: &mut Pac
             state.watched::<T>(|watch, _| watch.decided(verdict));
             Break(verdict)
         }
+    }
+}
+
+/// Whether it is an ESP packet for this address.
+#[cold]
+pub(crate) fn is_esp(address: IpAddr, packet: &Packet) -> bool {
+    locate(address, packet).is_some()
+}
+
+#[inline(always)]
+fn locate(address: IpAddr, packet: &Packet) -> Option<Offsets> {
+    match address {
+        IpAddr::V4(own) => find::<V4>(packet.data(), &own.octets()),
+        IpAddr::V6(own) => find::<V6>(packet.data(), &own.octets()),
     }
 }
 

@@ -26,7 +26,7 @@ use crate::tables::fdb::Key;
 use crate::tables::maps::Neighbor;
 use crate::tables::tunnels::Underlay;
 use crate::tables::{Role, Tables};
-use crate::{bridge, drops};
+use crate::{bridge, drops, ipsec};
 
 /// Frames of a peer: they lose their outer headers, and must be from one of its stations. The walk of
 /// what is no peer's ends.
@@ -55,6 +55,10 @@ fn decap<T: Trace>(
     let (address, port) = (underlay.address, underlay.port);
     let arrival = match Decap::of(packet.data(), packet.offload, address, port) {
         Ok(arrival) => arrival,
+        // Without any SA, nothing tries to decrypt it.
+        Err(drops::NOT_TUNNELED) if ipsec::is_esp(address, packet) => {
+            return drop(drops::UNKNOWN_SPI);
+        }
         Err(reason) => return drop(reason),
     };
     if !matches!(from.port.role, Role::Tunnel(_)) || from.segment == SegmentId::NONE {

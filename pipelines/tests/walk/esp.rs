@@ -311,6 +311,14 @@ fn a_sealed_packet_of_a_network_that_is_not_there_is_refused() {
 }
 
 #[test]
+fn esp_without_any_association_has_an_unknown_spi() {
+    let (mut bench, mut first) = (here(), peer(0));
+    let spis: Vec<_> = bench.tables().inbound.iter().map(|association| association.spi).collect();
+    bench.change(|tables| spis.into_iter().for_each(|spi| _ = tables.inbound.remove(spi)));
+    assert_eq!(bench.send(UNDERLAY.0, &from_peer(&mut first, 0, 67)).dropped, ["unknown_spi"]);
+}
+
+#[test]
 fn each_copy_of_a_flood_is_for_one_peer() {
     let mut bench = here();
     let question = arp(ArpOperation::REQUEST, mac(0), (mac(0), v4(0)), v4(99));

@@ -149,7 +149,7 @@ fn nothing_is_lost_when_the_first_encrypted_network_comes() {
     let (socket, address) = (stranger.unwrap().unwrap(), sites.topology().plan().host_address(0));
     eventually("what a stranger sends is refused", PATIENCE, || {
         socket.send_to(&[1; 67], (address, 4500)).unwrap();
-        (sites.drops(0, "not_tunneled") > 0).then_some(())
+        (sites.drops(0, "unknown_spi") > 0).then_some(())
     });
     for flow in flows {
         let arrivals = flow.stop();
@@ -336,4 +336,23 @@ fn a_setting_selects_aws_lc() {
     );
     host.start_heddle();
     host.run("grep implementation=aws-lc /var/log/heddle");
+}
+
+#[test]
+fn static_keys_use_port_4500_at_both_ends_and_tunnel_mode_lowers_the_mtu() {
+    let mut sites = start(Family::V4, "udp");
+    for host in [0, 1] {
+        let tunnel = |text: String| text.replace("[[sa]]\n", "[[sa]]\nmode = \"tunnel\"\n");
+        sites.configure(host, tunnel);
+        sites.hand_over(host);
+        let shown = sites.show(host, "networks");
+        let web = shown["networks"].as_array().unwrap().iter().find(|one| one["name"] == "web");
+        assert_eq!(web.unwrap()["mtu"], 1_388, "{shown}");
+    }
+    let listener = Listener::open(sites.topology().host(1).netns()).unwrap();
+    assert_eq!(sites.lost([0, 1], Family::V4, 1_360), 0);
+    let frames = listener.frames().unwrap();
+    let is_esp = |frame: &&Vec<u8>| frame.get(36..38) == Some(&[0x11, 0x94]) && frame[23] == 17;
+    let sources: Vec<_> = frames.iter().filter(is_esp).map(|frame| &frame[34..36]).collect();
+    assert!(sources.len() >= 6 && sources.iter().all(|port| port == &[0x11, 0x94]), "{sources:?}");
 }

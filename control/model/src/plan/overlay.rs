@@ -112,7 +112,7 @@ impl Planner<'_> {
     ///
     /// What a network has it keeps when the device's MTU falls: its endpoints have connections that
     /// count on it, and are told by ICMP. Of a device that is not there yet nothing is too much.
-    pub(crate) fn fit_mtu(&mut self, spec: &config::Network) -> Option<Mtu> {
+    pub(crate) fn fit_mtu(&mut self, spec: &config::Network, desired: &Desired) -> Option<Mtu> {
         let Some(overlay) = &spec.overlay else { return Some(spec.mtu) };
         let underlay = self.next.model.underlay.as_ref()?;
         let most = overlay_mtu(underlay.mtu, underlay.address.is_ipv6(), overlay.encrypted);
@@ -127,8 +127,15 @@ impl Planner<'_> {
             })
         });
         let had = had.map(|old| old.mtu);
+        // Tunnel mode repeats the outer IP header. An explicit MTU may ignore that, and rely on ICMP.
+        let repeated = match underlay.address {
+            _ if !(overlay.encrypted && desired.has_tunnel_sa) => 0,
+            IpAddr::V4(_) => 20,
+            IpAddr::V6(_) => 40,
+        };
+        let derived = most.and_then(|most| Mtu::new(most.bytes().checked_sub(repeated)?));
         let wanted = match overlay.derives_mtu {
-            true => least.max(most.unwrap_or(least)).max(had.unwrap_or(least)),
+            true => least.max(derived.unwrap_or(least)).max(had.unwrap_or(least)),
             false => spec.mtu,
         };
         let fits = most.is_some_and(|most| wanted <= most);

@@ -92,7 +92,7 @@ impl<'a> Planner<'a> {
         let services = desired.services.iter().filter(|(_, service)| service.is_published());
         let publishing: HashSet<&str> = services.map(|(_, service)| &*service.network).collect();
         for (origin, spec) in &desired.networks {
-            self.place_network(*origin, spec, publishing.contains(&*spec.name));
+            self.place_network(desired, (*origin, spec), publishing.contains(&*spec.name));
         }
         let models = &self.next.model.networks;
         let gone = self.next.ipam.networks().filter(|name| !models.contains_key(*name));
@@ -101,7 +101,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn place_network(&mut self, origin: Origin, spec: &config::Network, publishes: bool) {
+    fn place_network(
+        &mut self,
+        desired: &Desired,
+        (origin, spec): (Origin, &config::Network),
+        publishes: bool,
+    ) {
         let old = self.old.networks.get(&spec.name);
         let (mut vlan, mut trunk) = (None, None);
         let id = if let Some(parent) = &spec.parent {
@@ -119,7 +124,7 @@ impl<'a> Planner<'a> {
             let Some(id) = self.number(&spec.name, id) else { return };
             id
         };
-        let Some(mtu) = self.fit_mtu(spec) else { return };
+        let Some(mtu) = self.fit_mtu(spec, desired) else { return };
         let same = old.filter(|old| old.id == id);
         let owner = Owner::Gateway(&spec.name);
         let host = same.map_or_else(|| self.next.ids.port_of(owner), |old| Ok(old.host));

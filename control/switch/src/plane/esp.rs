@@ -84,7 +84,7 @@ impl Port {
         };
         *esp = Sockets::Open;
         for (queue, (worker, counters)) in queues.zip(workers.iter().zip(&self.counters)) {
-            let extend = |clear| Box::new(udp::Both::new([clear, queue])) as _;
+            let extend = |clear| Box::new(udp::both([clear, queue])) as _;
             match worker.extend(port, Arc::clone(counters), extend) {
                 Ok(()) => {}
                 Err(error @ WorkerError::Ended(_)) => return Err(error),

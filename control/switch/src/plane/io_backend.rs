@@ -178,7 +178,7 @@ fn open_udp(
     let sealed = if tunnels.sealed { open(wire::esp::UDP_PORT).ok() } else { None };
     let (esp, places) = match sealed {
         Some(sealed) => {
-            let both = clear.zip(sealed).map(|(clear, sealed)| udp::Both::new([clear, sealed]));
+            let both = clear.zip(sealed).map(|(clear, sealed)| udp::both([clear, sealed]));
             (esp::Sockets::Open, both.map(|both| Placement::Here(Box::new(both))).collect())
         }
         None => (esp::Sockets::Unwanted, clear.map(Placement::Here).collect()),

@@ -136,7 +136,9 @@ fn sending(sa: &StaticSa, first_iv: u64) -> Option<Outbound> {
     let association = Outbound::new(sa.spec.spi, sa.key()?, first_iv);
     let association = if sa.spec.esn { association } else { association.short() };
     let association = if sa.spec.tunnel { association.in_tunnel() } else { association };
-    Some(wrap(association, sa.in_udp))
+    // Other implementations expect the port of IKE at both ends (RFC 3948, 2.1).
+    let ports = UdpEncap { source_port: UDP_PORT, destination_port: UDP_PORT };
+    Some(if sa.in_udp { association.in_udp(ports) } else { association })
 }
 
 /// The association with its packets in UDP, or as it is.
@@ -144,7 +146,7 @@ pub fn wrap(association: Outbound, in_udp: bool) -> Outbound {
     if !in_udp {
         return association;
     }
-    // From the range of dynamic ports (RFC 6335, 6), one for each association.
+    // From the range of dynamic ports (RFC 6335, 6), one for each association, so that they reach different queues.
     #[expect(clippy::cast_possible_truncation, reason = "of the lower bits")]
     let source_port = 0xc000 | association.spi.to_u32() as u16;
     association.in_udp(UdpEncap { source_port, destination_port: UDP_PORT })

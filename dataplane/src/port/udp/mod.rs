@@ -3,7 +3,7 @@
 //! The pipeline sees packets as they are on the wire: the port prepends Ethernet, IP and UDP
 //! headers on receive, and strips them on transmit. The kernel writes its own from the address,
 //! port and traffic class. The source port follows from the choice of socket: it is not the
-//! packet's, but varies by flow in the same way.
+//! packet's, but varies by flow in the same way. Only ESP's port 4500 is kept.
 //!
 //! Neither checksums nor segmentation of inner packets are left to the kernel (`UDP_SEGMENT` splits
 //! bytes and writes no inner headers). The outer UDP checksum is always sent, since GRO needs it,
@@ -31,9 +31,9 @@ use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
-use crate::wire::partial;
+use crate::wire::{esp, partial};
 use behind_device::BehindDevice;
-use outer::Writer;
+use outer::{Address, Writer};
 use receive::ReceiveBuffers;
 use socket::Sockets;
 use transmit::Sender;
@@ -45,6 +45,13 @@ const DROP_POLL_MESSAGES: usize = 64;
 
 /// One worker's queues on two UDP ports: that of VXLAN, and that of ESP in UDP (RFC 3948).
 pub type Both = super::bundle::Bundle;
+
+/// Joins those queues. ESP from port 4500 leaves by the second.
+pub fn both(queues: [Box<dyn Port>; 2]) -> Both {
+    Both::new(queues).diverting(|packet| {
+        Address::of(packet.data()).is_some_and(|address| address.source_port == esp::UDP_PORT)
+    })
+}
 
 /// One worker's sockets.
 #[derive(Debug)]
@@ -72,11 +79,17 @@ impl Queue {
     /// The port on the sockets of one worker that [`socket::open`] has answered.
     pub fn new(port: PortId, sockets: Sockets) -> Self {
         let Sockets { here, receiving, sending } = sockets;
+        let mut sender = Sender::new(sending);
+        if here.port() == esp::UDP_PORT
+            && let Ok(socket) = receiving.try_clone()
+        {
+            sender.keep_port(here.port(), socket);
+        }
         Self {
             receiving,
             landings: ReceiveBuffers::new(port),
             writer: Writer::new(here),
-            sender: Sender::new(sending),
+            sender,
             unaudited: 0,
             lost: 0,
         }

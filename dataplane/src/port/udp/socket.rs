@@ -129,6 +129,8 @@ fn receiving(options: &Options, shared: bool) -> Result<OwnedFd, Error> {
     sockopt::set_socket_reuseport(&socket, shared).map_err(failed("SO_REUSEPORT"))?;
     sockopt::set_socket_recv_buffer_size_force(&socket, options.receive_bytes / 2)
         .map_err(failed("SO_RCVBUFFORCE"))?;
+    sockopt::set_socket_send_buffer_size_force(&socket, options.send_bytes / 2)
+        .map_err(failed("SO_SNDBUFFORCE"))?;
     system::take_trains(&socket).map_err(failed("UDP_GRO"))?;
     if options.address.is_ipv4() {
         sockopt::set_ip_recvtos(&socket, true).map_err(failed("IP_RECVTOS"))?;

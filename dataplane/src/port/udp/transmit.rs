@@ -34,6 +34,10 @@ const TRAIN_BYTES: usize = 65_000;
 #[derive(Debug)]
 pub(super) struct Sender {
     sockets: Vec<OwnedFd>,
+    /// How many of them flows are spread over.
+    spread: usize,
+    /// The port of the socket after those, which sends only packets with this source port.
+    fixed: Option<u16>,
     /// Whether the kernel cuts trains.
     cuts: bool,
 }
@@ -41,12 +45,18 @@ pub(super) struct Sender {
 impl Sender {
     /// Sends by these sockets.
     pub(super) fn new(sockets: Vec<OwnedFd>) -> Self {
-        Self { sockets, cuts: true }
+        Self { spread: sockets.len(), sockets, fixed: None, cuts: true }
     }
 
-    /// All of them, in their order.
+    /// Sends packets with this source port by a socket that is bound to it.
+    pub(super) fn keep_port(&mut self, port: u16, socket: OwnedFd) {
+        self.sockets.push(socket);
+        self.fixed = Some(port);
+    }
+
+    /// Those of [`Sender::new`], in their order.
     pub(super) fn sockets(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.sockets.iter().map(AsFd::as_fd)
+        self.sockets[..self.spread].iter().map(AsFd::as_fd)
     }
 
     /// Sends all of `packets`, in order within each flow, and gives their frames back.
@@ -118,7 +128,10 @@ impl Sender {
     /// The socket for a flow.
     #[inline(always)]
     fn choose(&self, source_port: u16) -> usize {
-        usize::from(source_port) % self.sockets.len().max(1)
+        if Some(source_port) == self.fixed {
+            return self.spread;
+        }
+        usize::from(source_port) % self.spread.max(1)
     }
 }
 

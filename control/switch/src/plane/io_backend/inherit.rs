@@ -9,8 +9,8 @@ use std::sync::Arc;
 use dataplane::engine::Placement;
 use dataplane::port::af_packet::socket::{Frames, Socket};
 use dataplane::port::af_xdp::{AfXdp, Mode};
+use dataplane::port::udp;
 use dataplane::port::udp::socket::Sockets;
-use dataplane::port::udp::{self, Both};
 use dataplane::port::{Port, af_packet};
 use dataplane::sockopt;
 use dataplane::wire::esp::UDP_PORT;
@@ -216,7 +216,7 @@ fn queue(
             }
             let sealed = files.split_off(files.len() / 2);
             let both = [queue(files, tunnels.port)?, queue(sealed, UDP_PORT)?];
-            return Some(Box::new(Both::new(both)));
+            return Some(Box::new(udp::both(both)));
         }
     };
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
