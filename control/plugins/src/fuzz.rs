@@ -1,7 +1,56 @@
 //! Fuzz entry point for the requests of Docker, CNI runtimes and netavark.
 
+use std::path::{Path, PathBuf};
+
 use crate::cni::{self, netavark};
 use crate::docker;
+
+/// What a front end has acknowledged.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Effect {
+    /// This endpoint exists.
+    Attached(String),
+    /// This endpoint does not exist.
+    Detached(String),
+    /// Anything else.
+    Other,
+}
+
+pub(crate) type Outcome = Result<Effect, Box<dyn std::error::Error>>;
+
+/// All front ends of one daemon.
+pub struct FrontEnds {
+    api: PathBuf,
+    netns: PathBuf,
+    docker: docker::Fuzzed,
+}
+
+impl FrontEnds {
+    /// Front ends for the daemon at `api`, with their state in a directory and a container at `netns`.
+    ///
+    /// # Panics
+    /// If the directory cannot be used.
+    pub fn open(api: &Path, state: &Path, netns: &Path) -> Self {
+        let docker = docker::Fuzzed::open(api, state).unwrap_or_else(|error| panic!("{error}"));
+        Self { api: api.to_owned(), netns: netns.to_owned(), docker }
+    }
+
+    /// Handles one request. `target` is a Docker plug-in method, `cni` (ADD), `cni COMMAND`, `netavark`
+    /// (setup) or `netavark teardown`.
+    ///
+    /// # Errors
+    /// The message that the runtime would get.
+    pub fn call(&self, target: &str, request: &str) -> Result<Effect, String> {
+        let paths = [&*self.api, &self.netns];
+        let outcome = match target.split_once(' ').unwrap_or((target, "")) {
+            ("cni", "") => cni::fuzz("ADD", paths, request),
+            ("cni", command) => cni::fuzz(command, paths, request),
+            ("netavark", command) => netavark::fuzz(command != "teardown", paths, request),
+            _ => self.docker.call(target, request),
+        };
+        outcome.map_err(|error| error.to_string())
+    }
+}
 
 /// Handles one request without a daemon. The first line of `script` is a Docker plug-in method, `cni`
 /// or `netavark`; the rest is the request body.

@@ -1,6 +1,7 @@
 //! Hostile frames: what strangers could send, by a generator or by a fuzzer, and a switch on
 //! in-memory ports that has to bear it.
 
+mod front_ends;
 mod generator;
 mod stage;
 mod templates;
@@ -15,6 +16,7 @@ use switch::adjacency::PeerPaths;
 use switch::compile;
 use zerocopy::{FromBytes, IntoBytes};
 
+pub use front_ends::knock;
 pub use generator::Generator;
 pub use stage::{PORTS, Stage};
 
@@ -83,9 +85,6 @@ pub use protocols::dns::fuzz::ask;
 
 /// What the fuzz target `datagram` does with its input.
 pub use cluster::fuzz::{hear, serve};
-
-/// What the fuzz target `door` does with its input.
-pub use plugins::fuzz::knock;
 
 /// What the fuzz target `config` does with its input: reads it as a configuration and, if it is
 /// one, compiles it as far as tables; if not, puts into words what is wrong.

@@ -69,6 +69,9 @@ fn members_of_a_cluster_may_ask_for_anything() {
 fn engines_and_runtimes_may_ask_for_anything() {
     for (file, bytes) in corpus("door", 8) {
         println!("{}", file.display());
-        hostile::knock(std::str::from_utf8(&bytes).unwrap());
+        let results = hostile::knock(std::str::from_utf8(&bytes).unwrap());
+        if file.to_string_lossy().ends_with("-lifecycle") {
+            assert!(results.iter().all(Result::is_ok), "{results:?}");
+        }
     }
 }

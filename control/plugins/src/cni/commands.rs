@@ -1,7 +1,5 @@
 //! The CNI commands: ADD, DEL, CHECK, GC and STATUS.
 
-use std::env;
-
 use client::objects::{EndpointSpec, Keys};
 use ipnet::IpNet;
 use serde_json::Value;
@@ -11,7 +9,7 @@ use super::attachments::{self, Attachments};
 use super::dhcp;
 use super::error::{CniError, Code};
 use super::ipam::{self, IpamResult, Route};
-use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS, endpoint, variable};
+use super::request::{Bandwidth, NAME_PREFIX, Request, VALID_ATTACHMENTS};
 use super::result::{Attached, Interface, IpConfig, entries};
 use super::sandbox::Sandbox;
 use crate::network::security_keys;
@@ -19,7 +17,7 @@ use crate::network::security_keys;
 /// ADD: attaches a container to a network.
 pub(super) fn add(request: &Request) -> Result<Value, CniError> {
     request.reject_unknown()?;
-    let sandbox = sandbox()?;
+    let sandbox = sandbox(request)?;
     if sandbox.addresses()?.is_some() {
         let why =
             format!("CNI_IFNAME is `{}`, which already exists in the container", sandbox.device);
@@ -29,13 +27,13 @@ pub(super) fn add(request: &Request) -> Result<Value, CniError> {
     let allocated = if request.uses_dhcp() { IpamResult::default() } else { ipam::add(request)? };
     attach(request, &heddle, &sandbox, allocated).inspect_err(|_| {
         _ = ipam::delegate(request, "DEL");
-        _ = endpoint().and_then(|name| heddle.detach(&name));
+        _ = request.endpoint().and_then(|name| heddle.detach(&name));
     })
 }
 
 /// DEL: removes whatever remains of an attachment.
 pub(super) fn delete(request: &Request) -> Result<(), CniError> {
-    let (heddle, name) = (Attachments::at(&request.api)?, endpoint()?);
+    let (heddle, name) = (Attachments::at(&request.api)?, request.endpoint()?);
     let release = || ipam::delegate(request, "DEL").map(drop);
     if request.uses_dhcp() {
         // The lease is released through the device.
@@ -46,11 +44,11 @@ pub(super) fn delete(request: &Request) -> Result<(), CniError> {
 
 /// CHECK: verifies that the container still has what [`add`] configured.
 pub(super) fn check(request: &Request) -> Result<(), CniError> {
-    let sandbox = sandbox()?;
+    let sandbox = sandbox(request)?;
     let result = request.config.prev_result.as_ref();
     let result =
         result.ok_or_else(|| CniError::new(Code::InvalidConfig, "prevResult is missing"))?;
-    Attachments::at(&request.api)?.check(&endpoint()?)?;
+    Attachments::at(&request.api)?.check(&request.endpoint()?)?;
     let device = &sandbox.device;
     let gone = || CniError::new(Code::Heddle, format!("the container has no device `{device}`"));
     let addresses = sandbox.addresses()?.ok_or_else(gone)?;
@@ -101,8 +99,8 @@ pub(super) fn status(request: &Request) -> Result<(), CniError> {
     ipam::delegate(request, "STATUS").map(drop)
 }
 
-fn sandbox() -> Result<Sandbox, CniError> {
-    Ok(Sandbox { netns: variable("CNI_NETNS")?, device: variable("CNI_IFNAME")? })
+fn sandbox(request: &Request) -> Result<Sandbox, CniError> {
+    Ok(Sandbox { netns: request.variable("CNI_NETNS")?, device: request.variable("CNI_IFNAME")? })
 }
 
 /// The addresses that a result has for a container's device.
@@ -122,7 +120,8 @@ fn attach(
     allocated: IpamResult,
 ) -> Result<Value, CniError> {
     let options = &request.config.runtime_config;
-    let wanted = StaticAddresses::of(&request.config, &env::var("CNI_ARGS").unwrap_or_default())?;
+    let wanted =
+        StaticAddresses::of(&request.config, &request.variable("CNI_ARGS").unwrap_or_default())?;
     let mappings = options.port_mappings.iter().flatten();
     let ports =
         attachments::published(mappings.map(|port| {
@@ -137,7 +136,7 @@ fn attach(
         Some(_) => allocated.ips.iter().map(|ip| ip.address.to_string()).collect(),
         None => wanted.ips,
     };
-    let name = endpoint()?;
+    let name = request.endpoint()?;
     let spec = EndpointSpec {
         name: &name,
         network: &request.config.name,

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use super::error::{CniError, Code};
-use super::request::{Request, variable};
+use super::request::Request;
 use super::{COMMAND, MAX_INPUT_BYTES};
 
 /// The result of an IPAM plug-in; empty if heddle allocates the addresses.
@@ -59,7 +59,7 @@ pub(super) fn delegate(request: &Request, command: &str) -> Result<Value, CniErr
     let Some(plugin) = request.ipam() else { return Ok(Value::Null) };
     let failed =
         |error| CniError::new(Code::Io, format!("cannot run IPAM plug-in `{plugin}`: {error}"));
-    let mut process = Command::new(find(plugin)?);
+    let mut process = Command::new(find(plugin, &request.variable("CNI_PATH")?)?);
     process.env(COMMAND, command).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut process = process.spawn().map_err(failed)?;
     // A plug-in that reads no configuration may have exited already.
@@ -79,10 +79,9 @@ pub(super) fn delegate(request: &Request, command: &str) -> Result<Value, CniErr
     Err(CniError::new(code.map_or(Code::Io, Code::Delegated), message))
 }
 
-fn find(plugin: &str) -> Result<PathBuf, CniError> {
-    let path = variable("CNI_PATH")?;
+fn find(plugin: &str, path: &str) -> Result<PathBuf, CniError> {
     // The type must be a file name, not a path.
-    let mut directories = env::split_paths(&path).filter(|_| !plugin.contains('/'));
+    let mut directories = env::split_paths(path).filter(|_| !plugin.contains('/'));
     let found = directories
         .find_map(|directory| Some(directory.join(plugin)).filter(|file| file.is_file()));
     let absent = || format!("IPAM plug-in `{plugin}` not found in CNI_PATH ({path})");

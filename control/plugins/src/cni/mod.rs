@@ -14,6 +14,7 @@ mod request;
 mod result;
 mod sandbox;
 
+use std::env;
 use std::io::Read;
 use std::path::Path;
 
@@ -68,19 +69,40 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
+/// Runs a command for the device `eth0` of one container. It uses no other socket and no IPAM plug-in.
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) fn fuzz(command: &str, [api, netns]: [&Path; 2], text: &str) -> crate::fuzz::Outcome {
+    use crate::fuzz::Effect;
+
+    let netns = netns.to_string_lossy();
+    let variables = [("CNI_CONTAINERID", "one"), ("CNI_IFNAME", "eth0"), ("CNI_NETNS", &netns)];
+    let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let request = Request { api: api.to_owned(), variables, ..Request::read(api, text)? };
+    execute(command, &request)?;
+    Ok(match command {
+        "ADD" | "CHECK" => Effect::Attached(request.endpoint()?),
+        "DEL" => Effect::Detached(request.endpoint()?),
+        _ => Effect::Other,
+    })
+}
+
 fn dispatch(api: &Path, text: &str) -> Result<Value, CniError> {
-    let command = request::variable(COMMAND)?;
+    let command = env::var(COMMAND).ok().filter(|command| !command.is_empty());
+    let command = command.ok_or_else(|| request::not_set(COMMAND))?;
     if command == "VERSION" {
         return Ok(json!({ "cniVersion": version(text), "supportedVersions": VERSIONS }));
     }
     request::check_variables(&command)?;
-    let request = Request::read(api, text)?;
-    match &*command {
-        "ADD" => commands::add(&request),
-        "DEL" => commands::delete(&request).map(|()| Value::Null),
-        "CHECK" => commands::check(&request).map(|()| Value::Null),
-        "GC" => commands::collect(&request).map(|()| Value::Null),
-        "STATUS" => commands::status(&request).map(|()| Value::Null),
+    execute(&command, &Request::read(api, text)?)
+}
+
+fn execute(command: &str, request: &Request) -> Result<Value, CniError> {
+    match command {
+        "ADD" => commands::add(request),
+        "DEL" => commands::delete(request).map(|()| Value::Null),
+        "CHECK" => commands::check(request).map(|()| Value::Null),
+        "GC" => commands::collect(request).map(|()| Value::Null),
+        "STATUS" => commands::status(request).map(|()| Value::Null),
         _ => {
             let why = format!("{COMMAND} is `{command}`, which is not a CNI command");
             Err(CniError::new(Code::InvalidEnvironment, why))

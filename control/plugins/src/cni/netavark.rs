@@ -131,6 +131,21 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
+/// Runs `setup`, or else `teardown`. It uses no other socket.
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) fn fuzz(is_setup: bool, [api, netns]: [&Path; 2], text: &str) -> crate::fuzz::Outcome {
+    use crate::fuzz::Effect;
+
+    let mut container: Container = read(text)?;
+    container.network.options.iter_mut().for_each(|options| _ = options.remove("api"));
+    if is_setup {
+        setup(api, &netns.to_string_lossy(), &container)?;
+        return Ok(Effect::Attached(container.endpoint()));
+    }
+    teardown(api, &container)?;
+    Ok(Effect::Detached(container.endpoint()))
+}
+
 /// Creates or looks up a network, and returns Podman's description of it. heddle provides IPAM and
 /// DNS.
 fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {

@@ -26,6 +26,8 @@ pub(super) struct Request {
     /// The configuration text, for the IPAM plug-in.
     pub(super) text: String,
     pub(super) config: Config,
+    /// The environment variables that are not empty.
+    pub(super) variables: BTreeMap<String, String>,
 }
 
 /// The configuration's keys that CNI knows; the others are those of `[[network]]`.
@@ -164,7 +166,22 @@ impl Request {
             return Err(CniError::new(Code::InvalidConfig, why));
         }
         let api = config.api.clone().unwrap_or_else(|| api.to_owned());
-        Ok(Self { api, text: text.to_owned(), config })
+        let variables = env::vars_os().filter(|(_, value)| !value.is_empty());
+        let variables = variables.filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        Ok(Self { api, text: text.to_owned(), config, variables: variables.collect() })
+    }
+
+    /// A required environment variable.
+    pub(super) fn variable(&self, name: &str) -> Result<String, CniError> {
+        self.variables.get(name).cloned().ok_or_else(|| not_set(name))
+    }
+
+    /// The name of the container's endpoint.
+    pub(super) fn endpoint(&self) -> Result<String, CniError> {
+        let (container, device) = (self.variable("CNI_CONTAINERID")?, self.variable("CNI_IFNAME")?);
+        Ok(attachments::name(NAME_PREFIX, &container, &device))
     }
 
     /// Rejects unknown keys and capabilities.
@@ -258,19 +275,11 @@ fn is_identifier(text: &str) -> bool {
     text.starts_with(|first: char| first.is_ascii_alphanumeric()) && text.bytes().all(is_good)
 }
 
-/// The name of the container's endpoint.
-pub(super) fn endpoint() -> Result<String, CniError> {
-    let (container, device) = (variable("CNI_CONTAINERID")?, variable("CNI_IFNAME")?);
-    Ok(attachments::name(NAME_PREFIX, &container, &device))
-}
-
 /// The prefix of the names of CNI endpoints.
 pub(super) const NAME_PREFIX: &str = "cni";
 
-/// Reads a required environment variable.
-pub(super) fn variable(name: &str) -> Result<String, CniError> {
-    let value = env::var(name).ok().filter(|value| !value.is_empty());
-    value.ok_or_else(|| CniError::new(Code::InvalidEnvironment, format!("{name} is not set")))
+pub(super) fn not_set(name: &str) -> CniError {
+    CniError::new(Code::InvalidEnvironment, format!("{name} is not set"))
 }
 
 #[cfg(test)]

@@ -207,3 +207,29 @@ pub(crate) fn dry_run(method: &str, request: &str) -> Result<(), Box<dyn std::er
     runtime?.block_on(answer)?;
     Ok(())
 }
+
+/// A driver without its HTTP server.
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) struct Fuzzed(Driver);
+
+#[cfg(any(test, feature = "fuzzing"))]
+impl Fuzzed {
+    pub(crate) fn open(api: &Path, state: &Path) -> Result<Self, Error> {
+        Ok(Self(Driver::new(AsyncClient::at(api), StateFile::open(state)?, Scope::Local)))
+    }
+
+    pub(crate) fn call(&self, method: &str, request: &str) -> crate::fuzz::Outcome {
+        use crate::fuzz::Effect;
+
+        let body = read(request.as_bytes())?;
+        let endpoint = driver::object_name(body["EndpointID"].as_str().unwrap_or_default());
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let is_object = body.is_object();
+        runtime.block_on(self.0.handle(method, body))?;
+        Ok(match method {
+            "NetworkDriver.CreateEndpoint" if is_object => Effect::Attached(endpoint),
+            "NetworkDriver.DeleteEndpoint" if is_object => Effect::Detached(endpoint),
+            _ => Effect::Other,
+        })
+    }
+}

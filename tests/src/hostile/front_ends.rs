@@ -1,0 +1,156 @@
+//! The fuzz target `door`: requests of Docker, CNI runtimes and netavark to a daemon in this process, whose
+//! state is checked after each. It needs root, and runs in its own network and mount namespaces.
+
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::mpsc;
+use std::{fs, thread};
+
+use api::Api;
+use base::unix_socket::Socket;
+use config::service::BackendTarget;
+use daemon::Daemon;
+use dataplane::device::netns::{self, Netns};
+use ipnet::IpNet;
+use model::{Model, Origin};
+use nix::sched::{CloneFlags, unshare};
+use plugins::fuzz::{Effect, FrontEnds};
+use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::task::{LocalSet, spawn_local};
+
+const DIRECTORY: &str = "/run/door";
+const API: &str = "/run/door/heddle.sock";
+/// The daemon leaves the host's stack alone: the name of its device is taken.
+const CONFIG: &str = "[host]\nstate = \"/run/door/state\"\napi = \"/run/door/heddle.sock\"\n\
+                      memory = \"64MiB\"\noffload = \"off\"\n\
+                      [outside]\ndevice = \"lo\"\nsubnets = []\nmasquerade = false\n";
+/// The most requests of a script that are sent.
+const MAX_REQUESTS: usize = 16;
+
+/// The objects that were created through the API.
+#[derive(Debug, PartialEq)]
+struct Objects {
+    networks: BTreeMap<String, Vec<IpNet>>,
+    /// Each with its network and addresses.
+    endpoints: BTreeMap<String, (String, Vec<IpNet>)>,
+    services: BTreeMap<String, Vec<BackendTarget>>,
+}
+
+/// Sends the requests of a script: each is a line with its [target](FrontEnds::call), and a line of JSON.
+/// Returns their results.
+///
+/// # Panics
+///
+/// If the daemon's state is inconsistent, contradicts a reply, or is another after a restart.
+pub fn knock(script: &str) -> Vec<Result<Effect, String>> {
+    let lines: Vec<_> = script.lines().collect();
+    let run = || {
+        hide_host_files();
+        let container = Netns::create("container").unwrap();
+        let (results, last) = with_daemon(|objects| {
+            let front_ends = FrontEnds::open(API.as_ref(), DIRECTORY.as_ref(), container.path());
+            let call = |request: &[&str]| {
+                let before = objects();
+                let result = front_ends.call(request[0], request.get(1).unwrap_or(&""));
+                objects().check(&before, &result);
+                result
+            };
+            (lines.chunks(2).take(MAX_REQUESTS).map(call).collect(), objects())
+        });
+        assert_eq!(with_daemon(|objects| objects()), last, "after a restart");
+        results
+    };
+    netns::isolated(run).expect("it needs root")
+}
+
+/// Gives this thread, and those that it starts, empty directories for state and pins.
+fn hide_host_files() {
+    unshare(CloneFlags::CLONE_NEWNS).unwrap();
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC).unwrap();
+    for directory in ["/run", "/sys/fs/bpf"].into_iter().filter(|path| Path::new(path).is_dir()) {
+        mount("tmpfs", directory, "tmpfs", MountFlags::empty(), None).unwrap();
+    }
+    fs::create_dir(DIRECTORY).unwrap();
+    fs::write(Path::new(DIRECTORY).join("heddle.toml"), CONFIG).unwrap();
+}
+
+/// Runs a daemon on another thread during `work`, which can read its objects.
+fn with_daemon<T>(work: impl FnOnce(&dyn Fn() -> Objects) -> T) -> T {
+    let ((ask, asked), (answer, answers)) = (unbounded_channel(), mpsc::channel());
+    thread::scope(move |scope| {
+        scope.spawn(move || serve(asked, &answer));
+        let objects = || {
+            ask.send(()).unwrap();
+            answers.recv().unwrap()
+        };
+        // The socket exists after the first answer.
+        objects();
+        let result = work(&objects);
+        drop(ask);
+        result
+    })
+}
+
+fn serve(mut asked: UnboundedReceiver<()>, answer: &mpsc::Sender<Objects>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    LocalSet::new().block_on(&runtime, async {
+        let daemon = Daemon::start(&Path::new(DIRECTORY).join("heddle.toml")).unwrap();
+        let daemon = Rc::new(RefCell::new(daemon));
+        let socket = Socket::bind(Path::new(API), None).unwrap();
+        spawn_local(Api::new(Rc::clone(&daemon)).serve(socket, Rc::default()));
+        while asked.recv().await.is_some() {
+            answer.send(Objects::of(daemon.borrow().switch().inventory.model())).unwrap();
+        }
+    });
+}
+
+impl Objects {
+    fn of(model: &Model) -> Self {
+        let networks = model.networks.values().filter(|one| one.origin == Origin::Api).map(|one| {
+            (one.spec.name.clone(), one.spec.subnets.iter().map(|subnet| subnet.prefix).collect())
+        });
+        let endpoints = model.endpoints.values().filter(|one| one.origin == Origin::Api);
+        let endpoints = endpoints
+            .map(|one| (one.spec.name.clone(), (one.spec.network.clone(), one.addresses.clone())));
+        let services = model.services.values().map(|one| {
+            (one.spec.name.clone(), one.spec.backends.iter().map(|to| to.place.clone()).collect())
+        });
+        Self {
+            networks: networks.collect(),
+            endpoints: endpoints.collect(),
+            services: services.collect(),
+        }
+    }
+
+    /// Checks the objects after a request.
+    fn check(&self, before: &Self, result: &Result<Effect, String>) {
+        let mut used = BTreeSet::new();
+        for (name, (network, addresses)) in &self.endpoints {
+            for address in addresses {
+                assert!(
+                    used.insert((network, address.addr())),
+                    "{address} is used twice: {self:?}"
+                );
+                assert!(self.networks[network].contains(&address.trunc()), "{name}: {self:?}");
+            }
+        }
+        for backend in self.services.values().flatten() {
+            let exists = |name| self.endpoints.contains_key(name);
+            assert!(matches!(backend, BackendTarget::Endpoint(name) if exists(name)), "{self:?}");
+        }
+        match result {
+            Ok(Effect::Attached(name)) => assert!(self.endpoints.contains_key(name), "{self:?}"),
+            Ok(Effect::Detached(name)) => assert!(!self.endpoints.contains_key(name), "{self:?}"),
+            Ok(Effect::Other) => {}
+            Err(error) => {
+                let is_clean =
+                    self.endpoints.keys().all(|name| before.endpoints.contains_key(name))
+                        && self.services.keys().all(|name| before.services.contains_key(name));
+                assert!(is_clean && !error.is_empty(), "`{error}` has left {self:?}");
+            }
+        }
+    }
+}
