@@ -17,7 +17,7 @@ use dataplane::ids::{Mtu, SegmentId};
 use ipnet::IpNet;
 use pipelines::tables::trunk::Tagging;
 
-use crate::{Desired, Endpoint, Inventory, Link, Model, Uplink};
+use crate::{Desired, Endpoint, Inventory, Link, Model, PlanError, Uplink};
 pub use warnings::{rule_warnings, unknown_names, unresolved_references};
 
 /// What a configuration comes to on a host that has nothing yet. Its `Display` is for people.
@@ -46,10 +46,19 @@ pub fn check(path: &Path) -> Result<Summary, Report> {
     let plan = Inventory::default().plan_over(&desired, &unseen(), Duration::ZERO);
     let plan = plan.map_err(|errors| {
         let lines: Vec<String> = errors.iter().map(ToString::to_string).collect();
-        let expected =
-            "networks with enough addresses for their ports, and packets that fit the underlay";
-        let advice =
-            "give the network a larger subnet or ip_range, other addresses, or a smaller mtu";
+        let (expected, advice) = match errors.first() {
+            Some(PlanError::GatewayMac { .. } | PlanError::TakenMac { .. }) => {
+                ("a MAC address that is unique in its network", "change or remove the port's `mac`")
+            }
+            Some(PlanError::Address { .. } | PlanError::Vip { .. }) => (
+                "networks with enough addresses for their ports and services",
+                "give the network a larger subnet or ip_range, or use other addresses",
+            ),
+            Some(PlanError::Mtu { .. }) => {
+                ("packets that fit the underlay", "give the network a smaller mtu")
+            }
+            _ => ("objects that can exist together", ""),
+        };
         Report::whole(&file, Kind::Conflict, lines.join("; "), expected, advice)
     })?;
     Ok(Summary { file, config, model: plan.next.model().clone() })

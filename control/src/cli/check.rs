@@ -39,6 +39,15 @@ mod tests {
     }
 
     #[test]
+    fn the_advice_fits_the_conflict() {
+        let error = error(
+            "[[network]]\nname = \"web\"\ndriver = \"bridge\"\nsubnets = [\"10.0.9.0/24\"]\n[[port]]\n\
+             network = \"web\"\nname = \"a\"\nkind = \"memory\"\nmac = \"02:42:0a:00:09:01\"\n",
+        );
+        assert!(error.contains("remove the port's `mac`") && !error.contains("subnet"), "{error}");
+    }
+
+    #[test]
     fn mistakes_that_do_not_prevent_a_start_are_errors_here() {
         let error = error(
             "[outside]\ndevice = 'a\"b'\n[[network]]\nname = \"web\"\ndriver = \"bridge\"\n\
