@@ -129,6 +129,14 @@ pub trait Pipeline {
     /// Is called when all packets so far have been handed to their ports.
     fn flushed(&mut self) {}
 
+    /// When the packets that it has handed off to its own worker are to be walked again.
+    fn held_until(&self) -> Nanos {
+        Nanos(0)
+    }
+
+    /// Is called before they are.
+    fn release_held(&mut self) {}
+
     /// Is told of a packet that goes no further although it was decided, or emitted, otherwise:
     /// there was no way, or no memory for it.
     fn lost<T: Trace>(&mut self, _reason: Reason, _packet: &Packet) {}

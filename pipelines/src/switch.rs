@@ -252,6 +252,14 @@ impl Pipeline for Switch {
         }
     }
 
+    fn held_until(&self) -> Nanos {
+        self.state.fragments.due()
+    }
+
+    fn release_held(&mut self) {
+        self.state.fragments.release(self.state.now);
+    }
+
     fn lost<T: Trace>(&mut self, reason: Reason, packet: &Packet) {
         self.state.watched::<T>(|watch, now| watch.lost(reason, packet, now));
     }

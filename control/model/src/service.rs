@@ -1,5 +1,6 @@
 //! Services, and the status of their backends (draining, failing).
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +26,8 @@ pub struct Service {
     pub vips: Vec<IpAddr>,
     /// How each of its backends stands, in the order in which it names them.
     pub standings: Vec<BackendStatus>,
+    /// Backends that it no longer names and that still drain, each with the start of that, in order.
+    pub removed: Vec<(BackendTarget, Duration)>,
 }
 
 /// A backend's run-time status: drain progress and health.
@@ -90,10 +93,41 @@ impl Service {
         all.map(move |one| (one.0, share(one)))
     }
 
+    /// Its backends, including the removed ones that drain.
+    pub fn targets(&self) -> impl Iterator<Item = &BackendTarget> {
+        let named = self.spec.backends.iter().map(|backend| &backend.place);
+        named.chain(self.removed.iter().map(|(target, _)| target))
+    }
+
+    /// The value of [`Service::removed`] for a service that replaces `old`, or that starts with these `drains`.
+    pub(crate) fn removed(
+        old: Option<&Self>,
+        spec: &config::Service,
+        drains: &Drains,
+        now: Duration,
+    ) -> Vec<(BackendTarget, Duration)> {
+        // As in `standings`.
+        if let Some(old) = old.filter(|old| *old.spec == *spec) {
+            return old.removed.clone();
+        }
+        let mut removed: BTreeMap<_, _> = drains_of(drains, &spec.name).collect();
+        for (backend, share) in old.into_iter().flat_map(Self::backends) {
+            match share {
+                BackendEligibility::All => _ = removed.insert(&backend.place, now),
+                BackendEligibility::Nothing => _ = removed.remove(&backend.place),
+                BackendEligibility::Old | BackendEligibility::Rest => {}
+            }
+        }
+        spec.backends.iter().for_each(|backend| _ = removed.remove(&backend.place));
+        // The clock may have been set back.
+        let removed = removed.into_iter().map(|(target, since)| (target.clone(), since.min(now)));
+        let is_same_network = old.is_none_or(|old| old.spec.network == spec.network);
+        removed.filter(|(_, since)| is_same_network && !is_over(spec, Some(*since), now)).collect()
+    }
+
     /// Whether one of its backends is on this host.
     pub fn has_backend_here(&self, model: &Model) -> bool {
-        let mut places = self.spec.backends.iter().map(|backend| &backend.place);
-        places.any(|place| {
+        self.targets().any(|place| {
             model.resident(self.segment, place).is_some_and(|resident| resident.endpoint.is_some())
         })
     }
@@ -121,8 +155,11 @@ impl Service {
         }
         let standing = |backend: &config::service::Backend| {
             let drains = backend.state == State::Draining;
-            // The clock may have been set back.
-            let since = drains.then(|| had(&backend.place).map_or(now, |since| since.min(now)));
+            // One that was removed starts anew. The clock may have been set back.
+            let was_named =
+                |old: &Self| old.spec.backends.iter().any(|one| one.place == backend.place);
+            let had = drains.then(|| had(&backend.place).filter(|_| old.is_none_or(was_named)));
+            let since = had.map(|had| had.map_or(now, |since| since.min(now)));
             let before = old.filter(|_| spec.health.is_some()).and_then(|old| {
                 let place = old.spec.backends.iter().position(|one| one.place == backend.place)?;
                 old.standings.get(place)
@@ -132,6 +169,16 @@ impl Service {
         };
         spec.backends.iter().map(standing).collect()
     }
+}
+
+/// The backends of one service that drain, and since when.
+pub(crate) fn drains_of<'d>(
+    drains: &'d Drains,
+    service: &'d str,
+) -> impl Iterator<Item = (&'d BackendTarget, Duration)> {
+    let least = (service.to_owned(), BackendTarget::Endpoint(String::new()));
+    let own = drains.from(&least).take_while(move |((name, _), _)| name == service);
+    own.map(|((_, target), since)| (target, *since))
 }
 
 /// Whether what drains since then has done so for as long as it may.

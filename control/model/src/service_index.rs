@@ -78,8 +78,8 @@ fn places(
 }
 
 fn backings(service: &Service) -> impl Iterator<Item = (SegmentId, BackendTarget, String)> {
-    service.spec.backends.iter().map(|backend| {
-        let place = match &backend.place {
+    service.targets().map(|target| {
+        let place = match target {
             BackendTarget::Address(address, _) => BackendTarget::Address(*address, None),
             named => named.clone(),
         };

@@ -116,7 +116,7 @@ impl Switch {
     }
 
     /// How many connections were ever begun.
-    fn begun(&self) -> u64 {
+    pub(crate) fn begun(&self) -> u64 {
         self.plane.balancing().iter().map(|worker| worker.begun.read()).sum()
     }
 }

@@ -18,6 +18,9 @@ impl Switch {
         if let Some(plan) = self.inventory.pass(since_epoch()) {
             self.carry_out(plan)?;
         }
+        if !self.inventory.model().services.is_empty() {
+            self.plane.expire_connections(self.begun());
+        }
         self.weigh();
         self.restrain()?;
         let now = self.plane.now().tick();

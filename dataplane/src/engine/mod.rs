@@ -68,7 +68,8 @@ pub struct Engine<P> {
 
 impl<P: Pipeline> Engine<P> {
     /// An engine without ports.
-    pub fn new(pipeline: P, pool: Pool, neighbours: Rings) -> Self {
+    pub fn new(pipeline: P, pool: Pool, mut neighbours: Rings) -> Self {
+        neighbours.held.reserve(rings::HELD);
         Self {
             pipeline,
             pool,
@@ -194,14 +195,27 @@ impl<P: Pipeline> Engine<P> {
         busy
     }
 
-    /// Walks again what was held. Answers whether there was anything.
+    /// When [`Engine::run_errands`] will walk the packets that are held, if there are any.
+    pub fn held_until(&self) -> Option<Nanos> {
+        (!self.neighbours.held.is_empty()).then(|| self.pipeline.held_until())
+    }
+
+    /// Walks the held packets again if they are due. Returns whether it has.
     fn walk_held(&mut self, batch: &mut Vec<Packet>, now: Nanos) -> bool {
-        if self.neighbours.held.is_empty() {
+        if self.held_until().is_none_or(|due| now < due) {
             return false;
         }
         self.pipeline.begin(now);
-        batch.append(&mut self.neighbours.held);
-        self.run(batch);
+        self.pipeline.release_held();
+        // A batch comes from one port. Packets that are held again go to the end.
+        let mut left = self.neighbours.held.len();
+        while left > 0 {
+            let held = &mut self.neighbours.held;
+            let run = held[..left].iter().take_while(|one| one.in_port == held[0].in_port).count();
+            batch.extend(held.drain(..run));
+            left -= run;
+            self.run(batch);
+        }
         true
     }
 

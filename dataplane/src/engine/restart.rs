@@ -5,6 +5,7 @@ use std::os::fd::OwnedFd;
 
 use super::queue::{Sender, Slot};
 use super::{BATCH, Engine};
+use crate::drops;
 use crate::ids::PortId;
 use crate::memory::{Ledger, Lent, Packet, Reclaim};
 use crate::pipeline::Pipeline;
@@ -35,6 +36,9 @@ impl<P: Pipeline> Engine<P> {
         }
         busy |= self.run_errands(batch, now);
         self.flush();
+        while let Some(packet) = self.neighbours.held.pop() {
+            self.discard(drops::NO_QUEUE, packet);
+        }
         busy
     }
 

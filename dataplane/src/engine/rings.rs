@@ -79,12 +79,13 @@ pub struct Rings {
     pub from: Vec<Consumer<WorkerMessage>>,
     /// To heddle's own host stack.
     pub host: Option<RingSender<Punted>>,
-    /// What a worker hands to itself: it is walked again after everything that comes meanwhile.
+    /// What a worker hands to itself: it is walked again when the pipeline asks for that.
     pub held: Vec<Packet>,
 }
 
-/// Packets that may be held at a time.
-const HELD: usize = 64;
+/// Packets that may be held at a time, and those of one port: a datagram has up to 45 fragments of 1,500 bytes.
+pub(super) const HELD: usize = 128;
+const HELD_PER_PORT: usize = 64;
 
 impl Rings {
     /// Hands an errand to a worker, or gives it back.
@@ -93,9 +94,13 @@ impl Rings {
         worker: WorkerId,
         errand: WorkerMessage,
     ) -> Result<(), WorkerMessage> {
+        let has_room = |held: &[Packet], port| {
+            held.len() < HELD
+                && held.iter().filter(|one| one.in_port == port).count() < HELD_PER_PORT
+        };
         match (self.to.get_mut(worker.index()), errand) {
             (Some(Some(way)), errand) => way.push(errand),
-            (Some(None), WorkerMessage::Walk(packet)) if self.held.len() < HELD => {
+            (Some(None), WorkerMessage::Walk(packet)) if has_room(&self.held, packet.in_port) => {
                 self.held.push(packet);
                 Ok(())
             }

@@ -222,8 +222,9 @@ impl<P: Pipeline> Worker<P> {
         if !self.turn(started) {
             self.counters.sleeps.add(1);
             let Self { engine, poll, .. } = self;
+            let timeout = engine.held_until().map(|due| due.since(started).into());
             // An interrupted wait is an empty one; the loop comes back here.
-            let woken = engine.pipeline().offline(|| poll.poll(events, None));
+            let woken = engine.pipeline().offline(|| poll.poll(events, timeout));
             self.warm(events, woken.is_ok());
             self.counters.asleep_ns.add(self.now().since(started).0);
         }

@@ -96,6 +96,8 @@ pub struct Balancing {
     pub without_backend: Counter,
     /// Flows that access rules have allowed.
     pub allowed: Counter,
+    /// Segments of connections that have ended.
+    pub late: Counter,
 }
 
 impl WorkerState {

@@ -117,7 +117,7 @@ const HINTS: &[(Reason, &str)] = &[
     ),
     (
         EARLY_FRAGMENT,
-        "The sender must send the first fragment first, or packets small enough to need no fragmentation.",
+        "The first fragment must follow within a second, or the sender must send packets small enough to need no fragmentation.",
     ),
     (OVERLAPPING_FRAGMENT, "The sender must not send overlapping fragments."),
     (
@@ -126,6 +126,10 @@ const HINTS: &[(Reason, &str)] = &[
     ),
     (SEQUENCE_EXHAUSTED, "The hosts must negotiate new keys, or be given new ones in [[sa]]."),
     (BAD_CHECKSUM, "The sender must compute its checksums."),
+    (
+        CONNECTION_ENDED,
+        "The client must connect again. To keep connections longer, raise the service's `idle` or `drain`.",
+    ),
     (UNANSWERABLE, "The sender must send valid packets from an address of the network."),
     (BAD_MEMBERSHIP, "Listeners must send valid reports on the link itself."),
 ];

@@ -56,6 +56,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     DENIED = "denied", "An ACL rule of the endpoint or its network denies the flow, or no rule allows it.";
     SEQUENCE_EXHAUSTED = "sequence_exhausted", "The security association has used all its sequence numbers; it should have been rekeyed long before.";
     BAD_CHECKSUM = "bad_checksum", "A packet for the gateway had a wrong IPv4 header checksum or ICMP checksum.";
+    CONNECTION_ENDED = "connection_ended", "A packet belonged to a service's connection that has expired or lost its backend, and was not one that gets a reset.";
 }
 
 /// The first number of the host stack's reasons, well above the walk's.

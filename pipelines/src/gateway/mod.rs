@@ -13,7 +13,7 @@ use dataplane::memory::{Kind, Packet};
 use dataplane::offload::Checksum;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::checksum::{self, Sum};
-use dataplane::wire::layers::{Layers, Version};
+use dataplane::wire::layers::Layers;
 use dataplane::wire::{arp, icmp, icmpv6, ipv4, ipv6, protocol, udp};
 use zerocopy::FromBytes;
 use zerocopy::network_endian::U16;
@@ -24,6 +24,7 @@ use crate::context::state::WorkerState;
 use crate::drops;
 use crate::nat::{snat, via_kernel};
 use crate::observe::trace::TraceEvent;
+use crate::packet::fragment::Fragment;
 use crate::packet::headers::{HOP_LIMIT, at, layer3, layer4, turn_around};
 use crate::packet::parse::MacAddresses;
 use crate::tables::conntrack::snat::SnatAddress;
@@ -59,22 +60,23 @@ pub fn answer<T: Trace>(
 #[inline(never)]
 fn has_bad_checksum(gateway: &Identity, packet: &Packet) -> bool {
     let frame = packet.data();
-    let Some(layers) = Layers::of(frame) else { return false };
-    let header = frame.get(layers.l3..layers.l4).filter(|_| layers.version == Version::V4);
-    if header.is_some_and(|header| !Sum::of(header).is_right()) {
-        return true;
-    }
-    let is_own_icmp = match (layers.version, layers.protocol) {
-        (Version::V4, protocol::ICMP) => layer3::<ipv4::Header>(packet)
-            .is_some_and(|(ip, _)| gateway.v4.contains(&ip.destination())),
-        (Version::V6, protocol::ICMPV6) => layer3::<ipv6::Header>(packet)
+    let is_own_icmp = match packet.layers.kind {
+        Kind::Ipv4 => {
+            let Some((ip, _)) = layer3::<ipv4::Header>(packet) else { return false };
+            let l3 = usize::from(packet.layers.l3);
+            let header = ip.length().and_then(|length| frame.get(l3..l3 + length));
+            if header.is_some_and(|header| !Sum::of(header).is_right()) {
+                return true;
+            }
+            ip.protocol == protocol::ICMP && gateway.v4.contains(&ip.destination())
+        }
+        Kind::Ipv6 if packet.layers.protocol == protocol::ICMPV6 => layer3::<ipv6::Header>(packet)
             .is_some_and(|(ip, _)| gateway.v6.contains(&ip.destination())),
         _ => false,
     };
     is_own_icmp
-        && !layers.fragment
         && packet.offload.checksum == Checksum::Unverified
-        && !checksum::verify(frame, &layers)
+        && Layers::of(frame).is_some_and(|all| !all.fragment && !checksum::verify(frame, &all))
 }
 
 /// What becomes of a packet for the gateway's station that has no answer in place.
@@ -100,6 +102,10 @@ fn receive<T: Trace>(
             snat::arrive::<T>(state, tables, (from, SnatAddress::Own), packet)?;
         } else if let Some(exit) = exit.filter(|_| host::takes(tables, from, packet)) {
             host::leave::<T>(state, tables, from, exit, packet)?;
+        }
+        if reply_fragment(gateway, packet).is_some() {
+            state.tell::<T>(|| TraceEvent::Answered(Kind::Ipv6));
+            return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
         }
         return Break(punt(state, from, packet));
     }
@@ -192,6 +198,27 @@ fn reply_echo_v6(gateway: &Identity, packet: &mut Packet) -> Option<()> {
     header.hop_limit = HOP_LIMIT;
     let echo: &mut icmpv6::Header = at(packet, l4)?;
     retype(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, partial);
+    turn_around(gateway.mac, packet)
+}
+
+/// Answers an IPv6 echo request fragment by fragment, since the host stack does not reassemble IPv6. Later
+/// fragments of other ICMPv6 messages return too; without their first one the sender discards them.
+fn reply_fragment(gateway: &Identity, packet: &mut Packet) -> Option<()> {
+    let headers = Fragment::any(packet)?.headers;
+    if (headers.kind, headers.protocol) != (Kind::Ipv6, protocol::ICMPV6) {
+        return None;
+    }
+    if let Some(l4) = headers.l4 {
+        let echo: &mut icmpv6::Header = at(packet, u8::try_from(l4).ok()?)?;
+        if echo.kind != icmpv6::ECHO_REQUEST {
+            return None;
+        }
+        retype(&mut echo.kind, icmpv6::ECHO_REPLY, &mut echo.checksum, false);
+    }
+    let header: &mut ipv6::Header = at(packet, u8::try_from(headers.l3).ok()?)?;
+    (header.source_address, header.destination_address) =
+        (header.destination_address, header.source_address);
+    header.hop_limit = HOP_LIMIT;
     turn_around(gateway.mac, packet)
 }
 

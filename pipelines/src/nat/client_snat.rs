@@ -8,13 +8,14 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::pipeline::{Step, Verdict};
+use dataplane::time::Tick;
 
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::packet::address::Socket;
 use crate::tables::Tables;
 use crate::tables::conntrack::snat::{SnatAddress, SnatLookup};
-use crate::tables::conntrack::{Connection, Event, Inserted};
+use crate::tables::conntrack::{Connection, Event, Inserted, Table};
 use crate::tables::published::Frontend;
 
 /// As whom a backend sees the client of a connection.
@@ -92,10 +93,29 @@ fn disguised(
 
 /// As whom a backend has seen a client, if it was not as himself.
 pub(crate) fn known(state: &WorkerState, connection: &Connection) -> Option<Socket> {
+    masqueraded(&state.connections, connection, state.tick)
+}
+
+fn masqueraded(connections: &Table, connection: &Connection, now: Tick) -> Option<Socket> {
     let Connection { segment, protocol, client, source, backend, .. } = *connection;
     let own = Socket { port: source, ..client };
     let asked = SnatLookup { segment, protocol, own, remote: backend };
-    Some(state.connections.outward(&asked, SnatAddress::Own, state.tick)?.connection.service)
+    Some(connections.outward(&asked, SnatAddress::Own, now)?.connection.service)
+}
+
+/// The source that a backend sees; `None` if that is the gateway's, and no longer tracked.
+pub(super) fn seen(
+    tables: &Tables,
+    connections: &Table,
+    connection: &Connection,
+    now: Tick,
+) -> Option<Socket> {
+    let own = Socket { port: connection.source, ..connection.client };
+    if is_needed(tables, connection) {
+        masqueraded(connections, connection, now)
+    } else {
+        Some(own)
+    }
 }
 
 /// The client that a backend sees as `seen`, if SNAT was applied.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use dataplane::ids::MacAddr;
 use dataplane::pipeline::{Step, Verdict};
+use dataplane::wire::protocol;
 
 use crate::context::state::WorkerState;
 use crate::drops;
@@ -48,6 +49,10 @@ pub(crate) fn connect<'s>(
         }
         return Continue(Some(found.connection));
     }
+    let is_stream = question.protocol == protocol::TCP && turn != Event::Asked;
+    if is_stream && state.connections.find_ended(question, state.tick).is_some() {
+        return Break(Verdict::Drop(drops::CONNECTION_ENDED));
+    }
     match service() {
         Some(service) => begin(state, service, request, station),
         None => Continue(None),
@@ -60,7 +65,7 @@ pub(crate) fn connect<'s>(
 fn begin(
     state: &WorkerState,
     service: &Service,
-    Request { tables, question, chosen, .. }: Request<'_>,
+    Request { tables, question, chosen, next_hop, .. }: Request<'_>,
     station: impl Fn(&Backend) -> Option<MacAddr>,
 ) -> Step<Option<Connection>> {
     let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *question else {
@@ -72,7 +77,7 @@ fn begin(
     let settings = service.settings();
     let last = settings.affinity.and_then(|_| state.connections.last(question, state.tick));
     let mut clash = false;
-    for backend in service.choices([client, listener], last, chosen) {
+    for backend in service.choices([client, listener], (last, next_hop.is_some()), chosen) {
         let Some(station) = station(backend) else { continue };
         let connection = Connection {
             segment,

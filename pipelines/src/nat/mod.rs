@@ -5,6 +5,7 @@
 //! for a VIP are sent to the gateway's MAC address, and the gateway answers ARP for it. Packets for
 //! a port without a service or without a backend go on to the gateway, which rejects them.
 
+pub mod abort;
 mod client_snat;
 mod connect;
 mod errors;

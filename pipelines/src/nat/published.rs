@@ -28,7 +28,7 @@ use dataplane::wire::ethernet;
 use super::connect::{Request, connect};
 use super::reject::refuse;
 use super::translate::{Flow, exchange};
-use super::{client_snat, errors, via_kernel};
+use super::{abort, client_snat, errors, via_kernel};
 use crate::bridge::mss;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -101,7 +101,8 @@ pub(crate) fn lead<T: Trace>(
     let next_hop = at::<ethernet::Header>(packet, 0).map(|l2| l2.source);
     let turn = Event::of(flow.flags, true);
     let request = Request { tables, question: &question, turn, chosen: None, next_hop };
-    let connection = connect(state, service, request, |_| next_hop)?;
+    let connection = connect(state, service, request, |_| next_hop);
+    let connection = abort::or_reset::<T, _>(connection, state, (from, &flow), packet)?;
     let place = connection.and_then(|connection| {
         let neighbor = Neighbor { segment, address: connection.backend.address };
         Some((connection, row?.gateway.as_ref()?, locate(tables, neighbor)?))
@@ -136,7 +137,7 @@ pub(crate) fn lead<T: Trace>(
 #[cold]
 #[inline(never)]
 fn follow(state: &mut WorkerState, piece: &Fragment, packet: &mut Packet) -> Step {
-    let way = match state.fragments.follow(SegmentId::NONE, piece, false, state.now) {
+    let way = match state.fragments.follow(SegmentId::NONE, piece, None, state.now) {
         Some(FragmentState::Way(way)) if way.overlaps(piece) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }
@@ -192,7 +193,8 @@ pub(crate) fn arrive<T: Trace>(
         || services.published(entrance),
         request,
         |backend| (backend.station == chosen).then_some(chosen),
-    )?;
+    );
+    let connection = abort::or_reset::<T, _>(connection, state, (from, &flow), packet)?;
     let Some(connection) = connection else {
         return Break(refuse::<T>(state, tables, (from, from.segment), &flow, packet));
     };

@@ -194,7 +194,7 @@ pub(crate) fn leave_if_needed<T: Trace>(
                 || find(state, tables, &asked).is_some()
         }
         Part::Piece(piece) => {
-            let known = state.fragments.follow(beyond(from.segment), &piece, false, state.now);
+            let known = state.fragments.follow(beyond(from.segment), &piece, None, state.now);
             is_direct(piece.headers.protocol) || known.is_some()
         }
         // A first fragment may hide that port behind extension headers.
@@ -440,7 +440,8 @@ fn follow(
     piece: &Fragment,
     packet: &mut Packet,
 ) -> Step {
-    let known = state.fragments.follow(beyond(from.segment), piece, true, state.now);
+    let waits = matches!(from.port.role, Role::Endpoint(_)).then_some(from.id);
+    let known = state.fragments.follow(beyond(from.segment), piece, waits, state.now);
     let (way, verdict) = match known {
         Some(FragmentState::Way(way)) if way.overlaps(piece) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
@@ -448,9 +449,7 @@ fn follow(
         Some(FragmentState::Way(way @ fragments::Translation { leaves: Some(verdict), .. })) => {
             (way, verdict)
         }
-        Some(FragmentState::Waits) if matches!(from.port.role, Role::Endpoint(_)) => {
-            return Break(Verdict::Handoff(state.worker));
-        }
+        Some(FragmentState::Waits) => return Break(Verdict::Handoff(state.worker)),
         _ => return Break(Verdict::Drop(drops::EARLY_FRAGMENT)),
     };
     rewrite(packet, &piece.headers, &piece.ends, &way.ends);

@@ -4,12 +4,13 @@ use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::memory::Packet;
+use dataplane::offload::{Checksum, Offload};
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{ethernet, protocol, tcp};
 use zerocopy::FromBytes;
 
 use super::connect::{Request, connect};
-use super::{client_snat, errors, published};
+use super::{abort, client_snat, errors, published};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::context::undo::Translated;
@@ -73,7 +74,7 @@ fn whole<T: Trace>(
     } else if addresses.destination == from.gateway_mac {
         to_service::<T>(state, (tables, services), from, (addresses, flow), packet)
     } else {
-        between::<T>(state, (tables, services), from, (addresses, flow), packet);
+        between::<T>(state, (tables, services), from, (addresses, flow), packet)?;
         Continue(addresses)
     }
 }
@@ -92,10 +93,12 @@ fn other<T: Trace>(
         return errors::translate::<T>(state, tables, from, addresses, packet);
     };
     let for_gateway = addresses.destination == from.gateway_mac;
+    let may_be_reply = services.has_backend_at(piece.headers.protocol, piece.ends.source.address)
+        && !is_elsewhere(tables, from, addresses.destination);
     if piece.headers.l4.is_none() {
-        let waits = for_gateway && services.listens_at(piece.ends.destination.address)
+        let needs_nat = for_gateway && services.listens_at(piece.ends.destination.address)
             || published::is_from_host(from, addresses);
-        return follow(state, from, (addresses, piece), waits, packet);
+        return follow(state, from, (addresses, piece), (needs_nat, may_be_reply), packet);
     }
     let Some(flow) = Flow::read(packet, piece.headers) else { return Continue(addresses) };
     let step = whole::<T>(state, (tables, services), from, (addresses, flow), packet);
@@ -103,7 +106,7 @@ fn other<T: Trace>(
         Break(verdict @ Verdict::Forward(_)) => Some(verdict),
         _ => None,
     };
-    if (for_gateway || leaves.is_some() || state.translated.is_some())
+    if (for_gateway || may_be_reply || leaves.is_some() || state.translated.is_some())
         && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
     {
         let ends = Ends::read(packet.data(), &piece.headers).unwrap_or(flow.ends);
@@ -115,27 +118,27 @@ fn other<T: Trace>(
     step
 }
 
-/// Has a later fragment go the way of the first. One that comes early may have to wait for it, which it does by
-/// coming in again.
+/// Gives a later fragment the translation of the first. An early one waits if it `needs_nat`, or if it
+/// `may_be_reply` of a backend. Only the former is dropped if the first does not come.
 fn follow(
     state: &mut WorkerState,
     from: &Origin<'_>,
     (addresses, piece): (MacAddresses, Fragment),
-    waits: bool,
+    (needs_nat, may_be_reply): (bool, bool),
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
+    let can_wait = matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_));
+    let waits = (can_wait && (needs_nat || may_be_reply)).then_some(from.id);
     let way = match state.fragments.follow(from.segment, &piece, waits, state.now) {
-        None => return Continue(addresses),
         Some(FragmentState::Way(way)) if way.overlaps(&piece) => {
             return Break(Verdict::Drop(drops::OVERLAPPING_FRAGMENT));
         }
         Some(FragmentState::Way(way)) => way,
-        Some(FragmentState::Waits) if matches!(from.port.role, Role::Endpoint(_)) => {
-            return Break(Verdict::Handoff(state.worker));
-        }
-        Some(FragmentState::Waits | FragmentState::Lost) => {
+        Some(FragmentState::Waits) => return Break(hold(state, from, packet)),
+        None | Some(FragmentState::Lost) if needs_nat => {
             return Break(Verdict::Drop(drops::EARLY_FRAGMENT));
         }
+        None | Some(FragmentState::Lost) => return Continue(addresses),
     };
     rewrite(packet, &piece.headers, &piece.ends, &way.ends);
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
@@ -148,6 +151,19 @@ fn follow(
         return Break(Verdict::Reply(Egress { port: from.id, segment: from.segment }));
     }
     Continue(MacAddresses { destination: way.l2.destination.to_u64(), ..addresses })
+}
+
+/// Has the engine walk a packet again later. One from a peer gets back its outer headers, which are still in
+/// the headroom.
+fn hold(state: &WorkerState, from: &Origin<'_>, packet: &mut Packet) -> Verdict {
+    if from.outer > 0 {
+        if packet.push_front(from.outer.into()).is_none() {
+            return Verdict::Drop(drops::EARLY_FRAGMENT);
+        }
+        packet.in_port = from.entry();
+        packet.offload = Offload { checksum: Checksum::Verified, ..Offload::PLAIN };
+    }
+    Verdict::Handoff(state.worker)
 }
 
 /// Leads a client's packet to its backend.
@@ -173,7 +189,8 @@ fn to_service<T: Trace>(
         // Of several addresses at one station only one can lead to itself.
         let other = is_own(backend.station) && backend.socket.address != client.address;
         (!other).then_some(backend.station)
-    })?;
+    });
+    let connection = abort::or_reset::<T, _>(connection, state, (from, &flow), packet)?;
     let Some(connection) = connection else {
         return back::<T>(state, tables, from, (addresses, flow), packet);
     };
@@ -208,8 +225,9 @@ fn back<T: Trace>(
         client_snat::original_client(state, tables, way, [backend, destination], Some(turn));
     let question =
         flow.question(from.segment, client.unwrap_or(destination), Target::FromBackend(backend));
-    if let Some(found) = state.find(&question) {
-        let connection = found.connection;
+    let found = state.find(&question);
+    let ended = || abort::of_backend(state, from, &question);
+    if let Some(connection) = found.map(|found| found.connection).or_else(ended) {
         let neighbor = Neighbor { segment: from.segment, address: connection.client.address };
         // Who has that address here is somebody else.
         let station = tables.neighbors.find(neighbor).filter(|_| client.is_none());
@@ -217,7 +235,12 @@ fn back<T: Trace>(
         if station.is_some_and(|station| is_elsewhere(tables, from, station.to_u64())) {
             return Continue(addresses);
         }
-        found.note(turn, state.tick);
+        match found {
+            Some(found) => found.note(turn, state.tick),
+            // A probe for the client.
+            None if matches!(from.port.role, Role::Host(_)) => {}
+            None => return Break(abort::answer::<T>(state, from, &flow, packet)),
+        }
         let Some(station) = station else {
             return published::leave::<T>(state, tables, from, (&connection, flow), packet);
         };
@@ -260,13 +283,15 @@ fn between<T: Trace>(
     from: &Origin<'_>,
     (addresses, flow): (MacAddresses, Flow),
     packet: &mut Packet,
-) {
+) -> Step {
     let Ends { source, destination } = flow.ends;
     let question = flow.question(from.segment, destination, Target::FromBackend(source));
+    // A client that has moved to another host is served by that one.
+    let has_moved =
+        || !tables.peers.is_empty() && is_elsewhere(tables, from, addresses.destination);
     if let Some(found) = state.find(&question) {
-        // A client that has moved to another host is served by that one.
-        if !tables.peers.is_empty() && is_elsewhere(tables, from, addresses.destination) {
-            return;
+        if has_moved() {
+            return Continue(());
         }
         found.note(Event::of(flow.flags, false), state.tick);
         let connection = found.connection;
@@ -279,7 +304,14 @@ fn between<T: Trace>(
         {
             l2.source = MacAddr::from_u64(from.gateway_mac);
         }
-        return;
+        return Continue(());
+    }
+    if flow.flags & (tcp::SYN | tcp::ACK) == tcp::SYN {
+        // A direct connection takes the ports of one that has ended.
+        let reply = flow.question(from.segment, source, Target::FromBackend(destination));
+        state.connections.forget_ended(&reply, state.tick);
+    } else if abort::of_backend(state, from, &question).is_some() && !has_moved() {
+        return Break(abort::answer::<T>(state, from, &flow, packet));
     }
     let listener = Listener { protocol: flow.protocol(), socket: destination };
     // A peer has done so already, and no service's client has the gateway's address.
@@ -287,6 +319,7 @@ fn between<T: Trace>(
     if is_client && services.has_backend(listener) {
         directly::<T>(state, tables, from, (addresses, flow), packet);
     }
+    Continue(())
 }
 
 /// Whether a station is on another host.

@@ -15,6 +15,7 @@ use crate::context::state::WorkerState;
 use crate::packet::headers::HOP_LIMIT;
 use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::tables::conntrack::Hint;
+use crate::tables::services::Services;
 use crate::tables::{Role, Tables};
 use crate::{egress, walk};
 
@@ -39,7 +40,7 @@ impl Prober {
         tcp_flags: u8,
     ) -> bool {
         // Otherwise a probe with made-up ports could leave a tracked connection.
-        (decision.matched.has_ports() || !depends_on_ports(world, decision))
+        (decision.matched.has_ports() || !depends_on_ports(state, world, decision))
             && self.decide(state, world, decision.matched, tcp_flags).as_ref() == Some(decision)
     }
 
@@ -60,8 +61,9 @@ impl Prober {
         let decision = encapsulate(tables, fields, &mut packet)
             .and_then(|()| observe(state, world, fields, &mut packet));
         self.0.give(packet.into_frame());
-        decision
-            .map(|own| if depends_on_ports(world, &own) { own } else { own.map(Fields::any_ports) })
+        decision.map(|own| {
+            if depends_on_ports(state, world, &own) { own } else { own.map(Fields::any_ports) }
+        })
     }
 }
 
@@ -118,15 +120,22 @@ fn observe(
 
 /// Whether a stage on the way reads the ports or tracks the connection: NAT, ACLs, and the gateway
 /// in front of the host.
-fn depends_on_ports((tables, devices): (&Tables, &Devices), decision: &Decision) -> bool {
+fn depends_on_ports(
+    state: &WorkerState,
+    (tables, devices): (&Tables, &Devices),
+    decision: &Decision,
+) -> bool {
     let ends = [&decision.matched, &decision.result].map(|end| devices.end(tables, end));
     let [Some((from, segment)), Some((to, _))] = ends else { return true };
     let services = tables.segment(segment).and_then(|segment| segment.services.as_deref());
     let Fields { protocol, .. } = decision.matched;
     let addresses = decision.matched.sockets().map(|socket| socket.ip().into());
+    let has_backend = |all: &Services| {
+        let had_one = |address| state.connections.has_aborted(address, state.tick);
+        addresses.into_iter().any(|one| all.has_backend_at(protocol, one) || had_one(one))
+    };
     decision.translates()
-        || services
-            .is_some_and(|all| addresses.iter().any(|one| all.has_backend_at(protocol, *one)))
+        || services.is_some_and(has_backend)
         || [from, to].iter().any(|port| tables.port(*port).policy.is_some())
         || tables.exit.as_ref().is_some_and(|exit| exit.port == to)
 }

@@ -3,7 +3,7 @@
 //!
 //! All fragments of a packet reach one worker, since they are steered by their addresses alone.
 
-use dataplane::ids::SegmentId;
+use dataplane::ids::{PortId, SegmentId};
 use dataplane::pipeline::Verdict;
 use dataplane::time::Nanos;
 use dataplane::wire::ethernet;
@@ -17,17 +17,32 @@ const ROWS: usize = 256;
 /// How long fragments are waited for (RFC 1122, 3.3.2).
 const LIFETIME: Nanos = Nanos(60 * Nanos::SECOND.0);
 /// How long a fragment that arrives before the first one waits for it.
-const REORDER_TIMEOUT: Nanos = Nanos(5_000_000);
+const REORDER_TIMEOUT: Nanos = Nanos::SECOND;
+/// The most datagrams that wait for their first fragments, and the most of one port.
+const MAX_WAITING: usize = 128;
+const MAX_WAITING_PER_PORT: usize = 16;
 
 /// What one worker knows of packets that come in fragments.
-pub struct Fragments(Box<[Option<Row>]>);
+pub struct Fragments {
+    rows: Box<[Option<Row>]>,
+    waiting: Vec<Waiting>,
+    /// When the engine is to walk the fragments that it holds.
+    due: Nanos,
+}
 
 #[derive(Clone, Copy)]
 struct Row {
     key: Key,
     since: Nanos,
-    /// `None` until the first has come.
-    way: Option<Translation>,
+    way: Translation,
+}
+
+/// A datagram without its first fragment.
+struct Waiting {
+    /// In no segment, since one fragment may be looked up for a service and for egress NAT.
+    key: Key,
+    port: PortId,
+    deadline: Nanos,
 }
 
 /// What the fragments of one packet have in common: addresses without ports.
@@ -66,7 +81,11 @@ pub(crate) enum FragmentState {
 
 impl Default for Fragments {
     fn default() -> Self {
-        Self(vec![None; ROWS].into())
+        Self {
+            rows: vec![None; ROWS].into(),
+            waiting: Vec::with_capacity(MAX_WAITING),
+            due: Nanos(0),
+        }
     }
 }
 
@@ -79,36 +98,60 @@ impl Fragments {
         way: Translation,
         now: Nanos,
     ) {
-        let (key, way) = (first.key(segment), Some(Translation { reached: first.length, ..way }));
-        self.0[key.row()] = Some(Row { key, since: now, way });
+        let (key, way) = (first.key(segment), Translation { reached: first.length, ..way });
+        self.rows[key.row()] = Some(Row { key, since: now, way });
+        let key = first.key(SegmentId::NONE);
+        if let Some(index) = self.waiting.iter().position(|waiting| waiting.key == key) {
+            self.waiting.swap_remove(index);
+            self.due = Nanos(0);
+        }
     }
 
-    /// The way of a later one. If nothing is known yet, it `waits` or is none that was translated.
+    /// The translation of a later one. If there is none yet, it `waits` within the quota of that port.
     pub(crate) fn follow(
         &mut self,
         segment: SegmentId,
         piece: &Fragment,
-        waits: bool,
+        waits: Option<PortId>,
         now: Nanos,
     ) -> Option<FragmentState> {
         let key = piece.key(segment);
-        let row = &mut self.0[key.row()];
-        let is_new = |since| now.since(since) < REORDER_TIMEOUT;
-        match row.filter(|row| now.since(row.since) < LIFETIME) {
-            Some(Row { key: same, way: Some(way), .. }) if same == key => {
-                Some(FragmentState::Way(way))
-            }
-            Some(Row { key: same, since, .. }) if same == key => {
-                Some(if is_new(since) { FragmentState::Waits } else { FragmentState::Lost })
-            }
-            _ if !waits => None,
-            // Two that took each other's place would wait for ever.
-            Some(Row { since, .. }) if is_new(since) => Some(FragmentState::Lost),
-            _ => {
-                *row = Some(Row { key, since: now, way: None });
-                Some(FragmentState::Waits)
-            }
+        let row =
+            self.rows[key.row()].filter(|row| row.key == key && now.since(row.since) < LIFETIME);
+        if let Some(row) = row {
+            return Some(FragmentState::Way(row.way));
         }
+        let deadline = self.deadline(piece.key(SegmentId::NONE), waits?, now);
+        let Some(deadline) = deadline.filter(|deadline| now < *deadline) else {
+            return Some(FragmentState::Lost);
+        };
+        self.due = self.due.min(deadline);
+        Some(FragmentState::Waits)
+    }
+
+    /// When the held fragments are to be walked again.
+    pub(crate) const fn due(&self) -> Nanos {
+        self.due
+    }
+
+    /// Notes that they are walked now. Those that wait on set the next time.
+    pub(crate) fn release(&mut self, now: Nanos) {
+        self.due = Nanos(now.0 + REORDER_TIMEOUT.0);
+    }
+
+    /// Until when a datagram waits; `None` if there is no room for it.
+    fn deadline(&mut self, key: Key, port: PortId, now: Nanos) -> Option<Nanos> {
+        // An entry outlasts its deadline, or its fragments would start to wait again.
+        self.waiting.retain(|waiting| now.since(waiting.deadline) < REORDER_TIMEOUT);
+        if let Some(waiting) = self.waiting.iter().find(|waiting| waiting.key == key) {
+            return Some(waiting.deadline);
+        }
+        let of_port = self.waiting.iter().filter(|waiting| waiting.port == port).count();
+        let deadline = Nanos(now.0 + REORDER_TIMEOUT.0);
+        (self.waiting.len() < MAX_WAITING && of_port < MAX_WAITING_PER_PORT).then(|| {
+            self.waiting.push(Waiting { key, port, deadline });
+            deadline
+        })
     }
 }
 

@@ -35,14 +35,16 @@ impl Ring {
     pub fn new(candidates: &[Candidate]) -> Option<Self> {
         const NOBODY: u16 = u16::MAX;
         let heaviest = candidates.iter().map(|candidate| u32::from(candidate.weight)).max()?;
-        let mut walks: Vec<Permutation> = candidates.iter().map(Permutation::of).collect();
-        if heaviest == 0 || walks.len() >= usize::from(NOBODY) {
+        if heaviest == 0 || candidates.len() >= usize::from(NOBODY) {
             return None;
         }
+        // Turns go by identity, so that the order of the list does not matter.
+        let mut walks: Vec<_> = (0..).zip(candidates.iter().map(Permutation::of)).collect();
+        walks.sort_by_key(|(number, _): &(u16, _)| candidates[usize::from(*number)].identity);
         let mut places = vec![NOBODY; RING_SIZE];
         let mut free = RING_SIZE;
         loop {
-            for (number, walk) in (0..).zip(&mut walks) {
+            for (number, walk) in &mut walks {
                 // Those of less weight miss turns.
                 walk.credit += walk.weight;
                 if walk.credit < heaviest {
@@ -52,7 +54,7 @@ impl Ring {
                 while places[walk.next] != NOBODY {
                     walk.next = (walk.next + walk.step) % RING_SIZE;
                 }
-                places[walk.next] = number;
+                places[walk.next] = *number;
                 free -= 1;
                 if free == 0 {
                     return Some(Self(places.into()));
@@ -129,6 +131,15 @@ mod tests {
         let kept = |(before, after): &(&u16, &u16)| **before == 99 || before == after;
         let moved = RING_SIZE - before.0.iter().zip(&*after.0).filter(kept).count();
         assert!(moved * 50 < RING_SIZE, "{moved} places");
+    }
+
+    #[test]
+    fn the_order_of_the_list_does_not_matter() {
+        let identities = |all: Vec<Candidate>| -> Vec<u64> {
+            Ring::new(&all).unwrap().0.iter().map(|&n| all[usize::from(n)].identity).collect()
+        };
+        let reversed = candidates(50).into_iter().rev().collect();
+        assert!(identities(candidates(50)) == identities(reversed));
     }
 
     #[test]

@@ -393,6 +393,16 @@ impl Tables {
         backend.is_some_and(|one| is_entry || one.station == station)
     }
 
+    /// Whether these tables have a service's address or port that `next` lacks.
+    pub fn has_services_beyond(&self, next: &Self) -> bool {
+        let rows = (0..).map(SegmentId).zip(self.segments.iter());
+        self.served != next.served
+            && rows.filter_map(|(id, row)| Some((id, row.services.as_ref()?))).any(|(id, old)| {
+                let new = next.segment(id).and_then(|row| row.services.as_ref());
+                new.is_none_or(|new| !Arc::ptr_eq(old, new) && old.has_more_than(new))
+            })
+    }
+
     /// The peer that is the entry of a published port at this address.
     pub fn peer_at(&self, entry: Address) -> Option<PortId> {
         if host::is_alias(entry) { self.aliases.find(entry) } else { self.peers.find(entry) }

@@ -174,6 +174,12 @@ impl Services {
             && self.published.iter().map(entrance).eq(other.published.iter().map(entrance))
     }
 
+    /// Whether it has a listener or a published port that `other` lacks.
+    pub(crate) fn has_more_than(&self, other: &Self) -> bool {
+        self.listeners.iter().any(|(listener, _)| other.find(*listener).is_none())
+            || self.published.iter().any(|(entrance, _)| other.published(*entrance).is_none())
+    }
+
     /// Whether anything listens at an address.
     pub(crate) fn listens_at(&self, address: Address) -> bool {
         self.listeners.iter().any(|(listener, _)| listener.socket.address == address)
@@ -302,18 +308,25 @@ impl Service {
 
     /// The backends for a client's new connection to `own`, the one that it should have first. One that takes no new
     /// ones is among them if it is at the station that another host has `chosen`, which may know of that later.
+    /// An external client with affinity gets the same backend on every host.
     pub(crate) fn choices(
         &self,
         [client, own]: [Socket; 2],
-        last: Option<Socket>,
+        (last, is_external): (Option<Socket>, bool),
         chosen: Option<MacAddr>,
     ) -> impl Iterator<Item = &Backend> {
-        // Who asks several hosts from the same port should not look the same to one backend.
-        let flow = client.identity() ^ own.identity();
+        let has_affinity = self.settings.affinity.is_some();
+        let flow = if has_affinity {
+            Socket { port: 0, ..client }.identity()
+        } else {
+            // A client that uses one port towards several hosts should not look the same to one backend.
+            client.identity() ^ own.identity()
+        };
         let follows = || self.ring.as_ref().map_or(0, |ring| ring.pick(flow));
         let first = last.and_then(|last| self.number(last)).unwrap_or_else(|| {
             match self.settings.balance {
                 Balance::Maglev => follows(),
+                Balance::LeastConnections if has_affinity && is_external => follows(),
                 Balance::LeastConnections => self.idlest().unwrap_or_else(follows),
             }
         });
@@ -374,5 +387,30 @@ impl Socket {
     fn identity(self) -> u64 {
         let [high, low] = self.address.to_words();
         mix(mix(high) ^ low.wrapping_add(u64::from(self.port) << 48))
+    }
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_external_client_with_affinity_has_one_backend_on_all_hosts() {
+        let socket = |host, port| Socket { address: Address::v4([10, 0, 9, host]), port };
+        let backend =
+            |host| Backend { socket: socket(host, 80), station: MacAddr::default(), weight: 1 };
+        for balance in [Balance::Maglev, Balance::LeastConnections] {
+            let settings =
+                Settings { balance, affinity: Some(IdleTimeout::TCP), ..Settings::of(6) };
+            let first = Service::new((10..20).map(backend).collect(), settings);
+            let second = Service::new((10..20).rev().map(backend).collect(), settings);
+            for client in 100..200 {
+                let pick = |service: &Service, entry, port| {
+                    let ends = [socket(client, port), socket(entry, 8080)];
+                    service.choices(ends, (None, true), None).next().copied()
+                };
+                assert_eq!(pick(&first, 1, 1_000), pick(&second, 2, 2_000));
+            }
+        }
     }
 }

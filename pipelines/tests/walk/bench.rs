@@ -254,12 +254,29 @@ impl Bench {
         self.switch().state().watch.is_some()
     }
 
+    /// Lets frames come in by one port, with a pause after each.
+    pub(crate) fn send_apart(&mut self, port: u16, frames: &[Vec<u8>], pause: Duration) -> Fate {
+        let before = self.drops();
+        for frame in frames {
+            let packet = Packet::holding(self.engine.pool(), PortId(port), frame).unwrap();
+            self.engine.process(PortId(port), &mut vec![packet], self.now);
+            self.wait(pause);
+            self.engine.run_errands(&mut Vec::new(), self.now);
+        }
+        self.fate(before)
+    }
+
     fn process(&mut self, mut batch: Vec<Packet>) -> Fate {
         let before = self.drops();
         self.engine.process(batch[0].in_port, &mut batch, self.now);
+        self.fate(before)
+    }
+
+    fn fate(&mut self, before: Vec<(&'static str, u64)>) -> Fate {
         // What waits for something comes in again.
-        while self.engine.run_errands(&mut batch, self.now) {
-            self.wait(Duration::from_millis(1));
+        while let Some(due) = self.engine.held_until() {
+            self.now = self.now.max(due);
+            self.engine.run_errands(&mut Vec::new(), self.now);
         }
         self.engine.flush();
         let mut fate = Fate { out: Vec::new(), dropped: Vec::new(), punted: 0 };

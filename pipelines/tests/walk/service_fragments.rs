@@ -1,8 +1,13 @@
 //! NAT of fragmented datagrams, where only the first fragment has ports.
 
-use dataplane::wire::protocol;
+use std::net::IpAddr;
+use std::time::Duration;
 
-use crate::bench::{GATEWAY, mac};
+use dataplane::wire::protocol;
+use etherparse::PacketBuilder;
+
+use crate::bench::{GATEWAY, V6_GATEWAY, mac, v6};
+use crate::frames::{counting, echo6};
 use crate::services::{VIPS, bench, own, packet, request};
 
 /// The reasons that are met here.
@@ -93,5 +98,46 @@ fn fragments_for_no_service_reach_the_gateway() {
     let pieces = cut(&packet([mac(0), GATEWAY], ends, protocol::UDP, &[7; 4_001]), 7);
     for piece in pieces {
         assert_eq!(bench.send(0, &piece).punted, 1);
+    }
+}
+
+#[test]
+fn early_fragments_of_requests_and_replies_wait() {
+    let (mut bench, pause) = (bench(), Duration::from_millis(300));
+    let reversed = |datagram: &[u8]| -> Vec<_> { cut(datagram, 7).into_iter().rev().collect() };
+    let fate =
+        bench.send_apart(0, &reversed(&request(1_000, VIPS[0], protocol::UDP, &[7; 4_001])), pause);
+    assert_eq!((fate.out.len(), &fate.dropped), (3, &vec![]));
+    let to = u8::try_from(fate.out[0].0).unwrap();
+    let ends = [(own(to, false), 8080), (own(0, false), 1_000)];
+    let reply = packet([mac(to), mac(0)], ends, protocol::UDP, &[7; 4_001]);
+    let fate = bench.send_apart(to.into(), &reversed(&reply), pause);
+    let sources: Vec<_> = fate.out.iter().map(|(_, frame, _)| &frame[26..30]).collect();
+    assert_eq!(sources, [[10, 0, 9, 200]; 3]);
+}
+
+#[test]
+fn one_port_cannot_take_all_room_for_early_fragments() {
+    let mut bench = bench();
+    let datagram = request(1_000, VIPS[0], protocol::UDP, &[7; 4_001]);
+    let orphans = (0..200).map(|identification| (0, cut(&datagram, identification).remove(1)));
+    let ends = [(own(1, false), 1_000), (VIPS[0].parse().unwrap(), 80)];
+    let other = cut(&packet([mac(1), GATEWAY], ends, protocol::UDP, &[7; 4_001]), 7);
+    let frames: Vec<_> = orphans.chain(other.into_iter().rev().map(|piece| (1, piece))).collect();
+    let fate = bench.send_all(&frames);
+    assert_eq!((fate.out.len(), fate.dropped), (3, vec!["early_fragment"]));
+}
+
+#[test]
+fn a_fragmented_ipv6_echo_request_is_answered() {
+    let IpAddr::V6(vip) = VIPS[1].parse().unwrap() else { panic!("no IPv6") };
+    for address in [V6_GATEWAY, vip.octets()] {
+        let request = cut(&echo6(mac(0), GATEWAY, (v6(0), address), 3_000), 7);
+        let (mut reply, link) = (Vec::new(), PacketBuilder::ethernet2(GATEWAY.0, mac(0).0));
+        let echo = link.ipv6(address, v6(0), 64).icmpv6_echo_reply(67, 257);
+        echo.write(&mut reply, &counting(3_000)).unwrap();
+        let mut bench = bench();
+        let answered: Vec<_> = request.iter().map(|piece| bench.send(0, piece).only(0)).collect();
+        assert_eq!(answered, cut(&reply, 7));
     }
 }

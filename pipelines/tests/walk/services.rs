@@ -19,7 +19,8 @@ use pipelines::tables::{Identity, Role, Tables};
 use crate::bench::{Bench, GATEWAY, GUARDED, UNDERLAY, V4_GATEWAY, V6_GATEWAY, mac, v4, v6};
 
 /// The reasons that are met here.
-pub(crate) const REASONS: [&str; 3] = ["tuple_clash", "connections_full", "client_limit"];
+pub(crate) const REASONS: [&str; 4] =
+    ["tuple_clash", "connections_full", "client_limit", "connection_ended"];
 
 pub(crate) const VIPS: [&str; 3] = ["10.0.9.200", "fd00:9::200", "10.0.9.201"];
 
@@ -436,4 +437,53 @@ fn the_gateway_itself_can_ask_backends() {
         let fate = bench.send(1, &answer);
         assert_eq!((fate.punted, fate.dropped), (1, vec![]));
     }
+}
+
+/// Opens a connection from port 1,000, and returns its backend's port and a reply.
+fn established(bench: &mut Bench, protocol: u8) -> (u16, Vec<u8>) {
+    let to = bench.send(0, &request(1_000, VIPS[0], protocol, b"")).ports()[0];
+    let backend = u8::try_from(to).unwrap();
+    let ends = [(own(backend, false), 8080), (own(0, false), 1_000)];
+    let reply = packet([mac(backend), mac(0)], ends, protocol, b"answer");
+    bench.send(to, &reply).only(0);
+    bench.send(0, &request(1_000, VIPS[0], protocol, b"more")).only(to);
+    (to, reply)
+}
+
+#[test]
+fn both_ends_of_an_expired_connection_get_a_reset() {
+    let mut bench = bench();
+    let (to, reply) = established(&mut bench, protocol::TCP);
+    bench.wait(Duration::from_secs(24 * 3_600));
+    for (port, segment) in [(to, reply), (0, request(1_000, VIPS[0], protocol::TCP, b"more"))] {
+        let reset = bench.send(port, &segment).only(port);
+        assert_eq!((reset[47], &reset[38..42]), (dataplane::wire::tcp::RST, &[0, 0, 0, 7][..]));
+        assert!(is_right(&reset, protocol::TCP) && reset[26..30] == segment[30..34]);
+    }
+    // The ports are free for a new connection.
+    established(&mut bench, protocol::TCP);
+}
+
+#[test]
+fn a_late_datagram_of_a_backend_is_dropped() {
+    let mut bench = bench();
+    let (to, reply) = established(&mut bench, protocol::UDP);
+    bench.wait(Duration::from_secs(50));
+    assert_eq!(bench.send(to, &reply).dropped, ["connection_ended"]);
+    bench.wait(Duration::from_secs(60));
+    assert_eq!(bench.send(to, &reply).only(0), reply, "by then it starts a direct flow");
+}
+
+#[test]
+fn a_direct_connection_takes_the_ports_of_an_aborted_one() {
+    let mut bench = bench();
+    let (to, reply) = established(&mut bench, protocol::TCP);
+    bench.change(|tables| offer(tables, [service(VIPS[0], protocol::TCP, &[])]));
+    let now = bench.now().tick();
+    assert_eq!(bench.switch().state().connections.abort(now, |_| false).len(), 1);
+    bench.send(to, &reply).only(to);
+    let backend = u8::try_from(to).unwrap();
+    let ends = [(own(0, false), 1_000), (own(backend, false), 8080)];
+    bench.send(0, &packet([mac(0), mac(backend)], ends, protocol::TCP, b"")).only(to);
+    assert_eq!(bench.send(to, &reply).only(0), reply);
 }

@@ -212,8 +212,9 @@ impl Stage {
     pub fn poll(&mut self) {
         self.serve();
         // What waits for something comes in again.
-        while self.engine.run_errands(&mut self.batch, self.now) {
-            self.now.0 += 1_000_000;
+        while let Some(due) = self.engine.held_until() {
+            self.now = self.now.max(due);
+            self.engine.run_errands(&mut self.batch, self.now);
             self.engine.flush();
         }
         self.drain();

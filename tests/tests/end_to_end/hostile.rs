@@ -50,7 +50,7 @@ fn the_switch_bears_hostile_frames() {
 /// have met every end that frames can meet here.
 fn reaches_everything(stage: &Stage, total: usize) {
     // Other workers, devices that fail or have queues or limits, a host stack behind its ring, and time for 2^32
-    // packets, there are not.
+    // packets, there are not. Nor is a backend removed, or a reply late.
     let absent = [
         of_the_loop::HANDOFF_FULL,
         of_the_loop::PORT_FAILED,
@@ -59,6 +59,7 @@ fn reaches_everything(stage: &Stage, total: usize) {
         drops::UNANSWERABLE,
         drops::BAD_MEMBERSHIP,
         drops::SEQUENCE_EXHAUSTED,
+        drops::CONNECTION_ENDED,
     ];
     let absent = HashSet::from(absent);
     let missed: Vec<_> = drops::explanations()

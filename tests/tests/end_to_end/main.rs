@@ -56,6 +56,7 @@ mod rolling;
 mod scale;
 mod secure;
 mod service_objects;
+mod service_resets;
 mod services;
 mod shared_nic;
 mod shared_subnet;

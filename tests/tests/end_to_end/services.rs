@@ -105,8 +105,9 @@ fn clients_reach_backends_on_any_host_which_see_them() {
     let open = |one: &&serde_json::Value| one["state"] == "open";
     assert!(shown["connections"].as_array().unwrap().iter().filter(open).count() >= 10, "{shown}");
 
-    // Once it is no backend any more, the other one is asked, and knows nothing of them.
-    sites.reconfigure(0, |all| all.replace(&service(&plan, [1, 1]), &alone(&plan)));
+    // Its connections end when it is removed and has drained.
+    let removed = alone(&plan) + "drain = \"1s\"\n";
+    sites.reconfigure(0, |all| all.replace(&service(&plan, [1, 1]), &removed));
     for (stream, member) in streams.iter_mut().zip(served) {
         let lost = eventually("it is reset, or answered", PATIENCE, || {
             let sent = stream.write_all(b"still there?");

@@ -55,7 +55,7 @@ pub struct Listener {
     pub taken_by: Option<String>,
     /// `tcp` or `udp`.
     pub protocol: String,
-    /// The configured backends, except those of the other IP version.
+    /// The configured backends and the removed ones that drain, except those of the other IP version.
     pub backends: Vec<Backend>,
 }
 
@@ -336,7 +336,14 @@ impl ViewBuilder<'_> {
                 connections: 0,
             })
         };
-        all.filter_map(backend).collect()
+        let removed = service.removed.iter().filter_map(|(place, since)| {
+            let state = service::State::Draining;
+            let spec = service::Backend { place: place.clone(), weight: 0, state };
+            let status = BackendStatus { drains_since: Some(*since), ..BackendStatus::default() };
+            let row = backend(((&spec, BackendEligibility::Old), &status));
+            row.filter(|row| row.address.is_some())
+        });
+        all.filter_map(backend).chain(removed).collect()
     }
 }
 

@@ -150,7 +150,29 @@ impl OfflineEngine {
         FrameOutcome::of(&self.walk((frame.time, frame.port), &frame.bytes))
     }
 
-    /// The same, told step by step.
+    /// Walks the held fragments if they are due by `limit`, and calls `set_time` before any leaves. Returns the
+    /// ports that they have left by, and why others were dropped.
+    pub(super) fn release(
+        &mut self,
+        limit: Nanos,
+        set_time: impl FnOnce(Nanos),
+    ) -> Option<(Vec<PortId>, Vec<Reason>)> {
+        let due = self.engine.held_until().filter(|due| *due <= limit)?;
+        let time = due.max(self.engine.pipeline().state().now);
+        set_time(time);
+        self.engine.run_errands(&mut self.batch, time);
+        self.engine.flush();
+        let mut told = self.hear();
+        self.let_host_answer(time);
+        told.extend(self.hear());
+        let dropped = told.iter().filter_map(|event| match event {
+            TraceEvent::Decided(Verdict::Drop(reason)) => Some(*reason),
+            _ => None,
+        });
+        Some((left_by(&told), dropped.collect()))
+    }
+
+    /// The same as [`OfflineEngine::take`], told step by step.
     pub(crate) fn walk(&mut self, (time, port): (Nanos, PortId), bytes: &[u8]) -> FrameTrace {
         self.keep_time(time);
         self.engine.run_errands(&mut self.batch, time);

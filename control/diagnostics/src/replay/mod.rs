@@ -26,6 +26,7 @@ use base::clock::since_epoch;
 use config::Report;
 use dataplane::ids::PortId;
 use dataplane::port::pcap::{Capture, CaptureError, ReplayClock};
+use dataplane::time::Nanos;
 use model::Model;
 use switch::adjacency::PeerPaths;
 use switch::plane::PlaneError;
@@ -146,7 +147,13 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
         stage.attach(port, Box::new(capture.map_err(failed)?));
     }
     let mut summary = Summary::new(&names);
+    let release = |stage: &mut OfflineEngine, summary: &mut Summary, limit| {
+        while let Some((out, dropped)) = stage.release(limit, |time| tape.set(time)) {
+            summary.count_results(&out, dropped);
+        }
+    };
     while let Some(mut frame) = merge.next_frame()? {
+        release(&mut stage, &mut summary, frame.time);
         crate::addresses::complete(&model, Some(frame.port), &mut frame.bytes);
         tape.set(frame.time);
         let fate = stage.take(&model, &frame);
@@ -156,6 +163,7 @@ pub fn run(options: &Options, lines: &mut dyn Write) -> Result<Summary, Error> {
         }
         summary.count(&frame, &fate);
     }
+    release(&mut stage, &mut summary, Nanos(u64::MAX));
     stage.close();
     check_written(options, &names, &tape)?;
     lines.flush().map_err(Error::Lines)?;

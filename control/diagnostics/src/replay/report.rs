@@ -86,11 +86,20 @@ impl Summary {
         let first = self.span.map_or(frame.time, |(first, _)| first);
         self.span = Some((first, frame.time));
         self.ports.entry(frame.port).and_modify(|port| port.frames_in += 1);
-        for &out in fate.to.iter().chain(&fate.answers) {
-            self.ports.entry(out).and_modify(|port| port.frames_out += 1);
-        }
         self.punted += u64::from(matches!(fate.verdict, Verdict::Punt(_)));
-        if let Some(reason) = fate.reason {
+        self.count_results(fate.to.iter().chain(&fate.answers), fate.reason);
+    }
+
+    /// Counts frames that have left by ports, and drops.
+    pub(super) fn count_results<'p>(
+        &mut self,
+        out: impl IntoIterator<Item = &'p PortId>,
+        dropped: impl IntoIterator<Item = Reason>,
+    ) {
+        for port in out {
+            self.ports.entry(*port).and_modify(|port| port.frames_out += 1);
+        }
+        for reason in dropped {
             *self.dropped.entry(reason).or_default() += 1;
         }
     }

@@ -15,18 +15,17 @@ use ipnet::IpNet;
 use super::planner::Planner;
 use super::published;
 use crate::ipam::{self, Ipam};
-use crate::service::{BackendStatus, DrainRecord, Drains, Service, is_over};
+use crate::service::{DrainRecord, Drains, Service, drains_of, is_over};
 use crate::{Change, Desired, Inventory, Plan, PlanError};
 
 /// Notes since when backends of a service drain, or that there is no such service. Answers what must be stored.
 pub(crate) fn note(drains: &mut Drains, name: &str, service: Option<&Service>) -> Vec<DrainRecord> {
-    let least = (name.to_owned(), BackendTarget::Endpoint(String::new()));
-    let own = drains.from(&least).take_while(|((service, _), _)| service == name);
     let before: BTreeMap<BackendTarget, Duration> =
-        own.map(|((_, place), since)| (place.clone(), *since)).collect();
+        drains_of(drains, name).map(|(place, since)| (place.clone(), since)).collect();
     let now = service.into_iter().flat_map(|service| {
         let all = service.spec.backends.iter().zip(&service.standings);
         all.filter_map(|(backend, standing)| Some((&backend.place, standing.drains_since?)))
+            .chain(service.removed.iter().map(|(place, since)| (place, *since)))
     });
     let now: BTreeMap<&BackendTarget, Duration> = now.collect();
     let gone = before.keys().filter(|place| !now.contains_key(place)).map(|place| (place, None));
@@ -48,9 +47,11 @@ impl Inventory {
     /// none. It takes time in proportion to how many drain.
     pub fn pass(&self, now: Duration) -> Option<Plan> {
         let draining = self.drains.keys().map(|(service, _)| service.clone()).collect();
-        self.stand(&draining, |service, _, before| {
-            let is_over = is_over(&service.spec, before.drains_since, now);
-            BackendStatus { is_drained: before.is_drained || is_over, ..*before }
+        self.stand(&draining, |service| {
+            for status in &mut service.standings {
+                status.is_drained |= is_over(&service.spec, status.drains_since, now);
+            }
+            service.removed.retain(|(_, since)| !is_over(&service.spec, Some(*since), now));
         })
     }
 
@@ -80,23 +81,20 @@ impl Inventory {
         services: &BTreeSet<String>,
         is_failing: impl Fn(&str, &BackendTarget) -> Option<bool>,
     ) -> Option<Plan> {
-        self.stand(services, |service, backend, before| {
-            let is_failing = is_failing(&service.spec.name, backend).unwrap_or(before.is_failing);
-            BackendStatus { is_failing, ..*before }
+        self.stand(services, |service| {
+            for (backend, status) in service.spec.backends.iter().zip(&mut service.standings) {
+                let verdict = is_failing(&service.spec.name, &backend.place);
+                status.is_failing = verdict.unwrap_or(status.is_failing);
+            }
         })
     }
 
     /// Plans that backends of these services stand otherwise from now on.
-    fn stand(
-        &self,
-        services: &BTreeSet<String>,
-        standing: impl Fn(&Service, &BackendTarget, &BackendStatus) -> BackendStatus,
-    ) -> Option<Plan> {
+    fn stand(&self, services: &BTreeSet<String>, change: impl Fn(&mut Service)) -> Option<Plan> {
         let mut changes = Vec::new();
         for old in services.iter().filter_map(|name| self.model.services.get(name)) {
-            let all = old.spec.backends.iter().zip(&old.standings);
-            let standings = all.map(|(backend, before)| standing(old, &backend.place, before));
-            let new = Service { standings: standings.collect(), ..(**old).clone() };
+            let mut new = (**old).clone();
+            change(&mut new);
             if new != **old {
                 let (old, new) = (Arc::clone(old), Arc::new(new));
                 changes.push(Change::ServiceChanged { old, new });
@@ -128,9 +126,10 @@ impl Planner<'_> {
             };
             let old = self.old.services.get(&spec.name).map(|old| &**old);
             let standings = Service::standings(old, spec, had, now);
+            let removed = Service::removed(old, spec, &self.next.drains, now);
             let ports = published::ports(spec, &self.next.published);
             let (segment, origin, spec) = (network.id, *origin, Arc::clone(spec));
-            let service = Service { segment, origin, spec, ports, vips, standings };
+            let service = Service { segment, origin, spec, ports, vips, standings, removed };
             self.next.model.put_service(Arc::new(service));
         }
         let Inventory { model, drains, .. } = &mut self.next;

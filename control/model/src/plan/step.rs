@@ -369,9 +369,10 @@ impl Stepper<'_> {
         let drains = &mut self.plan.next.drains;
         let had = |place: &BackendTarget| drains.get(&(spec.name.clone(), place.clone())).copied();
         let standings = Service::standings(gone.as_deref(), spec, had, now);
+        let removed = Service::removed(gone.as_deref(), spec, drains, now);
         let (segment, origin, ports) = (network.id, Origin::of(spec), spec.ports.clone());
         let spec = Arc::clone(spec);
-        let new = Arc::new(Service { segment, origin, spec, ports, vips, standings });
+        let new = Arc::new(Service { segment, origin, spec, ports, vips, standings, removed });
         self.plan.drains = service::note(drains, &new.spec.name, Some(&new));
         self.plan.next.model.put_service(Arc::clone(&new));
         self.plan.changes.extend(match gone {

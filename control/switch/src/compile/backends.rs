@@ -10,7 +10,7 @@ use pipelines::tables::services::Backend;
 /// this host if `is_local`.
 ///
 /// One that drains keeps its connections and gets no new ones, unless nobody else takes any. The same goes for
-/// those on other hosts where those of this one come first.
+/// those on other hosts where those of this one come first. A removed one that drains never gets new ones.
 pub(super) fn backends(
     model: &Model,
     service: &Service,
@@ -37,5 +37,15 @@ pub(super) fn backends(
         BackendEligibility::Old => Some(Backend { weight: 0, ..backend }),
         BackendEligibility::Rest | BackendEligibility::Nothing => None,
     };
-    there.into_iter().filter_map(serving).collect()
+    let mut backends: Vec<_> = there.into_iter().filter_map(serving).collect();
+    for (target, _) in &service.removed {
+        let Some((at, resident)) = model.backend(service.segment, target, wanted) else { continue };
+        let socket = Socket::from(at);
+        // The service may name the same backend in another way now.
+        let is_new = backends.iter().all(|backend| backend.socket != socket);
+        if is_new && (resident.endpoint.is_some() || !is_local) {
+            backends.push(Backend { socket, station: resident.mac, weight: 0 });
+        }
+    }
+    backends
 }

@@ -17,6 +17,7 @@
 
 mod bindings;
 mod change;
+mod connections;
 mod derive_spec;
 mod device;
 mod engine_device;
@@ -158,6 +159,7 @@ pub struct Plane {
     flows: Arc<conntrack::Table>,
     /// Which services the connections are of: see [`Tables::served`].
     served: u64,
+    expiry: connections::ExpiryScan,
     sweeper: Sweeper,
     learning: Vec<Arc<Learning>>,
     balancing: Vec<Arc<Balancing>>,
@@ -253,6 +255,7 @@ impl Plane {
             connections,
             flows,
             served: 0,
+            expiry: connections::ExpiryScan::default(),
             sweeper,
             learning,
             balancing,
@@ -337,15 +340,17 @@ impl Plane {
     ///
     /// [`PlaneError::Stuck`] when a worker does not come round.
     pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
+        self.close_services(&tables);
         let generation = self.tables.publish(Arc::new(tables));
         self.settle(generation)?;
         let tables = self.tables.current();
         // Another heddle may serve them so far.
         if tables.served != self.served && self.heritage.is_none() {
-            self.connections.retain(self.now().tick(), |connection| tables.serves(connection));
             self.served = tables.served;
+            self.abort_connections();
+        } else {
+            self.revalidate_flows();
         }
-        self.revalidate_flows();
         Ok(())
     }
 

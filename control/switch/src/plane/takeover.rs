@@ -60,8 +60,7 @@ impl Plane {
                 }
             })?;
         }
-        let tables = self.tables.current();
-        self.connections.retain(self.now().tick(), |connection| tables.serves(connection));
+        self.abort_connections();
         Ok(Some(heritage))
     }
 }

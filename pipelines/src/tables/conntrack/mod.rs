@@ -13,7 +13,7 @@
 //! |---|---|---|
 //! | state, vacant or expired to *filling*, and that to alive | a worker that holds both buckets' locks | all workers |
 //! | state, alive to alive | any worker, by compare-and-swap on the state that it saw | all workers |
-//! | state, alive to vacant | control, by the same | all workers |
+//! | state, alive or expired to vacant | control or a worker, by the same | all workers |
 //! | connection | the worker that has set the state to *filling* | all workers |
 //! | its last word, another station | any worker, by compare-and-swap on the word that it saw | all workers |
 //!
@@ -41,6 +41,7 @@ use crate::tables::locks::Locks;
 use crate::tables::maglev::mix;
 
 mod affinity;
+mod ended;
 mod hint;
 #[cfg(all(test, loom))]
 mod loom_tests;
@@ -51,6 +52,7 @@ mod tests;
 mod witness;
 
 use crate::packet::address::Socket;
+pub use ended::{Expired, LINGER};
 pub use hint::Hint;
 use state::State;
 pub use state::{Event, IdleTimeout, Phase};
@@ -289,6 +291,7 @@ pub struct Table {
     buckets: usize,
     seed: u64,
     locks: Locks,
+    aborts: ended::Aborts,
 }
 
 impl Table {
@@ -303,7 +306,7 @@ impl Table {
     /// nothing of its locks.
     pub fn taken_over(lines: SharedLines) -> Self {
         let (buckets, seed) = (lines.len() / LINES, lines.notes().0[0].load(Ordering::Relaxed));
-        Self { lines, buckets, seed, locks: Locks::new(buckets) }
+        Self { lines, buckets, seed, locks: Locks::new(buckets), aborts: ended::Aborts::default() }
     }
 
     /// See [`SharedLines::collapse`].

@@ -110,7 +110,7 @@ impl State {
 
     #[inline(always)]
     #[expect(clippy::cast_possible_truncation, reason = "the lower half")]
-    const fn until(self) -> Tick {
+    pub(super) const fn until(self) -> Tick {
         Tick(self.0 as u32)
     }
 
@@ -145,6 +145,20 @@ impl State {
     /// The same place without a connection.
     pub(super) const fn ended(self) -> Self {
         Self(self.0 & 0xff << 40)
+    }
+
+    /// A vacant slot that keeps its tag, and has the time of its end, which is never zero.
+    pub(super) fn aborted(self, at: Tick) -> Self {
+        Self(self.0 & !0xff_ffff_ffff | u64::from(at.0.max(1)))
+    }
+
+    pub(super) fn is_aborted(self) -> bool {
+        self.phase() == Phase::Vacant && self.until().0 != 0
+    }
+
+    /// Whether both ends have spoken, and one has not finished. The entry may have expired.
+    pub(super) const fn is_established(self) -> bool {
+        matches!(self.phase(), Phase::Open | Phase::ClientDone | Phase::BackendDone)
     }
 
     /// The next version, which somebody writes.

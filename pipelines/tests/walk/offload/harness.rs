@@ -87,7 +87,7 @@ impl Offloaded {
     pub(super) fn change_without_revocation(&mut self, change: impl FnOnce(&mut Tables)) {
         self.bench.change(change);
         let (tables, now) = (self.bench.tables(), self.bench.now().tick());
-        self.bench.switch().state().connections.retain(now, |one| tables.serves(one));
+        self.bench.switch().state().connections.abort(now, |one| tables.serves(one));
     }
 
     /// Lets time pass, and sweeps.

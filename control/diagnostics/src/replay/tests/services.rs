@@ -54,3 +54,21 @@ fn missing_mac_addresses_are_derived() {
     assert_eq!(scene.left_by("w2")[0].1, segment([W1, W2], [10, 0, 9, 12], 1000, false));
     assert_eq!(scene.left_by("w2").len() + scene.left_by("w3").len(), 2);
 }
+
+#[test]
+fn early_fragments_wait_for_the_first() {
+    let fragment = |offset: u16| {
+        let mut frame = segment([W1, GATEWAY], VIP, 1000, false);
+        frame.extend([0; 4]);
+        (frame[17], frame[20], frame[21]) =
+            (44, if offset == 0 { 0x20 } else { 0 }, offset.to_be_bytes()[1]);
+        dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
+        frame
+    };
+    let (first, later) = (("w1", 500_000_000, fragment(0)), ("w1", 0, fragment(3)));
+    let scene = Scene::with(&with_service("maglev"), &[later.clone(), first]);
+    assert_eq!(scene.run().0.ports.values().map(|port| port.frames_out).sum::<u64>(), 2);
+    assert_eq!(scene.left_by("w2").len() + scene.left_by("w3").len(), 2);
+    let dropped = Scene::with(&with_service("maglev"), &[later]).run().0.dropped;
+    assert_eq!(dropped, BTreeMap::from([(pipelines::drops::EARLY_FRAGMENT, 1)]));
+}

@@ -99,3 +99,26 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_removed_backend_drains_across_a_restart() {
+    let desired = |backends: serde_json::Value| {
+        let service = json!({ "name": "s", "network": "web", "ports": [80], "backends": backends });
+        Desired::new(&Config::parse(FILE, "test").unwrap(), &[Stored::Service(service)]).0
+    };
+    let at = Duration::from_secs;
+    let both = desired(json!([{ "endpoint": "up" }, { "endpoint": "down", "state": "down" }]));
+    let first = Inventory::default().plan(&both, at(0)).unwrap().next;
+    let plan = first.plan(&desired(json!([])), at(100)).unwrap();
+    let draining = [(BackendTarget::named("up"), at(100))];
+    assert_eq!(plan.next.model.services["s"].removed, draining);
+    assert_eq!(plan.next.plan(&both, at(110)).unwrap().next.model.services["s"].removed, []);
+
+    let stored =
+        plan.drains.into_iter().map(|one| ((one.service, one.backend), one.since.unwrap()));
+    let restarted = Inventory::default().draining(stored).plan(&desired(json!([])), at(120));
+    let restarted = restarted.unwrap().next;
+    assert_eq!(restarted.model.services["s"].removed, draining);
+    assert!(restarted.pass(at(129)).is_none());
+    assert_eq!(restarted.pass(at(130)).unwrap().next.model.services["s"].removed, []);
+}

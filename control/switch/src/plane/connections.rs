@@ -1,0 +1,79 @@
+//! Ends the conntrack entries of removed backends and idle connections, and has both ends
+//! [reset](pipelines::nat::abort).
+
+use std::time::{Duration, Instant};
+
+use dataplane::time::Tick;
+use pipelines::nat::abort::{self, Probe};
+use pipelines::tables::Tables;
+use pipelines::tables::conntrack::{Connection, Phase};
+use protocols::snooping::Outgoing;
+
+use super::Plane;
+
+/// The most probes at a time. The ends of other connections are reset when they send.
+const MAX_PROBES: usize = 32_768;
+/// How long a removed service may stay in the tables, so that they answer its clients' challenge ACKs.
+const RESET_TIMEOUT: Duration = Duration::from_millis(100);
+/// The longest time between two searches for expired entries, in seconds.
+const MAX_EXPIRY_INTERVAL: u32 = 60;
+
+/// When conntrack was last searched for expired entries.
+#[derive(Default)]
+pub(super) struct ExpiryScan {
+    /// How many connections had been begun by then.
+    begun: u64,
+    /// None of those expires before.
+    due: Option<Tick>,
+}
+
+impl Plane {
+    /// Resets the connections of services that `next` lacks, while the tables in force have them.
+    pub(super) fn close_services(&self, next: &Tables) {
+        if self.heritage.is_none() && self.tables().has_services_beyond(next) {
+            let ended = self.connections.abort(self.now().tick(), |one| next.serves(one));
+            if !ended.is_empty() {
+                self.revalidate_flows();
+            }
+            let answers = || self.balancing.iter().map(|own| own.late.read()).sum::<u64>();
+            let (expected, begun) = (answers() + self.probe(&ended), Instant::now());
+            while answers() < expected && begun.elapsed() < RESET_TIMEOUT {
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        }
+    }
+
+    /// Resets the connections whose backends the tables in force lack, and revokes their offloaded flows.
+    pub(super) fn abort_connections(&self) {
+        let tables = self.tables();
+        let ended = self.connections.abort(self.now().tick(), |one| tables.serves(one));
+        self.revalidate_flows();
+        self.probe(&ended);
+    }
+
+    /// Resets the connections to services that have been idle for too long.
+    pub(crate) fn expire_connections(&mut self, begun: u64) {
+        let now = self.now().tick();
+        let is_due = self.expiry.due.is_none_or(|due| now.age(due) == 0);
+        if self.heritage.is_none() && (is_due || begun != self.expiry.begun) {
+            let expired = self.connections.take_expired(now);
+            let due = now.after(expired.next_in.min(MAX_EXPIRY_INTERVAL));
+            self.expiry = ExpiryScan { begun, due: Some(due) };
+            self.probe(&expired.connections);
+        }
+    }
+
+    /// Returns the number of probes that it has sent.
+    fn probe(&self, ended: &[(Connection, Phase)]) -> u64 {
+        let tables = self.tables();
+        let outgoing = |Probe { segment, to, frame }| {
+            let host = tables.segment(segment)?.host.as_ref()?.port;
+            Some(Outgoing { host, to, frame: frame.into() })
+        };
+        let probes = abort::probes((&tables, &self.connections), ended, self.now().tick());
+        let frames: Vec<_> = probes.filter_map(outgoing).take(MAX_PROBES).collect();
+        let count = frames.len() as u64;
+        self.say(frames);
+        count
+    }
+}

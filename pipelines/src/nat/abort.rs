@@ -1,0 +1,190 @@
+//! Resets both ends of a service's connection whose conntrack entry has ended while it was open.
+//!
+//! A valid reset needs a sequence number, which conntrack does not track. So the control thread sends each
+//! end a SYN, the *probe*. The end answers with a challenge ACK (RFC 5961, 4.2), and the pipeline answers
+//! that with a reset, as it does every other segment of such a connection.
+
+use std::net::IpAddr;
+use std::ops::ControlFlow::{Break, Continue};
+
+use dataplane::ids::{MacAddr, SegmentId};
+use dataplane::memory::Packet;
+use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::time::Tick;
+use dataplane::wire::checksum::{self, Sum};
+use dataplane::wire::{ethernet, ipv4, protocol, tcp};
+use zerocopy::IntoBytes;
+
+use super::client_snat;
+use super::published::{self, RELAY_MAC, locate};
+use super::translate::Flow;
+use crate::context::origin::Origin;
+use crate::context::state::WorkerState;
+use crate::drops;
+use crate::icmp::reset;
+use crate::observe::trace::TraceEvent;
+use crate::packet::address::Socket;
+use crate::packet::headers::HOP_LIMIT;
+use crate::tables::conntrack::{Connection, LINGER, Lookup, Phase, Table, Target};
+use crate::tables::maps::Neighbor;
+use crate::tables::services::Listener;
+use crate::tables::{Role, Tables};
+
+/// A frame that the host stack's port of a network sends.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Probe {
+    /// The network.
+    pub segment: SegmentId,
+    /// Where it leaves; `None` if it takes the walk.
+    pub to: Option<Egress>,
+    /// Its bytes.
+    pub frame: Vec<u8>,
+}
+
+/// The connection of a backend's packet that has no live entry.
+#[inline(never)]
+pub(super) fn of_backend(
+    state: &WorkerState,
+    from: &Origin<'_>,
+    lookup: &Lookup,
+) -> Option<Connection> {
+    let Target::FromBackend(socket) = lookup.way else { return None };
+    let sender = Listener { protocol: lookup.protocol, socket };
+    // Flows of other senders may be offloaded for all ports.
+    if !from.services?.has_backend(sender)
+        && !state.connections.has_aborted(socket.address, state.tick)
+    {
+        return None;
+    }
+    let (connection, age) = state.connections.find_ended(lookup, state.tick)?;
+    (age <= LINGER || connection.protocol == protocol::TCP).then_some(connection)
+}
+
+/// Answers a packet that [`connect`](super::connect) has refused because its connection has ended.
+#[inline(always)]
+pub(super) fn or_reset<T: Trace, C>(
+    step: Step<C>,
+    state: &mut WorkerState,
+    (from, flow): (&Origin<'_>, &Flow),
+    packet: &mut Packet,
+) -> Step<C> {
+    match step {
+        Break(Verdict::Drop(drops::CONNECTION_ENDED)) => {
+            Break(answer::<T>(state, from, flow, packet))
+        }
+        Break(verdict) => Break(verdict),
+        Continue(value) => Continue(value),
+    }
+}
+
+/// Returns a reset for a TCP segment, and drops anything else.
+#[cold]
+#[inline(never)]
+pub(super) fn answer<T: Trace>(
+    state: &mut WorkerState,
+    from: &Origin<'_>,
+    flow: &Flow,
+    packet: &mut Packet,
+) -> Verdict {
+    state.balancing.late.add(1);
+    let is_relayed = packet.data().get(6..12) == Some(&RELAY_MAC.0);
+    if flow.protocol() != protocol::TCP || reset::answer(packet, &flow.headers).is_none() {
+        return Verdict::Drop(drops::CONNECTION_ENDED);
+    }
+    if is_relayed && matches!(from.port.role, Role::Tunnel(_)) {
+        published::address(packet, [RELAY_MAC; 2]);
+    }
+    state.tell::<T>(|| TraceEvent::Reset);
+    Verdict::Reply(Egress { port: from.id, segment: from.segment })
+}
+
+/// The probes for the ends of connections that [`Table::abort`] or [`Table::take_expired`] has returned.
+pub fn probes<'a>(
+    (tables, connections): (&'a Tables, &'a Table),
+    ended: &'a [(Connection, Phase)],
+    now: Tick,
+) -> impl Iterator<Item = Probe> + 'a {
+    ended.iter().flat_map(move |(connection, phase)| {
+        let Connection { segment, protocol, client, service, backend, .. } = *connection;
+        let again = Lookup { segment, protocol, client, way: Target::ToService(service) };
+        let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
+        let probes = gateway.filter(|_| !connection.is_direct()).map(|gateway| {
+            if tables.disguise(segment, service.address) == Some(service.address) {
+                // The entry of a masqueraded client has the backend in the client's place.
+                return [None, to_backend(tables, segment, None, [service, client])];
+            }
+            if tables.is_turned(connection) || connections.find(&again, now).is_some() {
+                return [None, None];
+            }
+            let is_inside = gateway.owns(service.address.into());
+            let station = tables.neighbors.find(Neighbor { segment, address: client.address });
+            let seen = Socket { port: connection.source, ..client };
+            let for_backend = match station {
+                _ if !is_inside => client_snat::seen(tables, connections, connection, now)
+                    .and_then(|seen| to_backend(tables, segment, None, [seen, backend])),
+                None => return [None, None],
+                Some(own) if own == connection.station => {
+                    let hairpin = Socket { address: service.address, ..seen };
+                    to_backend(tables, segment, None, [hairpin, backend])
+                }
+                Some(own) => to_backend(tables, segment, Some(own), [seen, backend]),
+            };
+            // It is translated like a reply. A client that has had a FIN waits for nothing.
+            let frame = syn([gateway.mac; 2], [backend, seen], tcp::SYN | tcp::ACK);
+            let for_client = frame.filter(|_| *phase != Phase::BackendDone);
+            [for_client.map(|frame| Probe { segment, to: None, frame }), for_backend]
+        });
+        probes.into_iter().flatten().flatten()
+    })
+}
+
+/// A probe from a client's MAC address, or else from the gateway's, which a peer would not accept.
+fn to_backend(
+    tables: &Tables,
+    segment: SegmentId,
+    client: Option<MacAddr>,
+    ends @ [_, backend]: [Socket; 2],
+) -> Option<Probe> {
+    let (station, port) = locate(tables, Neighbor { segment, address: backend.address })?;
+    let is_local = !matches!(tables.port(port).role, Role::Tunnel(_));
+    let gateway = tables.segment(segment)?.gateway.as_ref().filter(|_| is_local);
+    let source = client.or(gateway.map(|gateway| gateway.mac))?;
+    let frame = syn([source, station], ends, tcp::SYN)?;
+    Some(Probe { segment, to: Some(Egress { port, segment }), frame })
+}
+
+/// A segment without data. A stateful firewall ignores a SYN in an established connection, where it would
+/// drop an ACK outside the window.
+fn syn([source, destination]: [MacAddr; 2], [from, to]: [Socket; 2], flags: u8) -> Option<Vec<u8>> {
+    const TCP: u8 = protocol::TCP;
+    let (ethertype, ip, pseudo) = match (from.address.into(), to.address.into()) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => {
+            let (from, to) = (from.octets(), to.octets());
+            let mut ip =
+                [&[0x45, 0, 0, 40, 0, 0, 0x40, 0, HOP_LIMIT, TCP, 0, 0][..], &from, &to].concat();
+            ipv4::fill_checksum(&mut ip);
+            (ethernet::IPV4, ip, checksum::pseudo_v4(from, to, TCP, 20))
+        }
+        (IpAddr::V6(from), IpAddr::V6(to)) => {
+            let (from, to) = (from.octets(), to.octets());
+            let ip = [&[0x60, 0, 0, 0, 0, 20, TCP, HOP_LIMIT][..], &from, &to].concat();
+            (ethernet::IPV6, ip, checksum::pseudo_v6(&from, &to, TCP, 20))
+        }
+        _ => return None,
+    };
+    let mut segment = tcp::Header {
+        source_port: from.port.into(),
+        destination_port: to.port.into(),
+        sequence_number: 0.into(),
+        acknowledgment_number: 0.into(),
+        data_offset: 5 << 4,
+        flags,
+        window: 0.into(),
+        checksum: 0.into(),
+        urgent_pointer: 0.into(),
+    };
+    segment.checksum = pseudo.combine(Sum::of(segment.as_bytes())).checksum();
+    Some(
+        [&destination.0[..], &source.0, &ethertype.to_be_bytes(), &ip, segment.as_bytes()].concat(),
+    )
+}
