@@ -20,6 +20,7 @@ enum { HOP_BY_HOP = 0, JUMBO_HEADER = 8, JUMBO_BEFORE_TCP = 0x04c20006 };
 struct __attribute__((aligned(4))) frame {
     u16 padding, macs[6], ethertype;
     union {
+        u16 v4_words[10];
         struct {
             u8 version, class;
             u16 length, identification, fragment;
@@ -65,6 +66,8 @@ INLINE int parse(struct skb *skb, struct packet *packet)
         key->tag = tag_of(skb);
     if (frame.ethertype == ETHERTYPE_V4) {
         if (frame.v4.version != 0x45 || frame.v4.fragment & __builtin_bswap16(0x3fff) || frame.v4.ttl <= 1)
+            return 0;
+        if (header_sum(frame.v4_words) != 0xffff)
             return 0;
         key->protocol = frame.v4.protocol, key->dscp = frame.v4.class >> 2;
         key->source[0] = frame.v4.source, key->destination[0] = frame.v4.destination;

@@ -58,3 +58,12 @@ INLINE u32 fold(u32 sum)
     sum = (sum & 0xffff) + (sum >> 16);
     return (sum + (sum >> 16)) & 0xffff;
 }
+
+/* The ones' complement sum of an IPv4 header. */
+INLINE u32 header_sum(const u16 words[10])
+{
+    u32 sum = 0;
+    for (int word = 0; word < 10; word++)
+        sum += words[word];
+    return fold(sum);
+}

@@ -30,15 +30,6 @@ struct __attribute__((aligned(4))) outer {
     };
 };
 
-/* The ones' complement sum of an IPv4 header. */
-INLINE u32 header_sum(const u16 words[10])
-{
-    u32 sum = 0;
-    for (int word = 0; word < 10; word++)
-        sum += words[word];
-    return fold(sum);
-}
-
 INLINE int is_v4(const u32 address[4])
 {
     return !(address[0] | address[1] | (address[2] ^ MAPPED));

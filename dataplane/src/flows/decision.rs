@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 
 use crate::ids::{MacAddr, Vni};
+use crate::wire::checksum::Sum;
 use crate::wire::ethernet::TAG_LEN;
 use crate::wire::vlan::Tag;
 use crate::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
@@ -216,7 +217,8 @@ impl Segment {
             let (header, _) = ipv4::Header::ref_from_prefix(ip).ok()?;
             let rest = payload(ipv4::HEADER_LEN, header.total_length.get().into())?;
             let is_plain = ethertype == ethernet::IPV4 && header.version_ihl == 0x45;
-            (is_plain && !header.is_fragment()).then_some(())?;
+            let is_intact = Sum::of(header.as_bytes()).is_right();
+            (is_plain && is_intact && !header.is_fragment()).then_some(())?;
             addresses[0][..4].copy_from_slice(&header.source_address);
             addresses[1][..4].copy_from_slice(&header.destination_address);
             (header.protocol, header.type_of_service, header.time_to_live, rest)
@@ -245,7 +247,7 @@ impl Segment {
         (ttl > 1 && fields.has_ports()).then_some(Self { fields, ttl, tcp_flags })
     }
 
-    /// Writes such a frame, without payload or checksums, and returns it.
+    /// Writes such a frame, without payload or transport checksum, and returns it.
     pub fn write<'b>(&self, buffer: &'b mut [u8; Self::MAX_LEN]) -> &'b [u8] {
         let Self { fields: Fields { ports, macs, protocol, dscp, addresses, .. }, ttl, .. } = *self;
         let mut length = 0;
@@ -260,8 +262,23 @@ impl Segment {
         }
         if self.fields.is_v6 == 0 {
             put(&ethernet::IPV4.to_be_bytes());
-            put(&[0x45, dscp << 2, 0, 20 + transport, 0, 0, 0, 0, ttl, protocol, 0, 0]);
-            addresses.iter().for_each(|address| put(&address[..4]));
+            let mut header = [0; ipv4::HEADER_LEN];
+            header[..10].copy_from_slice(&[
+                0x45,
+                dscp << 2,
+                0,
+                20 + transport,
+                0,
+                0,
+                0,
+                0,
+                ttl,
+                protocol,
+            ]);
+            header[12..16].copy_from_slice(&addresses[0][..4]);
+            header[16..].copy_from_slice(&addresses[1][..4]);
+            ipv4::fill_checksum(&mut header);
+            put(&header);
         } else {
             put(&ethernet::IPV6.to_be_bytes());
             put(&[0x60 | dscp >> 2, dscp << 6, 0, 0, 0, transport, protocol, ttl]);

@@ -50,6 +50,15 @@ fn conntrack_follows_a_connection_of_which_workers_see_only_the_syn() {
 }
 
 #[test]
+fn a_bad_header_checksum_is_not_routed_in_an_offloaded_flow() {
+    let (mut offloaded, mut frame) = (connected(), request(ACK));
+    frame[24] ^= 1;
+    assert_eq!(offloaded.run(0, &frame), None);
+    assert!(offloaded.bench.send(0, &frame).ports().is_empty());
+    assert!(offloaded.send(0, &request(ACK)));
+}
+
+#[test]
 fn a_reset_connection_stays_ended() {
     let mut offloaded = connected();
     offloaded.sweep_after(TICK);
