@@ -547,8 +547,8 @@ fn leader(sites: &Sites, host: usize) -> Option<usize> {
     status(sites, host)["members"].as_array()?.iter().position(|member| member["leads"] == true)
 }
 
-#[test]
-fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
+/// A cluster of three hosts that all vote.
+fn three_managers() -> Sites {
     let plan =
         (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(HostKind::Heddle, 1));
     let mut sites = Sites::start(plan.clone());
@@ -561,6 +561,12 @@ fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
         let members = status(&sites, 0)["members"].take();
         members.as_array()?.iter().all(|member| member["decides"] == true).then_some(())
     });
+    sites
+}
+
+#[test]
+fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
+    let sites = three_managers();
     sites.topology().wire().part(&[2]).unwrap();
     eventually("it is missed", PATIENCE, || (state(&sites, 0, 2) == "dead").then_some(()));
     sites.topology().wire().part(&[]).unwrap();
@@ -577,18 +583,7 @@ fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
 
 #[test]
 fn hosts_are_upgraded_one_by_one() {
-    let plan =
-        (0..3).fold(Plan::new("", Underlay::default()), |plan, _| plan.host(HostKind::Heddle, 1));
-    let mut sites = Sites::start(plan.clone());
-    (0..3).for_each(|host| sites.reconfigure(host, |text| alone(&text)));
-    gather(&sites, 3, plan.host_address(0));
-    for name in ["host-2", "host-3"] {
-        run(&sites, 0, &["cluster", "promote", name]);
-    }
-    eventually("all three decide", ELECTION, || {
-        let members = status(&sites, 0)["members"].take();
-        members.as_array()?.iter().all(|member| member["decides"] == true).then_some(())
-    });
+    let mut sites = three_managers();
     for (host, wanted) in [[2, 1, 1], [2, 2, 1], [2, 2, 2]].into_iter().enumerate() {
         sites.end(host, End::Stopped);
         if host == 2 {

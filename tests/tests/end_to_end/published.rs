@@ -279,7 +279,8 @@ fn who_finds_no_backend_is_refused_at_once() {
             eventually("it answers", PATIENCE, || connect(&client, (&text, PORTS[0])).ok());
             assert_eq!(refusals(&client, (entry, LOCAL).into()), refused, "by {entry}");
         }
-        sites.reconfigure(1, |text| text.replace(&backend, ""));
+        // The other host still names the backend, and is served until that has drained.
+        sites.reconfigure(1, |text| text.replace(&format!("{backend}]"), "]\ndrain = \"1s\""));
         for entry in [first, second] {
             eventually("the backend's host refuses", PATIENCE, || {
                 (refusals(&client, (entry, PORTS[0]).into()) == refused).then_some(())

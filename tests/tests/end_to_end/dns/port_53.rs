@@ -22,7 +22,8 @@ impl Server {
             let socket = world.netns("a").run(open).unwrap().unwrap();
             sockopt::set_socket_reuseaddr(&socket, reuse).unwrap();
             sockopt::set_socket_timeout(&socket, sockopt::Timeout::Recv, Some(TIMEOUT)).unwrap();
-            net::bind(&socket, &address).unwrap();
+            // Without `reuse`, heddle must first have closed its end of the last query's connection.
+            eventually("the port is free", PATIENCE, || net::bind(&socket, &address).ok());
             socket
         };
         let listener = bind(SocketType::STREAM);

@@ -7,6 +7,7 @@ mod site;
 mod state;
 
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -37,7 +38,13 @@ fn every_configuration_key_is_in_the_schema() {
 
 #[test]
 fn every_configuration_key_is_accepted() {
-    let file = fixture("every-key.toml");
+    // `check` reads the key files too.
+    let directory = tempfile::tempdir().unwrap();
+    let mut key = tempfile::NamedTempFile::new_in(&directory).unwrap();
+    key.write_all("67".repeat(36).as_bytes()).unwrap();
+    let text = fs::read_to_string(fixture("every-key.toml")).unwrap();
+    let file = directory.path().join("heddle.toml");
+    fs::write(&file, text.replace("/etc/heddle/host-c.key", key.path().to_str().unwrap())).unwrap();
     output(Command::new(heddle()).arg("check").arg("--config").arg(file));
 }
 
