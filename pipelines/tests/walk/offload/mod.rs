@@ -19,6 +19,7 @@ use pipelines::tables::conntrack::Phase;
 
 use crate::bench::{Bench, GATEWAY, mac};
 use crate::policy::{ANY, rule};
+use crate::routing::{address, route};
 use crate::services::{VIPS, offer, own, service};
 use harness::Offloaded;
 
@@ -51,11 +52,13 @@ fn conntrack_follows_a_connection_of_which_workers_see_only_the_syn() {
 
 #[test]
 fn a_bad_header_checksum_is_not_routed_in_an_offloaded_flow() {
-    let (mut offloaded, mut frame) = (connected(), request(ACK));
+    let mut offloaded = Offloaded::new(Bench::with(route));
+    let ends = [(address(0, false), 40_000), (address(2, false), 80)];
+    let mut frame = segment([mac(0), GATEWAY], ends, Some(ACK), 0);
+    assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
     frame[24] ^= 1;
     assert_eq!(offloaded.run(0, &frame), None);
     assert!(offloaded.bench.send(0, &frame).ports().is_empty());
-    assert!(offloaded.send(0, &request(ACK)));
 }
 
 #[test]
