@@ -27,6 +27,13 @@ impl From<&aya_obj::generated::bpf_insn> for Instruction {
     }
 }
 
+impl Instruction {
+    /// The constant that it moves into a register, if it is such a move.
+    pub(crate) fn constant_mut(&mut self) -> Option<&mut i32> {
+        (self.code == MOVE_CONSTANT).then_some(&mut self.immediate)
+    }
+}
+
 /// Collects instructions and resolves forward jumps to labels of type `L`.
 pub(crate) struct Assembler<L> {
     code: Vec<Instruction>,

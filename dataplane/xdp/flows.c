@@ -8,6 +8,7 @@
  *
  * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host, of parents
  * and of the underlay take the transit veth, with their target in the mark. */
+#include "checksum.h"
 #include "paths.h"
 #include "templates.h"
 
@@ -66,6 +67,9 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
         packet.key.vni = tunnel->vni | TUNNELLED;
     }
     if (coarse_nanoseconds() > table->lease_ns || !parse(skb, &packet))
+        return MISS;
+    int is_from_container = !tunnel && !(device & ON_HOST);
+    if (is_from_container && !is_checksum_in_place(skb, &packet))
         return MISS;
     u64 pair = hash_pair(table, &packet.key), exact = mix(pair, packet.ports);
     struct backlog *of_pair = backlog(table, device, pair), *of_exact = backlog(table, device, exact), *own = of_pair;

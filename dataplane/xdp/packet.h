@@ -47,6 +47,8 @@ struct packet {
     u32 longest;
     /* How many packets it is for a worker. */
     u32 parts;
+    /* The offset of its TCP or UDP header in the frame. */
+    u32 transport;
 };
 
 INLINE int parse(struct skb *skb, struct packet *packet)
@@ -88,6 +90,7 @@ INLINE int parse(struct skb *skb, struct packet *packet)
     } else {
         return 0;
     }
+    packet->transport = ETHERNET + headers + jumbo;
     if (key->protocol == TCP && (offset_and_flags & 0xf0) >= 0x50)
         headers += (offset_and_flags & 0xf0) >> 2, packet->tcp_flags = offset_and_flags >> 8 & 0xff;
     else if (key->protocol == UDP)

@@ -41,6 +41,7 @@ static u32 (*const get_hash)(struct skb *) = (void *)34;
 static long (*const change_head)(struct skb *, u32 length, u64 flags) = (void *)43;
 static long (*const set_hash)(struct skb *, u32 hash) = (void *)48;
 static long (*const adjust_room)(struct skb *, int bytes, u32 mode, u64 flags) = (void *)50;
+static long (*const read_kernel)(void *to, u32 length, const void *from) = (void *)113;
 static long (*const csum_level)(struct skb *, u64 level) = (void *)135;
 static long (*const redirect_peer)(u32 ifindex, u64 flags) = (void *)155;
 static u64 (*const coarse_nanoseconds)(void) = (void *)160;

@@ -4,6 +4,7 @@
 //! redirect. The [`Table`] is a BPF array that heddle maps into its memory, so a worker installs a
 //! flow, and the control thread revokes one, without a system call.
 
+mod btf;
 mod decision;
 mod programs;
 mod table;

@@ -3,7 +3,7 @@
 //! Their maps are pinned, and a tc filter stays on its device, so flows outlive the process. The
 //! next process loads its own programs over the same maps.
 //!
-//! `aya`'s loader is not used: it parses the kernel's BTF first, which delays a restart by 0.1 s.
+//! `aya`'s loader is not used: it decodes all of the kernel's BTF first, which delays a restart by 0.1 s.
 //! The verifier takes 10 to 20 ms for each larger program, so each is loaded on its first use.
 
 use std::collections::{HashMap, HashSet};
@@ -21,6 +21,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use thiserror::Error;
 
+use super::btf::Btf;
 use super::table::Table;
 use crate::bpf::{self, Instruction, ProgramType};
 use crate::device::netlink::{self, Netlink};
@@ -33,6 +34,11 @@ const TABLE: &str = "table";
 const FILTER: &str = "heddle_filter";
 const PARENT_FILTER: &str = "heddle_lan";
 
+const KERNEL_BTF: &str = "/sys/kernel/btf/vmlinux";
+/// The members of `struct sk_buff` that `checksum.h` reads, and the constants that stand for their offsets.
+const SKB_MEMBERS: [(&str, i32); 3] =
+    [("csum_start", 0x736b_6200), ("mac_header", 0x736b_6201), ("ip_summed", 0x736b_6202)];
+
 static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 
 /// The loaded programs and their table.
@@ -42,6 +48,8 @@ pub struct Programs {
     /// The maps that the programs' code refers to.
     _maps: Vec<OwnedFd>,
     table: Arc<Table>,
+    /// The bit offsets of [`SKB_MEMBERS`], if programs can read them.
+    skb_layout: Option<[i32; 3]>,
     /// Keeps [`Pins::sweep`] from removing the pins. Both processes of a hot restart hold it.
     _lock: Option<File>,
 }
@@ -109,14 +117,24 @@ impl Programs {
             (function.name.clone(), Program { code, loaded: OnceLock::new() })
         };
         let (array, _) = maps.get(TABLE).ok_or_else(|| Error::Object(TABLE.to_owned()))?;
-        let programs = Self {
+        let mut programs = Self {
             programs: object.functions.values().map(prepare).collect(),
             table: Arc::new(Table::map(array.as_fd(), seed)?),
             _maps: maps.into_values().map(|(fd, _)| fd).collect(),
+            skb_layout: skb_layout(),
             _lock: lock,
         };
+        // With `lockdown=confidentiality`, the kernel refuses programs that read its memory.
+        if programs.socket_filter().is_err() && programs.skb_layout.take().is_some() {
+            programs.programs.values_mut().for_each(|program| drop(program.loaded.take()));
+        }
         programs.socket_filter()?;
         Ok(programs)
+    }
+
+    /// Whether a container's packet with a misplaced partial checksum is left to the workers, which drop it.
+    pub const fn validates_checksums(&self) -> bool {
+        self.skb_layout.is_some()
     }
 
     /// Whether an earlier process has left a table in a directory of [`Pins`].
@@ -220,8 +238,19 @@ impl Programs {
         let program = self.programs.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
         let is_filter = [FILTER, PARENT_FILTER].contains(&name);
         let kind = if is_filter { ProgramType::SocketFilter } else { ProgramType::Classifier };
-        let loaded = program.loaded.get_or_init(|| bpf::load(kind, name, &program.code));
+        let loaded = program.loaded.get_or_init(|| bpf::load(kind, name, &self.relocate(program)));
         loaded.as_ref().map(AsFd::as_fd).map_err(|errno| Error::Program(name.to_owned(), *errno))
+    }
+
+    /// A program's code with this kernel's offsets of [`SKB_MEMBERS`].
+    fn relocate(&self, program: &Program) -> Vec<Instruction> {
+        let (mut code, offsets) = (program.code.clone(), self.skb_layout.unwrap_or_default());
+        for constant in code.iter_mut().filter_map(Instruction::constant_mut) {
+            if let Some(index) = SKB_MEMBERS.iter().position(|(_, own)| own == constant) {
+                *constant = offsets[index];
+            }
+        }
+        code
     }
 }
 
@@ -236,6 +265,15 @@ impl Hook {
             Self::TransitOuter => "heddle_outer",
         }
     }
+}
+
+fn skb_layout() -> Option<[i32; 3]> {
+    let bytes = fs::read(KERNEL_BTF).ok()?;
+    let btf = Btf::parse(&bytes)?;
+    let offset = |name| i32::try_from(btf.bit_offset("sk_buff", name)?).ok();
+    let [start, frame, state] = SKB_MEMBERS.map(|(name, _)| offset(name));
+    // The program reads `csum_start` and `csum_offset` together.
+    (offset("csum_offset")? == start? + 16).then_some([start?, frame?, state?])
 }
 
 fn pinned_table(pins: &Path) -> PathBuf {

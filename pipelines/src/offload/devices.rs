@@ -40,6 +40,7 @@ pub struct Devices {
     /// The slots taken by flows from each of `rows`, and by all.
     slots: Vec<AtomicUsize>,
     total: AtomicUsize,
+    validates_checksums: bool,
 }
 
 /// Why workers forward all flows between two ports.
@@ -58,7 +59,7 @@ pub enum Obstacle {
     /// Neither end is a local endpoint, as between the host's kernel and a peer.
     Relayed,
     /// The host or a card would complete a partial checksum after the sender's ACL has seen the ports.
-    /// A sender can put it in the place of a port, which a worker detects and a tc program cannot.
+    /// A sender can put it in the place of a port, which tc programs cannot detect on this kernel.
     PolicyToOutside,
 }
 
@@ -76,7 +77,13 @@ impl Devices {
         let mut by_id: Vec<_> = (0..rows.len()).collect();
         by_id.sort_by_key(|index| rows[*index].id);
         let slots = rows.iter().map(|_| AtomicUsize::new(0)).collect();
-        Self { rows, by_id, slots, total: AtomicUsize::new(0) }
+        Self { rows, by_id, slots, total: AtomicUsize::new(0), validates_checksums: false }
+    }
+
+    /// Sets whether their programs [validate checksums](dataplane::flows::Programs::validates_checksums).
+    #[must_use]
+    pub fn with_checksum_validation(self, validates_checksums: bool) -> Self {
+        Self { validates_checksums, ..self }
     }
 
     /// All of them, sorted by port.
@@ -126,7 +133,7 @@ impl Devices {
             Err(Obstacle::Hairpin)
         } else if is_from_outside && is_to_outside {
             Err(Obstacle::Relayed)
-        } else if is_to_outside && tables.port(from).policy.is_some() {
+        } else if is_to_outside && !self.validates_checksums && tables.port(from).policy.is_some() {
             Err(Obstacle::PolicyToOutside)
         } else {
             Ok(())

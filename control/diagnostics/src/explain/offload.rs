@@ -79,7 +79,7 @@ fn describe(obstacle: Obstacle, names: &Names) -> String {
         Obstacle::Encrypted => "its network is encrypted".to_owned(),
         Obstacle::Relayed => "neither of its ends is a local endpoint".to_owned(),
         Obstacle::PolicyToOutside => {
-            "its sender has an ACL or marking, and it goes to the host, a parent or a peer"
+            "its sender has an ACL or marking, and the kernel has no BTF or is locked down"
                 .to_owned()
         }
     }

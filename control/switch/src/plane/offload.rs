@@ -142,7 +142,9 @@ impl Plane {
         if is_same && !is_first {
             return Ok(());
         }
-        let devices = Arc::new(Devices::new(devices));
+        let devices = Arc::new(
+            Devices::new(devices).with_checksum_validation(programs.validates_checksums()),
+        );
         if let Some(mut sweeper) = self.offload.as_ref().map(|own| own.sweeper.borrow_mut()) {
             sweeper.set_devices(Arc::clone(&devices));
             if is_first {

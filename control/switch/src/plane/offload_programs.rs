@@ -59,6 +59,12 @@ impl OffloadPrograms {
         let load = || {
             let pins = Pins::open(MOUNT_POINT, &self.owner).map_err(|error| error.to_string())?;
             let programs = Programs::load(Some(&pins), RandomState::new().hash_one(0));
+            if programs.as_ref().is_ok_and(|own| !own.validates_checksums()) {
+                tracing::warn!(
+                    "the kernel has no BTF or is locked down, so offload cannot validate partial checksums; \
+                     endpoints with an ACL reach the host, parents and peers through the workers"
+                );
+            }
             programs.map(Arc::new).map_err(|error| error.to_string())
         };
         let warn = |error: &String| {

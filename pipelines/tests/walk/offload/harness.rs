@@ -46,8 +46,8 @@ impl Offloaded {
             (hooks[1], ids[1]) = (Hook::Parent, DeviceId::parent(1).unwrap());
         }
         let vxlan = (!tables.peers.is_empty()).then_some((UNDERLAY, DeviceId::private(68)));
-        let devices =
-            Arc::new(Devices::new((0..).map(PortId).zip(ids).chain(vxlan).map(device).collect()));
+        let devices = Devices::new((0..).map(PortId).zip(ids).chain(vxlan).map(device).collect());
+        let devices = Arc::new(devices.with_checksum_validation(programs.validates_checksums()));
         let mut pools = Arena::create(Geometry { owners: 2, small: 1, runs: 1 }).unwrap();
         let mut prober = || Prober::new(pools.remove(0));
         let mut installer = Installer::new(Arc::clone(programs.table()), prober());
@@ -88,6 +88,12 @@ impl Offloaded {
         self.bench.change(change);
         let (tables, now) = (self.bench.tables(), self.bench.now().tick());
         self.bench.switch().state().connections.abort(now, |one| tables.serves(one));
+    }
+
+    /// Continues as on a kernel whose programs cannot validate partial checksums.
+    pub(super) fn disable_checksum_validation(&mut self) {
+        self.sweeper.set_devices(Arc::new(Devices::new(self.sweeper.devices().rows().to_vec())));
+        self.revalidate();
     }
 
     /// Lets time pass, and sweeps.

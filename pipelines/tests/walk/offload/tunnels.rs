@@ -60,8 +60,11 @@ fn an_encrypted_network_and_a_spoofing_peer_get_no_flow() {
 }
 
 #[test]
-fn a_sender_with_an_acl_has_a_flow_only_for_what_it_receives() {
-    let offloaded = both_ways(|tables| rule(tables, 0, &[ANY]));
+fn a_sender_with_an_acl_has_a_flow_only_if_checksums_are_validated() {
+    let mut offloaded = both_ways(|tables| rule(tables, 0, &[ANY]));
+    assert!(offloaded.send(0, &frame([0, 70], 0)));
+    offloaded.disable_checksum_validation();
+    offloaded.bench.send(UNDERLAY.0, &vxlan_from(THERE[0], &frame([70, 0], 0)));
     let live = offloaded.programs.table().entries().filter(Entry::is_live);
     let from_peer: Vec<_> = live.map(|entry| entry.decision().matched.tunnel().is_some()).collect();
     assert_eq!(from_peer, [true]);

@@ -1,11 +1,14 @@
 //! Flow offload between containers, through a service, and to and from the host.
 
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
+use dataplane::offload::{Checksum, Offload};
+use etherparse::PacketBuilder;
 use serde_json::{Value, json};
-use tests::{End, Family, Kind, PATIENCE, Paced, Plan, eventually, greeter};
+use tests::raw::Raw;
+use tests::{DEVICE, End, Family, Kind, PATIENCE, Paced, Plan, World, eventually, greeter};
 
 use super::site::{HOST, OUTSIDE, Site, address};
 
@@ -180,21 +183,60 @@ fn a_new_acl_is_in_force_when_it_is_acknowledged() {
     }
 }
 
-/// Only a worker detects a partial checksum in the place of a port.
 #[test]
-fn an_endpoint_with_an_acl_sends_to_the_host_through_the_workers() {
+fn flows_that_an_acl_allows_are_offloaded_on_every_path() {
     const EXCHANGES: u64 = 200;
-    let mut site = start(plan(""));
-    let mut stream = connect(&site, &("b", OUTSIDE[0].to_string(), ECHO));
-    let mut by_workers = |site: &Site| {
-        let count = || total(&site.world.show("workers"), "workers", "packets");
-        let before = count();
+    let site = start(plan("acl = [\"allow any\"]"));
+    let by_workers = || total(&site.world.show("workers"), "workers", "packets");
+    for path in paths().into_iter().chain(OUTSIDE.map(|to| ("b", to.to_string(), ECHO))) {
+        let (mut stream, before) = (connect(&site, &path), by_workers());
         (0..EXCHANGES).for_each(|_| greeter::speak(&mut stream));
-        count() - before
-    };
-    assert!(by_workers(&site) < EXCHANGES);
-    reload(&mut site, plan("acl = [\"allow any to any\"]"));
-    assert!(by_workers(&site) >= EXCHANGES);
+        assert!(by_workers() - before < EXCHANGES, "{path:?}");
+    }
+}
+
+#[test]
+fn a_misplaced_partial_checksum_is_dropped_in_an_offloaded_flow() {
+    let world = World::start(Plan::pair("").all_of(Kind::VethPacket));
+    let [a, b] = ["a", "b"].map(|port| world.link(port).unwrap().mac.0);
+    let sender = Raw::open(world.netns("a"), DEVICE);
+    let hits = || total(&world.show("flows"), "flows", "packets");
+    for (family, is_tcp) in Family::BOTH.into_iter().flat_map(|own| [(own, true), (own, false)]) {
+        let (ethernet, mut frame) = (PacketBuilder::ethernet2(a, b), Vec::new());
+        // Nobody has the destination address, so nobody answers.
+        let (ip, transport) = match [2, 99].map(|member| Plan::address_of(1, member, family)) {
+            [IpAddr::V4(from), IpAddr::V4(to)] => {
+                (ethernet.ipv4(from.octets(), to.octets(), 64), 34)
+            }
+            [IpAddr::V6(from), IpAddr::V6(to)] => {
+                (ethernet.ipv6(from.octets(), to.octets(), 64), 54)
+            }
+            _ => unreachable!(),
+        };
+        let field = if is_tcp {
+            ip.tcp(67, 80, 1, 2).ack(1).write(&mut frame, &[7; 67]).map(|()| 16).unwrap()
+        } else {
+            ip.udp(67, 80).write(&mut frame, &[7; 67]).map(|()| 6).unwrap()
+        };
+        let partial = |start: u16, csum_offset| Offload {
+            checksum: Checksum::Partial,
+            csum_start: transport + start,
+            csum_offset,
+            ..Offload::PLAIN
+        };
+        for valid in [partial(0, field), Offload::PLAIN] {
+            let before = hits();
+            eventually("the flow is offloaded", PATIENCE, || {
+                sender.send(&frame, valid);
+                (hits() > before).then_some(())
+            });
+        }
+        let before = world.drops("bad_offload");
+        [partial(0, 2), partial(2, field)].into_iter().for_each(|bad| sender.send(&frame, bad));
+        eventually("both are dropped", PATIENCE, || {
+            (world.drops("bad_offload") == before + 2).then_some(())
+        });
+    }
 }
 
 #[test]

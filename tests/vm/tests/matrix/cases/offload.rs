@@ -79,7 +79,9 @@ pub(crate) fn ipv6_overlay_offload(guest: &Guest) {
 }
 
 fn run_overlay(lan: &Lan) {
-    let heddle = Heddle::start(lan.guest, &lan.overlay().replace(r#""tap""#, r#""veth""#));
+    // With an ACL, flows to a peer are offloaded only if the programs validate partial checksums.
+    let configuration = lan.overlay().replace(r#""tap""#, r#""veth", acl = ["allow any"]"#);
+    let heddle = Heddle::start(lan.guest, &configuration);
     eventually(|| {
         let before = heddle.packets_of_workers();
         lan.check_overlay();

@@ -1,0 +1,105 @@
+//! Finds members of kernel structures in BTF (`linux/btf.h`). `aya` does not expose them.
+
+use zerocopy::FromBytes;
+
+const MAGIC: u16 = 0xeb9f;
+const STRUCT: u32 = 4;
+const UNION: u32 = 5;
+
+/// `struct btf_header`. Each section is an offset from the header's end, and a length.
+#[derive(FromBytes)]
+#[repr(C)]
+struct Header {
+    magic: u16,
+    _version_and_flags: u16,
+    len: u32,
+    sections: [[u32; 2]; 2],
+}
+
+/// The types and names of one BTF file.
+pub(super) struct Btf<'b> {
+    /// By ID, from 1.
+    types: Vec<Type<'b>>,
+    strings: &'b [u8],
+}
+
+struct Type<'b> {
+    name: u32,
+    kind: u32,
+    /// What follows `struct btf_type`.
+    data: &'b [u8],
+}
+
+impl<'b> Btf<'b> {
+    /// Reads the types up to the first one of an unknown kind.
+    pub(super) fn parse(bytes: &'b [u8]) -> Option<Self> {
+        let (header, _) = Header::read_from_prefix(bytes).ok()?;
+        let body = bytes.get(header.len as usize..).filter(|_| header.magic == MAGIC)?;
+        let [types, strings] =
+            header.sections.map(|[start, len]| body.get(start as usize..)?.get(..len as usize));
+        let mut rest = types?;
+        Some(Self {
+            types: std::iter::from_fn(|| take_type(&mut rest)).collect(),
+            strings: strings?,
+        })
+    }
+
+    /// The offset in bits of a structure's member, which may be in an anonymous structure or union.
+    pub(super) fn bit_offset(&self, structure: &str, member: &str) -> Option<u32> {
+        let is_wanted = |own: &&Type<'_>| own.kind == STRUCT && self.is_named(own.name, structure);
+        self.search(self.types.iter().find(is_wanted)?, member)
+    }
+
+    fn search(&self, parent: &Type<'_>, member: &str) -> Option<u32> {
+        matches!(parent.kind, STRUCT | UNION).then_some(())?;
+        parent.data.as_chunks::<12>().0.iter().find_map(|bytes| {
+            let [name, id, offset]: [u32; 3] = zerocopy::transmute!(*bytes);
+            let inner = match name {
+                0 => self.search(self.types.get(id.checked_sub(1)? as usize)?, member)?,
+                _ => self.is_named(name, member).then_some(0)?,
+            };
+            // The top byte is the width of a bit field.
+            Some((offset & 0xff_ffff) + inner)
+        })
+    }
+
+    fn is_named(&self, offset: u32, name: &str) -> bool {
+        let rest = self.strings.get(offset as usize..).unwrap_or_default();
+        rest.split(|byte| *byte == 0).next() == Some(name.as_bytes())
+    }
+}
+
+fn take_type<'b>(bytes: &mut &'b [u8]) -> Option<Type<'b>> {
+    let ([name, info, _], rest) = <[u32; 3]>::read_from_prefix(bytes).ok()?;
+    let (kind, count) = (info >> 24 & 0x7f, info & 0xff_ffff);
+    let words = match kind {
+        // PTR; FWD, TYPEDEF, VOLATILE, CONST, RESTRICT, FUNC; FLOAT; TYPE_TAG.
+        2 | 7..=12 | 16 | 18 => 0,
+        // INT, VAR, DECL_TAG.
+        1 | 14 | 17 => 1,
+        // ARRAY.
+        3 => 3,
+        // ENUM, FUNC_PROTO.
+        6 | 13 => 2 * count,
+        // With DATASEC and ENUM64.
+        STRUCT | UNION | 15 | 19 => 3 * count,
+        _ => return None,
+    };
+    let data;
+    (data, *bytes) = rest.split_at_checked(4 * words as usize)?;
+    Some(Type { name, kind, data })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_kernels_ip_header_has_the_layout_of_rfc_791() {
+        let bytes = std::fs::read("/sys/kernel/btf/vmlinux").unwrap();
+        let btf = Btf::parse(&bytes).unwrap();
+        let offsets = ["version", "ttl", "daddr", "dad"].map(|name| btf.bit_offset("iphdr", name));
+        assert_eq!(offsets, [Some(4), Some(64), Some(128), None]);
+        assert!(Btf::parse(&bytes[..4096]).is_none());
+    }
+}
