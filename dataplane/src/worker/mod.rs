@@ -174,6 +174,10 @@ impl<P: Pipeline> Worker<P> {
                 self.sleep(&mut events);
                 continue;
             }
+            if !was_busy && self.polling.expects_response() {
+                // The responder may be waiting for this core.
+                std::thread::yield_now();
+            }
             // In every turn, or the answers on other ports would wait for a busy one.
             let looked = self.poll.poll(&mut events, Some(Duration::ZERO));
             self.warm(&events, looked.is_ok());

@@ -2,7 +2,7 @@
 //!
 //! Each sleep adds about 15 µs to a round trip, but long polling takes CPU time from containers. So a worker
 //! polls longer only during request/response traffic: when batches come from alternating ports with short
-//! pauses. It backs off when that does not pay, as on a core that the responder is waiting for.
+//! pauses. It yields its core meanwhile, and backs off when that does not pay, as on a core with other work.
 
 use std::time::Duration;
 
@@ -58,6 +58,11 @@ impl Polling {
         let is_response = port != last_port && is_short;
         self.is_extended = is_response && self.skips_left == 0;
         self.skips_left = self.skips_left.saturating_sub(is_response.into());
+    }
+
+    /// Whether polling is extended.
+    pub(super) const fn expects_response(&self) -> bool {
+        self.is_extended
     }
 
     /// Notes a turn of the worker's loop, and returns whether to sleep now.
