@@ -112,8 +112,14 @@ impl Schedule {
         for index in 0..parts.len() {
             let sealed = if SEAL { index.checked_sub(1) } else { Some(index) };
             let stream = match sealed {
-                Some(sealed) => self.hash_part(&mut hash, &parts[sealed], &mut counter, PAIRS),
-                None => self.stream(&mut counter, PAIRS, |_| ()),
+                Some(sealed) => {
+                    let (mut sum, part) = (Sum::ZERO, &parts[sealed]);
+                    let hash_pair = |step| self.hash_pair(&mut sum, hash, part, step);
+                    let stream = self.encrypt_pairs::<PAIRS>(&mut counter, hash_pair);
+                    hash = sum.reduce();
+                    stream
+                }
+                None => self.encrypt_pairs(&mut counter, |_| ()),
             };
             for (pair, key) in parts[index].iter_mut().zip(stream) {
                 apply::<SEAL>(pair, key);
@@ -121,7 +127,13 @@ impl Schedule {
         }
         let count = blocks.div_ceil(2);
         let stream = match parts {
-            [.., sealed] if SEAL => self.hash_part(&mut hash, sealed, &mut counter, count),
+            [.., part] if SEAL => {
+                let mut sum = Sum::ZERO;
+                let hash_pair = |step| self.hash_pair(&mut sum, hash, part, step);
+                let stream = self.stream(&mut counter, count, hash_pair);
+                hash = sum.reduce();
+                stream
+            }
             _ => self.stream(&mut counter, count, |_| ()),
         };
 
@@ -140,27 +152,17 @@ impl Schedule {
         transmute!(_mm_xor_si128(_mm_shuffle_epi8(sum.reduce(), REVERSE), mask))
     }
 
-    /// Goes on with the hash of what is sealed, and makes the next pairs of the key stream meanwhile.
+    /// One step of a part's hash. The first pair comes last, because it depends on the previous part's `hash`.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
-    fn hash_part(
-        &self,
-        hash: &mut __m128i,
-        sealed: &Part,
-        counter: &mut __m256i,
-        count: usize,
-    ) -> [__m256i; PAIRS] {
-        let mut sum = Sum::ZERO;
-        let stream = self.stream(counter, count, |index| {
-            let mut blocks = _mm256_shuffle_epi8(transmute!(sealed[index]), REVERSE_PAIR);
-            if index == 0 {
-                blocks = _mm256_xor_si256(blocks, _mm256_set_m128i(ZERO, *hash));
-            }
-            let at = Powers::FIRST + 1 - 2 * (PAIRS - index);
-            sum.add(blocks, &self.powers, [at, at + 1]);
-        });
-        *hash = sum.reduce();
-        stream
+    fn hash_pair(&self, sum: &mut Sum, hash: __m128i, sealed: &Part, step: usize) {
+        let index = (step + 1) % PAIRS;
+        let mut blocks = _mm256_shuffle_epi8(transmute!(sealed[index]), REVERSE_PAIR);
+        if index == 0 {
+            blocks = _mm256_xor_si256(blocks, _mm256_set_m128i(ZERO, hash));
+        }
+        let at = Powers::FIRST + 1 - 2 * (PAIRS - index);
+        sum.add(blocks, &self.powers, [at, at + 1]);
     }
 
     /// The next pairs of the key stream, at least `count`. Something else is done meanwhile, in as many

@@ -13,9 +13,14 @@ use crate::observe::trace::TraceEvent;
 use crate::overlay::drop;
 use crate::packet::flow;
 use crate::packet::outer::{PerPacket, Template};
-use crate::tables::tunnels::{Network, Tunnel};
+use crate::tables::sa::Outbound;
+use crate::tables::tunnels::{Network, Tunnel, Underlay};
 use crate::tables::{Port, Role, Tables};
 use crate::{drops, egress, ipsec};
+
+/// Packets of a run that get their headers before any of them is encrypted. The cipher then does not
+/// wait for those stores, and still finds them in the first-level cache.
+const GROUP: usize = 8;
 
 /// Writes the outer headers in front of a copy or a segment that leaves for a peer; the way of what
 /// leaves by a port that is no peer's, nor anybody else's, ends.
@@ -36,7 +41,7 @@ pub fn leave<T: Trace>(
     }
 }
 
-/// Checks the MTU and writes the outer headers, for a run of packets to one peer.
+/// Checks the MTU, writes the outer headers and encrypts, for a run of packets to one peer.
 #[inline(never)]
 pub(crate) fn run(
     state: &mut WorkerState,
@@ -45,12 +50,48 @@ pub(crate) fn run(
     packets: &mut [Packet],
 ) -> Emitted {
     let network = tunnel.network(way.segment);
+    if let Some(network) = network.filter(|own| own.sealed) {
+        return encrypted_run(state, (port, tunnel, network), way, packets);
+    }
     // The stores of the headers would otherwise wait for one cache miss after the other.
     packets.iter().for_each(Packet::prefetch_headroom);
     Emitted::of(packets, |packet| {
         egress::fit(port, way, packet)?;
         encap::<Untraced>(state, (tunnel, network), way, packet)
     })
+}
+
+/// The cache misses of each group overlap with the encryption of the one before.
+#[inline(never)]
+fn encrypted_run(
+    state: &mut WorkerState,
+    (port, tunnel, network): (&Port, &Tunnel, Network),
+    way: Egress,
+    packets: &mut [Packet],
+) -> Emitted {
+    let (association, underlay) = (tunnel.association(state.worker), &*tunnel.underlay);
+    let mut total = Emitted { packets: 0, bytes: 0, refused: None };
+    packets.iter().take(GROUP).for_each(Packet::prefetch_surroundings);
+    while total.refused.is_none() && total.packets < packets.len() {
+        let rest = &mut packets[total.packets..];
+        let (group, later) = rest.split_at_mut(rest.len().min(GROUP));
+        let Emitted { packets: count, bytes, refused } = Emitted::of(group, |packet| {
+            egress::fit(port, way, packet)?;
+            let headers = headers(tunnel, network, packet)?;
+            wrap::<Untraced>(state, (association, underlay), headers, packet).map_continue(|_| ())
+        });
+        for (index, packet) in group[..count].iter_mut().enumerate() {
+            if let Some(next) = later.get(index) {
+                next.prefetch();
+                next.prefetch_surroundings();
+            }
+            if let Some(association) = association {
+                ipsec::encrypt(association, underlay, packet);
+            }
+        }
+        total = Emitted { packets: total.packets + count, bytes: total.bytes + bytes, refused };
+    }
+    total
 }
 
 #[inline(always)]
@@ -60,24 +101,29 @@ fn encap<T: Trace>(
     way: Egress,
     packet: &mut Packet,
 ) -> Step {
-    let Some(Network { vni, sealed, .. }) = network else { return drop(drops::STALE_EGRESS) };
-    let (flow, class) = flow::hash_and_class(packet);
-    let Some(hop) = tunnel.hop(flow) else { return drop(drops::NO_NEXT_HOP) };
-    let fill = PerPacket {
-        vni,
-        class,
-        source_port: source_port(flow),
-        checksum: tunnel.underlay.checksum,
-    };
+    let Some(network) = network else { return drop(drops::STALE_EGRESS) };
+    let (hop, fill) = headers(tunnel, network, packet)?;
     state.watched::<T>(|watch, now| watch.sent(way.port, packet, now));
-    if sealed {
+    if network.sealed {
         seal::<T>(state, (way.port, tunnel), (hop, fill), packet)?;
     } else {
         write::<T>(state, hop, (fill, 0), packet)?;
     }
-    packet.layers.outer = hop.overhead();
     state.watched::<T>(|watch, now| watch.sent(tunnel.underlay.id, packet, now));
     Continue(())
+}
+
+/// Chooses a packet's outer headers.
+#[inline(always)]
+fn headers<'t>(
+    tunnel: &'t Tunnel,
+    Network { vni, .. }: Network,
+    packet: &Packet,
+) -> Step<(&'t Template, PerPacket)> {
+    let (flow, class) = flow::hash_and_class(packet);
+    let Some(hop) = tunnel.hop(flow) else { return drop(drops::NO_NEXT_HOP) };
+    let checksum = tunnel.underlay.checksum;
+    Continue((hop, PerPacket { vni, class, source_port: source_port(flow), checksum }))
 }
 
 /// Writes the outer headers, with a gap behind the IP header.
@@ -92,6 +138,7 @@ fn write<T: Trace>(
     if hop.write(packet, fill, gap).is_none() {
         return drop(BAD_OFFLOAD);
     }
+    packet.layers.outer = hop.overhead();
     state.tell::<T>(|| TraceEvent::Encapsulated { vni: fill.vni, source_port: fill.source_port });
     Continue(())
 }
@@ -105,12 +152,8 @@ fn seal<T: Trace>(
     (hop, fill): (&Template, PerPacket),
     packet: &mut Packet,
 ) -> Step {
-    let Some(association) = tunnel.association(state.worker) else { return drop(drops::NO_SA) };
-    let underlay = &*tunnel.underlay;
-    write::<T>(state, hop, (fill, association.gap(underlay)), packet)?;
-    if let Err(reason) = ipsec::wrap(association, underlay, packet) {
-        return drop(reason);
-    }
+    let (association, underlay) = (tunnel.association(state.worker), &*tunnel.underlay);
+    let association = wrap::<T>(state, (association, underlay), (hop, fill), packet)?;
     if T::ON {
         ipsec::encrypt(association, underlay, packet);
     } else {
@@ -119,6 +162,22 @@ fn seal<T: Trace>(
     }
     state.tell::<T>(|| TraceEvent::Sealed { spi: association.spi, number: association.packets() });
     Continue(())
+}
+
+/// Writes the VXLAN and ESP headers and the trailer. Returns the SA that has to encrypt the packet.
+#[inline(always)]
+fn wrap<'t, T: Trace>(
+    state: &mut WorkerState,
+    (association, underlay): (Option<&'t Outbound>, &Underlay),
+    (hop, fill): (&Template, PerPacket),
+    packet: &mut Packet,
+) -> Step<&'t Outbound> {
+    let Some(association) = association else { return drop(drops::NO_SA) };
+    write::<T>(state, hop, (fill, association.gap(underlay)), packet)?;
+    match ipsec::wrap(association, underlay, packet) {
+        Ok(()) => Continue(association),
+        Err(reason) => drop(reason),
+    }
 }
 
 /// Encrypts those of `packets` that are not yet, for the peers in [`WorkerState::unsealed`].

@@ -20,6 +20,6 @@ pub use decap::enter;
 pub use encap::{complete, leave};
 
 #[inline(always)]
-fn drop(reason: Reason) -> Step {
+fn drop<T>(reason: Reason) -> Step<T> {
     Break(Verdict::Drop(reason))
 }

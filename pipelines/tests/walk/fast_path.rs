@@ -159,7 +159,8 @@ impl Frame {
 
 fn steps() -> impl Strategy<Value = Step> {
     let port = prop_oneof![3 => 0..3_u8, 2 => 3..6_u8, 1 => 6..8_u8, 4 => Just(8)];
-    let runs = prop::collection::vec((frames(), 1..5_usize), 1..7);
+    let runs =
+        prop::collection::vec((frames(), prop_oneof![9 => 1..5_usize, 1 => 5..20_usize]), 1..7);
     prop_oneof![
         60 => (port, runs).prop_map(|(port, runs)| Step::Send(port, runs)),
         2 => Just(Step::Change(Change::Reset)),
