@@ -40,6 +40,9 @@ fn matrix(mtu: u32, offloads: [bool; 2]) {
     let world = World::start(Plan::pair(&format!("mtu = {mtu}")).all_of(Kind::Tap));
     for (port, on) in ["a", "b"].into_iter().zip(offloads) {
         world.set_offloads(port, on);
+        // Tail loss probes count as retransmissions, and are sent whenever a receiver waits for a CPU.
+        let disable_probes = || std::fs::write("/proc/sys/net/ipv4/tcp_early_retrans", "0");
+        world.netns(port).run(disable_probes).unwrap().unwrap();
         assert_eq!(world.link(port).unwrap().mtu, mtu);
     }
     // After the first answer nothing is lost any more to a device that is only coming up.
@@ -73,5 +76,5 @@ fn check(world: &World, family: Family, streams: u64, direction: Direction) {
         .unwrap_or_else(|error| panic!("{case}: {error}"));
     assert_eq!(done.bytes, BYTES + streams * REST, "{case}");
     assert_eq!(done.checksum_errors(), 0, "{case}");
-    assert!(done.retransmissions() <= 16, "{case}: {} sent again", done.retransmissions());
+    assert!(done.retransmissions() <= streams, "{case}: {} sent again", done.retransmissions());
 }
