@@ -52,8 +52,12 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
     manager
         .run("docker network create -d heddle local && docker run --rm --network local web true");
 
-    manager
-        .run(&format!("docker service update --detach {HEALTH} --update-parallelism 0 frontend"));
+    // The engine removes a node's network with its last task, and then starts the replacement twice. Engine 28
+    // can take the end of the first attempt for that of the second. So no node's only tasks stop first.
+    let on_manager = "--network mynet --constraint node.role==manager";
+    manager.run(&format!("docker service create --detach --name other {on_manager} nginx"));
+    let at_once = "--update-parallelism 0 --update-order start-first";
+    manager.run(&format!("docker service update --detach {HEALTH} {at_once} frontend"));
     manager.retry("docker service inspect frontend | grep '\"completed\"'");
     wait_for_tasks(manager, 3);
     check_changes_refuse_nothing(manager, router);
@@ -63,7 +67,7 @@ fn the_tutorials_service_is_balanced_and_published_by_heddle() {
     let errors = manager.run("docker service ps --no-trunc --format '{{.Error}}' frontend");
     assert_eq!(errors, "", "no task has failed");
 
-    manager.run("docker service rm frontend");
+    manager.run("docker service rm frontend other");
     for host in &site.hosts {
         host.retry("! heddle show services | grep frontend");
         host.remove_containers();
@@ -100,7 +104,8 @@ fn check_changes_refuse_nothing(manager: &Machine, router: &Netns) {
         let clients = HOSTS.map(|host| scope.spawn(move || load(host)));
         let changes = scope.spawn(|| {
             // The worker loses its last task, and still publishes the port.
-            let update = "--force --update-parallelism 1 --constraint-add node.role==manager";
+            let update = "--force --update-parallelism 1 --update-order stop-first \
+                          --constraint-add node.role==manager";
             for (change, count) in [("--replicas 8", 8), ("--replicas 2", 2), (update, 2)] {
                 manager.run(&format!("docker service update --detach {change} frontend"));
                 if change == update {
