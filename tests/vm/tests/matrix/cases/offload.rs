@@ -79,14 +79,16 @@ pub(crate) fn ipv6_overlay_offload(guest: &Guest) {
 }
 
 fn run_overlay(lan: &Lan) {
-    // With an ACL, flows to a peer are offloaded only if the programs validate partial checksums.
-    let configuration = lan.overlay().replace(r#""tap""#, r#""veth", acl = ["allow any"]"#);
-    let heddle = Heddle::start(lan.guest, &configuration);
-    eventually(|| {
-        let before = heddle.packets_of_workers();
-        lan.check_overlay();
-        let misses = heddle.packets_of_workers() - before;
-        if misses < 100 { Ok(()) } else { Err(format!("{misses} misses")) }
-    });
-    heddle.stop();
+    // With an ACL, flows to a peer are offloaded only if the programs validate partial checksums. Workers
+    // then see the SYN of each connection, of which both ends open 68.
+    for (port, limit) in [(r#""veth""#, 100), (r#""veth", acl = ["allow any"]"#, 100 + 2 * 68)] {
+        let heddle = Heddle::start(lan.guest, &lan.overlay().replace(r#""tap""#, port));
+        eventually(|| {
+            let before = heddle.packets_of_workers();
+            lan.check_overlay();
+            let misses = heddle.packets_of_workers() - before;
+            if misses < limit { Ok(()) } else { Err(format!("{misses} misses")) }
+        });
+        heddle.stop();
+    }
 }
