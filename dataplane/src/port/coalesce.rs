@@ -3,6 +3,7 @@
 
 use std::io::IoSlice;
 
+use arrayvec::ArrayVec;
 use rustix::io::Errno;
 use zerocopy::IntoBytes;
 
@@ -37,7 +38,7 @@ pub(super) fn transmit(
     let mut refused = Refused::default();
     let mut waiting = packets.as_mut_slice();
     while !waiting.is_empty() {
-        let mut outbox = Outbox::new();
+        let mut outbox = Outbox::default();
         while !waiting.is_empty() && outbox.has_room() {
             waiting = outbox.add(waiting, &mut refused);
         }
@@ -48,33 +49,25 @@ pub(super) fn transmit(
 }
 
 /// What a message carries, for when it is refused.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub(super) struct Load {
     pub(super) packets: u64,
     pub(super) bytes: u64,
 }
 
 /// Messages on their way to the device.
+#[derive(Default)]
 struct Outbox<'a> {
     /// Of all messages, one after the other.
-    slices: [IoSlice<'a>; SLICES],
-    used: usize,
+    slices: ArrayVec<IoSlice<'a>, SLICES>,
     /// Where the slices of each message end, and what it carries.
-    messages: [(usize, Load); MESSAGES],
-    count: usize,
+    messages: ArrayVec<(usize, Load), MESSAGES>,
 }
 
 impl<'a> Outbox<'a> {
-    #[inline(always)]
-    fn new() -> Self {
-        let messages = [(0, Load::default()); MESSAGES];
-        Self { slices: [IoSlice::new(&[]); SLICES], used: 0, messages, count: 0 }
-    }
-
     /// Whether the longest message fits in.
-    #[inline(always)]
     fn has_room(&self) -> bool {
-        self.count < MESSAGES && self.used + RUN <= SLICES
+        !self.messages.is_full() && self.slices.remaining_capacity() >= RUN
     }
 
     /// Takes the first packet, and with it in one super-packet those that follow it in its flow.
@@ -83,19 +76,18 @@ impl<'a> Outbox<'a> {
     fn add(&mut self, packets: &'a mut [Packet], refused: &mut Refused) -> &'a mut [Packet] {
         let Some((head, mut rest)) = packets.split_first_mut() else { return &mut [] };
         let mut load = Load { packets: 1, bytes: head.len() as u64 };
-        let first = self.used;
-        self.used += 1;
+        let first = self.slices.len();
+        self.slices.push(IoSlice::new(&[]));
         if let Some(run) = first_of_run(head, rest) {
             rest = self.extend(run, head, rest, &mut load);
         }
         match with_header(head) {
             Ok(bytes) => {
                 self.slices[first] = IoSlice::new(bytes);
-                self.messages[self.count] = (self.used, load);
-                self.count += 1;
+                self.messages.push((self.slices.len(), load));
             }
             Err(error) => {
-                self.used = first;
+                self.slices.truncate(first);
                 refuse(refused, load, error);
             }
         }
@@ -112,14 +104,13 @@ impl<'a> Outbox<'a> {
         mut packets: &'a mut [Packet],
         load: &mut Load,
     ) -> &'a mut [Packet] {
-        for slice in &mut self.slices[self.used..][..RUN - 1] {
+        for _ in 1..RUN {
             let Some(next) = packets.first() else { break };
             let Some(payload) = run.accept(next.data(), next.offload) else { break };
             let Some((next, rest)) = std::mem::take(&mut packets).split_first_mut() else { break };
             let next: &'a Packet = next;
-            *slice = IoSlice::new(next.data().get(payload).unwrap_or_default());
+            self.slices.push(IoSlice::new(next.data().get(payload).unwrap_or_default()));
             *load = Load { packets: load.packets + 1, bytes: load.bytes + next.len() as u64 };
-            self.used += 1;
             packets = rest;
         }
         head.offload = run.finish(head.data_mut());
@@ -131,15 +122,15 @@ impl<'a> Outbox<'a> {
         refused: &mut Refused,
         send: &mut impl FnMut(&[&[IoSlice<'_>]]) -> Result<usize, Errno>,
     ) {
-        let mut views: [&[IoSlice<'_>]; MESSAGES] = [&[]; MESSAGES];
+        let mut views = ArrayVec::<_, MESSAGES>::new();
         let mut start = 0;
-        for (view, &(end, _)) in views.iter_mut().zip(&self.messages[..self.count]) {
-            *view = &self.slices[start..end];
+        for &(end, _) in &self.messages {
+            views.push(&self.slices[start..end]);
             start = end;
         }
         let mut sent = 0;
-        while sent < self.count {
-            match send(&views[sent..self.count]) {
+        while sent < views.len() {
+            match send(&views[sent..]) {
                 Ok(count) => sent += count.max(1),
                 Err(Errno::INTR) => {}
                 Err(error) => {

@@ -40,10 +40,6 @@ pub(super) struct Address {
 }
 
 impl Address {
-    /// Of nothing: fills an array.
-    pub(super) const NONE: Self =
-        Self { to: Name::v4([0; 4], U16::ZERO), traffic_class: 0, source_port: 0, len: 0 };
-
     /// Reads the outer headers of a frame; `None` if it does not begin with Ethernet, IPv4 without
     /// options or IPv6 without extensions, and UDP.
     #[inline]

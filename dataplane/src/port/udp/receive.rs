@@ -6,10 +6,11 @@
 //! there, as are trains of another size, once.
 
 use std::io::IoSliceMut;
+use std::mem;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
-use std::{array, mem};
 
+use arrayvec::ArrayVec;
 use rustix::io::Errno;
 
 use super::system::{self, MESSAGES, Received};
@@ -114,15 +115,14 @@ impl ReceiveBuffers {
         self.reshape(pool);
         let asked = self.reserve(self.depth.min(most).min(self.shape.depth()), pool)?;
         (self.count, self.cut) = (0, 0);
-        let mut vectors: [IoSliceMut<'_>; VECTORS] = array::from_fn(|_| IoSliceMut::new(&mut []));
-        let each = self.shape.count + 1;
+        let mut vectors = ArrayVec::<_, VECTORS>::new();
         let places = self.slots.chunks_exact_mut(self.shape.count).zip(&mut self.runs).take(asked);
-        for (vectors, (slots, run)) in vectors.chunks_exact_mut(each).zip(places) {
-            let landings = slots.iter_mut().chain([run]);
-            vectors.iter_mut().zip(landings).for_each(|(v, l)| *v = IoSliceMut::new(l.data_mut()));
+        for (slots, run) in places {
+            let buffers = slots.iter_mut().chain([run]);
+            vectors.extend(buffers.map(|buffer| IoSliceMut::new(buffer.data_mut())));
         }
-        let vectors = &mut vectors[..asked * each];
-        self.count = system::receive(socket, vectors, each, &mut self.arrived)?;
+        self.count =
+            system::receive(socket, &mut vectors, self.shape.count + 1, &mut self.arrived)?;
         self.depth = if self.count == asked { 2 * asked } else { self.count + 1 };
         Ok(self.count)
     }

@@ -6,6 +6,7 @@ use std::io::{IoSlice, IoSliceMut};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 
+use arrayvec::ArrayVec;
 use libc::socklen_t;
 use rustix::io::Errno;
 use zerocopy::byteorder::network_endian::U16;
@@ -94,12 +95,6 @@ pub(super) struct Message<'a> {
     pub(super) payloads: &'a [IoSlice<'a>],
 }
 
-impl Message<'_> {
-    /// Fills an array.
-    pub(super) const NONE: Self =
-        Self { to: &Name::v4([0; 4], U16::ZERO), traffic_class: 0, headers: 0, payloads: &[] };
-}
-
 /// Receives messages without waiting, one into each `count` vectors, and says how many. After
 /// fewer than there are vectors for none may be left, or an error comes with the next call.
 ///
@@ -113,12 +108,13 @@ pub(super) fn receive(
     count: usize,
     received: &mut [Received; MESSAGES],
 ) -> Result<usize, Errno> {
-    let mut names = [Name::default(); MESSAGES];
-    let mut controls = [const { Control::EMPTY }; MESSAGES];
-    let mut messages = [NO_MESSAGE; MESSAGES];
+    let vectors = vectors.chunks_exact_mut(count.max(1)).take(MESSAGES);
+    let mut extras = ArrayVec::<_, MESSAGES>::new();
+    extras.extend((0..vectors.len()).map(|_| (Name::default(), Control::EMPTY)));
+    let mut messages = ArrayVec::<_, MESSAGES>::new();
+    messages.extend(extras.iter().map(|_| NO_MESSAGE));
     let mut wanted = 0;
-    let places = vectors.chunks_exact_mut(count.max(1)).zip(&mut names).zip(&mut controls);
-    for (message, ((vectors, name), control)) in messages.iter_mut().zip(places) {
+    for ((message, vectors), (name, control)) in messages.iter_mut().zip(vectors).zip(&mut extras) {
         let header = &mut message.msg_hdr;
         (header.msg_iov, header.msg_iovlen) = (vectors.as_mut_ptr().cast(), vectors.len());
         (header.msg_name, header.msg_namelen) = ((&raw mut *name).cast(), NAME_LEN);
@@ -132,8 +128,8 @@ pub(super) fn receive(
     let count =
         unsafe { libc::recvmmsg(fd, messages.as_mut_ptr(), wanted, libc::MSG_DONTWAIT, timeout) };
     let count = usize::try_from(count).map_err(|_| last_error())?;
-    let parts = messages.iter().zip(&controls).zip(&names).take(count);
-    for (received, ((message, control), name)) in received.iter_mut().zip(parts) {
+    let parts = messages.iter().zip(&extras).take(count);
+    for (received, (message, (name, control))) in received.iter_mut().zip(parts) {
         *received = describe(message, control, name);
     }
     Ok(count)
@@ -170,8 +166,10 @@ fn describe(message: &libc::mmsghdr, control: &Control, name: &Name) -> Received
 /// Why the first was refused.
 #[inline]
 pub(super) fn send(socket: BorrowedFd<'_>, messages: &[Message<'_>]) -> Result<usize, Errno> {
-    let mut controls = [const { Control::EMPTY }; MESSAGES];
-    let mut headers = [NO_MESSAGE; MESSAGES];
+    let mut controls = ArrayVec::<_, MESSAGES>::new();
+    controls.extend(messages.iter().take(MESSAGES).map(|_| Control::EMPTY));
+    let mut headers = ArrayVec::<_, MESSAGES>::new();
+    headers.extend(controls.iter().map(|_| NO_MESSAGE));
     let mut wanted = 0;
     for ((header, control), message) in headers.iter_mut().zip(&mut controls).zip(messages) {
         let used = control.ask_for(message);

@@ -8,6 +8,7 @@ use std::io::IoSlice;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::slice;
 
+use arrayvec::ArrayVec;
 use rustix::io::Errno;
 
 use super::outer::Address;
@@ -64,8 +65,9 @@ impl Sender {
         let mut refused = Refused::default();
         let mut waiting = packets.as_slice();
         while !waiting.is_empty() {
-            let plan = Plan::of(waiting, self, &mut refused);
-            let (planned, rest) = waiting.split_at(plan.packets);
+            let mut plan = Plan::default();
+            plan.sort(waiting, self, &mut refused);
+            let (planned, rest) = waiting.split_at(plan.train_of.len());
             self.carry_out(&plan, planned, &mut refused);
             waiting = rest;
         }
@@ -74,16 +76,13 @@ impl Sender {
     }
 
     fn carry_out(&mut self, plan: &Plan, packets: &[Packet], refused: &mut Refused) {
-        let mut payloads = [IoSlice::new(&[]); WINDOW];
+        let mut payloads = ArrayVec::new();
         plan.gather(packets, &mut payloads);
         for socket in 0..self.sockets.len() {
-            let mut messages = [Message::NONE; MESSAGES];
-            let mut count = 0;
-            for train in plan.trains().iter().filter(|train| train.socket == socket) {
-                messages[count] = train.message(&payloads);
-                count += 1;
-            }
-            self.send(socket, &messages[..count], refused);
+            let mut messages = ArrayVec::<_, MESSAGES>::new();
+            let own = plan.trains.iter().filter(|train| train.socket == socket);
+            messages.extend(own.map(|train| train.message(&payloads)));
+            self.send(socket, &messages, refused);
         }
     }
 
@@ -142,13 +141,12 @@ fn load(message: &Message<'_>) -> Load {
 }
 
 /// Which packets leave together.
+#[derive(Default)]
 struct Plan {
     /// In the order in which they began.
-    trains: [Train; MESSAGES],
-    count: usize,
+    trains: ArrayVec<Train, MESSAGES>,
     /// Of each packet; [`NONE`] of one that can't be sent.
-    train_of: [u8; WINDOW],
-    packets: usize,
+    train_of: ArrayVec<u8, WINDOW>,
 }
 
 /// No train: more than there can be.
@@ -173,29 +171,18 @@ struct Train {
 
 impl Plan {
     /// Sorts packets, from the first on, until there are as many or as many trains as it can hold.
-    fn of(packets: &[Packet], sender: &Sender, refused: &mut Refused) -> Self {
-        let mut this = Self {
-            trains: [Train::EMPTY; MESSAGES],
-            count: 0,
-            train_of: [NONE; WINDOW],
-            packets: 0,
-        };
+    fn sort(&mut self, packets: &[Packet], sender: &Sender, refused: &mut Refused) {
         for packet in packets.iter().take(WINDOW) {
-            match Address::of(packet.data()) {
-                Some(address) => {
-                    let socket = sender.choose(address.source_port);
-                    let size = packet.len() - address.len;
-                    let Some(train) = this.train_for(socket, &address, size, sender.cuts) else {
-                        break;
-                    };
-                    this.train_of[this.packets] = train;
-                }
-                None => refused.failed(packet),
-            }
-            this.packets += 1;
+            let Some(address) = Address::of(packet.data()) else {
+                refused.failed(packet);
+                self.train_of.push(NONE);
+                continue;
+            };
+            let (socket, size) = (sender.choose(address.source_port), packet.len() - address.len);
+            let Some(train) = self.train_for(socket, &address, size, sender.cuts) else { break };
+            self.train_of.push(train);
         }
-        this.number_payloads();
-        this
+        self.number_payloads();
     }
 
     /// The train that a payload joins or begins, or `None` when no other can begin.
@@ -207,7 +194,7 @@ impl Plan {
         size: usize,
         cuts: bool,
     ) -> Option<u8> {
-        let trains = &mut self.trains[..self.count];
+        let trains = &mut self.trains;
         // One of another traffic class ends its flow's train, lest packets overtake each other.
         let last = trains.iter().rposition(|train| train.leads(socket, address));
         if let Some(number) = last.filter(|_| cuts)
@@ -215,30 +202,25 @@ impl Plan {
         {
             return u8::try_from(number).ok();
         }
-        *self.trains.get_mut(self.count)? = Train::begin(socket, *address, size);
-        self.count += 1;
-        u8::try_from(self.count - 1).ok()
+        trains.try_push(Train::begin(socket, *address, size)).ok()?;
+        u8::try_from(trains.len() - 1).ok()
     }
 
     fn number_payloads(&mut self) {
         let mut first = 0;
-        for train in &mut self.trains[..self.count] {
+        for train in &mut self.trains {
             train.first = first;
             first += train.packets;
         }
     }
 
-    #[inline(always)]
-    fn trains(&self) -> &[Train] {
-        &self.trains[..self.count]
-    }
-
     /// Puts the payloads of each train together.
-    fn gather<'a>(&self, packets: &'a [Packet], payloads: &mut [IoSlice<'a>; WINDOW]) {
-        let mut next = self.trains.map(|train| train.first);
+    fn gather<'a>(&self, packets: &'a [Packet], payloads: &mut ArrayVec<IoSlice<'a>, WINDOW>) {
+        payloads.extend(packets.iter().map(|_| IoSlice::new(&[])));
+        let mut next: ArrayVec<_, MESSAGES> = self.trains.iter().map(|train| train.first).collect();
         for (packet, &number) in packets.iter().zip(&self.train_of) {
             let number = usize::from(number);
-            if let Some(train) = self.trains().get(number) {
+            if let Some(train) = self.trains.get(number) {
                 let payload = &packet.data()[train.address.len..];
                 payloads[next[number]] = IoSlice::new(payload);
                 next[number] += 1;
@@ -248,16 +230,6 @@ impl Plan {
 }
 
 impl Train {
-    const EMPTY: Self = Self {
-        socket: 0,
-        address: Address::NONE,
-        size: 0,
-        bytes: 0,
-        packets: 0,
-        first: 0,
-        complete: true,
-    };
-
     fn begin(socket: usize, address: Address, size: usize) -> Self {
         Self { socket, address, size, bytes: size, packets: 1, first: 0, complete: size == 0 }
     }
