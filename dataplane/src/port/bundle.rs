@@ -15,6 +15,8 @@ pub struct Bundle {
     queues: Vec<Box<dyn Port>>,
     /// The queue that the next receive starts with, so that a busy one cannot starve the others.
     next: usize,
+    /// The last queue that had frames. Once all are empty, it is the most likely to have the next.
+    last_active: usize,
     /// Selects the packets that the last queue transmits instead; and room for them.
     diversion: Option<(Selector, Vec<Packet>)>,
 }
@@ -30,7 +32,7 @@ impl Bundle {
     pub fn new(queues: impl Into<Vec<Box<dyn Port>>>) -> Self {
         let queues = queues.into();
         assert!(!queues.is_empty(), "a bundle needs a queue to transmit by");
-        Self { queues, next: 0, diversion: None }
+        Self { queues, next: 0, last_active: 0, diversion: None }
     }
 
     /// The same, with the last queue transmitting the packets that `selects` returns true for.
@@ -57,13 +59,21 @@ impl Port for Bundle {
                 // The queues that were not polled may have frames.
                 return ReceiveStatus::More;
             }
-            match self.queues[index].receive(pool, batch, left, now, counters) {
+            let received = batch.len();
+            let status = self.queues[index].receive(pool, batch, left, now, counters);
+            if batch.len() > received {
+                self.last_active = index;
+            }
+            match status {
                 ReceiveStatus::More => intake = ReceiveStatus::More,
                 ReceiveStatus::Empty if intake == ReceiveStatus::Gone => {
                     intake = ReceiveStatus::Empty
                 }
                 ReceiveStatus::Empty | ReceiveStatus::Gone => {}
             }
+        }
+        if intake == ReceiveStatus::Empty {
+            self.next = self.last_active;
         }
         intake
     }
@@ -147,6 +157,11 @@ mod tests {
         assert_eq!(order, [0, 0, 1, 1, 2, 2, 0, 1, 2]);
         assert_eq!(bundle.transmit(&mut pool, &mut batch), Refused::default());
         assert_eq!(ends.iter().map(|end| end.rx.slots()).collect::<Vec<_>>(), [9, 0, 0]);
+        // After all were empty, the last active one is first.
+        for _ in 0..2 {
+            assert_eq!(bundle.next, 2);
+            bundle.receive(&mut pool, &mut batch, 2, Nanos(0), &counters);
+        }
         while let Ok(packet) = ends[0].rx.pop() {
             pool.give(packet.into_frame());
         }

@@ -38,7 +38,7 @@ use polling::Polling;
 pub struct Policy {
     /// The core to pin to; `None` leaves the choice to the scheduler.
     pub core: Option<usize>,
-    /// How long to poll before sleeping, once nothing is hot; five times as long during request/response traffic.
+    /// How long to poll before sleeping, once nothing is hot; ten times as long during request/response traffic.
     /// The default, 20 µs, gave the best TCP throughput of the values from 0 to 100 µs: longer
     /// polling takes CPU time from containers on the same cores.
     pub linger: Duration,
@@ -163,24 +163,41 @@ impl<P: Pipeline> Worker<P> {
             core_affinity::set_for_current(core_affinity::CoreId { id: core });
         }
         let mut events = Events::with_capacity(BATCH);
+        let mut was_drained = false;
         while self.running {
             if self.rest != PauseState::No {
                 self.wait_for_command();
                 continue;
             }
             let now = self.now();
+            if was_drained
+                && self.polling.expects_response()
+                && let [port] = self.hot[..]
+            {
+                // Forward the response before the reads that only find the queues empty.
+                self.serve(port, 1, now);
+            }
             let was_busy = self.turn(now);
+            was_drained = self.hot.is_empty();
             if self.polling.should_sleep(was_busy, now) {
                 self.sleep(&mut events);
                 continue;
             }
-            if !was_busy && self.polling.expects_response() {
-                // The responder may be waiting for this core.
-                std::thread::yield_now();
+            if !was_busy {
+                self.yield_core();
             }
             // In every turn, or the answers on other ports would wait for a busy one.
             let looked = self.poll.poll(&mut events, Some(Duration::ZERO));
             self.warm(&events, looked.is_ok());
+        }
+    }
+
+    /// Lets the receiver of the last packets run, if it may be waiting for this core.
+    fn yield_core(&mut self) {
+        let start = self.now();
+        if self.polling.should_yield(start) {
+            std::thread::yield_now();
+            self.polling.yielded(start, self.now());
         }
     }
 
@@ -189,14 +206,14 @@ impl<P: Pipeline> Worker<P> {
         let mut busy = !self.hot.is_empty();
         let mut index = 0;
         while let Some(&port) = self.hot.get(index) {
-            if self.serve(port, now) {
+            if self.serve(port, BATCH, now) {
                 index += 1;
             } else {
                 self.hot.swap_remove(index);
             }
         }
         for index in 0..self.unwatched.len() {
-            busy |= self.serve(self.unwatched[index], now);
+            busy |= self.serve(self.unwatched[index], BATCH, now);
         }
         busy |= self.engine.run_errands(&mut self.batch, now);
         self.engine.flush();
@@ -205,8 +222,8 @@ impl<P: Pipeline> Worker<P> {
     }
 
     /// Takes one batch of a port through the pipeline. Answers whether there may be more.
-    fn serve(&mut self, port: PortId, now: Nanos) -> bool {
-        let intake = self.engine.receive(port, &mut self.batch, BATCH, now);
+    fn serve(&mut self, port: PortId, budget: usize, now: Nanos) -> bool {
+        let intake = self.engine.receive(port, &mut self.batch, budget, now);
         if !self.batch.is_empty() {
             self.polling.received(port, now);
             self.counters.batches.add(1);
@@ -239,7 +256,7 @@ impl<P: Pipeline> Worker<P> {
     fn empty(&mut self, port: PortId) {
         let now = self.now();
         // It would never end if more came after all.
-        let _ = (0..MAX_BACKLOG / BATCH).take_while(|_| self.serve(port, now)).count();
+        let _ = (0..MAX_BACKLOG / BATCH).take_while(|_| self.serve(port, BATCH, now)).count();
     }
 
     /// Finishes what was begun, here or elsewhere.

@@ -2,7 +2,11 @@
 //!
 //! Each sleep adds about 15 µs to a round trip, but long polling takes CPU time from containers. So a worker
 //! polls longer only during request/response traffic: when batches come from alternating ports with short
-//! pauses. It yields its core meanwhile, and backs off when that does not pay, as on a core with other work.
+//! pauses. It backs off when that does not pay.
+//!
+//! With alternating ports it also yields its core between polls, since the receiver may be waiting for it. A
+//! CPU-bound thread keeps a yielded core for a whole time slice, but is preempted by a worker that wakes up.
+//! So a long yield suspends polling.
 
 use std::time::Duration;
 
@@ -10,14 +14,23 @@ use crate::ids::PortId;
 use crate::time::Nanos;
 
 /// The longer time, as a multiple of [`Policy::linger`](super::Policy::linger).
-const EXTENSION: u64 = 5;
+const EXTENSION: u64 = 10;
 /// A pause of up to this multiple counts as short; it includes the wake-up.
-const SHORT_PAUSE: u64 = 8;
+const SHORT_PAUSE: u64 = 13;
 const MAX_BACKOFF: u32 = 1024;
+
+/// A longer yield, in nanoseconds, has given a time slice to a CPU-bound thread.
+const LONG_YIELD: u64 = 500_000;
+/// The nanoseconds without polling after a long yield. They grow while the next one follows within [`RECURRENCE`].
+const MIN_SUSPENSION: u64 = 1_000_000;
+const MAX_SUSPENSION: u64 = 256 * MIN_SUSPENSION;
+const RECURRENCE: u64 = 10 * MIN_SUSPENSION;
 
 #[derive(Debug)]
 pub(super) struct Polling {
     linger: u64,
+    /// Whether the last two batches came from different ports.
+    alternates: bool,
     is_extended: bool,
     /// The port and the time of the last batch.
     last_batch: (PortId, Nanos),
@@ -27,6 +40,9 @@ pub(super) struct Polling {
     /// The extensions to skip after one has expired. An expiry doubles it, and a success lowers it by a quarter.
     backoff: u32,
     skips_left: u32,
+    /// The length and the end of the last suspension.
+    suspension: u64,
+    suspended_until: Nanos,
 }
 
 impl Polling {
@@ -34,12 +50,15 @@ impl Polling {
         let (linger, last_batch) = (Nanos::from(linger).0, (PortId(0), Nanos(0)));
         Self {
             linger,
+            alternates: false,
             is_extended: false,
             last_batch,
             idle_since: None,
             has_slept: false,
             backoff: 0,
             skips_left: 0,
+            suspension: 0,
+            suspended_until: Nanos(0),
         }
     }
 
@@ -55,7 +74,8 @@ impl Polling {
         } else if self.is_extended && pause > self.linger {
             self.backoff = self.backoff * 3 / 4;
         }
-        let is_response = port != last_port && is_short;
+        self.alternates = port != last_port;
+        let is_response = self.alternates && is_short;
         self.is_extended = is_response && self.skips_left == 0;
         self.skips_left = self.skips_left.saturating_sub(is_response.into());
     }
@@ -65,11 +85,25 @@ impl Polling {
         self.is_extended
     }
 
+    /// Whether to yield the core before polling again.
+    pub(super) fn should_yield(&self, now: Nanos) -> bool {
+        self.alternates && now >= self.suspended_until
+    }
+
+    /// Notes how long a yield has taken.
+    pub(super) fn yielded(&mut self, start: Nanos, end: Nanos) {
+        if end.since(start).0 > LONG_YIELD {
+            let factor = if start.since(self.suspended_until).0 < RECURRENCE { 4 } else { 0 };
+            self.suspension = (factor * self.suspension).clamp(MIN_SUSPENSION, MAX_SUSPENSION);
+            self.suspended_until = Nanos(end.0 + self.suspension);
+        }
+    }
+
     /// Notes a turn of the worker's loop, and returns whether to sleep now.
     pub(super) fn should_sleep(&mut self, was_busy: bool, now: Nanos) -> bool {
         let since = self.idle_since.unwrap_or(now);
         let limit = self.linger.saturating_mul(if self.is_extended { EXTENSION } else { 1 });
-        let sleeps = !was_busy && now.since(since).0 >= limit;
+        let sleeps = !was_busy && (now.since(since).0 >= limit || now < self.suspended_until);
         self.idle_since = (!was_busy && !sleeps).then_some(since);
         self.has_slept |= sleeps;
         sleeps
@@ -104,14 +138,36 @@ mod tests {
             |ports, pause| polled(&mut Polling::new(Duration::from_micros(20)), ports, pause);
         assert_eq!(polled([1, 2], 67), [67; 4000]);
         assert_eq!(polled([0, 0], 67), [20; 4000], "one direction");
-        assert_eq!(polled([1, 2], 257), [20; 4000], "slow responses");
+        assert_eq!(polled([1, 2], 357), [20; 4000], "slow responses");
     }
 
     #[test]
     fn extensions_that_expire_become_rare_until_one_succeeds() {
         let mut polling = Polling::new(Duration::from_micros(20));
-        let extended = polled(&mut polling, [1, 2], 130).into_iter().filter(|time| *time == 100);
+        let extended = polled(&mut polling, [1, 2], 230).into_iter().filter(|time| *time == 200);
         assert!((1..20).contains(&extended.count()));
         assert_eq!(polled(&mut polling, [1, 2], 67)[1025..], [67; 2975]);
+    }
+
+    #[test]
+    fn long_yields_suspend_polling_for_longer_while_they_recur() {
+        let mut polling = Polling::new(Duration::from_micros(20));
+        assert!(!polling.should_yield(micros(0)), "no traffic");
+        polling.received(PortId(1), micros(0));
+        let mut now = 0;
+        // The milliseconds without polling after a pause and a yield of so many microseconds.
+        let mut suspension = |pause, length| {
+            now += pause + length;
+            polling.yielded(micros(now - length), micros(now));
+            let millis =
+                (0..1000).find(|ms| polling.should_yield(micros(now + ms * 1000))).unwrap();
+            assert!(!polling.should_sleep(true, micros(now)));
+            assert_eq!(polling.should_sleep(false, micros(now)), millis > 0);
+            now += millis * 1000;
+            millis
+        };
+        assert_eq!(suspension(0, 67), 0);
+        assert_eq!([(); 6].map(|()| suspension(67, 3000)), [1, 4, 16, 64, 256, 256]);
+        assert_eq!(suspension(67_000, 3000), 1);
     }
 }
