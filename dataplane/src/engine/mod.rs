@@ -64,6 +64,8 @@ pub struct Engine<P> {
     underlay: Option<PortId>,
     /// Of the batch at hand, in its order; empty between batches.
     verdicts: Vec<Verdict>,
+    /// Scratch space for the segments of a GSO packet.
+    segments: Vec<Packet>,
 }
 
 impl<P: Pipeline> Engine<P> {
@@ -78,6 +80,7 @@ impl<P: Pipeline> Engine<P> {
             neighbours,
             underlay: None,
             verdicts: Vec::with_capacity(BATCH),
+            segments: Vec::with_capacity(transmit::SEGMENT_GROUP),
         }
     }
 

@@ -4,7 +4,7 @@ use super::Engine;
 use super::queue::{Sender, Slot};
 use crate::drops::{self, Reason};
 use crate::ids::{PortId, SegmentId};
-use crate::memory::{Packet, Pool};
+use crate::memory::{Drain, Packet, Pool};
 use crate::offload::Checksum;
 use crate::pipeline::{Egress, List, Pipeline, Trace};
 use crate::wire::checksum;
@@ -14,6 +14,9 @@ use crate::wire::gso::{Finish, Segmentation};
 /// (`TCP_MIN_GSO_SIZE` of `net/tcp.h`), which comes to fewer; more would only waste this worker's
 /// time.
 const MAX_SEGMENTS: usize = 8192;
+
+/// Segments are sent in groups of this many, so that they are encrypted from the first-level cache.
+pub(super) const SEGMENT_GROUP: usize = 8;
 
 impl<P: Pipeline> Engine<P> {
     /// Settles what the port can't: cuts a super-packet, or completes a checksum.
@@ -42,7 +45,12 @@ impl<P: Pipeline> Engine<P> {
         if let Some(counters) = self.counters(packet.in_port) {
             counters.segments.add(count.saturating_sub(1) as u64);
         }
+        let mut group = std::mem::take(&mut self.segments);
         for index in 0..count {
+            let (small, runs) = self.pool.free();
+            if group.len() == SEGMENT_GROUP || small.min(runs) == 0 {
+                self.send_all::<T>(egress, &mut group);
+            }
             let (in_port, len) = (packet.in_port, cut.segment_len());
             let room = self.with_memory(|pool| Packet::with_room(pool, in_port, len));
             let mut segment = match room {
@@ -57,12 +65,22 @@ impl<P: Pipeline> Engine<P> {
             match cut.write(index, packet.data(), segment.room(), finish) {
                 Ok((len, offload)) if segment.set_len(len) => {
                     segment.offload = offload;
-                    self.send::<T>(egress, segment);
+                    group.push(segment);
                 }
                 _ => self.lose::<T>(drops::BAD_OFFLOAD, segment),
             }
         }
+        self.send_all::<T>(egress, &mut group);
+        self.segments = group;
         self.pool.give(packet.into_frame());
+    }
+
+    /// Sends packets by one port, as a run if possible.
+    fn send_all<T: Trace>(&mut self, egress: Egress, packets: &mut Vec<Packet>) {
+        let count = packets.len();
+        let mut packets = Drain::new(packets);
+        let sent = if T::ON { 0 } else { self.send_run(egress, &mut packets, count) };
+        packets.each(count - sent, |packet| self.send::<T>(egress, packet));
     }
 
     /// Sends a copy by each way out of a flood; the last takes the packet itself.
