@@ -22,6 +22,11 @@ pub fn prefetch<T>(target: *const T) {
     let _ = target;
 }
 
+/// The same for `N` consecutive cache lines.
+pub(crate) fn prefetch_lines<const N: usize>(start: *const u8) {
+    (0..N).for_each(|line| prefetch(start.wrapping_add(64 * line)));
+}
+
 /// How the scheduler treats a thread (sched(7)).
 #[derive(Clone, Copy, Debug)]
 pub struct Scheduling {

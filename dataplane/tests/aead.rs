@@ -117,13 +117,14 @@ proptest! {
     }
 }
 
-/// Every length up to three spans of the AVX-512 code, in the middle of other bytes.
+/// Every length up to three spans of the AVX-512 code and around the carry out of the counter's lowest
+/// byte, in the middle of other bytes.
 #[test]
 fn every_length_is_sealed_as_by_aws_lc_and_nothing_around_it_changes() {
-    let buffer: Vec<u8> = (0..=250).cycle().take(3300).collect();
+    let buffer: Vec<u8> = (0..=250).cycle().take(4300).collect();
     for which in all() {
         let keys = [key(which), key((Backend::AwsLc, which.1))];
-        for length in 0..3100 {
+        for length in (0..3100).chain(4050..4130) {
             let [sealed, expected] = keys.each_ref().map(|key| {
                 let mut buffer = buffer.clone();
                 (key.seal([5; 8], &[6; 12], &mut buffer[67..][..length]), buffer)

@@ -20,12 +20,14 @@ use std::arch::x86_64::{
     _mm256_castsi256_si128, _mm256_extracti128_si256, _mm256_set_m128i, _mm256_shuffle_epi8,
     _mm256_xor_si256,
 };
+use std::hint::black_box;
 use std::is_x86_feature_detected as has;
 
 use zerocopy::transmute;
 
 use super::backend::Sealer;
 use super::{Cipher, ICV_LENGTH, Nonce};
+use crate::cpu::prefetch_lines;
 use aes::RoundKeys;
 use ghash::{Powers, Sum};
 
@@ -39,7 +41,7 @@ type Part = [Pair; PAIRS];
 
 /// An expanded key, on the heap so that no copy stays behind when its owner moves.
 /// Prefetching it gains nothing, even with 2,000 SAs. On Zen 3 this module is faster than Intel's
-/// ipsec-mb for short packets and about 10 % slower for long ones, so packages do not link that
+/// ipsec-mb for short packets and within 10 % of it for long ones, so packages do not link that
 /// library.
 pub(super) struct Expanded(Box<Schedule>);
 
@@ -94,7 +96,7 @@ impl Schedule {
         let [a, b, c] = words.map(u64::from);
         let first = block(a | b << 32, c | 1 << 32);
         let mask = self.aes.encrypt(_mm_shuffle_epi8(first, COUNTER));
-        let mut counter = _mm256_add_epi32(_mm256_broadcastsi128_si256(first), ONE_AND_TWO);
+        let mut counter = _mm256_add_epi32(_mm256_broadcastsi128_si256(first), TO_ZERO_AND_ONE);
         let lengths = block(8 * text.len() as u64, 8 * aad.len() as u64);
         // Read before the text is changed.
         let end = last_block(text);
@@ -110,16 +112,20 @@ impl Schedule {
             (hash, hash_at) = (ghash::multiply(hash, self.powers.first()), at);
         }
         for index in 0..parts.len() {
+            // A packet is too short for the hardware prefetcher.
+            prefetch_lines::<4>(parts.as_ptr().wrapping_add(index + 1).cast());
+            // Otherwise the compiler copies the round keys and powers to the stack for each packet.
+            let this = black_box(self);
             let sealed = if SEAL { index.checked_sub(1) } else { Some(index) };
             let stream = match sealed {
                 Some(sealed) => {
                     let (mut sum, part) = (Sum::ZERO, &parts[sealed]);
-                    let hash_pair = |step| self.hash_pair(&mut sum, hash, part, step);
-                    let stream = self.encrypt_pairs::<PAIRS>(&mut counter, hash_pair);
+                    let hash_pair = |step| this.hash_pair(&mut sum, hash, part, step);
+                    let stream = this.encrypt_pairs::<PAIRS>(&mut counter, hash_pair);
                     hash = sum.reduce();
                     stream
                 }
-                None => self.encrypt_pairs(&mut counter, |_| ()),
+                None => this.encrypt_pairs(&mut counter, |_| ()),
             };
             for (pair, key) in parts[index].iter_mut().zip(stream) {
                 apply::<SEAL>(pair, key);
@@ -185,7 +191,8 @@ impl Schedule {
         stream
     }
 
-    /// Encrypts the next so many pairs of counters.
+    /// Encrypts the first `N` pairs of counters of the next part. `counter` has 16n and 16n + 1, and the
+    /// part starts at 16n + 2, so all but its last pair differ from that only by an XOR.
     #[inline]
     #[target_feature(enable = "vaes,vpclmulqdq")]
     fn encrypt_pairs<const N: usize>(
@@ -195,9 +202,15 @@ impl Schedule {
     ) -> [__m256i; N] {
         let key = |round: usize| _mm256_broadcastsi128_si256(self.aes.keys[round]);
         let mut pairs = [ZERO_PAIR; N];
-        for pair in &mut pairs {
-            *pair = _mm256_xor_si256(_mm256_shuffle_epi8(*counter, COUNTER_PAIR), key(0));
-            *counter = _mm256_add_epi32(*counter, TWO);
+        let base = |counter| _mm256_xor_si256(_mm256_shuffle_epi8(counter, COUNTER_PAIR), key(0));
+        let own = base(*counter);
+        *counter = _mm256_add_epi32(*counter, PART_BLOCKS);
+        for (index, pair) in pairs.iter_mut().enumerate() {
+            *pair = if index + 1 < PAIRS {
+                _mm256_xor_si256(own, OFFSETS[index])
+            } else {
+                base(*counter)
+            };
         }
         macro_rules! rounds {
             ($($index:literal)*) => {$(
@@ -368,5 +381,14 @@ const REVERSE_PAIR: __m256i = transmute!([REVERSE; 2]);
 const COUNTER: __m128i = transmute!([0_u8, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 15, 14, 13, 12]);
 const COUNTER_PAIR: __m256i = transmute!([COUNTER; 2]);
 /// What is added to the counters of a pair.
-const ONE_AND_TWO: __m256i = transmute!([0_u32, 0, 0, 1, 0, 0, 0, 2]);
-const TWO: __m256i = transmute!([0_u32, 0, 0, 2, 0, 0, 0, 2]);
+const TO_ZERO_AND_ONE: __m256i = transmute!([0_i32, 0, 0, -1, 0, 0, 0, 0]);
+const PART_BLOCKS: __m256i = transmute!([0_u32, 0, 0, 16, 0, 0, 0, 16]);
+/// 2, 4, … 14 in the last byte of both blocks.
+const OFFSETS: [__m256i; PAIRS - 1] = {
+    let (mut offsets, mut index) = ([ZERO_PAIR; _], 0);
+    while index < offsets.len() {
+        offsets[index] = transmute!([(2 * index as u128 + 2) << 120; 2]);
+        index += 1;
+    }
+    offsets
+};

@@ -3,7 +3,7 @@
 
 use super::frame::{Frame, SMALL_BYTES, Size};
 use super::pool::Pool;
-use crate::cpu::prefetch;
+use crate::cpu::{prefetch, prefetch_lines};
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
 use crate::offload::Offload;
@@ -181,6 +181,17 @@ impl Packet {
     #[inline(always)]
     pub fn prefetch(&self) {
         prefetch(self.data().as_ptr());
+    }
+
+    /// Prefetches the lines that a cipher reads first: the packet's start and its end.
+    #[inline]
+    pub fn prefetch_ends(&self) {
+        let bytes = self.data().as_ptr_range();
+        prefetch(bytes.start);
+        prefetch(bytes.end.wrapping_sub(TAILROOM / 2));
+        if self.len() > 4 * LINE {
+            prefetch_lines::<4>(bytes.start.wrapping_add(LINE));
+        }
     }
 
     /// Asks for the line that outer headers will be written to.

@@ -1,7 +1,7 @@
 //! VXLAN encapsulation: picks the next hop, writes the outer headers, and has packets of encrypted
 //! networks sealed.
 
-use std::ops::ControlFlow::Continue;
+use std::ops::ControlFlow::{Break, Continue};
 
 use dataplane::drops::BAD_OFFLOAD;
 use dataplane::ids::{PortId, SegmentId};
@@ -21,6 +21,10 @@ use crate::{drops, egress, ipsec};
 /// Packets of a run that get their headers before any of them is encrypted. The cipher then does not
 /// wait for those stores, and still finds them in the first-level cache.
 const GROUP: usize = 8;
+
+/// The headroom is prefetched this many packets ahead. That of a whole batch does not stay in the
+/// first-level cache.
+const PREFETCH_DISTANCE: usize = 24;
 
 /// Writes the outer headers in front of a copy or a segment that leaves for a peer; the way of what
 /// leaves by a port that is no peer's, nor anybody else's, ends.
@@ -53,12 +57,24 @@ pub(crate) fn run(
     if let Some(network) = network.filter(|own| own.sealed) {
         return encrypted_run(state, (port, tunnel, network), way, packets);
     }
-    // The stores of the headers would otherwise wait for one cache miss after the other.
-    packets.iter().for_each(Packet::prefetch_headroom);
-    Emitted::of(packets, |packet| {
-        egress::fit(port, way, packet)?;
-        encap::<Untraced>(state, (tunnel, network), way, packet)
-    })
+    let mut bytes = 0;
+    packets.iter().take(PREFETCH_DISTANCE).for_each(Packet::prefetch_headroom);
+    for index in 0..packets.len() {
+        if let Some(later) = packets.get(index + PREFETCH_DISTANCE) {
+            later.prefetch_headroom();
+        }
+        let packet = &mut packets[index];
+        let len = packet.len() as u64;
+        let mut emit = || {
+            egress::fit(port, way, packet)?;
+            encap::<Untraced>(state, (tunnel, network), way, packet)
+        };
+        if let Break(verdict) = emit() {
+            return Emitted { packets: index, bytes, refused: Some(verdict) };
+        }
+        bytes += len;
+    }
+    Emitted { packets: packets.len(), bytes, refused: None }
 }
 
 /// The cache misses of each group overlap with the encryption of the one before.
@@ -82,7 +98,7 @@ fn encrypted_run(
         });
         for (index, packet) in group[..count].iter_mut().enumerate() {
             if let Some(next) = later.get(index) {
-                next.prefetch();
+                next.prefetch_ends();
                 next.prefetch_surroundings();
             }
             if let Some(association) = association {

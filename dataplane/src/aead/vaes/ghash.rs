@@ -14,7 +14,8 @@ use std::arch::x86_64::{
 use zerocopy::transmute;
 use zeroize::Zeroize;
 
-/// Powers of the hash key, as many as a part has blocks, and one for each end.
+/// Powers of the hash key, as many as a part has blocks, and one for each end. Enough powers for one
+/// reduction per packet would save 5 % of a long packet's time, but take 2.5 KiB more per key.
 pub(super) struct Powers {
     /// The highest first.
     powers: [__m128i; Self::FIRST + 1],
@@ -75,6 +76,10 @@ impl Sum {
         self.low = _mm256_xor_si256(self.low, low);
         self.middle = _mm256_xor_si256(self.middle, middle);
         self.high = _mm256_xor_si256(self.high, high);
+        // Otherwise the compiler defers the additions and spills the products.
+        for sum in [&mut self.low, &mut self.middle, &mut self.high] {
+            super::stay(sum);
+        }
     }
 
     #[inline]
