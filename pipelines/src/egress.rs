@@ -31,7 +31,14 @@ pub fn fit(port: &Port, way: Egress, packet: &Packet) -> Step {
 #[inline(always)]
 pub fn fits(port: &Port, segment: SegmentId, packet: &Packet) -> bool {
     let mtu = usize::from(port.mtu.bytes());
-    packet.len() <= mtu + ethernet::HEADER_LEN || each_fits(port, segment, packet)
+    packet.len() <= mtu + ethernet::HEADER_LEN
+        || each_fits(room(port, segment, packet).bytes(), packet)
+}
+
+/// The same for a known [`room`].
+#[inline(always)]
+pub(crate) fn is_within(room: u16, packet: &Packet) -> bool {
+    packet.len() <= usize::from(room) + ethernet::HEADER_LEN || each_fits(room, packet)
 }
 
 /// The largest packet with the tags of this one that may leave by the port. On a link tags come on
@@ -47,7 +54,7 @@ pub fn room(port: &Port, segment: SegmentId, packet: &Packet) -> Mtu {
 
 /// The long way, for tagged frames and super-packets.
 #[inline(never)]
-fn each_fits(port: &Port, segment: SegmentId, packet: &Packet) -> bool {
+fn each_fits(room: u16, packet: &Packet) -> bool {
     let l3 = usize::from(packet.layers.l3).max(ethernet::HEADER_LEN);
     let longest = match packet.offload.gso {
         Gso::None => packet.len(),
@@ -57,7 +64,7 @@ fn each_fits(port: &Port, segment: SegmentId, packet: &Packet) -> bool {
             usize::from(packet.layers.l4) + header.unwrap_or(packet.len()) + gso_size(packet)
         }
     };
-    longest <= usize::from(room(port, segment, packet).bytes()) + l3
+    longest <= usize::from(room) + l3
 }
 
 fn gso_size(packet: &Packet) -> usize {

@@ -89,6 +89,9 @@ impl Switch {
     #[inline(never)]
     fn open<'p, T: Trace>(&mut self, part: &'p mut [Packet]) -> Run<'p> {
         for open in 0..part.len() {
+            if let Some(later) = part.get(open + 2) {
+                later.prefetch_ends();
+            }
             let tables = self.tables.current();
             let step = ipsec::open::<T>(&mut self.state, tables, &mut part[open]);
             if let ControlFlow::Break(verdict) = step {
@@ -139,9 +142,9 @@ impl Switch {
         }
         let packets = (part, &*addresses, looks);
         if is_cached {
-            walk_each::<T>(state, (tables, &mut origin), packets, verdicts, walk::walk_cached);
+            walk_each::<T, true>(state, (tables, &mut origin), packets, verdicts);
         } else {
-            walk_each::<T>(state, (tables, &mut origin), packets, verdicts, walk::walk::<T, true>);
+            walk_each::<T, false>(state, (tables, &mut origin), packets, verdicts);
         }
         state.addresses = addresses;
     }
@@ -152,12 +155,11 @@ type Classified<'p> = (&'p mut [Packet], &'p [MacAddresses], bool);
 
 /// Not inlined, so that each kind of walk has the registers to itself.
 #[inline(never)]
-fn walk_each<'t, T: Trace>(
+fn walk_each<'t, T: Trace, const CACHED: bool>(
     state: &mut WorkerState,
     (tables, origin): (&'t Tables, &mut Origin<'t>),
     (part, addresses, looks): Classified<'_>,
     verdicts: &mut Vec<Verdict>,
-    walk: impl Fn(&mut WorkerState, &Tables, &Origin<'_>, MacAddresses, &mut Packet) -> Step<Verdict>,
 ) {
     let mixed = origin.has_turned();
     let packets = part.iter_mut().zip(addresses).enumerate();
@@ -169,7 +171,11 @@ fn walk_each<'t, T: Trace>(
             state.hint = state.hints[index];
         }
         state.watched::<T>(|watch, now| watch.enter(packet, origin.id, now));
-        let end = walk(state, tables, origin, addresses, packet);
+        let end = if CACHED {
+            walk::walk_cached(state, tables, origin, addresses, packet)
+        } else {
+            walk::walk::<T, true>(state, tables, origin, addresses, packet)
+        };
         let (ControlFlow::Continue(verdict) | ControlFlow::Break(verdict)) = end;
         state.watched::<T>(|watch, _| watch.decided(verdict));
         verdict
@@ -227,9 +233,10 @@ impl Pipeline for Switch {
         let (state, tables) = (&mut self.state, &**self.tables.current());
         let port = tables.port(way.port);
         match &port.role {
-            Role::Endpoint(own) if *own == way.segment && port.policy.is_none() => {
-                Emitted::of(packets, |packet| egress::fit(port, way, packet))
-            }
+            Role::Endpoint(own) if *own == way.segment => match &port.policy {
+                None => Emitted::of(packets, |packet| egress::fit(port, way, packet)),
+                Some(policy) => cache::deliver(state, tables, (policy, way), packets),
+            },
             Role::Tunnel(tunnel) => overlay::encap::run(state, (port, tunnel), way, packets),
             _ => Emitted::of(packets, |packet| walk::emit::<Untraced>(state, tables, way, packet)),
         }

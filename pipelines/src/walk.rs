@@ -8,6 +8,7 @@
 //! drop such a frame has to be excluded there.
 
 use std::ops::ControlFlow::{Break, Continue};
+use std::slice;
 
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Untraced, Verdict};
@@ -44,7 +45,7 @@ pub(crate) fn walk_cached(
     packet: &mut Packet,
 ) -> Step<Verdict> {
     identify::<Untraced>(state, tables, from, addresses, packet)?;
-    match cache::forward(state, tables, from, packet) {
+    match cache::forward(state, from, packet) {
         Some(egress) => Continue(Verdict::Forward(egress)),
         None => cache::record(state, tables, (from, addresses), packet, |state, packet| {
             decide::<Untraced, true>(state, tables, from, addresses, packet)
@@ -119,7 +120,11 @@ pub fn emit<T: Trace>(
             match &port.policy {
                 None => Continue(()),
                 Some(policy) if T::ON => acl::deliver::<T>(state, tables, (policy, way), packet),
-                Some(policy) => cache::deliver(state, tables, (policy, way), packet),
+                Some(policy) => {
+                    cache::deliver(state, tables, (policy, way), slice::from_mut(packet))
+                        .refused
+                        .map_or(Continue(()), Break)
+                }
             }
         }
         Role::Trunk(trunk) => {

@@ -1,5 +1,5 @@
 //! The description of a forwarding decision: the header fields that it depends on, and their values
-//! on the way out.
+//! on the way out. The tc programs and the workers' flow caches both execute it.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
@@ -21,6 +21,9 @@ pub struct DeviceId(pub(super) u32);
 impl DeviceId {
     const ON_HOST: u32 = 1 << 31;
     const PARENT: u32 = 1 << 30;
+
+    /// No device, for a decision that a worker executes between its ports. Frames may have any padding.
+    pub const NONE: Self = Self(0);
 
     /// The near end of a veth, by its index.
     pub const fn private(index: u32) -> Self {
@@ -77,7 +80,7 @@ const TUNNELLED: u32 = 1 << 31;
 /// A card pads shorter frames.
 const MIN_FRAME: usize = 60;
 
-/// A packet that the kernel programs can match.
+/// A packet that a decision can match.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Segment {
     /// Its flow.
@@ -95,11 +98,11 @@ pub struct Decision {
     pub matched: Fields,
     /// Where they leave, and their headers there.
     pub result: Fields,
-    /// Longer IP packets or segments are left to the workers.
+    /// Longer IP packets or segments are left to the pipeline.
     pub mtu: u16,
     /// Whether the packets are routed.
     pub decrements_ttl: bool,
-    /// A SYN that offers a higher MSS is left to the workers.
+    /// A SYN that offers a higher MSS is left to the pipeline.
     pub mss: u16,
 }
 
@@ -201,7 +204,8 @@ impl Segment {
         let (tag, rest) = if is_tagged { rest.split_first_chunk()? } else { (&[0; TAG_LEN], rest) };
         let (ethertype, ip) = rest.split_first_chunk()?;
         let ethertype = u16::from_be_bytes(*ethertype);
-        let may_be_padded = device.is_parent() && ethernet::HEADER_LEN + ip.len() <= MIN_FRAME;
+        let may_be_padded = device == DeviceId::NONE
+            || device.is_parent() && ethernet::HEADER_LEN + ip.len() <= MIN_FRAME;
         let payload = |start: usize, end: usize| {
             ip.get(start..end).filter(|_| end == ip.len() || may_be_padded)
         };
@@ -314,6 +318,12 @@ const TRANSLATES: u32 = 2;
 const DECREMENTS_TTL: u32 = 4;
 
 impl Decision {
+    /// The decision that turns one packet into another, for any MSS.
+    pub const fn between(arrived: &Segment, left: &Segment, mtu: u16) -> Self {
+        let decrements_ttl = left.ttl != arrived.ttl;
+        Self { matched: arrived.fields, result: left.fields, mtu, decrements_ttl, mss: u16::MAX }
+    }
+
     /// Whether it changes an IP address or a port.
     pub fn translates(&self) -> bool {
         (self.matched.addresses, self.matched.ports) != (self.result.addresses, self.result.ports)

@@ -1,31 +1,33 @@
 //! A worker's flow cache: repeats the walk's decision for the later packets of a TCP or UDP flow that
 //! passes NAT or an ACL.
 //!
-//! A decision is recorded by comparing a packet's headers before and after its walk. It is repeated only
-//! while all that the walk has read is unchanged, so results are the same with and without the cache:
+//! As for [offload](crate::offload), a [`Decision`] is a packet's headers before and after its walk. It is
+//! repeated only while all that the walk has read is unchanged, so results are the same with and without the cache:
 //!
 //! | the walk reads | the cache |
 //! |---|---|
-//! | addresses, ports, TTL, traffic class, ingress port | has them in its key |
+//! | addresses, ports, DSCP, ingress port | has them in its key |
 //! | the tables and the clock's second | is emptied when they change |
 //! | conntrack entries | compares their state words for every packet |
 //! | the length | checks the MTU for every packet |
-//! | SYN, FIN and RST; learned MAC addresses; anything on the way to the gateway or a relay | leaves such packets to the walk |
+//! | SYN, FIN and RST; a TTL of 1; learned MAC addresses; anything on the way to the gateway or a relay | leaves such packets to the walk |
 //!
 //! With too many misses, as in a scan or with more flows than it holds, the cache pauses.
 
-mod headers;
+mod compiled;
 mod table;
 
 use std::ops::ControlFlow::Continue;
 
+use dataplane::flows::{Decision, DeviceId, Segment};
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::{Kind, Packet};
-use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
+use dataplane::pipeline::{Egress, Emitted, Step, Untraced, Verdict};
 use dataplane::publish::Generation;
 use dataplane::time::Tick;
+use dataplane::wire::tcp;
 
-use self::headers::{Snapshot, V4_WORDS, V6_WORDS};
+use self::compiled::{V4_WORDS, V6_WORDS};
 use self::table::{CAPACITY, Context, Outcome, Table};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -39,7 +41,7 @@ use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
 use crate::{acl, egress};
 
-/// The cache pauses if a third of this many lookups miss. A miss costs about half of what a hit saves,
+/// The cache pauses if a third of this many lookups miss. A miss costs up to as much as a hit saves,
 /// and the conntrack prefetch.
 const WINDOW: u32 = 4 * CAPACITY;
 /// The packets of a pause. At most 0.5 % of all packets then pay for a miss.
@@ -104,7 +106,7 @@ impl FlowCache {
         &self,
         context: Context,
         packet: &mut Packet,
-        holds: impl FnOnce(&Outcome, &Packet) -> bool,
+        holds: impl FnOnce(&Outcome) -> bool,
     ) -> Option<Egress> {
         match packet.layers.kind {
             Kind::Ipv4 => self.v4.replay(context, packet, holds),
@@ -113,11 +115,11 @@ impl FlowCache {
         }
     }
 
-    fn insert(&mut self, context: Context, before: &Snapshot, after: &Packet, outcome: Outcome) {
-        match after.layers.kind {
-            Kind::Ipv4 => self.v4.insert(context, before, after, outcome),
-            Kind::Ipv6 => self.v6.insert(context, before, after, outcome),
-            _ => {}
+    fn insert(&mut self, context: Context, decision: &Decision, outcome: Outcome) {
+        if decision.matched.sockets()[0].is_ipv4() {
+            self.v4.insert(context, decision, outcome);
+        } else {
+            self.v6.insert(context, decision, outcome);
         }
     }
 }
@@ -137,15 +139,11 @@ fn is_static(from: &Origin<'_>) -> bool {
 #[inline(always)]
 pub(crate) fn forward(
     state: &WorkerState,
-    tables: &Tables,
     from: &Origin<'_>,
     packet: &mut Packet,
 ) -> Option<Egress> {
     let context = Context::new(from.id, from.segment, None);
-    state.cache.as_ref()?.replay(context, packet, |outcome, packet| {
-        let Egress { port, segment } = outcome.way;
-        is_current(state, outcome) && egress::fits(tables.port(port), segment, packet)
-    })
+    state.cache.as_ref()?.replay(context, packet, |outcome| is_current(state, outcome))
 }
 
 /// Walks a packet that has missed, and records the decision if it can be repeated.
@@ -167,30 +165,36 @@ pub(crate) fn record(
         && configured_port(tables, way.segment, packet) == Some(way.port)
     {
         let context = Context::new(from.id, from.segment, None);
-        insert(state, (context, absences), &before, packet, way);
+        insert(state, tables, (context, absences), (before, packet), way);
     }
     step
 }
 
-/// [`acl::deliver`], with the cache.
+/// The MTU check and [`acl::deliver`] for a run of packets, with the cache.
 #[inline(never)]
 pub(crate) fn deliver(
     state: &mut WorkerState,
     tables: &Tables,
     (policy, way): (&Policy, Egress),
-    packet: &mut Packet,
-) -> Step {
-    if !state.cache.as_mut().is_some_and(|cache| cache.admits(1)) {
-        return acl::deliver::<Untraced>(state, tables, (policy, way), packet);
+    packets: &mut [Packet],
+) -> Emitted {
+    let check = |state: &mut WorkerState, packet: &Packet| {
+        egress::fit(tables.port(way.port), way, packet)?;
+        acl::deliver::<Untraced>(state, tables, (policy, way), packet)
+    };
+    if !state.cache.as_mut().is_some_and(|cache| cache.admits(packets.len())) {
+        return Emitted::of(packets, |packet| check(state, packet));
     }
-    let context = Context::new(packet.in_port, way.segment, Some(way.port));
-    let holds = |outcome: &Outcome, _: &Packet| is_current(state, outcome);
-    if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, holds)).is_none() {
-        let before = miss(state, packet);
-        acl::deliver::<Untraced>(state, tables, (policy, way), packet)?;
-        insert(state, (context, 0), &before, packet, way);
-    }
-    Continue(())
+    Emitted::of(packets, |packet| {
+        let context = Context::new(packet.in_port, way.segment, Some(way.port));
+        let holds = |outcome: &Outcome| is_current(state, outcome);
+        if state.cache.as_ref().and_then(|cache| cache.replay(context, packet, holds)).is_none() {
+            let before = miss(state, packet);
+            check(state, packet)?;
+            insert(state, tables, (context, 0), (before, packet), way);
+        }
+        Continue(())
+    })
 }
 
 #[inline(always)]
@@ -200,22 +204,23 @@ fn is_current(state: &WorkerState, outcome: &Outcome) -> bool {
 
 /// Counts a miss, and starts a recording.
 #[inline(never)]
-fn miss(state: &mut WorkerState, packet: &Packet) -> Snapshot {
+fn miss(state: &mut WorkerState, packet: &Packet) -> Option<Segment> {
     if let Some(cache) = &mut state.cache {
         cache.misses += 1;
     }
     state.connection_reads.take();
     state.flow_reads.take();
-    Snapshot::of(packet)
+    let is_steady = |own: &Segment| own.tcp_flags & (tcp::SYN | tcp::FIN | tcp::RST) == 0;
+    Segment::parse(DeviceId::NONE, packet.data()).filter(is_steady)
 }
 
 /// Ends a recording. `absences` is the number of NAT lookups that are allowed to have found nothing.
 #[inline(never)]
 fn insert(
     state: &mut WorkerState,
+    tables: &Tables,
     (context, absences): (Context, u32),
-    before: &Snapshot,
-    packet: &Packet,
+    (before, packet): (Option<Segment>, &Packet),
     way: Egress,
 ) {
     let reads =
@@ -224,8 +229,11 @@ fn insert(
     // A packet that has changed a state word is no pattern for others.
     if let Some(outcome) = outcome.filter(|outcome| is_current(state, outcome))
         && let Some(cache) = &mut state.cache
+        && let Some(before) = before
+        && let Some(after) = Segment::parse(DeviceId::NONE, packet.data())
     {
-        cache.insert(context, before, packet, outcome);
+        let mtu = egress::room(tables.port(way.port), way.segment, packet).bytes();
+        cache.insert(context, &Decision::between(&before, &after, mtu), outcome);
     }
 }
 

@@ -1,10 +1,13 @@
 //! The cache's storage for one IP version: sets of eight entries, with one tag byte for each.
 
+use dataplane::flows::Decision;
 use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::Egress;
+use zerocopy::FromZeros;
 
-use super::headers::{Header, Rewrite, Snapshot};
+use super::compiled::{Header, Rewrite, compile};
+use crate::egress;
 use crate::tables::conntrack::Witness;
 
 const SETS: usize = 512;
@@ -45,6 +48,7 @@ struct Entry<const N: usize> {
     header: Header<N>,
     rewrite: Rewrite<N>,
     outcome: Outcome,
+    mtu: u16,
 }
 
 /// The entries for headers of `N` words.
@@ -61,7 +65,7 @@ impl<const N: usize> Default for Table<N> {
         let way = Egress { port: PortId(0), segment: SegmentId::NONE };
         let outcome = Outcome { way, connection: Witness::NONE, flow: Witness::NONE };
         let (context, header) = (Context::default(), Header([0; N]));
-        let free = Entry { context, header, rewrite: Rewrite::between(&header, &header), outcome };
+        let free = Entry { context, header, rewrite: Rewrite::new_zeroed(), outcome, mtu: 0 };
         Self { tags: [[0; WAYS]; SETS], sets: vec![[free; WAYS]; SETS].into(), inserted: 0 }
     }
 }
@@ -80,34 +84,26 @@ impl<const N: usize> Table<N> {
         &self,
         context: Context,
         packet: &mut Packet,
-        holds: impl FnOnce(&Outcome, &Packet) -> bool,
+        holds: impl FnOnce(&Outcome) -> bool,
     ) -> Option<Egress> {
-        let header = Header::of(packet.data(), packet.layers)?;
+        let header = Header::key_of(packet.data())?;
         let (_, entry) = self.find(place(context, &header), context, &header)?;
-        holds(&entry.outcome, packet).then(|| {
+        (holds(&entry.outcome) && egress::is_within(entry.mtu, packet)).then(|| {
             entry.rewrite.apply(packet);
             entry.outcome.way
         })
     }
 
-    /// Records what has happened to a packet, if it is of a kind that is cached.
-    pub(super) fn insert(
-        &mut self,
-        context: Context,
-        before: &Snapshot,
-        after: &Packet,
-        outcome: Outcome,
-    ) {
-        let headers = before.header().zip(Header::of(after.data(), after.layers));
-        let Some((header, result)) = headers else { return };
+    /// Stores a decision for this table's IP version.
+    pub(super) fn insert(&mut self, context: Context, decision: &Decision, outcome: Outcome) {
+        let Some((header, rewrite)) = compile(decision) else { return };
         let place @ (set, tag) = place(context, &header);
         let known = self.find(place, context, &header).map(|(way, _)| way);
         let free = || self.tags[set].iter().position(|tag| *tag == 0);
         let way = known.or_else(free).unwrap_or(self.inserted % WAYS);
         self.inserted += 1;
         self.tags[set][way] = tag;
-        let rewrite = Rewrite::between(&header, &result);
-        self.sets[set][way] = Entry { context, header, rewrite, outcome };
+        self.sets[set][way] = Entry { context, header, rewrite, outcome, mtu: decision.mtu };
     }
 
     #[inline(always)]
@@ -144,4 +140,4 @@ fn place<const N: usize>(context: Context, header: &Header<N>) -> (usize, u8) {
     ((hash >> 32) as usize % SETS, (hash >> 56) as u8 | 0x80)
 }
 
-const _: () = assert!(size_of::<Entry<{ super::headers::V4_WORDS }>>() == 128);
+const _: () = assert!(size_of::<Entry<{ super::compiled::V4_WORDS }>>() == 128);

@@ -56,10 +56,11 @@ impl Prober {
         let from = devices.open(tables, devices.find(fields.device)?.port).ok()?.port;
         let fields = if fields.has_ports() { fields } else { fields.with_ports(SOME_PORTS) };
         let mut buffer = [0; Segment::MAX_LEN];
-        let frame = Segment { fields, ttl: HOP_LIMIT, tcp_flags }.write(&mut buffer);
+        let probe = Segment { fields, ttl: HOP_LIMIT, tcp_flags };
+        let frame = probe.write(&mut buffer);
         let mut packet = Packet::holding(&mut self.0, from, frame).ok()?;
         let decision = encapsulate(tables, fields, &mut packet)
-            .and_then(|()| observe(state, world, fields, &mut packet));
+            .and_then(|()| observe(state, world, &probe, &mut packet));
         self.0.give(packet.into_frame());
         decision.map(|own| {
             if depends_on_ports(state, world, &own) { own } else { own.map(Fields::any_ports) }
@@ -94,7 +95,7 @@ fn encapsulate(tables: &Tables, fields: Fields, packet: &mut Packet) -> Option<(
 fn observe(
     state: &mut WorkerState,
     (tables, devices): (&Tables, &Devices),
-    matched: Fields,
+    probe: &Segment,
     packet: &mut Packet,
 ) -> Option<Decision> {
     let Verdict::Forward(way) = walk_one(state, tables, packet) else { return None };
@@ -106,15 +107,12 @@ fn observe(
         walk::emit::<Untraced>(state, tables, way, packet).continue_value()?;
     }
     let left = devices.leaving(tables, way, packet.data())?;
-    let is_v4 = matched.sockets()[0].is_ipv4();
+    let is_v4 = probe.fields.sockets()[0].is_ipv4();
     let headers = tcp::HEADER_LEN + if is_v4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
     let clamped = from.mtu.min(to.mtu).bytes().checked_sub(u16::try_from(headers).ok()?)?;
     Some(Decision {
-        matched,
-        result: left.fields,
-        mtu: egress::room(to, way.segment, packet).bytes(),
         mss: if is_from_peer || is_to_peer || from.mtu != to.mtu { clamped } else { u16::MAX },
-        decrements_ttl: left.ttl != HOP_LIMIT,
+        ..Decision::between(probe, &left, egress::room(to, way.segment, packet).bytes())
     })
 }
 

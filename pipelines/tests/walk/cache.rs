@@ -21,6 +21,8 @@ const STEPS: usize = 30_000;
 #[derive(Debug, Clone)]
 enum Step {
     Send(u16, Vec<u8>, Offload, usize),
+    /// Each frame twice, in one batch per port.
+    Batches(Vec<(u16, Vec<u8>, Offload)>),
     Change(Change),
     /// Ends all connections, as control does for a removed backend.
     Forget,
@@ -51,6 +53,16 @@ fn the_cache_changes_no_result() {
                 Step::Send(port, frame, offload, times) => {
                     return (0..*times).map(|_| bench.send_with(*port, frame, *offload)).collect();
                 }
+                Step::Batches(frames) => {
+                    let send = |port: u8| {
+                        let own = frames.iter().filter(|(from, ..)| *from == port.into());
+                        let batch: Vec<_> = own
+                            .flat_map(|(_, frame, offload)| vec![(frame.clone(), *offload); 2])
+                            .collect();
+                        (!batch.is_empty()).then(|| bench.send_batch(port, &batch))
+                    };
+                    return (0..3).filter_map(send).collect();
+                }
                 Step::Change(change) => bench.change(|tables| change.apply(tables, &first)),
                 Step::Forget => {
                     let (now, state) = (bench.now().tick(), bench.switch().state());
@@ -65,6 +77,7 @@ fn the_cache_changes_no_result() {
         assert_eq!(cached, walked, "step {number}: {step:02x?}");
         let [cached, walked] = benches.each_mut().map(connections);
         assert_eq!(cached, walked, "step {number}: {step:02x?}");
+        assert_eq!(benches[0].counters(), benches[1].counters(), "step {number}: {step:02x?}");
     }
     let hits = hits(&mut benches[0]);
     assert!(hits > STEPS as u64 / 10, "only {hits} hits");
@@ -91,6 +104,7 @@ fn a_scan_pauses_the_cache() {
 fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
         200 => (frames(), 1..5_usize).prop_map(|((port, frame, offload), times)| Step::Send(port, frame, offload, times)),
+        10 => prop::collection::vec(frames(), 1..30).prop_map(Step::Batches),
         2 => changes().prop_map(Step::Change),
         1 => Just(Step::Forget),
         1 => prop_oneof![0..1500_u64, 0..90_000_u64].prop_map(Step::Wait),

@@ -1,0 +1,238 @@
+//! A [`Decision`] in the layout of a frame, so that matching and rewriting take a few word operations.
+
+use std::ops::Range;
+
+use dataplane::flows::{Decision, Fields, Segment};
+use dataplane::memory::Packet;
+use dataplane::offload::Checksum;
+use dataplane::wire::checksum::Sum;
+use dataplane::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
+use zerocopy::network_endian::U16;
+use zerocopy::{FromBytes, FromZeros};
+
+use crate::packet::headers::HOP_LIMIT;
+
+/// The 64-bit words from the start of a frame to the end of its ports.
+pub(super) const V4_WORDS: usize = 5;
+pub(super) const V6_WORDS: usize = 8;
+
+const L3: usize = ethernet::HEADER_LEN;
+const IPV4_CHECKSUM: usize = L3 + 10;
+const PORTS_LEN: usize = 4;
+
+/// Those words of an untagged packet without IP options.
+#[derive(Clone, Copy)]
+pub(super) struct Header<const N: usize>(pub(super) [u64; N]);
+
+impl<const N: usize> Header<N> {
+    const IS_V4: bool = N == V4_WORDS;
+    const L4: usize = L3 + if Self::IS_V4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
+    const ADDRESSES: Range<usize> = Self::L4 - if Self::IS_V4 { 8 } else { 32 }..Self::L4;
+    const PORTS: Range<usize> = Self::L4..Self::L4 + PORTS_LEN;
+
+    /// The bits of [`Fields`], and those that exclude IP options and fragments.
+    const MATCHED: [u64; N] = {
+        let (mut mask, mut offset) = ([0; N], 0);
+        while offset < Self::PORTS.end {
+            let bits: u64 = match (Self::IS_V4, offset.wrapping_sub(L3)) {
+                // Without ECN, DF and the flow label.
+                (true, 1) => 0xfc,
+                (true, 6) => 0x3f,
+                (false, 1) => 0xc0,
+                // The length, ID, TTL and checksum.
+                (_, 2..=5) | (true, 8 | 10 | 11) | (false, 7) => 0,
+                _ => 0xff,
+            };
+            mask[offset / 8] |= bits << (offset % 8 * 8);
+            offset += 1;
+        }
+        mask
+    };
+
+    /// The key of a packet. `None` for one that is not cached: without a complete TCP or UDP header,
+    /// at its last hop, or opening or closing a connection.
+    #[inline(always)]
+    pub(super) fn key_of(frame: &[u8]) -> Option<Self> {
+        let words = Self::read(frame)?;
+        let (protocol, ttl, transport) = if Self::IS_V4 {
+            let (ip, _) = ipv4::Header::ref_from_prefix(frame.get(L3..)?).ok()?;
+            let length = usize::from(ip.total_length.get()).checked_sub(ipv4::HEADER_LEN)?;
+            (ip.protocol, ip.time_to_live, length)
+        } else {
+            let (ip, _) = ipv6::Header::ref_from_prefix(frame.get(L3..)?).ok()?;
+            (ip.next_header, ip.hop_limit, ip.payload_length.get().into())
+        };
+        let is_steady = if protocol == protocol::TCP {
+            let (segment, _) = tcp::Header::ref_from_prefix(frame.get(Self::L4..)?).ok()?;
+            transport >= tcp::HEADER_LEN && !segment.has(tcp::SYN | tcp::FIN | tcp::RST)
+        } else {
+            transport >= udp::HEADER_LEN
+        };
+        (is_steady && ttl > 1).then(|| words.key())
+    }
+
+    #[inline(always)]
+    fn read(frame: &[u8]) -> Option<Self> {
+        Some(Self(<[u64; N]>::read_from_prefix(frame).ok()?.0.map(u64::from_le)))
+    }
+
+    fn key(self) -> Self {
+        Self(std::array::from_fn(|index| self.0[index] & Self::MATCHED[index]))
+    }
+
+    /// Without a branch per word, and without a call of `memcmp`.
+    #[inline(always)]
+    pub(super) fn equals(&self, other: &Self) -> bool {
+        self.0.iter().zip(&other.0).fold(0, |bits, (own, other)| bits | (own ^ other)) == 0
+    }
+}
+
+/// What is added to the words of a header, and to the checksums (RFC 1624). No carry reaches a bit
+/// outside the changed fields, since those have known values, and the TTL is above 1.
+#[derive(Clone, Copy, FromZeros)]
+pub(super) struct Rewrite<const N: usize> {
+    words: [u64; N],
+    ip: U16,
+    addresses: U16,
+    addresses_and_ports: U16,
+    changes: bool,
+    translates: bool,
+}
+
+/// The key and the rewrite of a decision for the IP version of `N`.
+pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>, Rewrite<N>)> {
+    let frame = |fields: Fields, ttl| {
+        let mut frame = [0; Segment::MAX_LEN];
+        Segment { fields, ttl, tcp_flags: 0 }.write(&mut frame);
+        if Header::<N>::IS_V4 {
+            frame[IPV4_CHECKSUM..][..2].fill(0);
+        }
+        frame
+    };
+    let before = frame(decision.matched, HOP_LIMIT);
+    let after = frame(decision.result, HOP_LIMIT - u8::from(decision.decrements_ttl));
+    let (old, new) = (Header::<N>::read(&before)?, Header::<N>::read(&after)?);
+    let added = |at: Range<usize>| Sum::of(&after[at.clone()]).without(Sum::of(&before[at])).fold();
+    let rewrite = Rewrite {
+        words: std::array::from_fn(|index| new.0[index].wrapping_sub(old.0[index])),
+        ip: added(L3..Header::<N>::L4),
+        addresses: added(Header::<N>::ADDRESSES),
+        addresses_and_ports: added(Header::<N>::ADDRESSES.start..Header::<N>::PORTS.end),
+        changes: !old.equals(&new),
+        translates: decision.translates(),
+    };
+    Some((old.key(), rewrite))
+}
+
+impl<const N: usize> Rewrite<N> {
+    /// Changes a packet that has the decision's key.
+    #[inline(always)]
+    pub(super) fn apply(&self, packet: &mut Packet) {
+        if !self.changes {
+            return;
+        }
+        if let Some(bytes) = packet.data_mut().get_mut(..8 * N) {
+            for (word, added) in bytes.as_chunks_mut().0.iter_mut().zip(self.words) {
+                *word = u64::from_le_bytes(*word).wrapping_add(added).to_le_bytes();
+            }
+        }
+        if Header::<N>::IS_V4
+            && let Some(sum) = word_at(packet, IPV4_CHECKSUM)
+        {
+            *sum = !add(!*sum, self.ip);
+        }
+        if self.translates {
+            self.update_transport_checksum(packet);
+        }
+    }
+
+    /// As [`replace`](crate::packet::rewrite::replace) does.
+    #[inline(always)]
+    fn update_transport_checksum(&self, packet: &mut Packet) {
+        let (l4, offload) = (Header::<N>::L4, packet.offload);
+        let is_tcp = packet.layers.protocol == protocol::TCP;
+        let field = if is_tcp { tcp::CHECKSUM_OFFSET } else { udp::CHECKSUM_OFFSET };
+        let Some(sum) = word_at(packet, l4 + usize::from(field)) else { return };
+        if offload.checksum == Checksum::Partial && usize::from(offload.csum_start) == l4 {
+            *sum = add(*sum, self.addresses);
+        } else if is_tcp || *sum != 0 {
+            let new = !add(!*sum, self.addresses_and_ports);
+            *sum = if is_tcp || new != 0 { new } else { U16::MAX_VALUE };
+        }
+    }
+}
+
+#[inline(always)]
+fn word_at(packet: &mut Packet, offset: usize) -> Option<&mut U16> {
+    U16::mut_from_bytes(packet.data_mut().get_mut(offset..offset + 2)?).ok()
+}
+
+/// The ones' complement sum, which does not depend on the byte order.
+#[inline(always)]
+fn add(a: U16, b: U16) -> U16 {
+    let [a, b] = [a, b].map(|word| u16::from_ne_bytes(word.to_bytes()));
+    let (sum, carry) = a.overflowing_add(b);
+    U16::from_bytes((sum + u16::from(carry)).to_ne_bytes())
+}
+
+#[cfg(all(test, not(loom)))]
+mod tests {
+    use dataplane::flows::DeviceId;
+    use dataplane::ids::PortId;
+    use dataplane::memory::{Arena, Geometry};
+    use etherparse::PacketBuilder;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::packet::parse::parse;
+
+    type Ends = ([[u8; 6]; 2], [[u8; 16]; 2], [u16; 2]);
+
+    fn datagram<const N: usize>((macs, [from, to], ports): Ends, ttl: u8) -> Vec<u8> {
+        let (link, mut frame) = (PacketBuilder::ethernet2(macs[0], macs[1]), Vec::new());
+        let v4 = |address: [u8; 16]| *address.first_chunk().unwrap();
+        let ip =
+            if N == V4_WORDS { link.ipv4(v4(from), v4(to), ttl) } else { link.ipv6(from, to, ttl) };
+        ip.udp(ports[0].max(1), ports[1].max(1)).write(&mut frame, &[7; 67]).unwrap();
+        frame
+    }
+
+    fn check<const N: usize>([old, new]: [Ends; 2], ttl: u8, hops: u8) {
+        let segment = |frame: &[u8]| Segment::parse(DeviceId::NONE, frame);
+        let arrived = segment(&datagram::<N>(old, 9)).unwrap();
+        let left = segment(&datagram::<N>(new, 9 - hops)).unwrap();
+        let (key, rewrite) = compile::<N>(&Decision::between(&arrived, &left, 1500)).unwrap();
+        let frame = datagram::<N>(old, ttl);
+
+        // With any bit flipped, the key matches where the decision does. Lengths are the parser's job.
+        let length = if N == V4_WORDS { L3 + 2..L3 + 4 } else { L3 + 4..L3 + 6 };
+        for bit in (0..64 * N).filter(|bit| !length.contains(&(bit / 8))) {
+            let mut other = frame.clone();
+            other[bit / 8] ^= 1 << (bit % 8);
+            if N == V4_WORDS {
+                ipv4::fill_checksum(&mut other[L3..Header::<N>::L4]);
+            }
+            let matches = segment(&other).is_some_and(|own| own.fields == arrived.fields);
+            assert_eq!(
+                Header::key_of(&other).is_some_and(|own| own.equals(&key)),
+                matches,
+                "bit {bit}"
+            );
+        }
+
+        let mut pool = Arena::create(Geometry { owners: 1, small: 1, runs: 1 }).unwrap().remove(0);
+        let mut packet = Packet::holding(&mut pool, PortId(0), &frame).unwrap();
+        packet.layers = parse(&frame);
+        rewrite.apply(&mut packet);
+        assert_eq!(packet.data(), datagram::<N>(new, ttl - hops));
+        pool.give(packet.into_frame());
+    }
+
+    proptest! {
+        #[test]
+        fn it_matches_and_rewrites_as_its_decision(ends: [Ends; 2], ttl in 2..=255_u8, hops in 0..2_u8) {
+            check::<V4_WORDS>(ends, ttl, hops);
+            check::<V6_WORDS>(ends, ttl, hops);
+        }
+    }
+}
