@@ -3,9 +3,9 @@
 //! shows every loss ([`Paced`]) or fills the wire ([`Load`]). Whole frames go by [`raw`]; those that
 //! nobody should send are made by [`hostile`].
 //!
-//! The tests need root and the binary: `cargo build --workspace`, or another one named by the
-//! environment variable `HEDDLE`. Under `cargo test` they run one at a time ([`Turn`]); under nextest,
-//! `.config/nextest.toml` says which may run concurrently.
+//! The tests need root and the binary: the one that is built with them, or another one named by the
+//! environment variable `HEDDLE`. They run concurrently only in separate processes under `tests/isolate`
+//! (see [`Turn`]).
 #![forbid(unsafe_code)]
 
 mod api;
@@ -93,7 +93,7 @@ impl Family {
 /// If there is none.
 pub fn heddle() -> PathBuf {
     let path = std::env::var_os("HEDDLE").map_or_else(|| beside("heddle"), PathBuf::from);
-    assert!(path.is_file(), "{} is not there: cargo build --workspace", path.display());
+    assert!(path.is_file(), "{} is not there: tests/run build", path.display());
     path
 }
 
@@ -129,8 +129,8 @@ pub fn eventually<T>(what: &str, within: Duration, mut answer: impl FnMut() -> O
     }
 }
 
-/// A lock, also between processes, that serialises tests under `cargo test`. Tests under nextest share it, because
-/// nextest schedules them.
+/// A lock that serialises the tests that share a temporary directory, and so `/run`. Under nextest,
+/// `tests/isolate` gives each test its own.
 #[derive(Debug)]
 pub struct Turn {
     /// Closing it gives the turn to the next.
@@ -145,9 +145,7 @@ impl Turn {
     pub fn take() -> Self {
         let path = std::env::temp_dir().join("heddle-tests.lock");
         let lock = File::create(&path).expect("a file in the directory for temporary ones");
-        let is_scheduled = std::env::var_os("NEXTEST").is_some();
-        let locked = if is_scheduled { lock.lock_shared() } else { lock.lock() };
-        locked.expect("a file system with locks");
+        lock.lock().expect("a file system with locks");
         Self { _lock: lock }
     }
 }

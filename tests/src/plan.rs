@@ -45,9 +45,9 @@ struct Port {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Kind {
     /// A TAP.
-    #[default]
     Tap,
-    /// A veth by packet sockets.
+    /// A veth by packet sockets, with offload: the default device of containers.
+    #[default]
     VethPacket,
     /// A veth by AF_XDP.
     VethXdp,
@@ -107,9 +107,15 @@ impl Kind {
     }
 }
 
-/// With `HEDDLE_OFFLOAD` set to a value of `host.offload`, ports are veths unless a test names a kind.
-pub(crate) fn offload_setting() -> Option<String> {
-    std::env::var("HEDDLE_OFFLOAD").ok()
+/// With `HEDDLE_TAPS` set, ports are TAPs unless a test names a kind.
+pub(crate) fn defaults_to_taps() -> bool {
+    std::env::var_os("HEDDLE_TAPS").is_some()
+}
+
+/// The line that sets `host.offload` to `HEDDLE_OFFLOAD`. It is empty if the settings in `host` have that key.
+pub(crate) fn offload_line(host: &str) -> String {
+    let setting = std::env::var("HEDDLE_OFFLOAD").ok().filter(|_| !host.contains("offload"));
+    setting.map(|setting| format!("offload = \"{setting}\"\n")).unwrap_or_default()
 }
 
 impl Plan {
@@ -159,7 +165,7 @@ impl Plan {
     pub fn port(mut self, name: &str, settings: &str) -> Self {
         let network = self.networks.last_mut().expect("a network before its ports");
         let (name, settings) = (name.to_owned(), settings.to_owned());
-        let kind = if offload_setting().is_some() { Kind::VethPacket } else { Kind::Tap };
+        let kind = if defaults_to_taps() { Kind::Tap } else { Kind::default() };
         network.ports.push(Port { name, settings, kind, automatic: false });
         self
     }
@@ -172,7 +178,7 @@ impl Plan {
         self
     }
 
-    /// Makes the port that was added last of another kind than a TAP.
+    /// Sets the kind of the port that was added last.
     #[must_use]
     pub fn of(mut self, kind: Kind) -> Self {
         let network = self.networks.last_mut().expect("a network before its ports");
@@ -234,8 +240,7 @@ impl Plan {
         netns: impl Fn(&str) -> String,
     ) -> String {
         let (directory, host) = (directory.display(), &self.host);
-        let offload = offload_setting().map(|setting| format!("offload = \"{setting}\"\n"));
-        let offload = offload.filter(|_| !host.contains("offload")).unwrap_or_default();
+        let offload = offload_line(host);
         let mut text = format!(
             "[host]\nname = \"host\"\nmemory = \"128MiB\"\nstate = \"{directory}/state\"\n\
              api = \"{directory}/api.sock\"\nnetns = \"{own_netns}\"\n{offload}{host}\n"

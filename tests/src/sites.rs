@@ -11,7 +11,7 @@ use perf::lab::traffic::ping::ping;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use serde_json::Value;
 
-use crate::plan::offload_setting;
+use crate::plan::{defaults_to_taps, offload_line};
 use crate::{End, PATIENCE, Turn, eventually, heddle, next_heddle};
 
 /// Several hosts with their containers on an overlay network, alive. Everything panics that does
@@ -21,17 +21,31 @@ pub struct Sites {
     // In the order in which they must go.
     topology: Topology,
     lab: Lab,
+    default_kind: Kind,
     _turn: Turn,
 }
 
 impl Sites {
     /// Builds all of it, and waits until every container's device lets packets through.
+    ///
+    /// In place of the plan's TAPs, containers get the device that a container engine would give them: a veth,
+    /// unless the network is encrypted.
     pub fn start(plan: Plan) -> Self {
-        let plan = with_offload_setting(plan);
+        let has_veths = plan.encryption.is_none() && !defaults_to_taps();
+        Self::with(plan, if has_veths { Kind::VethByPacketSockets } else { Kind::Tap })
+    }
+
+    /// The same with TAPs, so that workers forward every packet.
+    pub fn start_with_taps(plan: Plan) -> Self {
+        Self::with(plan, Kind::Tap)
+    }
+
+    fn with(plan: Plan, default_kind: Kind) -> Self {
+        let plan = with_defaults(plan, default_kind);
         let turn = Turn::take();
         let lab = Lab::new(Cancel::new()).unwrap();
         let topology = Topology::start(&lab, &heddle(), plan).unwrap();
-        Self { topology, lab, _turn: turn }
+        Self { topology, lab, default_kind, _turn: turn }
     }
 
     /// The hosts and containers.
@@ -99,7 +113,7 @@ impl Sites {
 
     /// Has every heddle take another plan up.
     pub fn replan(&mut self, plan: Plan) {
-        self.topology.replan(with_offload_setting(plan)).unwrap();
+        self.topology.replan(with_defaults(plan, self.default_kind)).unwrap();
     }
 
     /// Has a container be made anew on another host.
@@ -190,11 +204,11 @@ impl Sites {
     }
 }
 
-/// Applies `HEDDLE_OFFLOAD`, as [`crate::Plan`] does.
-fn with_offload_setting(mut plan: Plan) -> Plan {
-    if let Some(setting) = offload_setting().filter(|_| plan.kind == Kind::Tap) {
-        plan.kind = Kind::VethByPacketSockets;
-        plan.settings.host += &format!("offload = \"{setting}\"\n");
+/// Replaces the plan's default device, and applies `HEDDLE_OFFLOAD` as [`crate::Plan`] does.
+fn with_defaults(mut plan: Plan, default_kind: Kind) -> Plan {
+    if plan.kind == Kind::Tap {
+        plan.kind = default_kind;
+        plan.settings.host += &offload_line(&plan.settings.host);
     }
     plan
 }
