@@ -50,9 +50,16 @@ pub fn write(directory: &Path, api: &Path, state: &Path) -> Result<(), Error> {
 
 /// The same as a tar archive, for `swarm_setup`.
 pub(super) fn archive(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
+    // The file at the program's path may have been replaced.
+    archive_of(fs::File::open("/proc/self/exe")?, api, state)
+}
+
+fn archive_of(mut program: fs::File, api: &Path, state: &Path) -> io::Result<Vec<u8>> {
     fs::create_dir_all(state)?;
     let mut archive = tar::Builder::new(Vec::new());
     archive.mode(tar::HeaderMode::Deterministic);
+    // Docker cannot unpack GNU sparse entries, and linkers leave holes in executables.
+    archive.sparse(false);
     let mut config = config(&absolute(api)?, &absolute(state)?);
     config["env"] = json!([{ "name": CLUSTER_EXPECTED, "value": "1" }]);
     let config = config.to_string();
@@ -61,8 +68,6 @@ pub(super) fn archive(api: &Path, state: &Path) -> io::Result<Vec<u8>> {
     header.set_size(config.len() as u64);
     archive.append_data(&mut header, "config.json", config.as_bytes())?;
     archive.append_dir("rootfs", "/")?;
-    // The file at the program's path may have been replaced.
-    let mut program = fs::File::open("/proc/self/exe")?;
     archive.append_file(Path::new("rootfs").join(PROGRAM), &mut program)?;
     archive.into_inner()
 }
@@ -98,7 +103,24 @@ fn mount(source: &Path, destination: &Path, access: &str) -> Value {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read;
+    use std::os::unix::fs::FileExt;
+
     use super::*;
+
+    #[test]
+    fn a_sparse_program_is_archived_as_a_regular_file() {
+        let (program, state) = (tempfile::tempfile().unwrap(), tempfile::tempdir().unwrap());
+        program.write_all_at(b"end", 1 << 20).unwrap();
+        let bytes = archive_of(program, Path::new("/run/heddle.sock"), state.path()).unwrap();
+        let mut archive = tar::Archive::new(&bytes[..]);
+        let mut entries = archive.entries().unwrap().map(Result::unwrap);
+        let mut entry = entries.find(|entry| entry.path().unwrap().ends_with(PROGRAM)).unwrap();
+        assert_eq!(entry.header().entry_type(), tar::EntryType::Regular);
+        let mut contents = Vec::new();
+        entry.read_to_end(&mut contents).unwrap();
+        assert_eq!(&contents[1 << 20..], b"end");
+    }
 
     #[test]
     fn the_api_mount_does_not_need_the_socket() {
