@@ -21,8 +21,9 @@ use crate::{Setup, forwarding, link, ruleset, stale};
 /// Interval at which the tables and sysctls are checked, and failed steps are repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Listing routes or conntrack entries is slow on some hosts. After each pass of maintenance, the
-/// next waits this many times as long as it took.
+/// next waits this many times as long as it took, up to [`MAX_PAUSE`].
 const BACKOFF: u32 = 10;
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 const VERSIONS: [bool; 2] = [true, false];
 
 #[derive(Debug, thiserror::Error)]
@@ -254,7 +255,7 @@ impl Host {
         if !self.stale.is_empty() {
             self.clean_conntrack();
         }
-        self.next_pass = Some(Instant::now() + now.elapsed() * BACKOFF);
+        self.next_pass = Some(Instant::now() + pause_after(now.elapsed()));
         routes
     }
 
@@ -463,5 +464,21 @@ fn remove_table(device: &str) {
     match Nftables::open().and_then(|mut nftables| nftables.remove(device)) {
         Ok(()) => tracing::info!("nftables table `inet {device}` removed"),
         Err(error) => tracing::warn!(%error, "cannot remove the nftables table `inet {device}`"),
+    }
+}
+
+/// The pause after a maintenance pass of this duration.
+fn pause_after(pass: Duration) -> Duration {
+    (pass * BACKOFF).min(MAX_PAUSE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stalled_pass_does_not_suspend_repairs() {
+        let pauses = [2, 20_000].map(Duration::from_millis).map(pause_after);
+        assert_eq!(pauses, [Duration::from_millis(20), MAX_PAUSE]);
     }
 }

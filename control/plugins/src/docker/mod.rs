@@ -19,6 +19,7 @@ mod message;
 mod node_setup;
 mod options;
 mod orphans;
+mod pacing;
 mod reply;
 mod services;
 mod state;

@@ -11,19 +11,18 @@ use std::time::{Duration, Instant};
 use client::AsyncClient;
 use client::objects::{BackendSpec, ServiceSpec};
 use serde_json::json;
+use tokio::time::timeout;
 
 use super::engine::{Engine, EngineError};
 use super::engine_objects::{Network, NodeState, Service};
 use super::error::WriteError;
 use super::labels::{self, Desired, LABEL_KEYS, SWARM_KEYS, SpecError};
+use super::pacing::Pacing;
 use super::state::{Entry, StateFile};
 use crate::Error;
 
 /// The name under which errors are logged that concern no single service.
 const ALL: &str = "the swarm's services";
-/// The polling interval: at least this, and at least `POLL_BACKOFF` times the duration of a poll.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const POLL_BACKOFF: u32 = 10;
 /// The time allowed for a changed service to reach the other hosts.
 const PROPAGATION_DELAY: Duration = Duration::from_millis(300);
 /// The interval at which unchanged services are applied again.
@@ -42,6 +41,8 @@ enum SyncError {
     Spec(#[from] SpecError),
     #[error("a different service with this name already exists in heddle")]
     NameConflict,
+    #[error("Docker did not respond in time; retrying")]
+    Timeout,
 }
 
 /// Synchronizes heddle's services with the services of a swarm.
@@ -72,10 +73,12 @@ impl Watcher {
 
     /// Polls Docker until the future is dropped.
     pub async fn watch(mut self) {
+        let mut pacing = Pacing::default();
         loop {
             let begun = Instant::now();
-            let polled = self.poll().await;
-            let pause = POLL_INTERVAL.max(begun.elapsed() * POLL_BACKOFF);
+            let polled = timeout(pacing.timeout(), self.poll()).await;
+            let polled = polled.unwrap_or(Err(SyncError::Timeout));
+            pacing.record(begun.elapsed(), polled.is_ok());
             let done = match polled {
                 Ok(Some(desired)) => self.reconcile(desired).await,
                 Ok(None) => Ok(()),
@@ -88,7 +91,7 @@ impl Watcher {
                 Err(error) => Err(error),
             };
             self.report(ALL, done);
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(pacing.pause()).await;
         }
     }
 
@@ -223,4 +226,27 @@ fn staged(old: &ServiceSpec, new: &ServiceSpec) -> Option<ServiceSpec> {
     };
     let backends: Vec<_> = new.backends.iter().map(stage).collect();
     (backends != new.backends).then(|| ServiceSpec { backends, ..new.clone() })
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn polling_continues_after_a_request_without_a_response() {
+        let directory = tempfile::tempdir().unwrap();
+        let [engine, api] = ["docker.sock", "heddle.sock"].map(|name| directory.path().join(name));
+        let listener = UnixListener::bind(&engine).unwrap();
+        let watcher = Watcher::open(&engine, &api, directory.path()).unwrap();
+        let two_requests = async {
+            let _unanswered = listener.accept().await.unwrap();
+            listener.accept().await.unwrap();
+        };
+        tokio::select! {
+            () = watcher.watch() => panic!("the watcher ended"),
+            polled = timeout(Duration::from_secs(25), two_requests) => polled.unwrap(),
+        }
+    }
 }

@@ -14,8 +14,9 @@ use super::zone::Zones;
 
 /// How often namespaces are scanned.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
-/// The pause after a scan is at least this multiple of the scan's duration.
+/// The pause after a scan is this multiple of the scan's duration, up to [`MAX_SCAN_PAUSE`].
 const SCAN_IDLE_FACTOR: u32 = 100;
+const MAX_SCAN_PAUSE: Duration = Duration::from_secs(2);
 /// Wait before retrying a namespace in which binding failed.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Namespaces entered per scan, so that queries are not starved.
@@ -106,7 +107,7 @@ impl NetnsListeners {
             }
         }
         let wait = if new.len() == MAX_OPENS_PER_SCAN { Duration::ZERO } else { SCAN_INTERVAL };
-        self.due = now + wait.max(began.elapsed().saturating_mul(SCAN_IDLE_FACTOR));
+        self.due = now + wait.max(pause_after(began.elapsed()));
         new
     }
 
@@ -180,4 +181,20 @@ impl NetnsListener {
 fn identities(places: &[String]) -> Vec<Option<Identity>> {
     let own = identity_of("/proc/self/ns/net").ok();
     places.iter().map(|place| identity_of(place).ok().filter(|id| Some(*id) != own)).collect()
+}
+
+/// The pause after a scan of this duration.
+fn pause_after(scan: Duration) -> Duration {
+    scan.saturating_mul(SCAN_IDLE_FACTOR).min(MAX_SCAN_PAUSE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stalled_scan_does_not_suspend_scanning() {
+        let pauses = [2, 20_000].map(Duration::from_millis).map(pause_after);
+        assert_eq!(pauses, [Duration::from_millis(200), MAX_SCAN_PAUSE]);
+    }
 }

@@ -21,6 +21,8 @@ use crate::rpc::paths::RECORDS_PATH;
 const PARSE_TIME_PER_BYTE: Duration = Duration::from_nanos(10);
 /// The shortest delay between a response and the next request.
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The longest: the measured processing time includes any stall of this process.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Carries sync requests to another host.
 pub(crate) trait SyncTransport {
@@ -164,7 +166,22 @@ pub(crate) async fn sync_from(
             // It is never sent anything.
             let _ = counts.await;
         }
-        // So that nobody keeps this host busy.
-        sleep(MIN_POLL_INTERVAL.max(3 * talk.spent)).await;
+        sleep(pause_after(talk.spent)).await;
+    }
+}
+
+/// The pause after processing a response, which limits the CPU time that one peer can consume.
+fn pause_after(processing: Duration) -> Duration {
+    (3 * processing).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stall_does_not_suspend_record_sync() {
+        let pauses = [2, 20_000].map(Duration::from_millis).map(pause_after);
+        assert_eq!(pauses, [Duration::from_millis(6), MAX_POLL_INTERVAL]);
     }
 }

@@ -1,0 +1,63 @@
+//! The swarm watcher's polling interval and timeout, which adapt to the engine's response time.
+
+use std::time::Duration;
+
+/// The pause is this multiple of a poll's duration, which limits the load on a large swarm.
+const PAUSE_FACTOR: u32 = 10;
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// A request that the engine forwards to a failed leader blocks for 20 s, even if a new leader is
+/// elected meanwhile.
+const MIN_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The durations of recent polls.
+#[derive(Debug, Default)]
+pub(super) struct Pacing {
+    last: Duration,
+    /// Those of the last two polls; zero for one that failed.
+    successes: [Duration; 2],
+}
+
+impl Pacing {
+    pub(super) fn record(&mut self, duration: Duration, is_success: bool) {
+        self.last = duration;
+        self.successes = [self.successes[1], if is_success { duration } else { Duration::ZERO }];
+    }
+
+    /// The pause before the next poll. Neither a single slow poll nor a failure extends it.
+    pub(super) fn pause(&self) -> Duration {
+        (self.successes[0].min(self.successes[1]) * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)
+    }
+
+    /// The time allowed for the next poll. It doubles on expiry, so that a slow engine can respond.
+    pub(super) fn timeout(&self) -> Duration {
+        (self.last * 2).clamp(MIN_TIMEOUT, MAX_TIMEOUT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_consecutive_slow_polls_extend_the_pause_up_to_a_limit() {
+        let mut pacing = Pacing::default();
+        let pauses = [10, 20_000, 10, 300, 300, 20_000, 20_000, 10].map(|duration_ms| {
+            pacing.record(Duration::from_millis(duration_ms), true);
+            pacing.pause().as_secs()
+        });
+        assert_eq!(pauses, [1, 1, 1, 1, 3, 3, 5, 1]);
+    }
+
+    #[test]
+    fn the_timeout_doubles_until_the_engine_responds() {
+        let mut pacing = Pacing::default();
+        for expected in [3, 6, 12, 24, 48, 96, 120, 120].map(Duration::from_secs) {
+            assert_eq!((pacing.timeout(), pacing.pause()), (expected, MIN_PAUSE));
+            pacing.record(expected, false);
+        }
+        pacing.record(Duration::from_millis(10), true);
+        assert_eq!(pacing.timeout(), MIN_TIMEOUT);
+    }
+}
