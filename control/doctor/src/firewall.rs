@@ -4,7 +4,7 @@ use std::fs;
 use std::net::IpAddr;
 
 use dataplane::wire::protocol;
-use hostnet::firewall::{self, Forwarding, Outcome, Report, Traffic, Version};
+use hostnet::firewall::{self, Blocker, Forwarding, Outcome, Report, Traffic, Version};
 use rustix::thread::{CapabilitySet, capabilities};
 
 use crate::{Check, Daemon, Port, Purpose, Setup};
@@ -25,14 +25,16 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let name = firewall::unusable_name(&device).filter(|_| setup.adds_allow_rules);
     let name =
         name.map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
+    let matching = setup.installs_nat.then(|| published_ports(&report, setup));
     if report.firewalls.is_empty() {
         let rules =
             rules.ok("no other firewall has IP filter chains for input or forwarded traffic");
-        return [rules].into_iter().chain(name).collect();
+        return [rules].into_iter().chain(name).chain(matching).collect();
     }
     let names: Vec<_> = report.firewalls.iter().map(ToString::to_string).collect();
     let mut checks = vec![rules.ok(format!("read those of {}", names.join(", ")))];
     checks.extend(name);
+    checks.extend(matching);
     let (egress, published) = (setup.egress_subnets(), setup.published_subnets());
     let will_allow = setup.adds_allow_rules && !daemon.is_running();
     for all in report.forwarding.chunk_by(|one, next| one.subnet == next.subnet) {
@@ -55,6 +57,18 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
         checks.extend(has_ipv6.then(|| proxied(&report, setup, port, Version::V6)).flatten());
     }
     checks
+}
+
+/// States which rules do not apply to published ports; a warning if the host may have such rules.
+fn published_ports(report: &Report, setup: &Setup) -> Check {
+    let check = Check::new("firewall", "published ports");
+    let detail = "rules by container address or port do not match traffic to published ports";
+    if report.firewalls.is_empty() || setup.published_subnets().is_empty() {
+        return check.ok(detail);
+    }
+    let fix =
+        "match the client's address, or the host port with `-m conntrack --ctorigdstport PORT`";
+    check.warn(detail, fix)
 }
 
 /// A warning if a rule blocks a published port that the proxy serves. Of a range, both ends count.
@@ -132,11 +146,15 @@ fn judge(
 ) -> Check {
     match outcome {
         Outcome::Passes => check.ok(passes),
-        Outcome::Unknown(rule) => check.warn(format!("{rule} may block {traffic}"), &rule.fix),
+        Outcome::Unknown(rule) => check.warn(format!("{rule} may block {traffic}"), advice(rule)),
         Outcome::Blocked(rule) => {
-            check.problem(matters, format!("{rule} blocks {traffic}"), &rule.fix)
+            check.problem(matters, format!("{rule} blocks {traffic}"), advice(rule))
         }
     }
+}
+
+fn advice(blocker: &Blocker) -> &str {
+    blocker.command().unwrap_or("if that is not intended, change that rule")
 }
 
 fn rank(outcome: &Outcome) -> u8 {

@@ -40,6 +40,7 @@ struct Check {
     check: String,
     subject: String,
     status: Status,
+    detail: String,
     fix: Option<String>,
 }
 
@@ -275,6 +276,21 @@ fn a_peer_that_is_not_heddle_is_reported_as_unconfirmed() {
     let kinds = [HostKind::Heddle, HostKind::Kernel];
     let hosts = Hosts::start(Plan::pair("", Underlay::default(), kinds));
     hosts.expect(&[("vxlan host-2", Warning), ("mtu host-2", Passed)]);
+}
+
+#[test]
+fn firewall_advice_preserves_drop_rules_and_names_those_that_cannot_match() {
+    let mut plan = pair();
+    plan.settings.more = OWN_FIREWALL_AND_SERVICE.to_owned();
+    let hosts = Hosts::start(plan);
+    hosts.sites.run(0, "iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
+    let checks = hosts.doctor().checks;
+    let [blocked, published] = ["10.200.1.0/24", "published ports"]
+        .map(|subject| checks.iter().find(|check| check.subject == subject).unwrap());
+    assert!(blocked.detail.starts_with("rule 1 of chain FORWARD"), "{blocked:?}");
+    assert_eq!(blocked.fix.as_deref(), Some("if that is not intended, change that rule"));
+    assert!(published.detail.contains("container address or port do not match"), "{published:?}");
+    assert_eq!(published.status, Warning);
 }
 
 #[test]

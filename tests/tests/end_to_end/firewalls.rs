@@ -164,6 +164,8 @@ fn the_setting_and_the_last_network_remove_the_allow_rules() {
     assert!(warning.contains("set `firewall = \"auto\"`"), "{warning}");
     let (passes, text) = explain(&world, THERE[0]);
     assert!(!passes && text.contains(policy), "{text}");
+    let fix = "`iptables-nft -A FORWARD -i heddle-out -j ACCEPT`";
+    assert!(warning.contains(fix) && text.contains(fix), "{warning} {text}");
     assert!(!reaches(world.netns("a"), THERE[0], PORT));
     let text = world.call(&["explain", "tcp", THERE[0], &format!("{HOST}:{PUBLISHED}")]).unwrap();
     assert!(text.contains("result: not delivered") && text.contains(policy), "{text}");
@@ -184,7 +186,7 @@ fn the_setting_and_the_last_network_remove_the_allow_rules() {
 }
 
 #[test]
-fn a_foreign_rule_that_blocks_is_named_with_its_fix() {
+fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
     let (mut world, there) = prepare();
     world.launch();
     wait_for_traffic(&world, &there);
@@ -204,13 +206,36 @@ fn a_foreign_rule_that_blocks_is_named_with_its_fix() {
     assert!(!passes && text.contains(&rule) && text.contains("result: not delivered"), "{text}");
     assert_eq!(on_host(&world, "nft --handle list table inet site"), rules);
 
-    let fix = warning.split('`').nth(1).unwrap();
-    assert!(text.contains(fix), "{text}");
-    on_host(&world, fix);
+    for advice in [&warning, &text] {
+        assert!(advice.contains("change that rule") && !advice.contains("`nft"), "{advice}");
+    }
+    on_host(&world, &format!("nft delete rule inet site through handle {handle}"));
     wait_for_traffic(&world, &there);
     assert!(explain(&world, THERE[0]).0);
     wait_for_log(&world, "no longer blocks");
-    assert_eq!(logged(&world, "to allow it").len(), 1);
+    assert_eq!(logged(&world, "change that rule").len(), 1);
+}
+
+/// The table in `docs/firewalls.md`.
+#[test]
+fn rules_match_a_published_port_by_client_and_host_port_only() {
+    let (mut world, there) = prepare();
+    world.launch();
+    for unmatched in ["-d 10.200.1.0/24", &format!("-p tcp --dport {PORT}")] {
+        on_host(
+            &world,
+            &format!(
+                "iptables -w -A FORWARD -m conntrack --ctstate NEW -i wan {unmatched} -j DROP"
+            ),
+        );
+    }
+    let host_port = format!("-p tcp -m conntrack --ctorigdstport {PUBLISHED}");
+    for matched in [format!("-s {}", THERE[0]), format!("-p tcp --dport {PUBLISHED}"), host_port] {
+        wait_for_traffic(&world, &there);
+        on_host(&world, &format!("iptables -w -I FORWARD -i wan {matched} -j DROP"));
+        assert!(!reaches(there.netns(), HOST, PUBLISHED), "{matched}");
+        on_host(&world, "iptables -w -D FORWARD 1");
+    }
 }
 
 #[test]
@@ -266,7 +291,7 @@ fn firewalld_admits_heddle_unless_the_device_has_a_zone() {
     firewalld.run("--zone=block --add-interface=heddle-out");
     world.reload(plan("auto"));
     let warning = wait_for_log(&world, "chain filter_FWD_block in nftables table inet firewalld");
-    assert!(warning.contains("--zone=trusted --change-interface=heddle-out"), "{warning}");
+    assert!(warning.contains("change that rule") && !warning.contains("trusted"), "{warning}");
     assert!(!reaches(world.netns("a"), THERE[0], PORT) && !explain(&world, THERE[0]).0);
     world.call(&["stop", "--detach"]).unwrap();
     assert_eq!(firewalld.zone("heddle-out").as_deref(), Some("block"));

@@ -84,7 +84,10 @@ impl KernelStep {
             match outcome {
                 Outcome::Blocked(blocker) => {
                     let sentence = format!("the host's firewall blocks {packet}: {blocker}");
-                    let remedy = format!("Run `{}`.", blocker.fix);
+                    let remedy = match blocker.command() {
+                        Some(command) => format!("Run `{command}`."),
+                        None => "If that is not intended, change that rule.".to_owned(),
+                    };
                     return Self::dropping("host_firewall", &sentence, remedy);
                 }
                 Outcome::Unknown(blocker) => doubt = doubt.or(Some((packet, blocker))),

@@ -1,4 +1,4 @@
-//! The result of an evaluation: the rule that blocks a packet, and the command that allows it.
+//! The result of an evaluation: the rule that blocks a packet, and what to do about it.
 
 use std::fmt;
 
@@ -30,11 +30,17 @@ pub struct Blocker {
     pub chain: String,
     /// The rule, such as `rule 2` or `the rule with handle 7`; `None` for the chain's policy.
     pub rule: Option<String>,
-    /// A command that allows the packet until the firewall is reloaded.
+    /// A command that allows the packet until the firewall is reloaded. It never overrides an
+    /// administrator's rule, and is empty if only a change of that rule can allow the packet.
     pub fix: String,
 }
 
 impl Blocker {
+    /// [`Blocker::fix`], if there is such a command.
+    pub fn command(&self) -> Option<&str> {
+        Some(self.fix.as_str()).filter(|fix| !fix.is_empty())
+    }
+
     pub(super) fn new(
         table: &Table,
         chain: &str,
@@ -50,7 +56,7 @@ impl Blocker {
             (
                 format!("{program} table {name}"),
                 rule.map(|number| format!("rule {number}")),
-                format!("{program}{option} -I {chain} {matches} -j ACCEPT"),
+                format!("{program}{option} -A {chain} {matches} -j ACCEPT"),
             )
         } else {
             let family = table.version.map_or("inet", |version| version.select("ip", "ip6"));
@@ -58,17 +64,19 @@ impl Blocker {
             (
                 format!("nftables table {family} {}", table.name),
                 rule.map(|handle| format!("the rule with handle {handle}")),
-                format!(
-                    "nft insert rule {family} {name} {chain} {} accept",
-                    nft_match(packet, stage)
-                ),
+                format!("nft add rule {family} {name} {chain} {} accept", nft_match(packet, stage)),
             )
         };
         let is_zoned = table.is_firewalld()
             && matches!(stage.hook, Hook::Input | Hook::Forward)
             && packet.connection == Connection::New;
-        let fix = if is_zoned { firewalld_fix(packet) } else { fix };
-        Self { table: name, chain: chain.to_owned(), rule, fix }
+        // An appended rule overrides only the chain's policy.
+        let fix = if is_zoned {
+            firewalld_fix(table, chain, packet)
+        } else {
+            rule.is_none().then_some(fix)
+        };
+        Self { table: name, chain: chain.to_owned(), rule, fix: fix.unwrap_or_default() }
     }
 }
 
@@ -150,16 +158,21 @@ fn nft_match(packet: &Packet, stage: &Stage) -> String {
     }
 }
 
-fn firewalld_fix(packet: &Packet) -> String {
+/// `None` if the administrator has blocked the packet by a rich rule, or has chosen the device's zone.
+fn firewalld_fix(table: &Table, chain: &str, packet: &Packet) -> Option<String> {
+    if ["_pre", "_deny", "_post"].iter().any(|suffix| chain.ends_with(suffix)) {
+        return None;
+    }
     let is_for_host = packet.output.is_none() && packet.subnet.is_none();
-    match (is_for_host, service(packet)) {
+    Some(match (is_for_host, service(packet)) {
         (true, Some((protocol, _, port))) => format!("firewall-cmd --add-port={port}/{protocol}"),
         (true, None) => format!("firewall-cmd --add-protocol={}", packet.protocol),
+        _ if table.has_zone(&packet.input.name) => return None,
         _ => {
             let device = shell_word(&packet.input.name);
             format!("firewall-cmd --zone=trusted --change-interface={device}")
         }
-    }
+    })
 }
 
 /// The name of the packet's protocol, and the side and number of the server's port, if it has one.

@@ -213,8 +213,8 @@ fn native_rules_are_evaluated() {
 fn the_suggested_commands_allow_the_traffic() {
     let native = "nft add table inet own; for hook in forward input; do
         nft add chain inet own $hook \"{ type filter hook $hook priority 0; policy drop; }\"; done";
-    let rejecting = "for chain in FORWARD INPUT; do iptables-nft -A $chain -j REJECT; done";
-    for firewall in [native, rejecting] {
+    let iptables = "for chain in FORWARD INPUT; do iptables-nft -P $chain DROP; done";
+    for firewall in [native, iptables] {
         on_host(|_| {
             sh(firewall);
             let inbound =
@@ -227,6 +227,27 @@ fn the_suggested_commands_allow_the_traffic() {
                 sh(&blocker.fix);
             }
             assert_eq!((outcomes().as_str(), inbound(&report())), ("pppppp", Outcome::Passes));
+        });
+    }
+}
+
+#[test]
+fn no_suggested_command_overrides_a_rule() {
+    let native = "nft 'add table ip own
+        add chain ip own through { type filter hook forward priority 0; policy drop; }
+        add rule ip own through ip saddr 10.0.8.0/24 drop'";
+    let iptables = "iptables-nft -P FORWARD DROP; iptables-nft -A FORWARD -s 10.0.8.0/24 -j DROP";
+    let egress = |subnet: &str| {
+        inspect("out", &[subnet.parse().unwrap()]).unwrap().forwarding.swap_remove(0).now
+    };
+    for firewall in [native, iptables] {
+        on_host(|_| {
+            sh(firewall);
+            let Outcome::Blocked(policy) = egress(SUBNETS[0]) else { panic!("{firewall}") };
+            sh(&policy.fix);
+            assert_eq!(egress(SUBNETS[0]), Outcome::Passes);
+            let Outcome::Blocked(rule) = egress("10.0.8.0/24") else { panic!("{}", policy.fix) };
+            assert_eq!(rule.command(), None);
         });
     }
 }

@@ -59,7 +59,7 @@ fn messages(ruleset: &Ruleset, access: &Access) -> BTreeMap<String, String> {
         let Outcome::Blocked(blocker) = ruleset.evaluate(&packet) else { continue };
         let blocked = rules.entry(blocker.to_string()).or_default();
         blocked.traffic.insert(traffic);
-        blocked.fixes.insert(format!("`{}`", blocker.fix));
+        blocked.fixes.extend(blocker.command().map(|command| format!("`{command}`")));
         blocked.needs_allow_rules |=
             allowed.as_ref().is_some_and(|allowed| allowed.evaluate(&packet) == Outcome::Passes);
     }
@@ -70,11 +70,12 @@ impl Blocked {
     fn message(self, device: &str) -> String {
         let traffic: Vec<_> = self.traffic.iter().map(Traffic::to_string).collect();
         let fixes = Vec::from_iter(self.fixes).join(" and ");
+        let advice = match fixes.is_empty() {
+            true => "if that is not intended, change that rule".to_owned(),
+            false => format!("to allow it, run {fixes}"),
+        };
         let setting =
             if self.needs_allow_rules { ", or set `firewall = \"auto\"` in [outside]" } else { "" };
-        format!(
-            "blocks traffic of {device} ({}); to allow it, run {fixes}{setting}",
-            traffic.join(", ")
-        )
+        format!("blocks traffic of {device} ({}); {advice}{setting}", traffic.join(", "))
     }
 }

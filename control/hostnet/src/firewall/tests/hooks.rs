@@ -23,7 +23,6 @@ fn iptables_rules_before_and_after_routing_are_evaluated() {
                 let iptables = format!("iptables-{backend} -w -t {table}");
                 sh(&format!("{iptables} -A {rule}"));
                 assert_eq!(outcomes(), format!("{expected}ppp"), "{backend}: {rule}");
-                assert_fixes_work(rule);
                 sh(&format!("{iptables} -F"));
             }
         });
@@ -49,18 +48,36 @@ fn native_rules_see_the_packet_of_their_priority() {
                  add chain inet own edge {{ type filter hook {hook}; }}; add rule inet own edge {rule}'"
             ));
             assert_eq!(outcomes(), expected, "{hook}: {rule}");
-            assert_fixes_work(rule);
         }
     });
 }
 
-fn assert_fixes_work(rule: &str) {
+#[test]
+fn suggested_commands_override_policies_before_and_after_routing() {
+    let iptables = BACKENDS.into_iter().flat_map(|backend| {
+        ["raw -P PREROUTING", "mangle -P PREROUTING", "mangle -P POSTROUTING"]
+            .map(|chain| format!("iptables-{backend} -w -t {chain} DROP"))
+    });
+    let hooks = ["prerouting priority -300", "prerouting priority 0", "postrouting priority 0"];
+    let native = hooks.map(|hook| {
+        format!(
+            "nft 'table inet own {{ chain edge {{ type filter hook {hook}; policy drop; }}; }}'"
+        )
+    });
+    for firewall in iptables.chain(native) {
+        on_host(|_| assert_fixes_work(&firewall));
+    }
+}
+
+fn assert_fixes_work(firewall: &str) {
+    sh(firewall);
+    assert!(outcomes().contains('b'), "{firewall}");
     for one in report().forwarding {
         if let Outcome::Blocked(blocker) = one.now {
             sh(&blocker.fix);
         }
     }
-    assert!(!outcomes().contains('b'), "{rule}");
+    assert!(!outcomes().contains('b'), "{firewall}");
 }
 
 #[test]
@@ -105,7 +122,7 @@ fn the_input_hook_can_close_the_gateway() {
         let outcome = || report().to_gateway("out", SUBNETS[0].parse().unwrap(), true);
         sh("iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p tcp --dport 443 -j ACCEPT");
         let Outcome::Blocked(blocker) = outcome() else { panic!() };
-        assert_eq!(blocker.fix, "iptables-nft -I INPUT -i out -j ACCEPT");
+        assert_eq!(blocker.fix, "iptables-nft -A INPUT -i out -j ACCEPT");
         sh(&blocker.fix);
         assert_eq!(outcome(), Outcome::Passes);
     });

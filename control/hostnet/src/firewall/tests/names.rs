@@ -23,8 +23,7 @@ fn an_unusual_device_name_gets_no_allow_rules() {
 fn suggested_commands_quote_names_and_allow_no_other_device() {
     let native = "nft 'add table ip own
         add chain ip own through { type filter hook forward priority 0; policy drop; }'";
-    let iptables = "iptables-nft -N 'c;$d'; iptables-nft -A FORWARD -j 'c;$d'
-        iptables-nft -A 'c;$d' -j DROP";
+    let iptables = "iptables-nft -P FORWARD DROP";
     let egress =
         |name| inspect(name, &[SUBNETS[0].parse().unwrap()]).unwrap().forwarding.swap_remove(0).now;
     for firewall in [native, iptables] {
