@@ -27,6 +27,31 @@ fn options_mean_what_they_mean_to_dockers_own_drivers() {
     assert!(expected.contains("default via 192.168.57.1 dev eth0"), "{expected}");
     assert_eq!(actual, expected);
     check_drivers_follow_from_options(&sites, &engine);
+    check_device_names(&engine);
+    check_ignored_default_gateway(&engine);
+}
+
+fn check_device_names(engine: &Engine) {
+    engine.run(&["network", "create", "--driver", &engine.driver(), "own"]);
+    let [numbered, other] = ["db0", "uplink"].map(|name| {
+        let network = format!("name=own,driver-opt=com.docker.network.endpoint.ifname={name}");
+        engine.run(&["run", "--rm", "--network", &network, "busybox", "ip", "route"])
+    });
+    assert!(numbered.contains("dev db0"), "{numbered}");
+    // This name depends on the engine's version.
+    assert!(other.contains("dev uplink") || other.contains("dev eth0"), "{other}");
+    engine.run(&["network", "rm", "own"]);
+}
+
+fn check_ignored_default_gateway(engine: &Engine) {
+    let driver = engine.driver();
+    engine.run(&words(&format!(
+        "network create --driver {driver} --ipam-driver {driver} --subnet 192.168.57.0/24 \
+         --ipam-opt name=own --ipam-opt driver=bridge --ipam-opt reserved=other=192.168.57.9 \
+         --aux-address DefaultGatewayIPv4=192.168.57.9 own"
+    )));
+    let routes = engine.run(&words("run --rm --network own busybox ip route"));
+    assert!(routes.contains("default via 192.168.57.1 "), "{routes}");
 }
 
 /// The routes, addresses and MTU of a container, and the host addresses of its published port.

@@ -1,7 +1,7 @@
 //! The Docker driver's state, the dispatch of plug-in methods, and the creation and deletion of local networks.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use client::AsyncClient;
@@ -32,6 +32,8 @@ pub(super) struct Driver {
     pub(super) cleaning: Mutex<()>,
     /// The IDs of the networks that the running engine has created.
     pub(super) created: RefCell<BTreeSet<String>>,
+    /// The requested device names, by endpoint name. Docker does not repeat them in `Join`.
+    pub(super) ifnames: RefCell<BTreeMap<String, String>>,
     pub(super) cleanup_needed: Notify,
     /// Whether the last wait for the daemon timed out.
     pub(super) daemon_is_down: Cell<bool>,
@@ -75,6 +77,7 @@ impl Driver {
             engine_is_new,
             cleaning,
             created,
+            ifnames: RefCell::default(),
             cleanup_needed,
             daemon_is_down,
         }

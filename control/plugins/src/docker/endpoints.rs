@@ -10,10 +10,10 @@ use ipnet::IpNet;
 use super::driver::{Driver, NAME_PREFIX, device_name, object_name};
 use super::error::{DriverError, Result};
 use super::message::{EndpointRequest, Interface, PortBinding};
-use super::options;
 use super::orphans::is_unattached;
-use super::reply::{CreatedEndpoint, CreatedInterface, InterfaceName, Joined};
+use super::reply::{CreatedEndpoint, CreatedInterface, Joined};
 use super::state::Entry;
+use super::{ifname, options};
 use crate::publish;
 
 impl Driver {
@@ -56,6 +56,9 @@ impl Driver {
                 self.create_replacing_orphans(&spec, &nets, is_exclusive).await?
             }
         };
+        if let Some(ifname) = ifname::requested(request) {
+            self.ifnames.borrow_mut().insert(name, ifname);
+        }
         // Docker rejects a reply that repeats a value from its request.
         let mac_address = endpoint.mac.filter(|_| mac_address.is_empty());
         Ok(CreatedEndpoint { interface: CreatedInterface { mac_address } })
@@ -96,6 +99,7 @@ impl Driver {
 
     /// Removes an endpoint with its published ports.
     pub(super) async fn remove_endpoint(&self, name: &str) -> Result<()> {
+        self.ifnames.borrow_mut().remove(name);
         self.unpublish(name).await?;
         Ok(self.api().await.delete_endpoint(name).await?)
     }
@@ -112,11 +116,9 @@ impl Driver {
         hops.retain(|hop| {
             !network.internal && endpoint.address.iter().any(|net| net.contains(hop))
         });
+        let ifname = self.ifnames.borrow().get(&name).cloned();
         Ok(Joined {
-            interface_name: InterfaceName {
-                src_name: device_name(&request.endpoint),
-                dst_prefix: device_prefix.unwrap_or_else(|| "eth".to_owned()),
-            },
+            interface_name: ifname::reply(&request.endpoint, ifname, device_prefix.as_deref()),
             // Otherwise Docker adds its own bridge to containers without a default gateway.
             disable_gateway_service: true,
             gateway: hops.iter().find(|hop| hop.is_ipv4()).copied(),

@@ -1,7 +1,6 @@
 //! Errors of the Docker network and IPAM drivers. Docker shows their text to the user.
 
 use std::io;
-use std::net::IpAddr;
 
 use config::service::PortSyntaxError;
 use ipnet::{IpNet, PrefixLenError};
@@ -61,10 +60,6 @@ pub(super) enum DriverError {
         "{pool} of network `{network}` has no gateway; for a new network, name the LAN's router with --ipam-opt reserved=router=…"
     )]
     NoGateway { network: String, pool: IpNet },
-    #[error(
-        "{gateway} is not the router of network `{network}`; for a new network, use --ipam-opt reserved=router=… or router6=…"
-    )]
-    NotRouter { network: String, gateway: IpAddr },
     #[error("network `{network}` has no address available in {pool}")]
     NoAddress { network: String, pool: IpNet },
     #[error(

@@ -137,8 +137,12 @@ impl Driver {
         let hops = network.next_hops();
         let is_first =
             |own: &IpAddr| hops.iter().find(|hop| hop.is_ipv4() == own.is_ipv4()) == Some(own);
-        if let Some(gateway) = options::default_gateways(request).find(|own| !is_first(own)) {
-            return Err(DriverError::NotRouter { network: name, gateway });
+        for gateway in options::default_gateways(request).filter(|own| !is_first(own)) {
+            tracing::warn!(
+                network = name,
+                "ignoring default gateway {gateway}, which is not the network's router; \
+                 for a new network, use --ipam-opt reserved=router=… or router6=…"
+            );
         }
         if options::is_internal(request) && !network.internal {
             return Err(DriverError::NotInternal(name));

@@ -11,6 +11,7 @@ mod engine;
 mod engine_objects;
 mod enrolment;
 mod error;
+mod ifname;
 mod ipam;
 mod labels;
 mod listeners;

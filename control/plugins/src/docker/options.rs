@@ -57,8 +57,8 @@ const IPAM_OPTIONS: [(&str, &str); 5] = [
 ];
 /// The option that selects the containers' device type. It is not a key of `[[network]]`.
 const PORT: &str = "port";
-/// Docker does not let a plug-in choose more of a device's name than its prefix.
-const DEVICE_NAME: &str = "com.docker.network.endpoint.ifname";
+/// Docker's name for the option `mtu`.
+const MTU: &str = "com.docker.network.driver.mtu";
 /// The one option of a container.
 const ALIASES: &str = "aliases";
 /// The prefix of Docker's own options.
@@ -218,7 +218,12 @@ pub(super) fn read_all<'o>(
 ) -> Result<Keys, OptionError> {
     let mut found = BTreeMap::<&str, (&String, Value)>::new();
     let options: Vec<_> = options.map(|(option, value)| (option, text(value))).collect();
+    let has_own_mtu = options.iter().any(|(option, _)| *option == "mtu");
     for (option, text) in &options {
+        if has_own_mtu && *option == MTU {
+            tracing::warn!("ignoring {MTU}={text}: the option `mtu` takes precedence");
+            continue;
+        }
         let Some((key, text)) = translate(option, text)? else { continue };
         let value = read(key, text)?;
         if let Some((other, before)) = found.insert(key, (option, value.clone()))
@@ -260,12 +265,6 @@ fn text(value: &Value) -> Cow<'_, str> {
 
 /// A container's cluster-wide DNS aliases. Docker does not pass on the names that it knows.
 pub(super) fn aliases(others: &BTreeMap<String, Value>) -> Result<Vec<&str>, OptionError> {
-    if let Some(name) = others.get(DEVICE_NAME) {
-        let reason = "Docker lets a plug-in choose only the prefix, by the network's option \
-                      com.docker.network.container_iface_prefix";
-        let (key, value) = (DEVICE_NAME.to_owned(), text(name).into_owned());
-        return Err(OptionError::Unsupported { key, value, reason });
-    }
     let mut given = others.iter().filter(|(key, _)| !key.starts_with(DOCKER_PREFIX));
     if let Some((key, _)) = given.find(|(key, _)| *key != ALIASES) {
         return Err(OptionError::UnknownForContainer(key.clone()));
@@ -300,8 +299,6 @@ fn read(key: &str, text: &str) -> Result<Value, OptionError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const MTU: &str = "com.docker.network.driver.mtu";
 
     fn asked(options: &Value) -> Result<Value, String> {
         let request = json!({
@@ -367,6 +364,11 @@ mod tests {
     }
 
     #[test]
+    fn the_option_mtu_overrides_dockers() {
+        assert_eq!(asked(&json!({ MTU: "1400", "mtu": "1300" })).unwrap()["mtu"], 1300);
+    }
+
+    #[test]
     fn a_dotted_parent_is_a_vlan_unless_it_is_a_device() {
         for (given, exists, expected) in [
             (json!({ "parent": "eth0.10" }), false, json!({ "parent": "eth0", "vlan": 10 })),
@@ -399,7 +401,6 @@ mod tests {
         };
         assert_eq!(aliases(&said("aliases")), Ok(vec!["db", "sql"]));
         assert_eq!(aliases(&said("com.docker.network.endpoint.sysctls")), Ok(vec![]));
-        assert!(aliases(&said(DEVICE_NAME)).unwrap_err().to_string().contains("prefix"));
         assert!(aliases(&said("alias")).unwrap_err().to_string().contains("`alias`"));
     }
 }

@@ -63,4 +63,6 @@ pub(super) struct Joined {
 pub(super) struct InterfaceName {
     pub(super) src_name: String,
     pub(super) dst_prefix: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) dst_name: Option<String>,
 }
