@@ -94,6 +94,17 @@ impl Runtime {
         let mut process = Command::new(self.plugins.path().join("heddle"));
         talk(process.args(arguments), input)
     }
+
+    /// As [`Runtime::run_with`], but returns the result and the text of standard error.
+    ///
+    /// # Panics
+    /// If heddle fails.
+    pub fn run_with_warnings(&self, arguments: &[&str], input: &Value) -> (Value, String) {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let mut process = Command::new(self.plugins.path().join("heddle"));
+        let result = talk(process.args(arguments).stderr(log.reopen().unwrap()), input).unwrap();
+        (result, std::fs::read_to_string(log).unwrap())
+    }
 }
 
 /// What a program says to `input`, or else its refusal.

@@ -101,8 +101,14 @@ fn run(arguments: Arguments) -> Result<(), Failure> {
             let scope = if swarm { Scope::Swarm } else { Scope::Local };
             Ok(docker::run(&arguments.api, &socket, &state, scope)?)
         }
-        Command::Cni => print_reply(cni::run(&arguments.api)),
-        Command::Netavark(command) => print_reply(cni::netavark::run(&arguments.api, &command)),
+        Command::Cni => {
+            log::start();
+            print_reply(cni::run(&arguments.api))
+        }
+        Command::Netavark(command) => {
+            log::start();
+            print_reply(cni::netavark::run(&arguments.api, &command))
+        }
         Command::Perf(Perf::Pipeline(options)) => perf::pipeline(options),
         Command::Perf(Perf::Search(options)) => search::run(&options),
         Command::Perf(Perf::Compare(options)) => perf::compare(options),

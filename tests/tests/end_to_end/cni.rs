@@ -320,11 +320,6 @@ fn podman_has_networks_of_heddle() {
     };
     refused(&["create"], &podmans_network(&sites, json!({ "colour": "red" })), "colour");
     let network = podmans_network(&sites, json!({}));
-    let mut unsupported = [network.clone(), network.clone()];
-    unsupported[0]["ipv6_enabled"] = true.into();
-    unsupported[1]["routes"][0]["metric"] = 67.into();
-    refused(&["create"], &unsupported[0], "IPv6 subnet");
-    refused(&["create"], &unsupported[1], "metric");
     let mut expected = network.clone();
     expected["ipam_options"]["driver"] = "none".into();
     expected["dns_enabled"] = false.into();
@@ -396,6 +391,62 @@ fn podman_has_networks_of_heddle() {
     let late = container("late", json!({ "network": internal }));
     refused(&["setup", "/run/netns/nowhere"], &late, "`internal` is false, not true");
     refused(&["create"], &podmans_network(&sites, json!({ "mtu": "1300" })), "1400, not 1300");
+}
+
+/// Attaches a new container to a Podman network. Returns it with the plug-in's warnings.
+fn podman_container(sites: &Sites, network: &Value) -> (Container, String) {
+    let name = network["name"].as_str().unwrap();
+    let container = sites.lone_container(name);
+    let request = json!({
+        "container_id": name,
+        "container_name": name,
+        "network": network,
+        "network_options": { "interface_name": "eth0" },
+    });
+    let netns = container.netns().path().to_str().unwrap();
+    let (_, warnings) = Runtime::new().run_with_warnings(&["setup", netns], &request);
+    (container, warnings)
+}
+
+#[test]
+fn podmans_ipv6_flag_generates_a_subnet_or_a_warning() {
+    let (sites, runtime) = (hosts(), Runtime::new());
+    for (name, subnet, options, has_ipv6) in [
+        ("bare", None, json!({}), true),
+        ("dual", Some("10.69.0.0/24"), json!({}), true),
+        ("small", Some("10.70.0.0/24"), json!({ "mtu": "1200" }), false),
+        ("existing", None, json!({ "name": "small", "mtu": "1200" }), false),
+        ("overlay", Some("10.71.0.0/24"), json!({ "driver": "overlay", "vni": "67" }), false),
+    ] {
+        let mut network = podmans_network(&sites, options);
+        (network["name"], network["ipv6_enabled"]) = (name.into(), true.into());
+        network["subnets"] = subnet.iter().map(|subnet| json!({ "subnet": subnet })).collect();
+        let (created, warnings) = runtime.run_with_warnings(&["create"], &network);
+        assert_eq!(created["ipv6_enabled"], has_ipv6, "{name}");
+        assert_eq!(warnings.contains("ignoring --ipv6"), !has_ipv6, "{name}: {warnings}");
+        let (container, _) = podman_container(&sites, &created);
+        let addresses = said(&container, "ip address show eth0");
+        assert_eq!(addresses.contains("inet6 fd"), has_ipv6, "{name}: {addresses}");
+        assert!(subnet.is_none() || addresses.contains("inet 10."), "{name}: {addresses}");
+    }
+}
+
+#[test]
+fn podmans_unsupported_routes_cause_warnings() {
+    let sites = hosts();
+    let mut network = podmans_network(&sites, json!({}));
+    network["routes"] = json!([
+        { "destination": "198.51.100.0/24", "gateway": "10.69.0.9", "metric": 67 },
+        { "destination": "198.51.100.0/24", "gateway": "10.69.0.8", "metric": 257 },
+        { "destination": "0.0.0.0/0", "gateway": "10.69.0.7", "metric": 2000 },
+        { "destination": "203.0.113.0/25", "gateway": "192.0.2.1" },
+        { "destination": "203.0.113.128/25" },
+    ]);
+    let created = Runtime::new().run_with(&["create"], &network).unwrap();
+    let (container, warnings) = podman_container(&sites, &created);
+    assert_eq!(warnings.matches("the route to").count(), 5, "{warnings}");
+    assert!(said(&container, "ip route get 198.51.100.1").contains("via 10.69.0.9"));
+    assert!(said(&container, "ip route get 203.0.113.129").contains("via 10.69.0.254"));
 }
 
 #[test]

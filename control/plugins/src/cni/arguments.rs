@@ -1,8 +1,11 @@
 //! A container's static addresses, from the three places where runtimes put them.
 
+use std::net::IpAddr;
+
+use dataplane::ids::MacAddr;
+use ipnet::IpNet;
 use serde::Deserialize;
 
-use super::error::{CniError, Code};
 use super::request::Config;
 
 /// The IP addresses and the MAC address that a runtime asks for.
@@ -16,15 +19,36 @@ pub(super) struct StaticAddresses {
 impl StaticAddresses {
     /// For each IP version and for the MAC address, capabilities override `args.cni`, which overrides
     /// `variable`, the text of `CNI_ARGS`.
-    pub(super) fn of(config: &Config, variable: &str) -> Result<Self, CniError> {
+    pub(super) fn of(config: &Config, variable: &str, subnets: &[IpNet]) -> Self {
         let runtime = &config.runtime_config;
         let capabilities =
             Self { ips: runtime.ips.clone().unwrap_or_default(), mac: runtime.mac.clone() };
         let args = config.others.get("args").and_then(|args| args.get("cni"));
         let args = args.map(Option::<Self>::deserialize).transpose();
-        let args =
-            args.map_err(|error| CniError::new(Code::InvalidConfig, format!("args.cni: {error}")))?;
-        Ok(capabilities.or(args.flatten().unwrap_or_default()).or(Self::parse(variable)))
+        let args = args.inspect_err(|error| tracing::warn!(%error, "ignoring args.cni"));
+        let args = args.unwrap_or_default().flatten().unwrap_or_default();
+        capabilities.or(args.usable(subnets)).or(Self::parse(variable).usable(subnets))
+    }
+
+    /// Drops the addresses that a network with these subnets cannot have, with a warning. Unlike
+    /// capabilities, arguments are optional, and may be meant for another network of the container.
+    fn usable(mut self, subnets: &[IpNet]) -> Self {
+        let is_inside = |text: &str| {
+            let address =
+                text.parse::<IpAddr>().or_else(|_| text.parse().map(|net: IpNet| net.addr()));
+            address.is_ok_and(|address| {
+                (subnets.is_empty() && text.contains('/'))
+                    || subnets.iter().any(|net| net.contains(&address))
+            })
+        };
+        for address in self.ips.extract_if(.., |text| !is_inside(text)) {
+            tracing::warn!(address, "ignoring a CNI argument: not an address of this network");
+        }
+        let is_unicast = |mac: MacAddr| !mac.is_group() && !mac.is_zero();
+        if let Some(mac) = self.mac.take_if(|text| !text.parse().is_ok_and(is_unicast)) {
+            tracing::warn!(mac, "ignoring a CNI argument: not a unicast MAC address");
+        }
+        self
     }
 
     /// Other keys are for other plug-ins of the chain.
@@ -57,16 +81,22 @@ mod tests {
     fn each_address_comes_from_the_first_place_that_has_one() {
         let variable =
             "IgnoreUnknown=1;IP=10.66.0.3,fd00::3;MAC=02:00:00:00:00:03;K8S_POD_NAME=a=b";
+        let subnets = ["10.66.0.0/24", "fd00::/64"].map(|net| net.parse().unwrap());
         let of = |config: Value| {
-            let found = StaticAddresses::of(&serde_json::from_value(config).unwrap(), variable);
-            found.map(|found| format!("{} {}", found.ips.join(" "), found.mac.unwrap()))
+            let found =
+                StaticAddresses::of(&serde_json::from_value(config).unwrap(), variable, &subnets);
+            format!("{} {}", found.ips.join(" "), found.mac.unwrap())
         };
-        assert_eq!(of(json!({ "args": 7 })).unwrap(), "10.66.0.3 fd00::3 02:00:00:00:00:03");
+        assert_eq!(of(json!({ "args": 7 })), "10.66.0.3 fd00::3 02:00:00:00:00:03");
         let args =
             json!({ "cni": { "ips": ["10.66.0.2/24"], "mac": "02:00:00:00:00:02", "labels": [] } });
         let all = json!({ "args": args, "runtimeConfig": { "ips": ["fd00::1"] } });
-        assert_eq!(of(all).unwrap(), "fd00::1 10.66.0.2/24 02:00:00:00:00:02");
-        let error = of(json!({ "args": { "cni": { "ips": "10.66.0.2" } } })).unwrap_err();
-        assert!(error.message().starts_with("args.cni: "), "{error:?}");
+        assert_eq!(of(all), "fd00::1 10.66.0.2/24 02:00:00:00:00:02");
+        for unusable in [
+            json!({ "ips": "10.66.0.2" }),
+            json!({ "ips": ["10.67.0.2", "nonsense"], "mac": "ff:ff:ff:ff:ff:ff" }),
+        ] {
+            assert_eq!(of(json!({ "args": { "cni": unusable } })), of(json!({})));
+        }
     }
 }

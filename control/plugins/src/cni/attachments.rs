@@ -72,12 +72,8 @@ impl Attachments {
 
     /// The names of the endpoints in a network.
     pub(super) fn names(&self, network: &str) -> Result<Vec<String>, CniError> {
-        Ok(self.find(network)?.unwrap_or_default().endpoints)
-    }
-
-    /// The network `name`, if it exists.
-    pub(super) fn find(&self, name: &str) -> Result<Option<Network>, CniError> {
-        Ok(self.client.block_on(self.client.heddle().network(name))?)
+        let network = self.client.block_on(self.client.heddle().network(network))?;
+        Ok(network.unwrap_or_default().endpoints)
     }
 
     /// Creates an endpoint and publishes its ports. On failure, nothing of it remains.

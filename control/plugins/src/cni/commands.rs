@@ -120,8 +120,6 @@ fn attach(
     allocated: IpamResult,
 ) -> Result<Value, CniError> {
     let options = &request.config.runtime_config;
-    let wanted =
-        StaticAddresses::of(&request.config, &request.variable("CNI_ARGS").unwrap_or_default())?;
     let mappings = options.port_mappings.iter().flatten();
     let ports =
         attachments::published(mappings.map(|port| {
@@ -132,6 +130,8 @@ fn attach(
         &network(request, &allocated),
         &security_keys(request.network()),
     )?;
+    let arguments = request.variable("CNI_ARGS").unwrap_or_default();
+    let wanted = StaticAddresses::of(&request.config, &arguments, &network.subnets);
     let addresses: Vec<String> = match request.ipam() {
         Some(_) => allocated.ips.iter().map(|ip| ip.address.to_string()).collect(),
         None => wanted.ips,

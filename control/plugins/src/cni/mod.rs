@@ -13,6 +13,7 @@ pub mod netavark;
 mod request;
 mod result;
 mod sandbox;
+mod static_routes;
 
 use std::env;
 use std::io::Read;
@@ -61,7 +62,7 @@ pub(crate) fn dry_run(text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let request = Request::read(Path::new("/"), text)?;
     request.known()?;
     request.reject_unknown()?;
-    arguments::StaticAddresses::of(&request.config, "")?;
+    arguments::StaticAddresses::of(&request.config, "", &[]);
     let ipam = ipam::IpamResult::default();
     let network = client::objects::Network::from_keys(commands::network(&request, &ipam));
     let attached = result::Attached::new(&Default::default(), &network.unwrap_or_default(), &ipam);

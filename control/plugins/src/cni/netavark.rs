@@ -1,9 +1,10 @@
 //! The netavark plug-in, for Podman (netavark, `plugin-API.md`, 1.0.0).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
+use aws_lc_rs::digest::{SHA256, digest};
 use clap::Subcommand;
 use client::objects::{EndpointSpec, HostPort, Keys};
 use config::is_name;
@@ -15,9 +16,10 @@ use serde_json::{Map, Value, json};
 use super::attachments::{self, Attachments};
 use super::error::{CniError, Code};
 use super::input;
-use super::ipam::{Ip, IpamResult, Route};
+use super::ipam::{Ip, IpamResult};
 use super::result::{self, Attached};
 use super::sandbox::Sandbox;
+use super::static_routes::{self, StaticRoute};
 use crate::network::security_keys;
 
 /// A netavark plug-in command.
@@ -55,6 +57,8 @@ struct Container {
 
 #[derive(Debug, Deserialize)]
 struct Network {
+    #[serde(default)]
+    id: String,
     name: String,
     internal: bool,
     #[serde(default)]
@@ -70,13 +74,6 @@ struct Subnet {
     subnet: IpNet,
     gateway: Option<IpAddr>,
     lease_range: Option<Value>,
-}
-
-#[derive(Debug, Deserialize)]
-struct StaticRoute {
-    destination: IpNet,
-    gateway: IpAddr,
-    metric: Option<u32>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -153,9 +150,21 @@ fn create(api: &Path, mut network: Value) -> Result<Value, CniError> {
     let spec: Network = serde_json::from_value(network.clone()).map_err(decode)?;
     let (api, requested) = spec.requested(api)?;
     let heddle = Attachments::at(&api)?;
-    spec.check_new(heddle.find(name(&requested))?.as_ref())?;
-    let actual = heddle.network(name(&requested), &body(requested.clone()), &requested)?;
-    network["ipv6_enabled"] = actual.subnets.iter().any(|subnet| subnet.addr().is_ipv6()).into();
+    let keys = body(requested.clone());
+    let find_or_create = |keys: &Keys| heddle.network(name(&requested), keys, &requested);
+    let actual = match spec.with_ipv6_subnet(&keys) {
+        // Other settings may rule out IPv6, such as an MTU below 1280.
+        Some(extended) => find_or_create(&extended).or_else(|_| find_or_create(&keys))?,
+        None => find_or_create(&keys)?,
+    };
+    let has_ipv6 = has_ipv6(&actual.subnets);
+    if spec.ipv6_enabled && !has_ipv6 {
+        tracing::warn!(
+            network = actual.name,
+            "ignoring --ipv6: this network needs an IPv6 --subnet when it is first created"
+        );
+    }
+    network["ipv6_enabled"] = has_ipv6.into();
     let subnets = result::ips(&actual.subnets, &actual).into_iter();
     let subnets = subnets.map(|ip| json!({ "subnet": ip.address, "gateway": ip.gateway }));
     network["subnets"] = subnets.collect();
@@ -191,10 +200,8 @@ fn setup(api: &Path, netns: &str, container: &Container) -> Result<Value, CniErr
         ..EndpointSpec::default()
     };
     let endpoint = heddle.attach(&spec, container.ports()?)?;
-    let route = |own: &StaticRoute| Route { dst: own.destination, gw: Some(own.gateway) };
-    let routes: Vec<_> = container.network.routes.iter().flatten().map(route).collect();
     let sandbox = Sandbox { netns: netns.to_owned(), device: options.interface_name.clone() };
-    sandbox.add_routes(&routes).inspect_err(|_| _ = heddle.detach(&name))?;
+    static_routes::install(&sandbox, container.network.routes.as_deref().unwrap_or_default());
     let actual = Attached::new(&endpoint, &network, &IpamResult::default());
     let subnets = actual.ips.iter().map(|ip| json!({ "ipnet": ip.address, "gateway": ip.gateway }));
     let device = json!({ "mac_address": actual.mac, "subnets": subnets.collect::<Vec<_>>() });
@@ -233,18 +240,28 @@ impl Container {
 }
 
 impl Network {
-    /// Refuses settings that would have no effect. `existing` is heddle's network of that name.
-    fn check_new(&self, existing: Option<&client::objects::Network>) -> Result<(), CniError> {
-        let own = self.subnets.iter().flatten().map(|own| &own.subnet);
-        let mut subnets = own.chain(existing.iter().flat_map(|network| &network.subnets));
-        let why = if self.ipv6_enabled && !subnets.any(|subnet| subnet.addr().is_ipv6()) {
-            "heddle does not choose an IPv6 subnet; name one, as in --subnet fd00:66::/64"
-        } else if self.routes.iter().flatten().any(|route| route.metric.is_some()) {
-            "routes with a metric are not supported; use --route DESTINATION,GATEWAY"
-        } else {
-            return Ok(());
-        };
-        Err(CniError::new(Code::UnsupportedField, why))
+    /// `keys` with a generated subnet, if `--ipv6` lacks one. `None` also for a network that extends
+    /// beyond this host, whose subnets have to match those of a LAN or of other hosts.
+    fn with_ipv6_subnet(&self, keys: &Keys) -> Option<Keys> {
+        let is_local = keys["driver"] == "bridge" && !keys.contains_key("parent");
+        let subnets = keys.get("subnets").map(Vec::<IpNet>::deserialize);
+        let mut subnets = subnets.transpose().ok()?.unwrap_or_default();
+        if !self.ipv6_enabled || !is_local || has_ipv6(&subnets) {
+            return None;
+        }
+        subnets.push(self.unique_local_subnet());
+        let mut keys = keys.clone();
+        keys.insert("subnets".to_owned(), json!(subnets));
+        Some(keys)
+    }
+
+    /// A /64 whose global ID (RFC 4193, 3.2) is a hash of the network's name and random ID.
+    fn unique_local_subnet(&self) -> IpNet {
+        let hash = digest(&SHA256, format!("{}/{}", self.name, self.id).as_bytes());
+        let mut octets = [0; 16];
+        octets[0] = 0xfd;
+        octets[1..6].copy_from_slice(&hash.as_ref()[..5]);
+        IpNet::new_assert(Ipv6Addr::from(octets).into(), 64)
     }
 
     /// The API socket, and the requested keys of `[[network]]`.
@@ -270,6 +287,10 @@ impl Network {
             own.as_ref().and_then(Value::as_str).map_or_else(|| api.to_owned(), PathBuf::from);
         Ok((api, body))
     }
+}
+
+fn has_ipv6(subnets: &[IpNet]) -> bool {
+    subnets.iter().any(|subnet| subnet.addr().is_ipv6())
 }
 
 /// The keys for creating the network.

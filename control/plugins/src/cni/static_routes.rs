@@ -1,0 +1,48 @@
+//! Podman's `--route`. A route that cannot be installed causes a warning, and the container starts.
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde::Deserialize;
+
+use super::ipam::Route;
+use super::sandbox::Sandbox;
+
+#[derive(Debug, Deserialize)]
+pub(super) struct StaticRoute {
+    destination: IpNet,
+    gateway: Option<IpAddr>,
+    metric: Option<u32>,
+}
+
+/// Adds routes to a container. Of several to one destination, that with the lowest metric remains.
+pub(super) fn install(sandbox: &Sandbox, routes: &[StaticRoute]) {
+    let mut routes: Vec<_> = routes.iter().collect();
+    routes.sort_by_key(|route| Reverse(route.metric));
+    for route in routes.into_iter().filter_map(StaticRoute::supported) {
+        if let Err(error) = sandbox.add_routes(&[route]) {
+            tracing::warn!(%error, "ignoring the route to {}", route.dst);
+        }
+    }
+}
+
+impl StaticRoute {
+    /// The route to install, with a warning if it differs from the requested one.
+    fn supported(&self) -> Option<Route> {
+        let Self { destination, gateway, metric } = *self;
+        if gateway.is_none() {
+            tracing::warn!("ignoring the route to {destination}: it has no gateway");
+            return None;
+        }
+        // Without its metric, a backup route would override the network's default route.
+        if metric.is_some() && destination.prefix_len() == 0 {
+            tracing::warn!("ignoring the route to {destination}: metrics are not supported");
+            return None;
+        }
+        if metric.is_some() {
+            tracing::warn!("adding the route to {destination} without its metric");
+        }
+        Some(Route { dst: destination, gw: gateway })
+    }
+}
