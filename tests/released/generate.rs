@@ -1,7 +1,9 @@
-//! Writes the fixtures of this folder with the released binary. README.md says how to run it.
+//! Writes the fixtures of a release with its binary. README.md says how to run it.
 
 #[path = "../tests/end_to_end/released/interface.rs"]
 mod interface;
+#[path = "../tests/end_to_end/released/release.rs"]
+mod release;
 #[expect(dead_code, reason = "the tests use the rest")]
 #[path = "../tests/end_to_end/released/site.rs"]
 mod site;
@@ -14,6 +16,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use interface::{Names, output};
+use release::Release;
 use serde_json::Value;
 use site::{Host, SECOND_ADDRESS, Site};
 
@@ -33,20 +36,21 @@ cluster demote host-b";
 const SETTLE: Duration = Duration::from_secs(10);
 
 fn main() {
-    let binary = std::env::args_os().nth(1).expect("usage: generate-released BINARY");
-    let binary = fs::canonicalize(binary).unwrap();
-    std::env::set_current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("released")).unwrap();
+    let release =
+        Release::load(&std::env::args().nth(1).expect("usage: generate-released RELEASE"));
+    let binary = release.binary();
+    std::env::set_current_dir(release.fixture(".")).unwrap();
     let backdated = backdate(&binary);
 
     write_names("commands.txt", &interface::commands(&binary));
-    write_schemas(&binary);
-    write_standalone(&backdated);
-    write_manager(&backdated);
+    write_schemas(&release, &binary);
+    write_standalone(&release, &backdated);
+    write_manager(&release, &backdated);
 
-    let site = Site::new();
+    let site = Site::new(&release);
     reopen("standalone", &site, &binary).stop();
     drop(site);
-    let site = Site::new();
+    let site = Site::new(&release);
     let host = reopen("manager", &site, &binary);
     let (token, settled) = (host.token(), Instant::now() + 2 * SETTLE);
     let wait = |_: &Names| if Instant::now() < settled { Err(String::new()) } else { Ok(()) };
@@ -67,30 +71,34 @@ fn backdate(binary: &Path) -> PathBuf {
     script
 }
 
-fn write_schemas(binary: &Path) {
+fn write_schemas(release: &Release, binary: &Path) {
     for name in ["config", "api"] {
         let (file, text) =
             (format!("schema-{name}.json"), output(Command::new(binary).args(["schema", name])));
         fs::write(&file, &text).unwrap();
         output(Command::new("gzip").args(["-9", "--no-name", "--force", &file]));
         if name == "config" {
-            check_every_key(binary, &serde_json::from_str(&text).unwrap());
+            check_every_key(release, binary, &serde_json::from_str(&text).unwrap());
         }
     }
 }
 
-/// The released binary accepts every-key.toml, and its schema has no other key.
-fn check_every_key(binary: &Path, schema: &Value) {
-    output(Command::new(binary).args(["check", "--config", "every-key.toml"]));
-    let file = toml::from_str(&fs::read_to_string("every-key.toml").unwrap()).unwrap();
-    let used = interface::keys(&file, "");
+/// The released binary accepts every-key.toml, and each key of its schema is in that file of some
+/// release. One file is not enough, because some keys exclude each other.
+fn check_every_key(release: &Release, binary: &Path, schema: &Value) {
+    release.check_configuration(binary);
+    let files =
+        fs::read_dir("..").unwrap().map(|entry| entry.unwrap().path().join("every-key.toml"));
+    let texts = files.filter_map(|file| fs::read_to_string(file).ok());
+    let used: Names =
+        texts.flat_map(|text| interface::keys(&toml::from_str(&text).unwrap(), "")).collect();
     let keys = interface::schema(schema).into_iter().filter(|name| !name.contains(' '));
     let unused: Vec<_> = keys.filter(|key| !used.contains(&key.replace("[]", ""))).collect();
     assert!(unused.is_empty(), "every-key.toml lacks {unused:?}");
 }
 
-fn write_standalone(binary: &Path) {
-    let site = Site::new();
+fn write_standalone(release: &Release, binary: &Path) {
+    let site = Site::new(release);
     let host = site.start_first(binary);
     host.create_objects();
     sleep(SETTLE);
@@ -100,8 +108,8 @@ fn write_standalone(binary: &Path) {
 
 /// A host takes a Raft snapshot when it becomes a manager. `host-a` is promoted late, so that both its
 /// snapshot and the log after it hold members, networks, addresses and published ports.
-fn write_manager(binary: &Path) {
-    let site = Site::new();
+fn write_manager(release: &Release, binary: &Path) {
+    let site = Site::new(release);
     let (host, founder) =
         (site.start_first(binary), site.start_second("host-b", SECOND_ADDRESS, binary));
     host.join(&founder.init(), SECOND_ADDRESS);

@@ -1,30 +1,34 @@
-//! The released binary and today's in one cluster, and `heddle upgrade` from the one to the other.
+//! A released binary and today's in one cluster, and `heddle upgrade` from the one to the other.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use tests::greeter::speak;
 use tests::heddle;
 
 use super::differing;
+use super::release::Release;
 use super::site::{FIRST_ADDRESS, Host, SECOND_ADDRESS, Site, retry};
 
-#[test]
-#[ignore = "it needs the released binary: tests/run released"]
-fn the_manager_is_upgraded_first() {
-    upgrade_in_order([0, 1]);
+test_each_release! {
+    #[ignore = "it needs the released binary: tests/run released"]
+    the_manager_is_upgraded_first,
+    #[ignore = "it needs the released binary: tests/run released"]
+    the_worker_is_upgraded_first,
+    #[ignore = "it needs the released binary: tests/run released"]
+    each_version_joins_a_cluster_of_the_other,
 }
 
-#[test]
-#[ignore = "it needs the released binary: tests/run released"]
-fn the_worker_is_upgraded_first() {
-    upgrade_in_order([1, 0]);
+fn the_manager_is_upgraded_first(release: &Release) {
+    upgrade_in_order(release, [0, 1]);
 }
 
-#[test]
-#[ignore = "it needs the released binary: tests/run released"]
-fn each_version_joins_a_cluster_of_the_other() {
-    for (manager, worker) in [(released(), heddle()), (heddle(), released())] {
-        let site = Site::new();
+fn the_worker_is_upgraded_first(release: &Release) {
+    upgrade_in_order(release, [1, 0]);
+}
+
+fn each_version_joins_a_cluster_of_the_other(release: &Release) {
+    for (manager, worker) in [(release.binary(), heddle()), (heddle(), release.binary())] {
+        let site = Site::new(release);
         let hosts = cluster(&site, &manager, &worker);
         speak(&mut site.attach_client(&hosts[1]));
         hosts.iter().for_each(|host| host.wait_for_members(|member| member.state == "alive"));
@@ -33,9 +37,9 @@ fn each_version_joins_a_cluster_of_the_other() {
 
 /// Objects, membership and open TCP connections survive each upgrade: over the encrypted overlay,
 /// through published ports, and to the outside.
-fn upgrade_in_order(order: [usize; 2]) {
-    let site = Site::new();
-    let mut hosts = cluster(&site, &released(), &released());
+fn upgrade_in_order(release: &Release, order: [usize; 2]) {
+    let site = Site::new(release);
+    let mut hosts = cluster(&site, &release.binary(), &release.binary());
     let mut stream = site.attach_client(&hosts[1]);
     let mut through_hosts = site.connect_through_hosts();
     for upgraded in order {
@@ -70,8 +74,4 @@ fn cluster<'s>(site: &'s Site, manager: &Path, worker: &Path) -> [Host<'s>; 2] {
     hosts[1].join(&hosts[0].init(), FIRST_ADDRESS);
     hosts[0].create_objects();
     hosts
-}
-
-fn released() -> PathBuf {
-    std::env::var_os("HEDDLE_RELEASED").expect("HEDDLE_RELEASED names the released binary").into()
 }

@@ -1,24 +1,49 @@
-//! Compatibility with the released commit: today's binary offers its interface and opens its state.
+//! Compatibility with the releases: today's binary offers their interfaces and opens their state.
 //! `tests/released/README.md` describes the fixtures.
+
+/// Declares the test `rRELEASE::FUNCTION` for each release and each function of a [`Release`].
+macro_rules! test_each_release {
+    (@ $release:ident $($(#[$attribute:meta])* $test:ident,)+) => {
+        mod $release {
+            $(
+                #[test]
+                $(#[$attribute])*
+                fn $test() {
+                    super::$test(&super::Release::load(&stringify!($release)[1..]));
+                }
+            )+
+        }
+    };
+    ($($tests:tt)+) => {
+        test_each_release!(@ r147231e $($tests)+);
+        test_each_release!(@ r713f164 $($tests)+);
+    };
+}
 
 mod interface;
 mod mixed;
+mod release;
 mod site;
 mod state;
 
 use std::fs;
-use std::io::Write;
-use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use serde_json::Value;
 use tests::heddle;
 
 use interface::{Names, output};
+use release::Release;
 
-#[test]
-fn every_command_and_flag_is_offered() {
-    lacking(&names("commands.txt"), &interface::commands(&heddle())).unwrap_or_else(fail);
+test_each_release! {
+    every_command_and_flag_is_offered,
+    every_configuration_key_is_in_the_schema,
+    every_configuration_key_is_accepted,
+    every_api_route_field_and_value_is_in_the_schema,
+}
+
+fn every_command_and_flag_is_offered(release: &Release) {
+    lacking(&names(release, "commands.txt"), &interface::commands(&heddle())).unwrap_or_else(fail);
 }
 
 /// clap rejects a wrong word before it reaches `--help`.
@@ -31,43 +56,31 @@ fn words_that_the_help_does_not_list_are_accepted() {
     }
 }
 
-#[test]
-fn every_configuration_key_is_in_the_schema() {
-    compare_schema("config");
+fn every_configuration_key_is_in_the_schema(release: &Release) {
+    compare_schema(release, "config");
 }
 
-#[test]
-fn every_configuration_key_is_accepted() {
-    // `check` reads the key files too.
-    let directory = tempfile::tempdir().unwrap();
-    let mut key = tempfile::NamedTempFile::new_in(&directory).unwrap();
-    key.write_all("67".repeat(36).as_bytes()).unwrap();
-    let text = fs::read_to_string(fixture("every-key.toml")).unwrap();
-    let file = directory.path().join("heddle.toml");
-    fs::write(&file, text.replace("/etc/heddle/host-c.key", key.path().to_str().unwrap())).unwrap();
-    output(Command::new(heddle()).arg("check").arg("--config").arg(file));
+fn every_configuration_key_is_accepted(release: &Release) {
+    release.check_configuration(&heddle());
 }
 
-#[test]
-fn every_api_route_field_and_value_is_in_the_schema() {
-    compare_schema("api");
+fn every_api_route_field_and_value_is_in_the_schema(release: &Release) {
+    compare_schema(release, "api");
 }
 
-fn compare_schema(name: &str) {
+fn compare_schema(release: &Release, name: &str) {
     let [released, today] = [
-        output(Command::new("gzip").arg("-dc").arg(fixture(&format!("schema-{name}.json.gz")))),
+        output(
+            Command::new("gzip").arg("-dc").arg(release.fixture(&format!("schema-{name}.json.gz"))),
+        ),
         output(Command::new(heddle()).args(["schema", name])),
     ]
     .map(|text| interface::schema(&serde_json::from_str(&text).unwrap()));
     lacking(&released, &today).unwrap_or_else(fail);
 }
 
-fn fixture(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("released").join(name)
-}
-
-fn names(name: &str) -> Names {
-    fs::read_to_string(fixture(name)).unwrap().lines().map(str::to_owned).collect()
+fn names(release: &Release, name: &str) -> Names {
+    fs::read_to_string(release.fixture(name)).unwrap().lines().map(str::to_owned).collect()
 }
 
 /// Fails with the released names that today's lack.
@@ -110,7 +123,8 @@ fn differences(released: &Value, today: &Value, path: &str) -> Vec<String> {
 }
 
 fn is_object(path: &str) -> bool {
-    site::OBJECT_ROUTES.iter().any(|route| path.starts_with(route))
+    let route = path.split('.').next();
+    site::REPORTS.iter().all(|(report, _)| route != Some(report))
 }
 
 fn report(breaks: Vec<String>) -> Result<(), String> {

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tests::{Turn, greeter};
 
 use super::interface::{self, Names, output};
+use super::release::Release;
 
 /// Long enough for a Raft election with an unoptimised binary on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,7 +29,7 @@ pub(crate) const FIRST_ADDRESS: &str = "192.0.2.11";
 pub(crate) const SECOND_ADDRESS: &str = "192.0.2.12";
 /// The service `front`.
 const FRONT: (&str, u16) = ("10.66.0.201", 80);
-pub(crate) const DOCKER_NETWORK: &str = "0123456789abcdef";
+const DOCKER_NETWORK: &str = "0123456789abcdef";
 
 /// The commands that create one object of every kind. The objects named `first` are removed again, so that
 /// allocating anew would give the others different addresses, VNIs and ports.
@@ -60,7 +61,7 @@ endpoint rm first
 network rm first";
 
 /// Where the API returns those objects. Each comes before the objects that it depends on.
-pub(crate) const OBJECT_ROUTES: [&str; 13] = [
+const OBJECT_ROUTES: [&str; 13] = [
     "/v1/services/front",
     "/v1/services/back",
     "/v1/services/names",
@@ -77,7 +78,7 @@ pub(crate) const OBJECT_ROUTES: [&str; 13] = [
 ];
 
 /// Reports that mix stored facts with counters and times, and the keys that hold the facts.
-const REPORTS: [(&str, &[&str]); 5] = [
+pub(crate) const REPORTS: [(&str, &[&str]); 5] = [
     ("/v1/networks/docker-0123456789ab", &["name", "driver", "subnets"]),
     ("/v1/ports", &["ports", "name", "network", "kind", "addresses", "state"]),
     ("/v1/services", &["services", "service", "published", "backends", "backend", "state"]),
@@ -97,12 +98,14 @@ pub(crate) struct Site {
     pub(crate) client: Container,
     hosts: [Container; 2],
     lab: Lab,
+    /// Selects the objects that the hosts create.
+    release: Release,
     _stored_namespaces: File,
     _turn: Turn,
 }
 
 impl Site {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(release: &Release) -> Self {
         let turn = Turn::take();
         let lock = File::create(std::env::temp_dir().join("heddle-released.lock")).unwrap();
         lock.lock().unwrap();
@@ -118,6 +121,8 @@ impl Site {
             format!("-n {first} link add eth0 type veth peer name eth0 netns {second}"),
             format!("-n {first} link add eth1 up type veth peer name wire1 netns {second}"),
             format!("-n {second} link set wire1 up"),
+            format!("-n {first} link add eth2 up type veth peer name wire2 netns {second}"),
+            format!("-n {second} link set wire2 up"),
             format!("-n {first} link set eth0 up"),
             format!("-n {second} link set eth0 up"),
             format!("-n {first} link set lo up"),
@@ -126,7 +131,16 @@ impl Site {
             output(Command::new("ip").args(command.split(' ')));
         }
         let client = lab.container("client").unwrap();
-        Self { web, db, client, hosts, lab, _stored_namespaces: lock, _turn: turn }
+        Self {
+            web,
+            db,
+            client,
+            hosts,
+            lab,
+            release: release.clone(),
+            _stored_namespaces: lock,
+            _turn: turn,
+        }
     }
 
     /// The state directory of `host-a`, which is the first host.
@@ -156,7 +170,7 @@ impl Site {
         );
         let switch = Switch::start(&self.lab, host, binary, &configuration);
         let switch = switch.unwrap_or_else(|error| panic!("{name}: {error}"));
-        Host { switch, lab: &self.lab, netns: host.netns(), state, client: binary.to_owned() }
+        Host { switch, site: self, netns: host.netns(), state, client: binary.to_owned() }
     }
 
     /// Creates an endpoint on the second host, and connects from it to the service `front` over the encrypted overlay.
@@ -235,7 +249,7 @@ impl Drop for Site {
 /// A running heddle.
 pub(crate) struct Host<'s> {
     switch: Switch,
-    lab: &'s Lab,
+    site: &'s Site,
     netns: &'s Netns,
     state: PathBuf,
     /// The command line stays at the version that the host was started with.
@@ -264,9 +278,18 @@ impl Host<'_> {
     /// Creates one object of every kind.
     pub(crate) fn create_objects(&self) {
         OBJECTS.lines().for_each(|command| _ = self.run(command));
+        for object in &self.site.release.objects {
+            let (collection, name) = object.route.rsplit_once('/').unwrap();
+            let mut body = object.body.clone();
+            body["name"] = name.into();
+            self.api("POST", collection, &body).unwrap();
+        }
+        for table in &self.site.release.record_tables {
+            self.api("PUT", &format!("{table}/first"), &json!({ "value": "67" })).unwrap();
+        }
         let network = json!({
             "NetworkID": DOCKER_NETWORK,
-            "Options": { "com.docker.network.generic": { "port": "veth" } },
+            "Options": { "com.docker.network.generic": self.site.release.docker_options },
             "IPv4Data": [{ "Pool": "10.70.0.0/24", "Gateway": "10.70.0.1/24" }],
         });
         self.docker("NetworkDriver.CreateNetwork", &network);
@@ -275,7 +298,8 @@ impl Host<'_> {
     /// What the API returns of them.
     pub(crate) fn objects(&self) -> Result<Objects, String> {
         let mut objects = Objects::new();
-        for route in OBJECT_ROUTES {
+        let tables = self.site.release.record_tables.iter().map(String::as_str);
+        for route in tables.chain(self.object_routes()) {
             objects.insert(route.to_owned(), self.api("GET", route, &Value::Null)?);
         }
         for (route, keys) in REPORTS {
@@ -284,6 +308,22 @@ impl Host<'_> {
             objects.insert(route.to_owned(), report);
         }
         Ok(objects)
+    }
+
+    pub(crate) fn remove_objects(&self) {
+        self.docker("NetworkDriver.DeleteNetwork", &json!({ "NetworkID": DOCKER_NETWORK }));
+        for table in &self.site.release.record_tables {
+            self.api("DELETE", &format!("{table}/first"), &Value::Null).unwrap();
+        }
+        for route in self.object_routes() {
+            self.api("DELETE", route, &Value::Null).unwrap();
+        }
+    }
+
+    /// Each route comes before those of the objects that it depends on.
+    fn object_routes(&self) -> impl Iterator<Item = &str> {
+        let added = self.site.release.objects.iter().rev().map(|object| object.route.as_str());
+        added.chain(OBJECT_ROUTES)
     }
 
     /// Founds a cluster and returns its token for workers.
@@ -314,7 +354,7 @@ impl Host<'_> {
     pub(crate) fn upgrade(&mut self, binary: &Path) -> Vec<String> {
         let report = self.run(&format!("upgrade --json --binary {}", binary.display()));
         let Upgraded { pid, anew } = serde_json::from_str(&report).unwrap();
-        self.switch.follow(self.lab, pid).unwrap();
+        self.switch.follow(&self.site.lab, pid).unwrap();
         anew
     }
 
@@ -343,7 +383,7 @@ impl Host<'_> {
         }
     }
 
-    pub(crate) fn api(&self, method: &str, route: &str, body: &Value) -> Result<Value, String> {
+    fn api(&self, method: &str, route: &str, body: &Value) -> Result<Value, String> {
         self.request("api", method, route, body)
     }
 

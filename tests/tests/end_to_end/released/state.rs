@@ -1,4 +1,4 @@
-//! Today's binary starts from state directories that the released one wrote.
+//! Today's binary starts from state directories that the releases wrote.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,24 +15,27 @@ use serde_json::{Value, json};
 use tests::heddle;
 
 use super::interface::{self, Names, output};
-use super::site::{DOCKER_NETWORK, Host, OBJECT_ROUTES, Objects, Site, retry};
-use super::{differing, fail, fixture, lacking, names};
+use super::release::Release;
+use super::site::{Host, Objects, Site, retry};
+use super::{differing, fail, lacking, names};
 
-/// Files and tables that were added after the release, as `FILE` or `FILE TABLE`. Any other new name
+/// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name
 /// is taken for a released one that was renamed.
 const ADDED: [&str; 2] = ["host.json", "reserve"];
 /// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
 const NEVER_EMPTY: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
 
-#[test]
-fn a_standalone_host_keeps_its_objects_and_can_remove_them() {
-    let site = Site::new();
-    let before = unpack("standalone", &site);
-    let host = start("standalone", &site);
-    host.docker("NetworkDriver.DeleteNetwork", &json!({ "NetworkID": DOCKER_NETWORK }));
-    for route in OBJECT_ROUTES {
-        host.api("DELETE", route, &Value::Null).unwrap();
-    }
+test_each_release! {
+    a_standalone_host_keeps_its_objects_and_can_remove_them,
+    a_manager_keeps_its_cluster_and_exports_every_metric,
+    a_raft_snapshot_keeps_its_keys,
+}
+
+fn a_standalone_host_keeps_its_objects_and_can_remove_them(release: &Release) {
+    let site = Site::new(release);
+    let before = unpack(release, "standalone", &site);
+    let host = start(release, "standalone", &site);
+    host.remove_objects();
     host.stop();
 
     // Rows stay behind in a table that today's binary does not know.
@@ -44,14 +47,13 @@ fn a_standalone_host_keeps_its_objects_and_can_remove_them() {
     }
 }
 
-#[test]
-fn a_manager_keeps_its_cluster_and_exports_every_metric() {
-    let site = Site::new();
-    let before = unpack("manager", &site);
-    let host = start("manager", &site);
-    let token = fs::read_to_string(fixture("manager-token.txt")).unwrap();
+fn a_manager_keeps_its_cluster_and_exports_every_metric(release: &Release) {
+    let site = Site::new(release);
+    let before = unpack(release, "manager", &site);
+    let host = start(release, "manager", &site);
+    let token = fs::read_to_string(release.fixture("manager-token.txt")).unwrap();
     assert_eq!(host.token(), token.trim());
-    let metrics = names("metrics.txt");
+    let metrics = names(release, "metrics.txt");
     site.metrics_in_use(&host, token.trim(), |today| lacking(&metrics, today));
     // Rewrites docker.json. The cluster's files were rewritten when the second host joined.
     host.docker("NetworkDriver.CreateNetwork", &json!({ "NetworkID": "fedcba9876543210" }));
@@ -63,10 +65,9 @@ fn a_manager_keeps_its_cluster_and_exports_every_metric() {
 }
 
 /// A manager that has no snapshot replays its log and takes one, which shows today's keys.
-#[test]
-fn a_raft_snapshot_keeps_its_keys() {
-    let site = Site::new();
-    unpack("manager", &site);
+fn a_raft_snapshot_keeps_its_keys(release: &Release) {
+    let site = Site::new(release);
+    unpack(release, "manager", &site);
     let released = take_snapshot(&site).unwrap();
     let today = retry("a new snapshot", || {
         let host = site.start_first(&heddle());
@@ -97,16 +98,16 @@ fn take_snapshot(site: &Site) -> Option<Value> {
     snapshot
 }
 
-fn unpack(name: &str, site: &Site) -> Contents {
+fn unpack(release: &Release, name: &str, site: &Site) -> Contents {
     fs::create_dir(site.state()).unwrap();
-    let archive = fixture(&format!("{name}.tar.gz"));
+    let archive = release.fixture(&format!("{name}.tar.gz"));
     output(Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(site.state()));
     Contents::of(&site.state())
 }
 
 /// Starts today's binary and waits until it returns the objects as the released one did.
-fn start<'s>(name: &str, site: &'s Site) -> Host<'s> {
-    let released = fs::read_to_string(fixture(&format!("{name}.json"))).unwrap();
+fn start<'s>(release: &Release, name: &str, site: &'s Site) -> Host<'s> {
+    let released = fs::read_to_string(release.fixture(&format!("{name}.json"))).unwrap();
     let released: Objects = serde_json::from_str(&released).unwrap();
     let host = site.start_first(&heddle());
     retry("the objects", || differing(&released, &host.objects()?));

@@ -1,0 +1,70 @@
+//! A release: its folder in `tests/released`, and its binary.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::interface::output;
+
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/released");
+const BINARIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/released");
+
+/// A release with the contents of its `objects.toml`.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Release {
+    #[serde(skip)]
+    name: String,
+    /// The driver options of the Docker network.
+    pub(crate) docker_options: BTreeMap<String, String>,
+    /// The objects that the first release does not accept, in the order of creation.
+    #[serde(default, rename = "object")]
+    pub(crate) objects: Vec<Object>,
+    /// The routes of the tables of plugin data that get a record.
+    #[serde(default)]
+    pub(crate) record_tables: Vec<String>,
+}
+
+/// An object of the API. Its name is the last segment of its route.
+#[derive(Clone, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Object {
+    pub(crate) route: String,
+    pub(crate) body: Value,
+}
+
+impl Release {
+    pub(crate) fn load(name: &str) -> Self {
+        let file = format!("{FIXTURES}/{name}/objects.toml");
+        let text = fs::read_to_string(&file).unwrap_or_else(|error| panic!("{file}: {error}"));
+        Self { name: name.to_owned(), ..toml::from_str(&text).unwrap() }
+    }
+
+    pub(crate) fn fixture(&self, file: &str) -> PathBuf {
+        Path::new(FIXTURES).join(&self.name).join(file)
+    }
+
+    /// Panics unless the binary accepts this release's `every-key.toml`.
+    pub(crate) fn check_configuration(&self, binary: &Path) {
+        // `check` reads the key files too.
+        let directory = tempfile::tempdir().unwrap();
+        let mut key = tempfile::NamedTempFile::new_in(&directory).unwrap();
+        key.write_all("67".repeat(36).as_bytes()).unwrap();
+        let text = fs::read_to_string(self.fixture("every-key.toml")).unwrap();
+        let file = directory.path().join("heddle.toml");
+        fs::write(&file, text.replace("/etc/heddle/host-c.key", key.path().to_str().unwrap()))
+            .unwrap();
+        output(Command::new(binary).arg("check").arg("--config").arg(file));
+    }
+
+    pub(crate) fn binary(&self) -> PathBuf {
+        let file = format!("{BINARIES}/heddle-{}", self.name);
+        fs::canonicalize(&file)
+            .unwrap_or_else(|error| panic!("{file}: {error}; run tests/released/build"))
+    }
+}
