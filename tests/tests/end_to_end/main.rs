@@ -48,6 +48,7 @@ mod perf;
 mod plugin_data;
 mod policy;
 mod privileges;
+mod programs;
 mod published;
 mod released;
 mod reload;

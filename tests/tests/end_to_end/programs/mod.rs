@@ -1,0 +1,54 @@
+//! Debian's servers and clients on every path, with the kernel as the expected value.
+//!
+//! A case is a program with a workload. It runs on a Linux bridge with nftables, on heddle with default
+//! settings, and on heddle with offload off. The outcomes must be equal, except for
+//! [`expected_failures`]. Each path has a test with a selection of cases, and an ignored one in
+//! [`full`] with all of them.
+
+mod comparison;
+mod expected_failures;
+mod local;
+mod outcome;
+mod process;
+mod program;
+mod topology;
+mod workload;
+
+use comparison::compare;
+use program::Program::{Dnsmasq, MariaDb, Nginx, OpenSsh, PostgreSql, Redis};
+use topology::Path;
+use workload::Case;
+use workload::Workload::{Bulk, Greeting, ManyServers, Pool, Short};
+
+/// Declares both tests of each path.
+macro_rules! paths {
+    ($($name:ident: $path:ident [$($program:ident $workload:ident),*];)*) => {
+        $(#[test]
+        fn $name() {
+            compare(Path::$path, &[$(Case { program: $program, workload: $workload }),*]);
+        })*
+
+        mod full {
+            use super::{Case, Path, compare};
+
+            $(#[test]
+            #[ignore = "every program with every workload: tests/run --full"]
+            fn $name() {
+                compare(Path::$path, &Case::all());
+            })*
+        }
+    };
+}
+
+paths! {
+    direct: Direct [Redis Short, MariaDb Greeting, Nginx Bulk, Dnsmasq ManyServers];
+    vip_with_one_backend: Vip [MariaDb Greeting, Redis Short, OpenSsh Bulk];
+    vip_with_three_backends: BalancedVip [
+        Nginx Short, Nginx Pool, MariaDb Pool, Redis Pool, Dnsmasq Pool, Dnsmasq ManyServers
+    ];
+    published_port_from_the_host: PublishedFromHost [PostgreSql Short, PostgreSql Bulk, Redis Bulk];
+    published_port_from_the_lan: PublishedFromLan [MariaDb Short, MariaDb Bulk, Dnsmasq Short];
+    egress: Egress [Nginx Short, OpenSsh Greeting, OpenSsh Bulk, Dnsmasq ManyServers];
+    overlay: Overlay [MariaDb Short, OpenSsh Pool, PostgreSql Pool, Nginx Bulk];
+    encrypted_overlay: EncryptedOverlay [Redis Short, MariaDb Greeting, OpenSsh Bulk, Dnsmasq Short];
+}

@@ -1,0 +1,161 @@
+//! The table of programs. [`super::process`] lists the variables that their shell scripts can use.
+
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+
+/// A dnsmasq process listens at each of these UDP ports.
+pub(super) const DNS_PORTS: RangeInclusive<u16> = 5300..=5332;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Program {
+    MariaDb,
+    PostgreSql,
+    Redis,
+    Nginx,
+    OpenSsh,
+    Dnsmasq,
+}
+
+/// How to run a program's server and clients.
+pub(super) struct Spec {
+    pub(super) port: u16,
+    /// Creates the files that all servers of a test share.
+    pub(super) prepare: Option<&'static str>,
+    pub(super) server: &'static str,
+    /// Keeps one connection, and prints a [`Reply`] for each `request` on its input.
+    pub(super) session: &'static str,
+    pub(super) request: &'static str,
+    /// The client for a single request, if that is not `session`.
+    pub(super) one_shot: Option<&'static str>,
+    /// Uploads the file `payload` and prints its download, on one connection. `session` is a function.
+    pub(super) bulk: Option<&'static str>,
+    /// A part of the first message, if the server speaks first.
+    pub(super) greeting: Option<&'static str>,
+}
+
+/// A connection as its server sees it. All servers report it in the format of Redis's `CLIENT INFO`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Reply {
+    /// dnsmasq cannot report it.
+    pub(super) client: Option<SocketAddr>,
+    pub(super) server: SocketAddr,
+}
+
+impl Program {
+    pub(super) const ALL: [Self; 6] =
+        [Self::MariaDb, Self::PostgreSql, Self::Redis, Self::Nginx, Self::OpenSsh, Self::Dnsmasq];
+
+    pub(super) fn spec(self) -> &'static Spec {
+        match self {
+            Self::MariaDb => &MARIADB,
+            Self::PostgreSql => &POSTGRESQL,
+            Self::Redis => &REDIS,
+            Self::Nginx => &NGINX,
+            Self::OpenSsh => &OPENSSH,
+            Self::Dnsmasq => &DNSMASQ,
+        }
+    }
+
+    /// The protocol and the ports at which its server listens.
+    pub(super) fn listeners(self) -> (&'static str, RangeInclusive<u16>) {
+        let port = self.spec().port;
+        if self == Self::Dnsmasq { ("udp", DNS_PORTS) } else { ("tcp", port..=port) }
+    }
+}
+
+impl Reply {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let field = |key| {
+            text.split([' ', '"', '\n']).find_map(|word| word.strip_prefix(key)?.parse().ok())
+        };
+        Some(Self { client: field("addr="), server: field("laddr=")? })
+    }
+}
+
+const SELECT_PAYLOAD: &str = r#"{ printf "select '"; cat payload; echo "';"; } | session"#;
+
+const MARIADB: Spec = Spec {
+    port: 3306,
+    prepare: Some(include_str!("servers/mariadb-prepare.sh")),
+    server: include_str!("servers/mariadb.sh"),
+    session: "mariadb --no-defaults --user=client --host=$ADDRESS --port=$PORT --skip-ssl \
+              --connect-timeout=$TIMEOUT --skip-reconnect --batch --unbuffered --skip-column-names",
+    request: "select concat('addr=', host, ' laddr=', @@report_host, ':', @@port) \
+              from information_schema.processlist where id = connection_id();\n",
+    one_shot: None,
+    bulk: Some(SELECT_PAYLOAD),
+    greeting: Some("MariaDB"),
+};
+
+const POSTGRESQL: Spec = Spec {
+    port: 5432,
+    // The link bypasses Debian's Perl wrapper, which costs more than psql itself.
+    prepare: Some(
+        "ln -s $(dirname $(ls -v /usr/lib/postgresql/*/bin/initdb | tail -n 1)) postgresql
+         install --directory --owner=postgres cluster
+         setpriv --reuid=postgres postgresql/initdb --no-sync --auth=trust --wal-segsize=1 cluster
+         echo 'host all all all trust' >cluster/pg_hba.conf",
+    ),
+    server: include_str!("servers/postgresql.sh"),
+    session: "postgresql/psql --no-psqlrc --host=$ADDRESS --port=$PORT --username=postgres \
+              --no-align --tuples-only --set=ON_ERROR_STOP=1",
+    request: "select format('addr=%s:%s laddr=%s:%s', \
+              inet_client_addr(), inet_client_port(), inet_server_addr(), inet_server_port());\n",
+    one_shot: None,
+    bulk: Some(SELECT_PAYLOAD),
+    greeting: None,
+};
+
+const REDIS: Spec = Spec {
+    port: 6379,
+    // The binary is in redis-tools. The package redis-server adds this link and a system service.
+    prepare: Some("ln -s /usr/bin/redis-check-rdb redis-server"),
+    server: "../redis-server --port $PORT --protected-mode no --save ''",
+    session: "redis-cli -h $ADDRESS -p $PORT",
+    request: "client info\n",
+    one_shot: Some("redis-cli -h $ADDRESS -p $PORT client info"),
+    bulk: Some("redis-cli -h $ADDRESS -p $PORT -x echo <payload"),
+    greeting: None,
+};
+
+const NGINX: Spec = Spec {
+    port: 8080,
+    prepare: None,
+    server: include_str!("servers/nginx.sh"),
+    // curl reads all its requests before it sends the first.
+    session: "socat - TCP:$ADDRESS:$PORT",
+    request: "GET / HTTP/1.1\r\nHost: nginx\r\n\r\n",
+    one_shot: Some("curl -q -fsS http://$ADDRESS:$PORT/"),
+    bulk: Some("url=http://$ADDRESS:$PORT/file; curl -q -fsS -T payload $url --next -f $url"),
+    greeting: None,
+};
+
+const OPENSSH: Spec = Spec {
+    port: 2222,
+    prepare: Some(
+        r#"for key in host_key user_key; do ssh-keygen -q -t ecdsa -N '' -f $key; done
+           echo "* $(cat host_key.pub)" >known_hosts"#,
+    ),
+    server: include_str!("servers/openssh.sh"),
+    session: r#"ssh -F none -o BatchMode=yes -o UserKnownHostsFile=known_hosts -i user_key \
+                -p $PORT root@$ADDRESS "${1:-sh}""#,
+    request: "set -- $SSH_CONNECTION; echo addr=$1:$2 laddr=$3:$4\n",
+    one_shot: None,
+    bulk: Some("session cat <payload"),
+    greeting: Some("SSH-2.0-OpenSSH"),
+};
+
+const DNSMASQ: Spec = Spec {
+    port: *DNS_PORTS.start(),
+    prepare: None,
+    server: include_str!("servers/dnsmasq.sh"),
+    // A fixed source port makes the queries of a session one flow.
+    session: "while read -r name; do
+                  dig -r -b 0.0.0.0#$((10000 + 257 * NUMBER)) @$ADDRESS -p $PORT \
+                      +short +tries=1 +timeout=$TIMEOUT $name TXT
+              done",
+    request: "server.test\n",
+    one_shot: None,
+    bulk: None,
+    greeting: None,
+};

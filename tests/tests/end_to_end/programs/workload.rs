@@ -1,0 +1,167 @@
+//! What the clients do.
+
+use std::io::{ErrorKind, Read};
+use std::net::TcpStream;
+use std::time::{Duration, Instant};
+use std::{fmt, thread};
+
+use tests::PATIENCE;
+
+use super::local::HOST_ALIASES;
+use super::outcome::Exchange;
+use super::process::{Client, Server};
+use super::program::{DNS_PORTS, Program, Reply};
+
+pub(super) const NO_GREETING: &str = "connected, but no greeting arrived";
+
+/// The probability that so many connections miss one of three backends is 3 × (2/3)^47, or 2e-8.
+const CONNECTIONS: u16 = 47;
+/// From the start of one connection to that of the next.
+const INTERVAL: Duration = Duration::from_millis(25);
+/// A larger pool could hit one of the [`super::expected_failures`] by chance.
+const POOL_SIZE: u16 = 3;
+/// Longer than the 3 s after which the flows of an idle connection leave the kernel.
+const IDLE_TIME: Duration = Duration::from_secs(4);
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) struct Case {
+    pub(super) workload: Workload,
+    pub(super) program: Program,
+}
+
+/// In the order in which they run, so that the state left by an expected failure affects no other case.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Workload {
+    /// Connections that idle and resume.
+    Pool,
+    /// An upload and a download, with compared contents.
+    Bulk,
+    /// Short connections at a steady rate. Over UDP, one server socket has many clients.
+    Short,
+    /// Clients at a steady rate that send nothing, and wait for the server to speak first.
+    Greeting,
+    /// One UDP socket queries many servers.
+    ManyServers,
+}
+
+impl Case {
+    /// Every program with every workload that applies to it.
+    pub(super) fn all() -> Vec<Self> {
+        let cases = |program| Workload::ALL.map(|workload| Self { workload, program });
+        Program::ALL.into_iter().flat_map(cases).filter(Self::applies).collect()
+    }
+
+    fn applies(&self) -> bool {
+        match self.workload {
+            Workload::Pool | Workload::Short => true,
+            Workload::Bulk => self.program.spec().bulk.is_some(),
+            Workload::Greeting => self.program.spec().greeting.is_some(),
+            Workload::ManyServers => self.program == Program::Dnsmasq,
+        }
+    }
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} {:?}", self.program, self.workload)
+    }
+}
+
+impl Workload {
+    const ALL: [Self; 5] = [Self::Pool, Self::Bulk, Self::Short, Self::Greeting, Self::ManyServers];
+
+    pub(super) fn run(self, client: Client<'_>) -> Vec<Exchange> {
+        match self {
+            Self::Pool => concurrently(0..POOL_SIZE, |number| idle_and_resume(client, number)),
+            Self::Bulk => vec![transfer(client)],
+            Self::Short => at_steady_rate(CONNECTIONS, |number| short_connection(client, number)),
+            Self::Greeting => at_steady_rate(CONNECTIONS, |_| read_greeting(client)),
+            Self::ManyServers => query_many_servers(client),
+        }
+    }
+}
+
+/// Maps each item on a thread of its own.
+pub(super) fn concurrently<T: Send, R: Send>(
+    items: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> R + Sync,
+) -> Vec<R> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    })
+}
+
+/// Starts each exchange on schedule, even if earlier ones have not ended.
+fn at_steady_rate(count: u16, exchange: impl Fn(u16) -> Exchange + Sync) -> Vec<Exchange> {
+    let start = Instant::now();
+    concurrently(0..count, |number| {
+        thread::sleep((INTERVAL * u32::from(number)).saturating_sub(start.elapsed()));
+        exchange(number)
+    })
+}
+
+fn idle_and_resume(client: Client<'_>, number: u16) -> Exchange {
+    let spec = client.program.spec();
+    let mut session = client.spawn(number, spec.session);
+    let before = session.request(spec.request)?;
+    thread::sleep(IDLE_TIME);
+    // The first request installs the flows again, and the second uses them.
+    for _ in 0..2 {
+        let after = session.request(spec.request)?;
+        if after != before {
+            return Err(format!("the connection changed from {before:?} to {after:?}"));
+        }
+    }
+    session.finish().map(|_| format!("resumed from {}", source(before)))
+}
+
+fn transfer(client: Client<'_>) -> Exchange {
+    let spec = client.program.spec();
+    let script = format!("session() {{ {}; }}; {}", spec.session, spec.bulk.unwrap());
+    let printed = client.spawn(0, &script).finish()?;
+    let (sent, received) = (&client.files.payload, printed.trim_ascii_end());
+    if sent == received {
+        return Ok(format!("{} bytes", received.len()));
+    }
+    let offset = sent.iter().zip(received).take_while(|(sent, received)| sent == received).count();
+    Err(format!("received {} of {} bytes, which differ at {offset}", received.len(), sent.len()))
+}
+
+fn short_connection(client: Client<'_>, number: u16) -> Exchange {
+    let reply = client.request_once(number, client.program.spec().request)?;
+    Ok(format!("from {} to {}", source(reply), reply.server))
+}
+
+/// Uses a plain socket, because ssh does not wait for the greeting before it sends its own.
+fn read_greeting(client: Client<'_>) -> Exchange {
+    let connect = || TcpStream::connect_timeout(&client.destination, PATIENCE);
+    let mut stream = client.netns.run(connect).unwrap().map_err(|error| error.to_string())?;
+    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut start = [0; 32];
+    stream.read_exact(&mut start).map_err(|error| match error.kind() {
+        ErrorKind::WouldBlock => NO_GREETING.to_owned(),
+        _ => error.to_string(),
+    })?;
+    let text = start.escape_ascii().to_string();
+    let expected = client.program.spec().greeting.unwrap();
+    if text.contains(expected) { Ok(expected.to_owned()) } else { Err(text) }
+}
+
+fn query_many_servers(client: Client<'_>) -> Vec<Exchange> {
+    let (_forwarder, client) = Server::start_forwarder(client);
+    at_steady_rate(DNS_PORTS.len().try_into().unwrap(), |number| {
+        let name = format!("{}.test", DNS_PORTS.start() + number);
+        let reply = client.request_once(number, &format!("{name}\n"))?;
+        Ok(format!("{name} from port {}", reply.server.port()))
+    })
+}
+
+/// The client's address as the server sees it.
+fn source(reply: Reply) -> String {
+    match reply.client.map(|client| client.ip()) {
+        Some(address) if HOST_ALIASES.contains(&address) => "the host".to_owned(),
+        Some(address) => address.to_string(),
+        None => "an unreported address".to_owned(),
+    }
+}
