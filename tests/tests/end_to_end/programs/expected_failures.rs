@@ -10,7 +10,7 @@ const EXPECTED_FAILURES: &[ExpectedFailure] = &[
     // until the next sweep. MariaDB sets IP_TOS after `accept`, so its greeting matches no flow, and a
     // worker forwards it without NAT.
     //
-    // No other case can hit this. `Pool` and `Bulk` run first, and open only four connections in all.
+    // No other case can hit this. MariaDB's `Pool` and `Bulk` open only four connections in all.
     // sshd sets IP_TOS only after a login, and ssh gets no template because its SYN has a DSCP.
     ExpectedFailure {
         program: Program::MariaDb,
@@ -47,12 +47,12 @@ pub(super) struct ExpectedFailure {
     pub(super) max_rounds: usize,
 }
 
-pub(super) fn find(topology: &Topology, case: Case) -> Option<&'static ExpectedFailure> {
+pub(super) fn find(path: Path, driver: Driver, case: Case) -> Option<&'static ExpectedFailure> {
     EXPECTED_FAILURES.iter().find(|failure| {
         failure.program == case.program
             && failure.workloads.contains(&case.workload)
-            && failure.paths.contains(&topology.path)
-            && failure.drivers.contains(&topology.driver)
+            && failure.paths.contains(&path)
+            && failure.drivers.contains(&driver)
     })
 }
 

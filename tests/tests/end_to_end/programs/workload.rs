@@ -29,7 +29,6 @@ pub(super) struct Case {
     pub(super) program: Program,
 }
 
-/// In the order in which they run, so that the state left by an expected failure affects no other case.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Workload {
     /// Connections that idle and resume.
