@@ -25,13 +25,13 @@ pub struct Holdings {
     pub pins: BTreeSet<String>,
 }
 
-/// BPF objects in the whole kernel; those of others count as well.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// BPF objects, by their ids.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Loaded {
     /// Programs.
-    pub programs: usize,
+    pub programs: BTreeSet<u32>,
     /// Maps.
-    pub maps: usize,
+    pub maps: BTreeSet<u32>,
 }
 
 /// Memory of a process, in bytes.
@@ -66,9 +66,26 @@ impl Holdings {
 }
 
 impl Loaded {
-    /// What is loaded now.
-    pub fn now() -> Self {
-        Self { programs: loaded_programs().count(), maps: loaded_maps().count() }
+    /// Adds the objects to which a process has a descriptor or a link, and the maps of those programs.
+    pub fn record(&mut self, pid: u32) {
+        for file in fs::read_dir(format!("/proc/{pid}/fdinfo")).expect("the process").flatten() {
+            // The descriptor may have been closed meanwhile.
+            let info = fs::read_to_string(file.path()).unwrap_or_default();
+            let id = |key: &str| -> Option<u32> {
+                info.lines().find_map(|line| line.strip_prefix(key)?.trim().parse().ok())
+            };
+            self.programs.extend(id("prog_id:"));
+            self.maps.extend(id("map_id:"));
+        }
+        let own = loaded_programs().flatten().filter(|one| self.programs.contains(&one.id()));
+        self.maps.extend(own.filter_map(|program| program.map_ids().ok()?).flatten());
+    }
+
+    /// The numbers of these programs and maps that the kernel still has.
+    pub fn remaining(&self) -> (usize, usize) {
+        let programs = loaded_programs().flatten().filter(|one| self.programs.contains(&one.id()));
+        let maps = loaded_maps().flatten().filter(|map| self.maps.contains(&map.id()));
+        (programs.count(), maps.count())
     }
 }
 

@@ -1,9 +1,12 @@
 //! A UDP flow at a steady pace that runs beside a test and shows every loss and gap.
+//!
+//! The sender limits the datagrams in flight, so no queue overflows while a worker waits for a CPU.
 
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -12,21 +15,25 @@ use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use crate::{PATIENCE, eventually};
 
-/// How long the last datagram may be on its way.
-const LAST: Duration = Duration::from_millis(300);
+/// How long to wait for missing datagrams after the last one has arrived.
+const REORDER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Bytes that may wait while the receiver has no core: what does not fit there was not lost on its way.
 const BUFFER: usize = 64 << 20;
 
-/// Datagrams that are sent at once, at most, by a sender that had no core. What all of a long pause comes to is more than
-/// the queues on its way hold, and no steady flow.
+/// The maximum of datagrams in flight. The shortest queue, that of a veth with XDP, holds 256.
+const WINDOW: u64 = 48;
+
+/// The interval while the window is full. Its datagrams may have been dropped, and only a later one reopens it.
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The maximum of datagrams with which a delayed sender catches up.
 const BURST: u32 = 128;
 
 /// A flow that runs until [`Paced::stop`].
 #[derive(Debug)]
 pub struct Paced {
-    stop: Stop,
-    sent: Arc<AtomicU64>,
+    progress: StopOnDrop,
     sender: JoinHandle<()>,
     receiver: JoinHandle<Vec<(u64, Instant)>>,
 }
@@ -43,32 +50,48 @@ pub struct Arrivals {
 impl Paced {
     /// Starts a datagram every `interval` from client to server.
     pub fn start(pair: &Pair<'_>, interval: Duration) -> Self {
+        Self::with_window(pair, interval, WINDOW)
+    }
+
+    /// The same without a limit on the datagrams in flight. It is loss-free only on an idle machine.
+    pub fn open_loop(pair: &Pair<'_>, interval: Duration) -> Self {
+        Self::with_window(pair, interval, u64::MAX)
+    }
+
+    fn with_window(pair: &Pair<'_>, interval: Duration, window: u64) -> Self {
         let server = pair.server.run(|| UdpSocket::bind((pair.address, 0)).unwrap()).unwrap();
         server.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
         set_socket_recv_buffer_size_force(&server, BUFFER).unwrap();
         let address = server.local_addr().unwrap();
         let client = pair.client.run(|| connected(address)).unwrap();
-        let stop = Stop::default();
-        let (ends, ended) = (stop.0.clone(), stop.0.clone());
-        let sent = Arc::<AtomicU64>::default();
-        let counter = Arc::clone(&sent);
-        let sender = thread::spawn(move || send(&client, interval, &counter, &ends));
-        let receiver = thread::spawn(move || receive(&server, &ended));
-        Self { stop, sent, sender, receiver }
+        let progress = Arc::<Progress>::default();
+        let (sending, receiving) = (Arc::clone(&progress), Arc::clone(&progress));
+        let sender = thread::spawn(move || send(&client, interval, window, &sending));
+        let receiver = thread::spawn(move || receive(&server, &receiving));
+        Self { progress: StopOnDrop(progress), sender, receiver }
+    }
+
+    /// Waits for the arrival of a datagram that is sent after this call.
+    pub fn wait_for_arrival(&self) {
+        let Progress { sent, delivered, .. } = &*self.progress.0;
+        let before = sent.load(SeqCst);
+        eventually("a datagram of the flow arrives", PATIENCE, || {
+            (delivered.load(SeqCst) > before).then_some(())
+        });
     }
 
     /// Sends a last datagram, and waits for those in flight.
     pub fn stop(self) -> Arrivals {
-        self.stop.0.set();
+        self.progress.0.is_stopping.store(true, SeqCst);
         self.sender.join().unwrap();
-        let sent = self.sent.load(Ordering::Relaxed);
+        let sent = self.progress.0.sent.load(SeqCst);
         Arrivals { sent, received: self.receiver.join().unwrap() }
     }
 
     /// As [`Paced::stop`], once more than `count` datagrams have been sent, however fast the test was.
     pub fn stop_after(self, count: u64) -> Arrivals {
         eventually("the flow sends enough datagrams", PATIENCE, || {
-            (self.sent.load(Ordering::Relaxed) > count).then_some(())
+            (self.progress.0.sent.load(SeqCst) > count).then_some(())
         });
         self.stop()
     }
@@ -98,27 +121,30 @@ impl Arrivals {
     }
 }
 
-/// Ends the threads, also when a test has failed meanwhile.
+/// The state that the sender and the receiver share.
 #[derive(Default, Debug)]
-struct Stop(Flag);
+struct Progress {
+    sent: AtomicU64,
+    /// One more than the highest sequence number that has arrived.
+    delivered: AtomicU64,
+    is_stopping: AtomicBool,
+    /// Whether `sent` is final.
+    has_stopped: AtomicBool,
+}
 
-impl Drop for Stop {
-    fn drop(&mut self) {
-        self.0.set();
+impl Progress {
+    fn in_flight(&self) -> u64 {
+        self.sent.load(SeqCst).saturating_sub(self.delivered.load(SeqCst))
     }
 }
 
-/// Set once.
-#[derive(Clone, Default, Debug)]
-struct Flag(Arc<AtomicBool>);
+/// Ends the threads, also when a test has failed meanwhile.
+#[derive(Debug)]
+struct StopOnDrop(Arc<Progress>);
 
-impl Flag {
-    fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
-    }
-
-    fn is_set(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+impl Drop for StopOnDrop {
+    fn drop(&mut self) {
+        self.0.is_stopping.store(true, SeqCst);
     }
 }
 
@@ -131,39 +157,48 @@ fn connected(address: SocketAddr) -> UdpSocket {
 
 /// Sends at the pace, catching up after a short delay. What the own kernel refuses counts as sent: it
 /// is a loss that the flow is to show.
-fn send(client: &UdpSocket, interval: Duration, sent: &AtomicU64, stop: &Flag) {
+fn send(client: &UdpSocket, interval: Duration, window: u64, progress: &Progress) {
     let started = Instant::now();
     let mut due = Duration::ZERO;
     let mut is_last = false;
     while !is_last {
-        is_last = stop.is_set();
+        is_last = progress.is_stopping.load(SeqCst);
+        let probe_at = Instant::now() + PROBE_INTERVAL;
+        while progress.in_flight() >= window && Instant::now() < probe_at {
+            thread::sleep(Duration::from_millis(1));
+        }
         let now = started.elapsed();
         if let Some(early) = due.checked_sub(now) {
             thread::sleep(early);
         }
         due = due.max(now.saturating_sub(interval * BURST));
-        let _ = client.send(&sent.fetch_add(1, Ordering::Relaxed).to_be_bytes());
+        let _ = client.send(&progress.sent.fetch_add(1, SeqCst).to_be_bytes());
         due += interval;
     }
+    progress.has_stopped.store(true, SeqCst);
 }
 
-fn receive(server: &UdpSocket, stop: &Flag) -> Vec<(u64, Instant)> {
+fn receive(server: &UdpSocket, progress: &Progress) -> Vec<(u64, Instant)> {
     let mut received = Vec::new();
     let mut quiet_since = Instant::now();
     loop {
+        // Decided before the read, so that a delay of this thread cannot count as a loss.
+        let timeout = if progress.in_flight() == 0 { REORDER_TIMEOUT } else { PATIENCE };
+        let is_over = progress.has_stopped.load(SeqCst)
+            && (received.len() as u64 == progress.sent.load(SeqCst)
+                || quiet_since.elapsed() > timeout);
         let mut number = [0; 8];
         match server.recv(&mut number) {
             Ok(8) => {
+                let number = u64::from_be_bytes(number);
                 quiet_since = Instant::now();
-                received.push((u64::from_be_bytes(number), quiet_since));
+                received.push((number, quiet_since));
+                progress.delivered.fetch_max(number + 1, SeqCst);
             }
             Ok(length) => panic!("a datagram of {length} bytes"),
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                if stop.is_set() && quiet_since.elapsed() > LAST {
-                    return received;
-                }
-            }
-            Err(error) => panic!("{error}"),
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => panic!("{error}"),
+            Err(_) if is_over => return received,
+            Err(_) => {}
         }
     }
 }

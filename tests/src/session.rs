@@ -2,22 +2,27 @@
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, TcpListener, TcpStream};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
 
 use dataplane::device::netns::Netns;
 
-use crate::PATIENCE;
+use crate::{PATIENCE, eventually};
+
+/// The minimum number of exchanges in a session.
+const MIN_EXCHANGES: u64 = 101;
 
 /// TCP between a host and another, as SSH has it: a few bytes there and back, all the time.
 #[derive(Debug)]
 pub struct Session {
     ends: Arc<AtomicBool>,
     breaks: Sender<Break>,
-    client: JoinHandle<(u64, Duration)>,
+    client: JoinHandle<TcpStream>,
+    /// Of the client and of the server.
+    namespaces: [Netns; 2],
 }
 
 /// A time without an exchange: from when it is told until nobody can tell of its end any more.
@@ -33,6 +38,7 @@ impl Session {
     /// # Panics
     /// If that can't be had.
     pub fn start(client: &Netns, server: &Netns, address: IpAddr) -> Self {
+        let namespaces = [client, server].map(|netns| Netns::open(netns.path()).unwrap());
         let server = server.run(|| TcpListener::bind((address, 0)).unwrap()).unwrap();
         let to = server.local_addr().unwrap();
         thread::spawn(move || echo(server.accept().unwrap().0));
@@ -42,7 +48,7 @@ impl Session {
         let ends = Arc::new(AtomicBool::new(false));
         let (breaks, taken) = mpsc::channel();
         let end = Arc::clone(&ends);
-        Self { ends, breaks, client: thread::spawn(move || talk(client, &taken, &end)) }
+        Self { ends, breaks, namespaces, client: thread::spawn(move || talk(client, &taken, &end)) }
     }
 
     /// Does what would lose a packet by itself, between two exchanges.
@@ -59,13 +65,29 @@ impl Session {
     /// Ends it.
     ///
     /// # Panics
-    /// If it was broken, or had to wait for as long as `pause`.
-    pub fn check(self, pause: Duration) {
+    /// If it was broken, or a data segment was lost in either direction.
+    pub fn check(self) {
         self.ends.store(true, Ordering::Relaxed);
-        let (exchanges, longest) = self.client.join().unwrap();
-        println!("figure: the host's session: {exchanges} exchanges, the longest {longest:?}");
-        assert!(exchanges > 100 && longest < pause, "{exchanges} exchanges, {longest:?}");
+        let stream = self.client.join().unwrap();
+        let [near, far] = [stream.local_addr(), stream.peer_addr()].map(|end| end.unwrap().port());
+        let [client, server] = &self.namespaces;
+        // A retransmission after a mere delay is counted at both ends.
+        eventually("every segment of the session has arrived", PATIENCE, || {
+            let [sent, received] = data_segments(client, near, far);
+            (data_segments(server, far, near) == [received, sent]).then_some(())
+        });
     }
+}
+
+/// The data segments that the socket with these ports has sent and received, with retransmissions.
+fn data_segments(netns: &Netns, local: u16, remote: u16) -> [u64; 2] {
+    let filter = format!("sport = :{local} and dport = :{remote}");
+    let output = netns.run(|| Command::new("ss").args(["-tin", &filter]).output());
+    let text = String::from_utf8(output.unwrap().unwrap().stdout).unwrap();
+    ["data_segs_out:", "data_segs_in:"].map(|key| {
+        let count = text.split_whitespace().find_map(|word| word.strip_prefix(key)?.parse().ok());
+        count.unwrap_or_else(|| panic!("no {key} in {text}"))
+    })
 }
 
 fn echo(mut stream: TcpStream) {
@@ -73,22 +95,21 @@ fn echo(mut stream: TcpStream) {
     while stream.read_exact(&mut bytes).is_ok() && stream.write_all(&bytes).is_ok() {}
 }
 
-/// Answers how often it went there and back, and the longest that it took.
-fn talk(mut stream: TcpStream, breaks: &Receiver<Break>, ends: &AtomicBool) -> (u64, Duration) {
-    let (mut exchanges, mut longest) = (0_u64, Duration::ZERO);
-    while !ends.load(Ordering::Relaxed) {
+/// Exchanges messages until `ends` is set, and returns the open stream.
+fn talk(mut stream: TcpStream, breaks: &Receiver<Break>, ends: &AtomicBool) -> TcpStream {
+    let mut exchanges = 0_u64;
+    while exchanges < MIN_EXCHANGES || !ends.load(Ordering::Relaxed) {
         if let Ok(Break { begun, over }) = breaks.try_recv() {
             // Whoever asked for it may have failed meanwhile.
             let _ = begun.send(());
             let _ = over.recv();
         }
         let sent = [exchanges.to_le_bytes()[0]; 67];
-        let (started, mut answer) = (Instant::now(), [0; 67]);
+        let mut answer = [0; 67];
         stream.write_all(&sent).unwrap();
         stream.read_exact(&mut answer).expect("the session lives");
         assert_eq!(answer, sent);
-        longest = longest.max(started.elapsed());
         exchanges += 1;
     }
-    (exchanges, longest)
+    stream
 }

@@ -176,6 +176,9 @@ enum Protocol {
 /// Default for `--time`.
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 
+/// How long `gen` waits for missing frames (RFC 2544, section 23).
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// What tells this process's frames from those of others: as good as random, and never zero.
 fn run_number() -> u16 {
     let [low, high, ..] = std::process::id().to_le_bytes();
@@ -235,7 +238,12 @@ impl DeviceArgs {
         cancel: &Cancel,
     ) -> Result<Run, Failure> {
         let mut run = None;
-        self.with(source, |bench| run = Some(bench.run(plan, cancel)))?;
+        self.with(source, |bench| {
+            if self.from.is_some() || self.engine == EngineName::Memory {
+                bench.set_drain_timeout(DRAIN_TIMEOUT);
+            }
+            run = Some(bench.run(plan, cancel));
+        })?;
         run.ok_or_else(|| Failure::failed("nothing was sent"))
     }
 

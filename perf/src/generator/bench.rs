@@ -1,6 +1,8 @@
 //! A tester together with its ports: opens the devices or the in-memory pipeline, runs plans, and
 //! releases the devices.
 
+use std::time::Duration;
+
 use dataplane::device::xdp::Pins;
 use thiserror::Error;
 
@@ -60,6 +62,11 @@ impl Bench {
         Ok(Self { tester: Tester::new(wiring, source), way })
     }
 
+    /// Sets how long a run waits for missing frames after the last arrival. The default is 50 ms.
+    pub fn set_drain_timeout(&mut self, timeout: Duration) {
+        self.tester.drain_timeout = timeout;
+    }
+
     /// Carries a plan out, on the calling thread.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
         let before = self.missed();
@@ -91,7 +98,6 @@ impl Bench {
 #[cfg(test)]
 mod tests {
     use std::net::IpAddr;
-    use std::time::Duration;
 
     use dataplane::device::xdp::MOUNT_POINT;
     use dataplane::ids::MacAddr;
@@ -103,6 +109,7 @@ mod tests {
     use crate::lab::host::Lab;
 
     const DEVICE: &str = "eth0";
+    const TIMEOUT: Duration = Duration::from_secs(15);
 
     fn source(macs: [MacAddr; 2], sizes: Vec<(u16, f64)>) -> Source {
         let address = |host| IpAddr::from([198, 18, 0, host]);
@@ -127,15 +134,17 @@ mod tests {
     fn frames_cross_a_pipeline_in_memory() {
         let macs = [1, 2].map(|last| MacAddr([2, 0, 0, 0, 0, last]));
         let mut bench = Bench::in_memory(0, source(macs, vec![(60, 1.0), (1514, 1.0)])).unwrap();
-        for _ in 0..2 {
-            let run = bench.run(&plan(Some(2e4), Amount::Frames(10_007)), &Cancel::new());
-            assert_eq!((run.intended, run.sent, run.lost()), (10_007, 10_007, 0));
+        bench.set_drain_timeout(TIMEOUT);
+        // A run fits into a ring, so nothing is lost while the worker waits for a CPU.
+        for _ in 0..20 {
+            let run = bench.run(&plan(Some(2e4), Amount::Frames(1_021)), &Cancel::new());
+            assert_eq!((run.intended, run.sent, run.lost()), (1_021, 1_021, 0));
             let arrivals = run.arrivals;
             let wrong =
                 [arrivals.reordered, arrivals.duplicates, arrivals.corrupt, arrivals.foreign];
             assert_eq!(wrong, [0; 4]);
-            assert!(run.latencies.len() == 10_007 && run.latencies.min() > 0);
-            assert!((0.09..2.0).contains(&run.seconds), "{}", run.seconds);
+            assert!(run.latencies.len() == 1_021 && run.latencies.min() > 0);
+            assert!(run.seconds > 0.05, "{}", run.seconds);
         }
         bench.close().unwrap();
     }
@@ -154,17 +163,21 @@ mod tests {
         let pins = Pins::open(MOUNT_POINT, containers[0].netns_name()).unwrap();
         for (by, burst) in [(SendBackend::AfXdp, 1), (SendBackend::PacketSocket, 67)] {
             let link = |member: usize| {
-                containers[member].wait_until_running(DEVICE, Duration::from_secs(5), lab.cancel())
+                containers[member].wait_until_running(DEVICE, TIMEOUT, lab.cancel())
             };
             let macs = [0, 1].map(|member| link(member).unwrap().mac);
             let source = source(macs, vec![(67, 1.0)]);
             let mut bench = Bench::between(&pins, (place(0), by), Some(place(1)), source).unwrap();
             link(1).unwrap();
-            let run =
-                bench.run(&Plan { burst, ..plan(Some(2e4), Amount::Frames(2_003)) }, lab.cancel());
+            bench.set_drain_timeout(TIMEOUT);
+            // A run fits into a veth's ring.
+            for _ in 0..8 {
+                let run = bench
+                    .run(&Plan { burst, ..plan(Some(2e4), Amount::Frames(251)) }, lab.cancel());
+                let wrong = [run.lost(), run.arrivals.corrupt, run.arrivals.duplicates];
+                assert_eq!(wrong, [0; 3], "{:?}", run.arrivals);
+            }
             bench.close().unwrap();
-            assert!(run.arrivals.received > 1_900, "{run:?}");
-            assert_eq!((run.arrivals.corrupt, run.arrivals.duplicates), (0, 0), "{run:?}");
         }
         pins.close().unwrap();
         let pair = crate::lab::traffic::ping::ping(

@@ -27,7 +27,7 @@ const BATCH: usize = 64;
 /// The tester's frames are of no port.
 const PORT: PortId = PortId(0);
 
-/// How long to wait for frames after the last arrival. RFC 2544, section 23 specifies two seconds,
+/// The default wait for frames after the last arrival. RFC 2544, section 23 specifies two seconds,
 /// for devices that buffer that long.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
@@ -98,6 +98,7 @@ pub struct Tester {
     /// Frames of each packet that is sent.
     train: u64,
     counters: PortCounters,
+    pub(super) drain_timeout: Duration,
 }
 
 impl Source {
@@ -208,7 +209,16 @@ impl Tester {
             Source::Replay(_) => Sink::of_strangers(),
         };
         let batch = Vec::with_capacity(BATCH);
-        Self { pool, ports, source, sink, batch, train: 1, counters: PortCounters::default() }
+        Self {
+            pool,
+            ports,
+            source,
+            sink,
+            batch,
+            train: 1,
+            counters: PortCounters::default(),
+            drain_timeout: DRAIN_TIMEOUT,
+        }
     }
 
     /// Carries a plan out. What was on its way before is forgotten first.
@@ -292,10 +302,15 @@ impl Tester {
     /// Takes what is still on its way.
     fn settle(&mut self, sent: u64) {
         let mut last = Instant::now();
-        let patience = to_cycles(DRAIN_TIMEOUT);
-        while self.sink.arrivals().received < sent && Instant::now().0 - last.0 < patience {
-            if self.take() > 0 {
-                last = Instant::now();
+        let timeout = to_cycles(self.drain_timeout);
+        while self.sink.arrivals().received < sent {
+            // The clock is read first, so that a delay of this thread cannot count as a loss.
+            let (now, before) = (Instant::now(), self.sink.arrivals().received);
+            self.take();
+            if self.sink.arrivals().received > before {
+                last = now;
+            } else if now.0 - last.0 >= timeout {
+                break;
             }
         }
     }

@@ -37,21 +37,25 @@ fn ports_of_each_kind_come_and_go() {
         .map(|(kind, host)| Guest::new(&world, kind, host))
         .collect();
     let mut times = vec![Times::default(); guests.len()];
-    come_and_go(&world, &guests, WARM_UP, &mut times);
+    come_and_go(&world, &guests, WARM_UP, &mut times, || {});
     let containers: Vec<&str> = guests.iter().map(|guest| guest.container.netns_name()).collect();
     let pid = world.switch().pid();
-    let (holds, loaded) = (at_rest(|| Holdings::of(&mut world, &containers)), Loaded::now());
+    let holds = at_rest(|| Holdings::of(&mut world, &containers));
+    let mut loaded = Loaded::default();
+    loaded.record(pid);
+    let (programs, maps) = loaded.remaining();
     let memory = Memory::of(pid);
     times.fill(Times::default());
-    come_and_go(&world, &guests, cycles, &mut times);
+    come_and_go(&world, &guests, cycles, &mut times, || loaded.record(pid));
+    assert!(loaded.programs.len() > programs && loaded.maps.len() > maps, "{loaded:?}");
     let grown = Memory::of(pid).anonymous.saturating_sub(memory.anonymous);
     println!("figure: heddle's own memory grew by {} KiB of {memory:?}", grown >> 10);
     assert!(grown < GROWTH, "{grown} bytes more than {memory:?}");
     // The kernel gives sockets and programs back when nobody can be using them any more.
     settle(&holds, || Holdings::of(&mut world, &containers));
     eventually("programs and maps end", PATIENCE, || {
-        let now = Loaded::now();
-        (now.programs <= loaded.programs && now.maps <= loaded.maps).then_some(())
+        let now = loaded.remaining();
+        (now.0 <= programs && now.1 <= maps).then_some(())
     });
     let (arrivals, moved) = (flow.stop(), load.stop());
     for (guest, times) in guests.iter().zip(&times) {
@@ -63,10 +67,9 @@ fn ports_of_each_kind_come_and_go() {
     is_forgotten(&mut world);
 }
 
+/// `a` and `b` are TAPs, so that workers forward their flow.
 fn untouched() -> Plan {
-    let ports = ["a", "b", "c", "d"];
-    let plan = Plan::new().host("workers = [0, 1]").network("web", "");
-    ports.iter().fold(plan, |plan, port| plan.port(port, ""))
+    Plan::pair("").all_of(Kind::Tap).host("workers = [0, 1]").port("c", "").port("d", "")
 }
 
 /// A port that comes and goes.
@@ -134,7 +137,14 @@ impl Times {
     }
 }
 
-fn come_and_go(world: &World, guests: &[Guest], cycles: usize, times: &mut [Times]) {
+/// Calls `inspect` whenever a port has been added.
+fn come_and_go(
+    world: &World,
+    guests: &[Guest],
+    cycles: usize,
+    times: &mut [Times],
+    mut inspect: impl FnMut(),
+) {
     let api = world.api();
     for cycle in 0..cycles {
         for (guest, times) in guests.iter().zip(times.iter_mut()) {
@@ -144,6 +154,7 @@ fn come_and_go(world: &World, guests: &[Guest], cycles: usize, times: &mut [Time
             guest.container.wait_until_running(DEVICE, PATIENCE, world.cancel()).unwrap();
             let trips = ping(world.netns("a"), guest.address, 1, 56, world.cancel()).unwrap();
             assert_eq!(trips.lost(), 0, "{:?} does not answer in cycle {cycle}", guest.kind);
+            inspect();
             let started = Instant::now();
             api.remove("endpoints", &guest.name).unwrap();
             times.removed.push((started, Instant::now()));

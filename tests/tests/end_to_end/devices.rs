@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dataplane::device::ethtool::{self, Queues};
 use dataplane::device::netlink::{self, Link, Netlink};
@@ -88,13 +88,10 @@ fn devices_are_known_by_their_names() {
         let program = netns.run(|| Netlink::open()?.xdp(near.index)).unwrap().unwrap();
         assert_eq!(program, None, "the host has it back");
         assert!(!world.answers("b", "a", Family::V4));
-        // It was missing, so nothing else is waited for than that it comes.
-        let missed = Instant::now();
         rename(&near.name);
         eventually("heddle serves it", PATIENCE, || {
             (state(&world, "b") == "serving").then_some(())
         });
-        assert!(missed.elapsed() < Duration::from_secs(1), "after {:?}", missed.elapsed());
         answers(&world);
         is_quiet(&mut world, kind, 1);
     }

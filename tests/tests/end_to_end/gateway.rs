@@ -2,13 +2,10 @@
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use perf::lab::traffic::ping::ping;
 use tests::{Family, PATIENCE, Plan, World, eventually};
-
-/// Before a client would have tried again (RFC 6298, 2.1).
-const AT_ONCE: Duration = Duration::from_millis(900);
 
 fn two_networks() -> Plan {
     Plan::new().network("web", "").port("a", "").network("db", "").port("d", "")
@@ -25,7 +22,7 @@ fn a_fragmented_echo_is_answered() {
 }
 
 #[test]
-fn a_connection_is_refused_at_once() {
+fn a_connection_is_refused_at_its_first_syn() {
     let world = World::start(two_networks());
     for family in Family::BOTH {
         let gateway = world.plan().gateway(1, family);
@@ -34,7 +31,7 @@ fn a_connection_is_refused_at_once() {
             let trips = ping(world.netns("a"), gateway, 1, 56, world.cancel()).unwrap();
             (trips.lost() == 0).then_some(())
         });
-        assert_refused_at_once(&world, "a", gateway);
+        assert_every_syn_is_reset(&world, "a", gateway);
     }
 }
 
@@ -57,7 +54,7 @@ fn a_network_that_floods_its_gateway_costs_others_nothing() {
     eventually("the flood is seen", PATIENCE, || (world.drops("punt_limit") > 0).then_some(()));
 }
 
-/// Floods the gateway of one network, and asserts that the other's still responds at once.
+/// Floods the gateway of one network, and asserts that the other's still answers every SYN.
 fn flood_gateway(world: &World) {
     let to = SocketAddr::new(world.plan().gateway(1, Family::V4), 67);
     let flood = || {
@@ -66,7 +63,7 @@ fn flood_gateway(world: &World) {
     };
     let sent = world.netns("a").run(flood).unwrap();
     assert!(sent > 2500, "{sent} datagrams sent");
-    assert_refused_at_once(world, "d", world.plan().gateway(2, Family::V4));
+    assert_every_syn_is_reset(world, "d", world.plan().gateway(2, Family::V4));
 }
 
 #[test]
@@ -83,10 +80,23 @@ fn a_gateway_goes_and_comes_back_with_its_network() {
 }
 
 #[track_caller]
-fn assert_refused_at_once(world: &World, port: &str, gateway: IpAddr) {
-    let begin = Instant::now();
+fn assert_every_syn_is_reset(world: &World, port: &str, gateway: IpAddr) {
     assert_refused(world, port, gateway);
-    assert!(begin.elapsed() < AT_ONCE, "{gateway}: after {:?}", begin.elapsed());
+    eventually("there is a reset for every SYN", PATIENCE, || {
+        let [received, sent, retransmitted] = tcp_segments(world, port);
+        (received == sent + retransmitted).then_some(())
+    });
+}
+
+/// The TCP segments that a container has received, sent for the first time, and retransmitted.
+fn tcp_segments(world: &World, port: &str) -> [u64; 3] {
+    let read = || std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap();
+    let text = world.netns(port).run(read).unwrap();
+    let rows: Vec<_> = text.lines().filter(|line| line.starts_with("Tcp:")).collect();
+    ["InSegs", "OutSegs", "RetransSegs"].map(|wanted| {
+        let mut columns = rows[0].split(' ').zip(rows[1].split(' '));
+        columns.find(|(name, _)| *name == wanted).unwrap().1.parse().unwrap()
+    })
 }
 
 #[track_caller]

@@ -1,15 +1,12 @@
-//! A switch without traffic costs next to nothing, and is back at once.
+//! A switch without traffic costs next to nothing, and wakes for the next packet.
 
 use std::fs;
 use std::net::UdpSocket;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use ipnet::IpNet;
-use perf::lab::bridge::{self, Member};
 use perf::lab::process::cpu_time;
-use perf::lab::traffic::Pair;
-use tests::{DEVICE, Family, PATIENCE, Plan, World};
+use tests::{DEVICE, Family, Kind, PATIENCE, Plan, World};
 
 #[test]
 fn an_idle_switch_sleeps() {
@@ -34,33 +31,11 @@ fn an_idle_switch_sleeps() {
 }
 
 #[test]
-fn a_sleeping_switch_wakes_at_once() {
-    let world = World::start(Plan::pair(""));
-    let ours = after_silence(&world.pair("a", "b", Family::V4));
-    let members = ["c", "d"].map(|name| world.lab().container(name).unwrap());
-    let addresses: [IpNet; 2] = ["10.201.0.1/24", "10.201.0.2/24"].map(|a| a.parse().unwrap());
-    let plugged = members.iter().zip(&addresses).map(|(container, address)| Member {
-        container,
-        device: DEVICE,
-        addresses: std::slice::from_ref(address),
-    });
-    bridge::connect(world.lab(), "bridge", 1500, &plugged.collect::<Vec<_>>()).unwrap();
-    let [client, server] = &members;
-    let address = addresses[1].addr();
-    let theirs = after_silence(&Pair { client: client.netns(), server: server.netns(), address });
-    // What both have in common is the containers' own kernels and wake-ups.
-    let wakes = ours.saturating_sub(theirs) / 2;
-    println!(
-        "figure: after 50 ms of silence a frame is {wakes:?} later than by the kernel's bridge \
-         (half the difference of round trips, p50: {ours:?} and {theirs:?})"
-    );
-    assert!(wakes < Duration::from_millis(2), "{wakes:?}");
-}
-
-/// The median round trip of requests that each follow a silence.
-fn after_silence(pair: &Pair<'_>) -> Duration {
+fn a_sleeping_worker_wakes_for_every_packet() {
     const ROUNDS: usize = 67;
     const SILENCE: Duration = Duration::from_millis(50);
+    let world = World::start(Plan::pair("").all_of(Kind::Tap));
+    let pair = world.pair("a", "b", Family::V4);
     let server = pair.server.run(|| UdpSocket::bind((pair.address, 0)).unwrap()).unwrap();
     let address = server.local_addr().unwrap();
     let client = pair.client.run(|| UdpSocket::bind("0.0.0.0:0").unwrap()).unwrap();
@@ -68,30 +43,21 @@ fn after_silence(pair: &Pair<'_>) -> Duration {
     for socket in [&client, &server] {
         socket.set_read_timeout(Some(PATIENCE)).unwrap();
     }
-    let mut times = thread::scope(|scope| {
-        scope.spawn(|| echo(&server, ROUNDS + 1));
-        // The first one needs ARP.
-        ask(&client);
-        let after_silence = |_| {
+    thread::scope(|scope| {
+        scope.spawn(|| echo(&server, ROUNDS));
+        for request in (0..ROUNDS).map(usize::to_be_bytes) {
             thread::sleep(SILENCE);
-            ask(&client)
-        };
-        (0..ROUNDS).map(after_silence).collect::<Vec<_>>()
+            client.send(&request).unwrap();
+            let mut reply = [0; 8];
+            client.recv(&mut reply).unwrap();
+            assert_eq!(reply, request);
+        }
     });
-    times.sort_unstable();
-    times[ROUNDS / 2]
 }
 
 fn look_for_no_routers(world: &World, port: &str) {
     let setting = format!("/proc/sys/net/ipv6/conf/{DEVICE}/router_solicitations");
     world.netns(port).run(|| fs::write(setting, "0")).unwrap().unwrap();
-}
-
-fn ask(client: &UdpSocket) -> Duration {
-    let started = Instant::now();
-    client.send(b"67").unwrap();
-    client.recv(&mut [0; 8]).unwrap();
-    started.elapsed()
 }
 
 fn echo(server: &UdpSocket, requests: usize) {

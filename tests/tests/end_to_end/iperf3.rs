@@ -25,8 +25,18 @@ fn tcp_moves_everything() {
 #[test]
 fn udp_loses_nothing_at_a_modest_rate() {
     let world = World::start(Plan::pair(""));
+    // The server's socket holds the whole run, if the kernel allows such a buffer.
+    let limit = |name| -> u32 {
+        std::fs::read_to_string(format!("/proc/sys/net/core/{name}"))
+            .unwrap()
+            .trim()
+            .parse()
+            .unwrap()
+    };
+    let buffer = limit("rmem_max").min(limit("wmem_max")).min(2 << 20).to_string();
     for family in Family::BOTH {
-        let report = iperf3(&world, family, &["-u", "-b", "20M", "-l", "1400", "-t", "1"]);
+        let report =
+            iperf3(&world, family, &["-u", "-b", "20M", "-l", "1400", "-k", "1021", "-w", &buffer]);
         let sum = &report["end"]["sum"];
         let (packets, lost) = (sum["packets"].as_u64().unwrap(), sum["lost_packets"].as_u64());
         assert!(packets > 1000 && lost == Some(0), "{family:?}: {sum}");

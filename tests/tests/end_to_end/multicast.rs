@@ -197,10 +197,10 @@ fn a_stream_goes_on_after_a_crash() {
         world.restart(End::Killed);
         world.wait_until_running();
         for member in &members {
-            assert!(arrives_within(member, Duration::from_secs(3)), "nothing arrives");
+            assert!(arrives_within(member, PATIENCE), "nothing arrives");
         }
         let is_known = &known;
-        let watch = |member| scope.spawn(move || longest_gap(member, is_known));
+        let watch = |member| scope.spawn(move || gaps(member, is_known));
         let watching: Vec<_> = members.iter().map(watch).collect();
         let show = || world.show("groups");
         wait_until_known("all have been asked again", show);
@@ -213,8 +213,8 @@ fn a_stream_goes_on_after_a_crash() {
         });
         assert!(later - before < OTHERS, "{} at a port that has not asked", later - before);
         known.store(true, Ordering::Relaxed);
-        for gap in watching.into_iter().map(|watching| watching.join().unwrap()) {
-            assert!(gap < Duration::from_millis(200), "{gap:?}");
+        for watcher in watching {
+            assert_eq!(watcher.join().unwrap(), 0, "gaps in the stream");
         }
     });
 }
@@ -253,15 +253,16 @@ fn arrives_within(member: &UdpSocket, patience: Duration) -> bool {
     false
 }
 
-/// The longest time without a datagram until it is known who listens.
-fn longest_gap(member: &UdpSocket, known: &AtomicBool) -> Duration {
-    let (mut longest, mut last) = (Duration::ZERO, Instant::now());
+/// Counts the gaps in the stream's sequence numbers until the members are known.
+fn gaps(member: &UdpSocket, known: &AtomicBool) -> usize {
+    member.set_read_timeout(Some(PATIENCE)).unwrap();
+    let mut numbers = Vec::new();
     while !known.load(Ordering::Relaxed) {
-        let _ = member.recv(&mut [0; 8]);
-        longest = longest.max(last.elapsed());
-        last = Instant::now();
+        let mut number = [0];
+        member.recv(&mut number).expect("the stream continues");
+        numbers.push(number[0]);
     }
-    longest
+    numbers.windows(2).filter(|pair| pair[0].wrapping_add(1) != pair[1]).count()
 }
 
 /// Three hosts with a heddle each: what the third has no member for does not come to it.

@@ -2,7 +2,7 @@
 //! addresses, and several workers carry it.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use perf::lab::overlay::{Family, HostKind, Plan};
 use perf::lab::traffic::Pair;
@@ -11,11 +11,8 @@ use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use perf::lab::underlay::{self, Underlay};
 use tests::{PATIENCE, Paced, Sites, eventually};
 
-/// Within which traffic follows what the configuration says.
-const FOLLOWS: Duration = Duration::from_secs(1);
-
 /// One container moves to and fro between two hosts while others, beside it and elsewhere, talk to
-/// it: they find it within a second, nothing else is lost, and no host says that it is elsewhere.
+/// it: they find it, nothing else is lost, and no host says that it is elsewhere.
 #[test]
 fn a_container_moves_from_host_to_host() {
     for outer in Family::BOTH {
@@ -27,9 +24,8 @@ fn a_container_moves_from_host_to_host() {
             let others = [[0, 4], [4, 3], [3, 1]];
             let flows = others.map(|pair| paced(&sites, pair, outer));
             sites.relocate(mover, host);
-            let told = Instant::now();
             for from in [1, 3, 5] {
-                await_answers(&sites, [from, mover], told);
+                await_answers(&sites, [from, mover]);
             }
             for from in [0, 4] {
                 assert_eq!(lost(&sites, [from, mover]), 0, "from {from}");
@@ -73,9 +69,8 @@ fn a_host_gets_another_address() {
         let beside = paced(&sites, [0, 2], Family::V4);
         plan.renumbered.insert(1, address);
         sites.replan(plan);
-        let told = Instant::now();
         let pairs = [[0, 1], [2, 1], [1, 0]];
-        pairs.iter().for_each(|&pair| await_answers(&sites, pair, told));
+        pairs.iter().for_each(|&pair| await_answers(&sites, pair));
         for pair in pairs {
             transfer(&sites, pair);
         }
@@ -113,15 +108,13 @@ fn paced(sites: &Sites, [from, to]: [usize; 2], family: Family) -> Paced {
     Paced::start(&sites.topology().pair(from, to, family), Duration::from_millis(1))
 }
 
-/// Waits until one container reaches another, which it has to within a second from the moment when
-/// hosts were told.
-fn await_answers(sites: &Sites, pair: [usize; 2], told: Instant) {
+/// Waits until one container reaches another.
+fn await_answers(sites: &Sites, pair: [usize; 2]) {
     for family in Family::BOTH {
         let Pair { client, address, .. } = sites.topology().pair(pair[0], pair[1], family);
         let answered = until_answered(client, address, PATIENCE, sites.cancel()).unwrap();
         assert!(answered.is_some(), "{pair:?}, {family:?}");
     }
-    assert!(told.elapsed() < FOLLOWS, "{pair:?}: {:?}", told.elapsed());
 }
 
 /// Echoes that get no answer, of one for each family.

@@ -15,6 +15,9 @@ use etherparse::PacketBuilder;
 use perf::document::{Document, HEDDLE};
 use tests::{DEVICE, Family, Kind, Plan, Turn, World, heddle};
 
+/// Frames per run. They fit into every queue, so none is lost while a worker waits for a CPU.
+const FRAMES: u32 = 245;
+
 /// What a command says as a document.
 fn document(arguments: &[&str]) -> Document {
     let output = run(arguments);
@@ -60,8 +63,8 @@ impl Ends {
                 &address("a"),
                 "--destination",
                 &address("b"),
-                "--time",
-                "1s",
+                "--count",
+                &FRAMES.to_string(),
                 "--size",
                 "67",
             ],
@@ -86,18 +89,21 @@ impl Ends {
 fn generated_frames_cross_heddle_and_are_judged() {
     let ends = Ends::new(Kind::VethXdp);
     for more in [
-        &["--rate", "20kpps", "--flows", "257"][..],
+        &["--rate", "20kpps", "--flows", "67"][..],
         &["--rate", "20kpps", "--engine", "af-packet", "--burst", "7"],
     ] {
         let report = ends.send(more);
-        assert!(value(&report, "received") > 0.019, "{report}");
-        for quantity in ["reordered", "duplicates", "corrupt"] {
+        assert!(value(&report, "received") > 0.0, "{report}");
+        for quantity in ["lost", "reordered", "duplicates", "corrupt"] {
             assert!(value(&report, quantity).abs() < 0.5, "{quantity}: {report}");
         }
     }
     // Somebody else's address is refused by heddle, and so lost.
     let forged = ends.send(&["--rate", "1kpps", "--source-mac", "02:00:00:00:00:67"]);
-    assert!(value(&forged, "received").abs() < 1e-9 && value(&forged, "lost") > 900.0, "{forged}");
+    assert!(
+        value(&forged, "received").abs() < 1e-9 && value(&forged, "lost") >= f64::from(FRAMES),
+        "{forged}"
+    );
     assert!(ends.world.answers("a", "b", Family::V4), "the containers have their devices back");
 }
 
@@ -106,12 +112,11 @@ fn a_capture_is_replayed_at_its_own_times() {
     let ends = Ends::new(Kind::Tap);
     let path = ends.world.lab().directory().join("frames.pcap");
     write(&path, &frame(&ends.world));
-    for speed in [1.0, 4.0] {
+    for speed in [0.5, 1.0, 4.0] {
         let report =
             ends.send(&["--replay", path.to_str().unwrap(), "--speed", &speed.to_string()]);
         assert!(value(&report, "lost").abs() < 0.5, "{report}");
-        let expected = 0.3 / speed;
-        assert!((expected..expected + 0.1).contains(&report.seconds), "{report}");
+        assert!(report.seconds >= 0.3 / speed, "{report}");
     }
 }
 

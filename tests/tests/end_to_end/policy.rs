@@ -100,17 +100,16 @@ fn a_change_under_load_is_exact() {
     let mut world = World::start(plan(allows));
     assert_eq!(world.ping("a", "b", Family::V4).lost(), 0);
     let flow = Paced::start(&world.pair("a", "b", Family::V4), Duration::from_micros(100));
-    let grows = |count: &dyn Fn() -> u64| {
-        let before = count();
-        eventually("packets come", PATIENCE, || (count() > before + 67).then_some(()));
-    };
     for _ in 0..TIMES {
-        grows(&|| world.device_counters("b").rx_packets);
+        flow.wait_for_arrival();
+        let before = world.drops("denied");
         world.reload(plan(denies));
-        grows(&|| world.drops("denied"));
+        eventually("packets are denied", PATIENCE, || {
+            (world.drops("denied") > before + 31).then_some(())
+        });
         world.reload(plan(allows));
     }
-    grows(&|| world.device_counters("b").rx_packets);
+    flow.wait_for_arrival();
     let lost = flow.stop().lost();
     assert_eq!(lost.chunk_by(|one, next| one + 1 == *next).count(), TIMES);
     assert_eq!(lost.len() as u64, world.drops("denied"));

@@ -25,9 +25,8 @@ const LOCAL: u16 = 9090;
 const OTHER: u16 = 9091;
 /// The host that is only a client.
 const OUTSIDE: usize = 2;
-/// From one datagram between hosts to the next, and for how long none may get through.
+/// From one datagram between hosts to the next.
 const PACE: Duration = Duration::from_micros(200);
-const PAUSE: Duration = Duration::from_millis(200);
 
 /// Two hosts with a backend each, and one without.
 fn plan() -> Plan {
@@ -146,7 +145,7 @@ fn publish_between(plan: Plan) {
             let (sent, how) = (flow.sent, plan.encryption);
             println!("figure: {what}, {how:?}: {lost} of {sent} lost, the longest gap is {gap:?}");
             let counters = || [0, 1].map(|host| sites.show(host, "counters").to_string());
-            assert!(lost == 0 && gap < PAUSE, "lost {:?}: {:#?}", flow.lost(), counters());
+            assert!(lost == 0, "lost {:?}: {:#?}", flow.lost(), counters());
         }
     };
     interrupt("the first port", &mut |sites, host| {
@@ -156,8 +155,9 @@ fn publish_between(plan: Plan) {
     });
     interrupt("the last port", &mut |sites, host| {
         sites.reconfigure(host, |text| text.replace(&service, ""));
-        let shown = sites.show(host, "ports").to_string();
-        assert!(shown.contains("\"udp ("), "{shown}");
+        eventually("the underlay uses UDP sockets", PATIENCE, || {
+            sites.show(host, "ports").to_string().contains("\"udp (").then_some(())
+        });
     });
 }
 

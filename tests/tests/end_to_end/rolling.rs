@@ -37,7 +37,7 @@ impl Backend {
         let host = u8::try_from(100 + number).unwrap();
         let addresses = Family::BOTH.map(|family| Plan::address_of(1, host, family).to_string());
         let body = json!({
-            "network": "web", "name": name, "kind": "tap", "netns": container.netns_name(),
+            "network": "web", "name": name, "kind": "veth", "netns": container.netns_name(),
             "device": DEVICE, "address": addresses,
         });
         world.api().create("endpoints", &body).unwrap();
@@ -72,7 +72,7 @@ impl Flow {
         let socket = eventually("a flow to the backend", PATIENCE, || {
             let socket = client.run(|| UdpSocket::bind(any)).unwrap().unwrap();
             socket.connect(service).unwrap();
-            socket.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
+            socket.set_read_timeout(Some(PATIENCE)).unwrap();
             (Self::ask(&socket) == Some(backend)).then_some(socket)
         });
         let (ends, asked) = <(Arc<AtomicBool>, Arc<AtomicUsize>)>::default();
@@ -101,7 +101,7 @@ impl Flow {
     fn end(self) -> Vec<Option<usize>> {
         let before = self.asked.load(Ordering::Relaxed);
         eventually("it goes on", PATIENCE, || {
-            (self.asked.load(Ordering::Relaxed) > before + 20).then_some(())
+            (self.asked.load(Ordering::Relaxed) > (before + 20).max(67)).then_some(())
         });
         self.ends.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
@@ -123,8 +123,7 @@ fn a_rolling_update_loses_no_connection() {
     let named = backends.iter().map(|backend| format!(" --backend {}", backend.name));
     let named: String = named.collect();
     let [tcp, udp] = PORTS;
-    let words =
-        format!("create front --network web --port {tcp} --port {udp}/udp --drain 1s{named}");
+    let words = format!("create front --network web --port {tcp} --port {udp}/udp{named}");
     let vips: Vec<IpAddr> = serde_json::from_value(service(&world, &words)["vip"].clone()).unwrap();
     assert_eq!(vips.len(), 2);
 
@@ -142,6 +141,7 @@ fn a_rolling_update_loses_no_connection() {
     let (began, mut flows) = (Instant::now(), Some(flows));
     for number in 0..BACKENDS {
         let old = backends.remove(0);
+        service(&world, "update front --drain 1h");
         service(&world, &format!("drain front {}", old.name));
         if number == last {
             // Until its backend lets go of it, a flow stays where it is.
@@ -150,6 +150,7 @@ fn a_rolling_update_loses_no_connection() {
                 assert!(answers.len() > 67 && strange == 0, "{strange} of {}", answers.len());
             }
         }
+        service(&world, "update front --drain 2s");
         eventually("it is drained", PATIENCE, || {
             let shown = world.show("services");
             let mut all = shown["services"][0]["backends"].as_array().unwrap().iter();

@@ -56,8 +56,7 @@ fn hosts_that_know_each_other_agree_on_keys() {
     }
 }
 
-/// Each second, with up to 10,000 packets a second both ways. A veth by AF_XDP has room for 256 packets, and
-/// loses more by itself if its end has to wait for a core.
+/// Each second, with up to 10,000 packets a second both ways.
 #[test]
 fn nothing_is_lost_when_keys_are_renewed() {
     let seconds = std::env::var("HEDDLE_REKEY_SECONDS")
@@ -69,7 +68,9 @@ fn nothing_is_lost_when_keys_are_renewed() {
             Paced::start(&pair, Duration::from_micros(interval))
         });
         let mut epochs = BTreeSet::new();
-        for _ in 0..seconds * 5 {
+        let deadline = Instant::now() + PATIENCE + Duration::from_secs(4 * seconds as u64);
+        while epochs.len() <= seconds {
+            assert!(Instant::now() < deadline, "{io}: only {epochs:?}");
             let sas = sites.show(0, "sas");
             let sas = sas["sas"].as_array().unwrap();
             let sending = sas.iter().filter(|sa| sa["direction"] == "out");
@@ -82,8 +83,6 @@ fn nothing_is_lost_when_keys_are_renewed() {
             assert!(lost.is_empty(), "{io}: {} of {}", lost.len(), arrivals.sent);
             assert!(arrivals.received.is_sorted_by_key(|(number, _)| *number), "{io}: the order");
         }
-        println!("figure: {io}: {} associations in {seconds} s, nothing lost", epochs.len());
-        assert!(epochs.len() > seconds / 2, "{epochs:?}");
     }
 }
 

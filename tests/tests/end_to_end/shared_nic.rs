@@ -9,7 +9,7 @@ use std::time::Duration;
 use perf::lab::host::Container;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use perf::lab::traffic::{Pair, ping};
-use tests::{End, Family, NIC, PATIENCE, Plan, Session, World, assign, eventually};
+use tests::{End, Family, Kind, NIC, PATIENCE, Plan, Session, World, assign, eventually};
 
 /// The world's device.
 const WIRE: &str = "wire0";
@@ -21,22 +21,23 @@ const OUTSIDE: u8 = 202;
 /// session is between the others.
 const ANEW: [u8; 2] = [203, 204];
 
-/// What the host's session may be kept waiting; TCP sends again after 200 ms what was lost.
-const PAUSE: Duration = Duration::from_millis(150);
-
 #[test]
 fn the_host_keeps_its_network_beside_packet_sockets() {
-    share("af_packet", "af_packet");
+    share(Kind::Tap, "af_packet", "af_packet");
 }
 
 #[test]
 fn the_host_keeps_its_network_beside_af_xdp() {
-    share("af_xdp", "af_xdp, driver mode, copy");
+    share(Kind::default(), "af_xdp", "af_xdp, driver mode, copy");
 }
 
 #[test]
 fn a_parent_is_driven_by_what_suits_it() {
-    share("auto", "af_packet (auto: only sockets receive GSO packets from a veth unsegmented)");
+    share(
+        Kind::default(),
+        "auto",
+        "af_packet (auto: only sockets receive GSO packets from a veth unsegmented)",
+    );
 }
 
 /// What is heddle's and what is the host's is counted where the program tells them apart.
@@ -84,18 +85,28 @@ fn taken_and_passed(world: &World) -> [u64; 2] {
     ["taken", "passed"].map(|name| program[name].as_u64().unwrap_or_else(|| panic!("{counters:#}")))
 }
 
-fn share(io: &str, shown: &str) {
+fn share(kind: Kind, io: &str, shown: &str) {
     let lan = |ports: &[&str]| {
         let settings = format!("parent = \"{NIC}\"\nio = \"{io}\"");
-        ports.iter().fold(Plan::new().network("lan", &settings), |plan, port| plan.port(port, ""))
+        ports
+            .iter()
+            .fold(Plan::new().network("lan", &settings), |plan, port| plan.port(port, "").of(kind))
     };
     let mut world = World::prepare(lan(&["a", "b"]));
     let outside = wire(&world);
     let session =
         Session::start(world.host().netns(), outside.netns(), address(Family::V4, OUTSIDE));
-    world.launch();
-    eventually("the parent is driven", PATIENCE, || world.driven().filter(|io| io == shown));
-    world.wait_until_running();
+    let mut launch = || {
+        world.launch();
+        eventually("the parent is driven", PATIENCE, || world.driven().filter(|io| io == shown));
+        world.wait_until_running();
+    };
+    // For offload the parent gets a `clsact` qdisc, and the kernel drops what it sends meanwhile.
+    if kind == Kind::VethPacket && shown.starts_with("af_packet") {
+        session.between(launch);
+    } else {
+        launch();
+    }
     check_containers(&world, &outside);
     check_host(&world, &outside);
 
@@ -113,7 +124,7 @@ fn share(io: &str, shown: &str) {
 
     world.end(End::Stopped);
     check_host(&world, &outside);
-    session.check(PAUSE);
+    session.check();
 }
 
 /// Connects the host with the world, and gives both ends addresses of the network.

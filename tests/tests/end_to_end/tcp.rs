@@ -1,8 +1,12 @@
 //! TCP between containers' own kernels, every byte checked. A switch whose pings work and whose
 //! TCP does not is the classic failure of this field: partial checksums, and super-packets.
 
+use std::fs;
+use std::process::Command;
+
+use perf::lab::process;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction, Transfer};
-use tests::{Family, Kind, Plan, World};
+use tests::{DEVICE, Family, Kind, Plan, World};
 
 /// Bytes of each transfer, in all streams together, and an odd rest.
 const BYTES: u64 = 16 << 20;
@@ -40,11 +44,10 @@ fn matrix(mtu: u32, offloads: [bool; 2]) {
     let world = World::start(Plan::pair(&format!("mtu = {mtu}")).all_of(Kind::Tap));
     for (port, on) in ["a", "b"].into_iter().zip(offloads) {
         world.set_offloads(port, on);
-        // Tail loss probes count as retransmissions, and are sent whenever a receiver waits for a CPU.
-        let disable_probes = || std::fs::write("/proc/sys/net/ipv4/tcp_early_retrans", "0");
-        world.netns(port).run(disable_probes).unwrap().unwrap();
         assert_eq!(world.link(port).unwrap().mtu, mtu);
     }
+    tolerate_delays(&world, "a", "b");
+    tolerate_delays(&world, "b", "a");
     // After the first answer nothing is lost any more to a device that is only coming up.
     assert_eq!(world.ping("a", "b", Family::V6).lost(), 0);
     let before = ["a", "b"].map(|port| world.device_counters(port));
@@ -65,6 +68,22 @@ fn matrix(mtu: u32, offloads: [bool; 2]) {
         let whole = counters.tx_bytes / counters.tx_packets > u64::from(mtu);
         assert_eq!(whole, on, "super-packets sent by {port}: {counters:?}");
     }
+}
+
+/// Keeps a sender from retransmitting or overflowing a queue while a worker or its peer waits for a CPU.
+fn tolerate_delays(world: &World, port: &str, peer: &str) {
+    let peers = Family::BOTH.map(|family| world.plan().address(peer, family));
+    let configure = || {
+        // Tail loss probes count as retransmissions.
+        fs::write("/proc/sys/net/ipv4/tcp_early_retrans", "0").unwrap();
+        // Eight such send buffers fit into a TAP's queue.
+        fs::write("/proc/sys/net/ipv4/tcp_wmem", "4096 16384 524288").unwrap();
+        for peer in peers {
+            let route = format!("route add {peer} dev {DEVICE} rto_min 2s");
+            process::run(Command::new("ip").args(route.split(' '))).unwrap();
+        }
+    };
+    world.netns(port).run(configure).unwrap();
 }
 
 fn check(world: &World, family: Family, streams: u64, direction: Direction) {

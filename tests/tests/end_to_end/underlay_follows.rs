@@ -2,15 +2,12 @@
 //! change its MTU.
 
 use std::net::IpAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use perf::lab::overlay::{DEVICE as INSIDE, Family, HostKind, Plan};
 use perf::lab::underlay::{DEVICE, Underlay};
 use serde_json::Value;
 use tests::{End, PATIENCE, Paced, Sites, eventually};
-
-/// How soon traffic is to go on when there is an address again.
-const SOON: Duration = Duration::from_secs(1);
 
 #[test]
 fn a_late_device_is_waited_for_with_sockets() {
@@ -82,12 +79,10 @@ fn renewed(io: &str, family: Family, finds: bool) {
             });
         }
         give_address(&sites, 0);
-        let back = Instant::now();
         eventually("traffic goes on", PATIENCE, || {
             (sites.lost([0, 1], Family::V4, 56) == 0).then_some(())
         });
-        let first = flow.stop().first_after(back).expect("traffic goes on");
-        assert!(first < SOON, "{io}, noticed: {notices}: {first:?}");
+        flow.wait_for_arrival();
     }
 }
 

@@ -4,7 +4,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::process::Command;
-use std::time::Duration;
 
 use dataplane::device::netlink::Netlink;
 use dataplane::ids::Vni;
@@ -16,9 +15,6 @@ use perf::lab::traffic::{Pair, ping};
 use perf::lab::underlay::{self, Underlay};
 use serde_json::Value;
 use tests::{PATIENCE, Session, Turn, eventually, heddle};
-
-/// What the host's session may be kept waiting; TCP sends again after 200 ms what was lost.
-const PAUSE: Duration = Duration::from_millis(150);
 
 /// The kernel's own network beside heddle's.
 const BESIDE: Vni = Vni::new(67).unwrap();
@@ -237,7 +233,7 @@ fn the_host_keeps_what_is_its_own() {
 
     hosts.topology.take(0).unwrap().stop().unwrap();
     hosts.check_host(&session);
-    session.check(PAUSE);
+    session.check();
 }
 
 /// heddle puts no packets together: that is the host's, which may have asked for them.

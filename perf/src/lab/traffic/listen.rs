@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 
 use dataplane::device::netns::Netns;
 use rustix::io::Errno;
+use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, eth, recv, socket_with};
 
 use super::Error;
@@ -27,6 +28,14 @@ impl Listener {
         let open = || socket_with(AddressFamily::PACKET, SocketType::RAW, flags, Some(eth::ALL));
         let socket = netns.run(open)?.map_err(listen_error)?;
         Ok(Self { socket })
+    }
+
+    /// Sets how many bytes of frames may wait for [`Listener::frames`].
+    ///
+    /// # Errors
+    /// [`Error::Listen`].
+    pub fn set_buffer_size(&self, bytes: usize) -> Result<(), Error> {
+        set_socket_recv_buffer_size_force(&self.socket, bytes).map_err(listen_error)
     }
 
     /// Takes all frames that were heard since the last time.
