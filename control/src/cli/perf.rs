@@ -9,8 +9,9 @@ use super::print;
 use ::perf::compare;
 use ::perf::document::diff::Diff;
 use ::perf::document::{self, Document};
-use ::perf::lab::Cancel;
+use ::perf::lab::{self, Cancel};
 use ::perf::pipeline::{self, Error, Instructions, Options};
+use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 
 use super::generate::Generate;
@@ -44,6 +45,13 @@ pub(super) enum Perf {
     ///
     /// Exit codes: 0 every median meets its target, 1 one does not. With --quick, targets are shown but not enforced.
     Limits(Limits),
+    /// Measure how long restarts, upgrades, changes and failure detection take, each against an upper bound.
+    ///
+    /// Run it on an idle machine.
+    ///
+    /// Exit codes: 0 every median meets its target, 1 one does not or a measurement failed. With --quick, targets are
+    /// shown but not enforced.
+    Deadlines(Deadlines),
     /// Compare two reports and list the changes that exceed the noise.
     ///
     /// A figure has changed when all of its repeats lie above, or all below, those of the other
@@ -76,6 +84,18 @@ pub(super) struct Compare {
 #[derive(Debug, Args)]
 pub(super) struct Limits {
     /// Measure briefly and once, as a smoke test: the figures are not reliable.
+    #[arg(long)]
+    pub(super) quick: bool,
+    #[command(flatten)]
+    pub(super) output: Output,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Deadlines {
+    /// Groups to measure. Default: all.
+    #[arg(value_parser = PossibleValuesParser::new(compare::deadline_groups()))]
+    pub(super) groups: Vec<String>,
+    /// Measure once instead of five times.
     #[arg(long)]
     pub(super) quick: bool,
     #[command(flatten)]
@@ -169,26 +189,39 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
 /// Measures heddle beside its peers, and shows what came out.
 pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
     let Compare { tables, binary, quick, output } = arguments;
-    let cancel = Cancel::new();
-    cancel_on_signals(&cancel)?;
     let options = compare::Options { heddle: binary.map_or_else(own_path, Ok)?, tables, quick };
-    let (started, mut document) = (Instant::now(), Document::new(std::env::args().skip(1)));
-    compare::run(&options, &cancel, &mut document)?;
-    document.seconds = started.elapsed().as_secs_f64();
-    output.show(&document, &document)
+    measure(compare::run, &options, &output)
 }
 
 /// Measures rate limits and shows the figures; fails if one misses its target.
 pub(super) fn limits(arguments: Limits) -> Result<(), Failure> {
     let Limits { quick, output } = arguments;
+    let options = compare::Options { heddle: own_path()?, tables: Vec::new(), quick };
+    let missed = measure(compare::limits, &options, &output)?;
+    if quick || missed.is_empty() { Ok(()) } else { Err(Failure::failed(missed.join("\n"))) }
+}
+
+/// Measures times and shows them; fails if one misses its target.
+pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
+    let Deadlines { groups, quick, output } = arguments;
+    let options = compare::Options { heddle: own_path()?, tables: groups, quick };
+    let failures = measure(compare::deadlines, &options, &output)?;
+    if failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }
+}
+
+/// Runs a benchmark that a signal can cancel, and shows its report.
+fn measure<T>(
+    benchmark: fn(&compare::Options, &Cancel, &mut Document) -> Result<T, lab::Error>,
+    options: &compare::Options,
+    output: &Output,
+) -> Result<T, Failure> {
     let cancel = Cancel::new();
     cancel_on_signals(&cancel)?;
-    let options = compare::Options { heddle: own_path()?, tables: Vec::new(), quick };
     let (started, mut document) = (Instant::now(), Document::new(std::env::args().skip(1)));
-    let missed = compare::limits(&options, &cancel, &mut document)?;
+    let outcome = benchmark(options, &cancel, &mut document)?;
     document.seconds = started.elapsed().as_secs_f64();
     output.show(&document, &document)?;
-    if quick || missed.is_empty() { Ok(()) } else { Err(Failure::failed(missed.join("\n"))) }
+    Ok(outcome)
 }
 
 /// Shows what differs between two reports; fails if anything got worse.

@@ -1,7 +1,8 @@
-//! `heddle perf compare` and `heddle perf limits`: run the same topology and traffic through heddle
+//! `heddle perf compare`, `limits` and `deadlines`: run the same topology and traffic through heddle
 //! and through each available baseline, with interleaved repeats.
 
 mod changes;
+mod deadlines;
 mod encrypted;
 mod flood;
 mod hosts;
@@ -37,6 +38,12 @@ pub struct Options {
     pub quick: bool,
 }
 
+impl Options {
+    fn selects(&self, name: &str) -> bool {
+        self.tables.is_empty() || self.tables.iter().any(|wanted| wanted == name)
+    }
+}
+
 /// A table by its name on the command line.
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 
@@ -66,15 +73,12 @@ pub fn tables() -> impl Iterator<Item = &'static str> {
 pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<(), Error> {
     let lab = Lab::new(cancel.clone())?;
     let lineup = Comparison::new(&lab, options)?;
-    let is_wanted = |name: &str| {
-        options.tables.is_empty() || options.tables.iter().any(|wanted| wanted == name)
-    };
-    for (name, heading, measure) in TABLES.into_iter().filter(|(name, ..)| is_wanted(name)) {
+    for (name, heading, measure) in TABLES.into_iter().filter(|(name, ..)| options.selects(name)) {
         measure(&lineup, &mut Table::new(heading, document))?;
         cancel.check()?;
         lineup.begin(&format!("{name} is done"));
     }
-    if is_wanted(PIPELINE) {
+    if options.selects(PIPELINE) {
         lineup.begin("in-memory pipeline");
         // On a thread of its own, which it pins.
         let options = lineup.effort.pipeline(lineup.cores[1]);
@@ -103,6 +107,31 @@ pub fn limits(
     limits::measure(&lineup, &mut Table::new("TCP under a rate limit", document))?;
     flood::measure(&lineup, &mut Table::new("TCP during a flood", document))?;
     Ok(document.figures.iter().filter_map(missed_target).collect())
+}
+
+/// The names of the groups that [`deadlines()`] measures.
+pub fn deadline_groups() -> impl Iterator<Item = &'static str> {
+    deadlines::groups()
+}
+
+/// `heddle perf deadlines`: measures the times of restarts, changes and failure detection, for the groups in
+/// [`Options::tables`]. Adds the figures to `document`. Returns one line for each measurement that failed and,
+/// unless [`Options::quick`] is set, for each median that misses its target.
+///
+/// # Errors
+/// If the lab can't be made, or `cancel` was set.
+pub fn deadlines(
+    options: &Options,
+    cancel: &Cancel,
+    document: &mut Document,
+) -> Result<Vec<String>, Error> {
+    let lab = Lab::new(cancel.clone())?;
+    let mut table = Table::new("deadlines", document);
+    let mut failures = deadlines::measure(&Comparison::new(&lab, options)?, &mut table)?;
+    if !options.quick {
+        failures.extend(document.figures.iter().filter_map(missed_target));
+    }
+    Ok(failures)
 }
 
 /// Describes a figure whose median is on the wrong side of its target.

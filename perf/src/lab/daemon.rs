@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, io, thread};
 
 use dataplane::device::netns::Netns;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::Error;
 use super::host::Lab;
@@ -39,6 +40,17 @@ impl Daemon {
 
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
+    }
+
+    /// Sends SIGTERM, and waits a limited time for the exit.
+    pub(crate) fn terminate(&mut self) {
+        let (pid, started) = (Pid::from_child(&self.child), Instant::now());
+        let mut is_running = || matches!(self.child.try_wait(), Ok(None));
+        if is_running() && kill_process(pid, Signal::TERM).is_ok() {
+            while is_running() && started.elapsed() < START_TIMEOUT {
+                thread::sleep(Duration::from_millis(5));
+            }
+        }
     }
 
     /// Waits until the daemon has created a file. If it exits first, the error has its last line.

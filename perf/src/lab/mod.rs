@@ -19,7 +19,7 @@ pub mod overlay;
 pub mod ovs;
 pub mod peers;
 pub mod process;
-mod query;
+pub(crate) mod query;
 pub mod report;
 pub mod scenario_bridge;
 pub mod scenario_cluster;

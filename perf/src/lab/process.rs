@@ -40,8 +40,15 @@ impl Identity {
 /// # Errors
 /// [`Error::Command`] if it can't be started, or fails.
 pub fn run(command: &mut Command) -> Result<(), Error> {
+    output(command).map(drop)
+}
+
+/// As [`run`], and returns the standard output without surrounding white space.
+pub(crate) fn output(command: &mut Command) -> Result<String, Error> {
     let said = match command.output() {
-        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) if output.status.success() => {
+            return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
+        }
         Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
         Err(error) => error.to_string(),
     };

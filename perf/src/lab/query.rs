@@ -14,7 +14,7 @@ use super::Error;
 ///
 /// # Errors
 /// [`Error::File`] if it can't be run, [`Error::Shown`] if it says something else.
-pub(super) fn topic(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Error> {
+pub(crate) fn topic(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Error> {
     let mut command = Command::new(heddle);
     command.arg("--api").arg(api).args(["show", topic, "--json"]);
     let output = command.output().map_err(|e| Error::file("run", heddle, e))?;
@@ -33,16 +33,27 @@ pub(super) fn post(
     body: &Value,
     timeout: Duration,
 ) -> Result<(u16, Value), Error> {
-    let body = body.to_string();
+    let (status, text) = request(api, "POST", path, &body.to_string(), timeout)?;
+    Ok((status, serde_json::from_str(&text).map_err(|_| Error::Shown(text.clone()))?))
+}
+
+/// As [`post`], with any method and with both bodies as text.
+pub(crate) fn request(
+    api: &Path,
+    method: &str,
+    path: &str,
+    body: &str,
+    timeout: Duration,
+) -> Result<(u16, String), Error> {
     let request = format!(
-        "POST {path} HTTP/1.1\r\nhost: heddle\r\nconnection: close\r\n\
+        "{method} {path} HTTP/1.1\r\nhost: heddle\r\nconnection: close\r\n\
          content-length: {}\r\n\r\n{body}",
         body.len()
     );
     let response = exchange(api, &request, timeout).map_err(|e| Error::file("query", api, e))?;
-    let parsed = response.split_once("\r\n\r\n").and_then(|(head, body)| {
-        Some((head.split(' ').nth(1)?.parse().ok()?, serde_json::from_str(body).ok()?))
-    });
+    let parsed = response
+        .split_once("\r\n\r\n")
+        .and_then(|(head, body)| Some((head.split(' ').nth(1)?.parse().ok()?, body.to_owned())));
     parsed.ok_or(Error::Shown(response))
 }
 

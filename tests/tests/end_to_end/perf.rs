@@ -222,3 +222,12 @@ fn limits_are_measured_and_shown_with_their_targets() {
     assert_eq!(target("DNS queries, unlimited"), None);
     assert!(report.figures.iter().flat_map(|figure| &figure.values).all(|value| value.is_finite()));
 }
+
+#[test]
+fn deadlines_are_measured_and_shown_with_their_targets() {
+    let _turn = Turn::take();
+    let report = document(&["deadlines", "control", "--quick", "--json"]);
+    let targets: Vec<_> = report.figures.iter().map(|figure| figure.target).collect();
+    assert_eq!(targets, [10.0, 500.0, 100.0].map(Some), "{report}");
+    assert!(report.figures.iter().all(|figure| figure.values[0] > 0.0), "{report}");
+}

@@ -38,7 +38,7 @@ impl Testbed<'_> {
     }
 
     /// Frames as the first container's kernel would send them to the second.
-    fn stream(&self, size: u16) -> Result<Stream, Error> {
+    pub(crate) fn stream(&self, size: u16) -> Result<Stream, Error> {
         let station = |member: u8| {
             let container = &self.containers[usize::from(member)];
             let link = container.netlink(|netlink| netlink.link(DEVICE))?;

@@ -1,0 +1,76 @@
+//! How soon the hosts of a cluster learn of failures and recoveries.
+
+use std::time::Duration;
+
+use super::overlay;
+use super::rig::Rig;
+use crate::lab::Error;
+use crate::lab::overlay::{Family, HostKind, Topology};
+use crate::lab::switch::Switch;
+use crate::lab::traffic::http::Server;
+
+/// From the manager's crash until another host reports it dead.
+pub(super) fn failure(rig: &Rig<'_>) -> Result<Duration, Error> {
+    kill_manager(rig, &mut start(rig)?)
+}
+
+/// From the first packet after its restart until another host reports it alive.
+pub(super) fn recovery(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let mut hosts = start(rig)?;
+    kill_manager(rig, &mut hosts)?;
+    let _switch = Switch::start(&rig.lab, hosts.host(0), rig.heddle, &without_peers(&hosts, 0))?;
+    rig.reach(&hosts.pair(1, 0, Family::V4))?;
+    wait_for_manager(rig, &hosts, "alive")
+}
+
+/// From a failed health check on the backend's host until another host knows of it.
+pub(super) fn health(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let hosts = start(rig)?;
+    let server = Server::start(hosts.container(1).netns(), 80, "backend")?;
+    let create = "service create front --network web --vip 10.200.1.200 --port 80 --backend web-2 \
+                  --health tcp,interval=100ms,timeout=100ms,rise=1,fall=2";
+    rig.run(hosts.api(0), create)?;
+    let wait = |host, is_up| {
+        rig.wait_until_shown(hosts.api(host), "services", &format!("\"is_up\":{is_up}"))
+    };
+    wait(1, true)?;
+    wait(0, true)?;
+    drop(server);
+    wait(1, false)?;
+    wait(0, false)
+}
+
+/// Three hosts, of which the first is the manager.
+fn start(rig: &Rig<'_>) -> Result<Topology, Error> {
+    let mut hosts = overlay::start(rig, overlay::plan("udp").host(HostKind::Heddle, 1))?;
+    let texts = [0, 1, 2].map(|host| without_peers(&hosts, host));
+    for (switch, text) in hosts.switches().zip(texts) {
+        switch.configure(&text)?;
+        switch.reload()?;
+    }
+    rig.run(hosts.api(0), "cluster init")?;
+    let token = rig.run(hosts.api(0), "cluster token")?;
+    for host in [1, 2] {
+        rig.run(
+            hosts.api(host),
+            &format!("cluster join {token} {}", hosts.plan().host_address(0)),
+        )?;
+        rig.reach(&hosts.pair(host, host - 1, Family::V4))?;
+    }
+    wait_for_manager(rig, &hosts, "alive")?;
+    Ok(hosts)
+}
+
+/// A host's configuration up to its static peers and remotes.
+fn without_peers(hosts: &Topology, host: usize) -> String {
+    hosts.configuration(host).split("[[peer]]").take(1).collect()
+}
+
+fn kill_manager(rig: &Rig<'_>, hosts: &mut Topology) -> Result<Duration, Error> {
+    hosts.take(0).map_or(Ok(()), Switch::kill)?;
+    wait_for_manager(rig, hosts, "dead")
+}
+
+fn wait_for_manager(rig: &Rig<'_>, hosts: &Topology, state: &str) -> Result<Duration, Error> {
+    rig.wait(state, &mut || Ok(rig.show(hosts.api(1), "cluster")?["members"][0]["state"] == state))
+}

@@ -1,0 +1,89 @@
+//! Times of the control plane with a large configuration.
+
+use std::io::{self, Write};
+use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::time::{Duration, Instant};
+
+use super::host::{Host, Port};
+use super::overlay;
+use super::rig::{Rig, TIMEOUT, longest, percentile, with_sockets};
+use crate::lab::network::Kind;
+use crate::lab::{Error, query};
+
+const PEERS: u32 = 67;
+const REMOTES: u32 = 5003;
+const PORTS: u32 = 1003;
+
+/// The method, path and body of each kind of change. `%` stands for the repeat's number.
+#[rustfmt::skip]
+const CHANGES: [(&str, &str, &str); 9] = [
+    ("POST", "peers", r#"{"name": "new-%", "address": "172.30.0.%"}"#),
+    ("PATCH", "peers/new-%", r#"{"address": "172.29.0.%"}"#),
+    ("POST", "remotes", r#"{"name": "r%", "network": "large", "peer": "peer-0", "address": "10.1.254.%"}"#),
+    ("PATCH", "remotes/r%", r#"{"peer": "peer-%"}"#),
+    ("PATCH", "remotes/r%", r#"{"peer": "new-%"}"#),
+    ("POST", "endpoints", r#"{"name": "e%", "network": "large", "kind": "memory"}"#),
+    ("DELETE", "endpoints/e%", ""),
+    ("DELETE", "remotes/r%", ""),
+    ("DELETE", "peers/new-%", ""),
+];
+
+/// A percentile of the time of an API request among many peers and remotes, for the slowest kind of change.
+pub(super) fn change(rig: &Rig<'_>, percent: usize) -> Result<Duration, Error> {
+    let mut plan = overlay::plan("udp");
+    plan.settings.more = large_network("overlay", 2) + &peers_and_remotes();
+    let hosts = overlay::start(rig, plan)?;
+    longest(CHANGES, |(method, path, body)| {
+        percentile(percent, 31, &mut |number| {
+            let [path, body] =
+                [path, body].map(|text| text.replace('%', &(number + 1).to_string()));
+            let started = Instant::now();
+            match query::request(hosts.api(0), method, &format!("/v1/{path}"), &body, TIMEOUT)? {
+                (200..300, _) => Ok(started.elapsed()),
+                (_, error) => Err(Error::Shown(error)),
+            }
+        })
+    })
+}
+
+/// How long a scrape of many ports blocks the control thread, as heddle reports it.
+pub(super) fn metrics(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let host = Host::start(rig, Port::Created(Kind::Tap), &large_network("bridge", PORTS - 2))?;
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 9477));
+    let page = with_sockets(host.host.netns(), address, &|| {
+        let mut stream = TcpStream::connect(address)?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
+        stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: heddle\r\n\r\n")?;
+        io::read_to_string(stream)
+    })?;
+    let name = "heddle_metrics_reading_seconds";
+    let seconds = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    seconds.map(Duration::from_secs_f64).ok_or_else(|| Error::Shown(format!("no metric {name}")))
+}
+
+/// The tables of the network `large` and its in-memory ports.
+fn large_network(driver: &str, ports: u32) -> String {
+    let mut text = format!(
+        "[[network]]\nname = \"large\"\ndriver = \"{driver}\"\nsubnets = [\"10.1.0.0/16\"]\n"
+    );
+    for port in 0..ports {
+        text += &format!("[[port]]\nnetwork = \"large\"\nname = \"m{port}\"\nkind = \"memory\"\n");
+    }
+    text
+}
+
+fn peers_and_remotes() -> String {
+    let mut text = String::new();
+    for peer in 0..PEERS {
+        text +=
+            &format!("[[peer]]\nname = \"peer-{peer}\"\naddress = \"192.0.2.{}\"\n", 100 + peer);
+    }
+    for remote in 0..REMOTES {
+        let (peer, address) =
+            (remote % PEERS, format!("10.1.{}.{}", 1 + remote / 256, remote % 256));
+        text += &format!(
+            "[[remote]]\nnetwork = \"large\"\npeer = \"peer-{peer}\"\naddress = \"{address}\"\n"
+        );
+    }
+    text
+}

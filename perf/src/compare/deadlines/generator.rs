@@ -1,0 +1,76 @@
+//! Whether the packet generator keeps its schedule.
+
+use std::time::Duration;
+
+use pcap_file::PcapError;
+use pcap_file::pcap::{PcapPacket, PcapWriter};
+
+use super::host::{Host, Port};
+use super::rig::{Rig, longest};
+use crate::generator::replay::Replay;
+use crate::generator::{Amount, Bench, Plan, Run, SendBackend, Source};
+use crate::lab::Error;
+use crate::lab::network::Kind;
+use crate::pipeline::measure::on_core;
+
+/// The time of the last frame in the replayed capture.
+const CAPTURE_LENGTH: Duration = Duration::from_millis(300);
+
+pub(super) fn by_af_xdp(rig: &Rig<'_>) -> Result<Duration, Error> {
+    through_heddle(rig, SendBackend::AfXdp, 1)
+}
+
+pub(super) fn by_packet_socket(rig: &Rig<'_>) -> Result<Duration, Error> {
+    through_heddle(rig, SendBackend::PacketSocket, 7)
+}
+
+/// The time in which 10,007 frames cross the in-memory pipeline.
+pub(super) fn in_memory(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
+    let source = Source::Stream(Box::new(host.site.stream(67)?));
+    time_to_receive(rig, &mut Bench::in_memory(rig.cores[1], source)?, 10_007, 1)
+}
+
+/// How late the last frame of a capture is sent, at the original speed or at four times that.
+pub(super) fn replay(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let capture = capture().map_err(|error| Error::Shown(error.to_string()))?;
+    longest([1.0, 4.0], |speed| {
+        let replay =
+            Replay::read(&*capture, speed).map_err(|error| Error::Shown(error.to_string()))?;
+        let mut bench = Bench::in_memory(rig.cores[1], Source::Replay(replay))?;
+        let run = run(rig, &mut bench, Plan { rate: None, burst: 1, amount: Amount::Frames(2) })?;
+        Ok(Duration::from_secs_f64(run.seconds).saturating_sub(CAPTURE_LENGTH.div_f64(speed)))
+    })
+}
+
+fn through_heddle(rig: &Rig<'_>, backend: SendBackend, burst: u64) -> Result<Duration, Error> {
+    let host = Host::start(rig, Port::Created(Kind::VethByAfXdp), "")?;
+    let mut tester = host.site.wire(67, backend)?;
+    let time = time_to_receive(rig, &mut tester.bench, 19_000, burst)?;
+    tester.close()?;
+    Ok(time)
+}
+
+/// Sends at 20 kpps, and returns the time that so many frames take at the rate of arrival.
+fn time_to_receive(
+    rig: &Rig<'_>,
+    bench: &mut Bench,
+    frames: u64,
+    burst: u64,
+) -> Result<Duration, Error> {
+    let run = run(rig, bench, Plan { rate: Some(2e4), burst, amount: Amount::Frames(frames) })?;
+    Duration::try_from_secs_f64(frames as f64 / run.received_per_second())
+        .map_err(|_| Error::Shown("no frame arrived".to_owned()))
+}
+
+fn run(rig: &Rig<'_>, bench: &mut Bench, plan: Plan) -> Result<Run, Error> {
+    Ok(on_core(rig.cores[0], || bench.run(&plan, rig.lab.cancel()))?)
+}
+
+fn capture() -> Result<Vec<u8>, PcapError> {
+    let mut writer = PcapWriter::new(Vec::new())?;
+    for time in [Duration::ZERO, CAPTURE_LENGTH] {
+        writer.write_packet(&PcapPacket::new(time, 64, &[2; 64]))?;
+    }
+    Ok(writer.into_writer())
+}

@@ -1,0 +1,221 @@
+//! Times on one host with two containers.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
+use std::path::PathBuf;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::probe::Probe;
+use super::rig::{ENDS, End, Rig, TIMEOUT, ip, longest, percentile, with_sockets};
+use crate::lab::Error;
+use crate::lab::host::Container;
+use crate::lab::network::{self, DEVICE, Kind, Network};
+use crate::lab::peers::{LinuxBridge, NETWORK, Subject, Testbed};
+use crate::lab::switch::Switch;
+use crate::lab::traffic::Pair;
+use crate::lab::traffic::ping::ping;
+
+/// The device of both containers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Port {
+    /// One that heddle creates.
+    Created(Kind),
+    /// An existing veth, with this `io`.
+    Existing(&'static str),
+}
+
+/// From the start of the process to the first packet: the best of five starts, after a crash or a stop.
+pub(super) fn restart(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
+    let mut host = Host::start(rig, port, "")?;
+    let probes = host.probes(NETWORK.hosts_of(1))?;
+    longest(ENDS, |end| {
+        percentile(0, 5, &mut |_| {
+            host.end(end)?;
+            // A kernel flushes its neighbours when it notices the loss of the carrier: the worst case.
+            rig.wait("the loss of the carrier", &mut || {
+                let link = host.site.containers[0].netlink(|netlink| netlink.link(DEVICE))?;
+                Ok(port != Port::Created(Kind::Tap) || link.is_some_and(|link| !link.running))
+            })?;
+            let started = Instant::now();
+            host.launch()?;
+            longest(&probes, |probe| probe.first_after(rig, started))
+        })
+    })
+}
+
+/// The longest pause of three upgrades.
+pub(super) fn upgrade(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
+    let mut host = Host::start(rig, port, "")?;
+    let _traffic = host.probes(NETWORK.hosts_of(1))?;
+    longest(&mut host.switch, |switch| longest(0..3, |_| rig.upgrade(&host.api, switch)))
+}
+
+/// From readiness after a crash to the first packet of a multicast stream.
+pub(super) fn multicast_restart(rig: &Rig<'_>) -> Result<Duration, Error> {
+    Ok(crash_during_multicast(rig)?.2)
+}
+
+/// The longest gap from then until heddle has learned the group's members again.
+pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let (host, probes, _) = crash_during_multicast(rig)?;
+    let resumed = Instant::now();
+    rig.wait("the groups' members", &mut || {
+        Ok(!rig.show(&host.api, "groups")?.to_string().contains("not_yet_known"))
+    })?;
+    longest(&probes, |probe| probe.longest_gap(rig, resumed))
+}
+
+fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2], Duration), Error> {
+    let mut host = Host::start(rig, Port::Created(Kind::VethByPacketSockets), "")?;
+    let probes =
+        host.probes([[239, 67, 67, 67].into(), [0xff05, 0, 0, 0, 0, 0, 0, 0x67].into()])?;
+    host.end(Switch::kill)?;
+    host.launch()?;
+    let ready = Instant::now();
+    let time = longest(&probes, |probe| probe.first_after(rig, ready))?;
+    Ok((host, probes, time))
+}
+
+/// The longest gap in the host's own traffic on a parent, while heddle starts, changes, crashes and stops.
+pub(super) fn shared_parent(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+    let mut host = Host::new(rig)?;
+    host.add_veth(1)?;
+    let [own, _] = NETWORK.addresses(9);
+    ip(&host.host, &format!("address add {own} dev near1"))?;
+    let [container, lan] = &host.site.containers;
+    let port = network::port(&NETWORK, Kind::VethByPacketSockets, 0, container);
+    host.text += &format!("{}parent = \"near1\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
+    let inbound = Pair { client: lan.netns(), server: host.host.netns(), address: own.addr() };
+    let outbound = Pair { client: host.host.netns(), ..host.site.pair(false) };
+    let probes = [Probe::start(rig, &inbound)?, Probe::start(rig, &outbound)?];
+    let started = Instant::now();
+    for end in ENDS {
+        host.launch()?;
+        rig.reach(&host.site.pair(false))?;
+        rig.run(&host.api, "endpoint create extra --network site --kind memory")?;
+        rig.run(&host.api, "endpoint rm extra")?;
+        host.end(end)?;
+    }
+    longest(&probes, |probe| probe.longest_gap(rig, started))
+}
+
+/// How much later than through a Linux bridge a packet arrives after 50 ms of silence.
+pub(super) fn wake_up(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
+    let baseline = Testbed::new(&rig.lab, rig.heddle, "bridge", rig.cores[1])?;
+    let _bridge = LinuxBridge.connect(&baseline)?;
+    let round_trip = |pair: Pair<'_>| {
+        percentile(50, 31, &mut |_| {
+            thread::sleep(Duration::from_millis(50));
+            let trip = ping(pair.client, pair.address, 1, 56, rig.lab.cancel())?;
+            Ok(if trip.lost() == 0 { Duration::from_secs_f64(trip.p50_us / 1e6) } else { TIMEOUT })
+        })
+    };
+    Ok(round_trip(host.site.pair(false))?.saturating_sub(round_trip(baseline.pair(false))?) / 2)
+}
+
+/// The time in which a gateway refuses a connection, right after another network has flooded its own.
+pub(super) fn gateway_reset(rig: &Rig<'_>, settings: &str) -> Result<Duration, Error> {
+    let other = Network { name: "other", number: 8, ..NETWORK };
+    let flooder = [rig.lab.container("flooder")?];
+    let host = Host::start(rig, Port::Created(Kind::Tap), &(other.tables(&flooder) + settings))?;
+    let (pair, flooded) = (host.site.pair(false), SocketAddr::new(other.gateways()[0], 67));
+    rig.reach(&Pair { client: flooder[0].netns(), address: flooded.ip(), ..pair })?;
+    longest(NETWORK.gateways(), |address| {
+        rig.reach(&Pair { address, ..pair })?;
+        with_sockets(flooder[0].netns(), flooded, &|| {
+            let socket = UdpSocket::bind("0.0.0.0:0")?;
+            (0..5000).try_for_each(|_| socket.send_to(&[0], flooded).map(drop))
+        })?;
+        let (closed, started) = (SocketAddr::new(address, 80), Instant::now());
+        with_sockets(
+            pair.client,
+            closed,
+            &|| match TcpStream::connect_timeout(&closed, TIMEOUT) {
+                Err(error) if error.kind() == ErrorKind::ConnectionRefused => Ok(()),
+                other => other.and(Err(io::Error::other("the port is open"))),
+            },
+        )?;
+        Ok(started.elapsed())
+    })
+}
+
+/// From a missing device's return to the first echo reply through it.
+pub(super) fn device_reappears(rig: &Rig<'_>, io: &'static str) -> Result<Duration, Error> {
+    let host = Host::start(rig, Port::Existing(io), "")?;
+    ip(&host.host, "link set near1 name renamed")?;
+    rig.wait_until_shown(&host.api, "ports", "there is no device")?;
+    ip(&host.host, "link set renamed name near1")?;
+    rig.reach(&host.site.pair(false))
+}
+
+/// A host with two containers on a bridge network.
+pub(super) struct Host<'a> {
+    rig: &'a Rig<'a>,
+    switch: Option<Switch>,
+    /// The configuration.
+    text: String,
+    pub(super) site: Testbed<'a>,
+    pub(super) host: Container,
+    pub(super) api: PathBuf,
+}
+
+impl<'a> Host<'a> {
+    /// Starts heddle with `more` at the end of its configuration, and waits until it forwards.
+    pub(super) fn start(rig: &'a Rig<'a>, port: Port, more: &str) -> Result<Self, Error> {
+        let mut host = Self::new(rig)?;
+        let ports = [host.port(port, 0)?, host.port(port, 1)?].concat();
+        host.text += &(NETWORK.tables(&[]) + &ports + more);
+        host.launch()?;
+        rig.reach(&host.site.pair(false))?;
+        Ok(host)
+    }
+
+    fn new(rig: &'a Rig<'a>) -> Result<Self, Error> {
+        let site = Testbed::new(&rig.lab, rig.heddle, "site", rig.cores[1])?;
+        let host = rig.lab.container("host")?;
+        let text = network::heading(&rig.lab, &host, &[]) + "memory = \"128MiB\"\n";
+        Ok(Self { rig, switch: None, text, site, api: network::api(&rig.lab, &host), host })
+    }
+
+    /// Prepares a container's device, and returns its table in the configuration.
+    fn port(&self, port: Port, member: u8) -> Result<String, Error> {
+        let container = &self.site.containers[usize::from(member)];
+        let io = match port {
+            Port::Created(kind) => return Ok(network::port(&NETWORK, kind, member, container)),
+            Port::Existing(io) => io,
+        };
+        let (mac, [four, six]) = (self.add_veth(member)?, NETWORK.addresses(member));
+        Ok(format!(
+            "[[port]]\nnetwork = \"site\"\nname = \"p{member}\"\nkind = \"device\"\nio = \"{io}\"\n\
+             device = \"near{member}\"\nmac = \"{mac}\"\naddress = [\"{four}\", \"{six}\"]\n"
+        ))
+    }
+
+    /// Connects a container to the host's device `nearN`, and returns the container's MAC address.
+    fn add_veth(&self, member: u8) -> Result<String, Error> {
+        let container = &self.site.containers[usize::from(member)];
+        let (mac, netns) = (format!("02:67:00:00:00:{member:02x}"), container.netns_name());
+        let peer = format!("peer name {DEVICE} address {mac} netns {netns}");
+        ip(&self.host, &format!("link add near{member} up type veth {peer}"))?;
+        let [four, six] =
+            NETWORK.addresses(member).map(|own| format!("address add {own} dev {DEVICE}"));
+        ip(container, &format!("link set {DEVICE} up; {four}; {six} nodad"))?;
+        Ok(mac)
+    }
+
+    fn launch(&mut self) -> Result<(), Error> {
+        self.switch = Some(Switch::start(&self.rig.lab, &self.host, self.rig.heddle, &self.text)?);
+        Ok(())
+    }
+
+    fn end(&mut self, end: End) -> Result<(), Error> {
+        self.switch.take().map_or(Ok(()), end)
+    }
+
+    fn probes(&self, [four, six]: [IpAddr; 2]) -> Result<[Probe; 2], Error> {
+        let start = |address| Probe::start(self.rig, &Pair { address, ..self.site.pair(false) });
+        Ok([start(four)?, start(six)?])
+    }
+}

@@ -1,0 +1,110 @@
+//! `heddle perf deadlines`: how long restarts, changes and failures take, each with an upper bound.
+//! The end-to-end tests check the behaviour and the loss in the same situations.
+
+mod cluster;
+mod control;
+mod docker;
+mod generator;
+mod host;
+mod overlay;
+mod probe;
+mod rig;
+
+use std::time::Duration;
+
+use super::Comparison;
+use super::table::{Reading, Table};
+use crate::document::{Better, HEDDLE};
+use crate::lab::Error;
+use crate::lab::host::Lab;
+use crate::lab::network::Kind::{Tap, VethByAfXdp, VethByPacketSockets};
+use crate::lab::overlay::Encryption::Agreed;
+use host::Port::{Created, Existing};
+use rig::Rig;
+
+/// A group (its name on the command line), a workload, the target in milliseconds, and one measurement.
+type Row = (&'static str, &'static str, u32, fn(&Rig<'_>) -> Result<Duration, Error>);
+
+#[rustfmt::skip]
+const ROWS: &[Row] = &[
+    ("restart", "first packet, TAP", 100, |rig| host::restart(rig, Created(Tap))),
+    ("restart", "first packet, veth, af_packet", 100, |rig| host::restart(rig, Created(VethByPacketSockets))),
+    ("restart", "first packet, veth, af_xdp", 1000, |rig| host::restart(rig, Created(VethByAfXdp))),
+    ("restart", "first packet, device, af_packet", 100, |rig| host::restart(rig, Existing("af_packet"))),
+    ("restart", "first packet, device, af_xdp", 1000, |rig| host::restart(rig, Existing("af_xdp"))),
+    ("restart", "first packet, overlay, udp", 1000, |rig| overlay::restart(rig, "udp")),
+    ("restart", "first packet, overlay, af_xdp", 1000, |rig| overlay::restart(rig, "af_xdp")),
+    ("restart", "first multicast packet", 3000, host::multicast_restart),
+    ("restart", "multicast gap while relearning", 200, host::multicast_gap),
+    ("restart", "host's gap, parent, af_packet", 150, |rig| host::shared_parent(rig, "af_packet")),
+    ("restart", "host's gap, parent, af_xdp", 150, |rig| host::shared_parent(rig, "af_xdp")),
+    ("restart", "host's gap, underlay, af_xdp", 150, overlay::shared_underlay),
+    ("upgrade", "pause, TAP", 100, |rig| host::upgrade(rig, Created(Tap))),
+    ("upgrade", "pause, veth, af_packet", 100, |rig| host::upgrade(rig, Created(VethByPacketSockets))),
+    ("upgrade", "pause, veth, af_xdp", 100, |rig| host::upgrade(rig, Created(VethByAfXdp))),
+    ("upgrade", "pause, device, af_packet", 100, |rig| host::upgrade(rig, Existing("af_packet"))),
+    ("upgrade", "pause, device, af_xdp", 100, |rig| host::upgrade(rig, Existing("af_xdp"))),
+    ("upgrade", "pause, 100,000 connections, udp", 100, |rig| overlay::upgrade(rig, "udp")),
+    ("upgrade", "pause, 100,000 connections, af_xdp", 100, |rig| overlay::upgrade(rig, "af_xdp")),
+    ("host", "wake-up of an idle worker", 2, host::wake_up),
+    ("host", "gateway's reset, kernel", 900, |rig| host::gateway_reset(rig, "")),
+    ("host", "gateway's reset, own stack", 900, |rig| host::gateway_reset(rig, "[outside]\nsubnets = []\n")),
+    ("host", "device reappears, af_packet", 1000, |rig| host::device_reappears(rig, "af_packet")),
+    ("host", "device reappears, af_xdp", 1000, |rig| host::device_reappears(rig, "af_xdp")),
+    ("control", "API change, median", 10, |rig| control::change(rig, 50)),
+    ("control", "API change, maximum", 500, |rig| control::change(rig, 100)),
+    ("control", "reading the metrics of 1,003 ports", 100, control::metrics),
+    ("overlay", "container moves", 1000, overlay::container_moves),
+    ("overlay", "host renumbered, udp", 1000, |rig| overlay::renumber(rig, "udp")),
+    ("overlay", "host renumbered, af_xdp", 1000, |rig| overlay::renumber(rig, "af_xdp")),
+    ("overlay", "address restored, udp", 1000, |rig| overlay::address_restored(rig, "udp")),
+    ("overlay", "address restored, af_xdp", 1000, |rig| overlay::address_restored(rig, "af_xdp")),
+    ("overlay", "gap while publishing", 200, |rig| overlay::publish(rig, None)),
+    ("overlay", "gap while publishing, encrypted", 200, |rig| overlay::publish(rig, Some(Agreed))),
+    ("overlay", "rekeying interval, set to 1 s", 2000, overlay::rekeying),
+    ("cluster", "killed host is reported dead", 5000, cluster::failure),
+    ("cluster", "restarted host is reported alive", 1000, cluster::recovery),
+    ("cluster", "backend's health reaches a peer", 1000, cluster::health),
+    ("docker", "container run, over Docker's bridge", 100, docker::overhead),
+    ("generator", "19,000 frames at 20 kpps, af_xdp", 1000, generator::by_af_xdp),
+    ("generator", "19,000 frames at 20 kpps, af_packet", 1000, generator::by_packet_socket),
+    ("generator", "10,007 frames at 20 kpps, memory", 2000, generator::in_memory),
+    ("generator", "delay of a replay's last frame", 100, generator::replay),
+];
+
+const QUANTITY: &str = "time";
+
+/// The names of the groups of rows.
+pub(super) fn groups() -> impl Iterator<Item = &'static str> {
+    ROWS.chunk_by(|one, next| one.0 == next.0).map(|rows| rows[0].0)
+}
+
+/// Measures the selected rows, each repeat in a new lab. Returns a line for each row that failed.
+/// A row that needs a missing program is listed as unavailable instead.
+pub(super) fn measure(
+    lineup: &Comparison<'_>,
+    table: &mut Table<'_>,
+) -> Result<Vec<String>, Error> {
+    let mut failures = Vec::new();
+    for (group, workload, target, measure) in
+        ROWS.iter().filter(|row| lineup.options.selects(row.0))
+    {
+        let workload = format!("{group}: {workload}");
+        lineup.begin(&workload);
+        let measured = (0..lineup.effort.repeats).try_for_each(|_| {
+            let lab = Lab::new(lineup.cancel.clone())?;
+            let time = measure(&Rig { lab, heddle: &lineup.options.heddle, cores: lineup.cores })?;
+            let reading = Reading::new(QUANTITY, "ms", Better::Lower, time.as_secs_f64() * 1e3);
+            table.add(&workload, HEDDLE, reading);
+            lineup.cancel.check()
+        });
+        lineup.cancel.check()?;
+        table.target(&workload, QUANTITY, HEDDLE, f64::from(*target));
+        match measured {
+            Ok(()) => {}
+            Err(Error::Unavailable(reason)) => table.lacks(&workload, reason),
+            Err(error) => failures.push(format!("{workload}: {error}")),
+        }
+    }
+    Ok(failures)
+}

@@ -1,0 +1,186 @@
+//! Times on an overlay network between hosts with a static configuration.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::{Duration, Instant};
+
+use super::probe::Probe;
+use super::rig::{ENDS, End, Rig, ip, longest, with_sockets};
+use crate::lab::Error;
+use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
+use crate::lab::switch::Switch;
+use crate::lab::traffic::Pair;
+use crate::lab::underlay::{DEVICE, Underlay};
+
+/// From a host's readiness to the first packet: after a crash, a stop, and a crash with a new MAC address.
+pub(super) fn restart(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+    let mut hosts = start(rig, plan(io))?;
+    let probes = probes(rig, &hosts)?;
+    let cases: [(End, bool); 3] =
+        [(Switch::kill, false), (Switch::stop, false), (Switch::kill, true)];
+    longest(cases, |(end, has_new_mac)| {
+        hosts.take(1).map_or(Ok(()), end)?;
+        if has_new_mac {
+            ip(hosts.host(1), &format!("link set {DEVICE} address 02:00:00:00:02:67"))?;
+        }
+        hosts.launch(&rig.lab, rig.heddle, 1)?;
+        let ready = Instant::now();
+        longest(&probes, |probe| probe.first_after(rig, ready))
+    })
+}
+
+/// The longest gap in the host's own traffic on an AF_XDP underlay, while heddle crashes, stops and starts.
+pub(super) fn shared_underlay(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let mut hosts = start(rig, plan("af_xdp"))?;
+    let (probe, started) = (Probe::start(rig, &host_pair(&hosts))?, Instant::now());
+    for end in ENDS {
+        hosts.take(1).map_or(Ok(()), end)?;
+        hosts.launch(&rig.lab, rig.heddle, 1)?;
+        reach(rig, &hosts, [0, 1])?;
+    }
+    probe.longest_gap(rig, started)
+}
+
+/// The longest pause in upgrades of both hosts, with encryption and 100,000 conntrack entries.
+pub(super) fn upgrade(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+    let mut plan = Plan { encryption: Some(Encryption::Agreed), ..plan(io) };
+    let ports = "{ target = 80, protocol = \"udp\" }, { target = 81, protocol = \"udp\" }";
+    plan.settings.more = service(&plan, ports) + "idle = { udp = \"5m\" }\n";
+    let mut hosts = start(rig, plan)?;
+    let vip = |port| SocketAddr::from((VIP, port));
+    rig.wait("100,000 connections", &mut || {
+        with_sockets(hosts.container(0).netns(), vip(80), &|| {
+            for socket in (1024..=u16::MAX).flat_map(|port| UdpSocket::bind(("0.0.0.0", port))) {
+                socket.send_to(&[0], vip(80))?;
+                socket.send_to(&[0], vip(81))?;
+            }
+            Ok(())
+        })?;
+        Ok(rig.show(hosts.api(0), "connections")?["omitted"].as_u64() >= Some(100_000))
+    })?;
+    let _traffic = probes(rig, &hosts)?;
+    let apis = [0, 1].map(|host| hosts.api(host).to_owned());
+    longest(apis.iter().zip(hosts.switches()), |(api, switch)| rig.upgrade(api, switch))
+}
+
+/// From the reload that moves a container to another host until containers on all hosts reach it.
+pub(super) fn container_moves(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let mut hosts = start(rig, plan("udp").host(HostKind::Heddle, 2))?;
+    longest([1, 0], |host| {
+        hosts.relocate(&rig.lab, 3, host)?;
+        (0..3).map(|client| reach(rig, &hosts, [client, 3])).sum()
+    })
+}
+
+/// From the reload that changes a host's address until containers reach each other at it.
+pub(super) fn renumber(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+    let mut plan = plan(io);
+    let mut hosts = start(rig, plan.clone())?;
+    let address = plan.underlay.address(6);
+    ip(hosts.host(1), &format!("address add {address}/24 dev {DEVICE}"))?;
+    rig.reach(&Pair { address, ..host_pair(&hosts) })?;
+    plan.renumbered.insert(1, address);
+    hosts.replan(plan)?;
+    let applied = rig.wait_until_shown(hosts.api(0), "peers", &address.to_string())?;
+    Ok(applied + reach(rig, &hosts, [0, 1])?)
+}
+
+/// From the return of the underlay's address to the first packet, whether or not heddle noticed its absence.
+pub(super) fn address_restored(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
+    let mut plan = plan(io);
+    plan.settings.finds_address = true;
+    let (address, hosts) = (plan.host_address(0), start(rig, plan)?);
+    let probe = Probe::start(rig, &hosts.pair(0, 1, Family::V4))?;
+    longest([false, true], |is_noticed| {
+        ip(hosts.host(0), &format!("address flush dev {DEVICE}"))?;
+        if is_noticed {
+            rig.wait_until_shown(hosts.api(0), "ports", "no address")?;
+        }
+        ip(hosts.host(0), &format!("address add {address}/24 dev {DEVICE}"))?;
+        probe.first_after(rig, Instant::now())
+    })
+}
+
+/// The longest gap while the first published port moves the underlay to AF_XDP, and the last one moves it back.
+pub(super) fn publish(rig: &Rig<'_>, encryption: Option<Encryption>) -> Result<Duration, Error> {
+    let mut plan = Plan { encryption, ..plan("auto") };
+    plan.settings.underlay += "direct_return = true\n";
+    let mut hosts = start(rig, plan.clone())?;
+    let (probes, started) = (probes(rig, &hosts)?, Instant::now());
+    let published = service(&plan, "{ target = 80, published = 8080 }");
+    for (more, io) in [(published, "\"af_xdp"), (String::new(), "\"udp (")] {
+        plan.settings.more = more;
+        hosts.replan(plan.clone())?;
+        for host in [0, 1] {
+            rig.wait_until_shown(hosts.api(host), "ports", io)?;
+        }
+    }
+    longest(&probes, |probe| probe.longest_gap(rig, started))
+}
+
+/// The mean time between new outbound SAs, with a rotation time of one second.
+pub(super) fn rekeying(rig: &Rig<'_>) -> Result<Duration, Error> {
+    const ROTATIONS: u32 = 5;
+    let mut plan = Plan { encryption: Some(Encryption::Agreed), ..plan("udp") };
+    plan.settings.more = "[encryption]\nrotate = { time = \"1s\" }\n".to_owned();
+    let hosts = start(rig, plan)?;
+    let _traffic = probes(rig, &hosts)?;
+    let spi = || -> Result<_, Error> {
+        let shown = rig.show(hosts.api(0), "sas")?;
+        let mut sas = shown["sas"].as_array().into_iter().flatten();
+        Ok(sas.find(|sa| sa["direction"] == "out").map(|sa| sa["spi"].clone()))
+    };
+    let rotation = || {
+        let before = spi()?;
+        rig.wait("a new SA", &mut || Ok(spi()? != before))
+    };
+    rotation()?;
+    let started = Instant::now();
+    (0..ROTATIONS).try_for_each(|_| rotation().map(drop))?;
+    Ok(started.elapsed() / ROTATIONS)
+}
+
+/// Two hosts with a TAP each, so that workers forward every packet.
+pub(super) fn plan(io: &str) -> Plan {
+    let mut plan = Plan::pair("", Underlay::default(), [HostKind::Heddle; 2]);
+    plan.settings.underlay = format!("io = \"{io}\"\n");
+    plan
+}
+
+/// Starts the hosts, and waits until the first two containers reach each other.
+pub(super) fn start(rig: &Rig<'_>, plan: Plan) -> Result<Topology, Error> {
+    let hosts = Topology::start(&rig.lab, rig.heddle, plan)?;
+    if hosts.plan().encryption.is_some() {
+        for host in [0, 1] {
+            rig.wait_until_shown(hosts.api(host), "sas", "\"out\"")?;
+        }
+    }
+    reach(rig, &hosts, [0, 1])?;
+    Ok(hosts)
+}
+
+/// The time until one container reaches another over IPv4 and IPv6.
+fn reach(rig: &Rig<'_>, hosts: &Topology, [client, server]: [usize; 2]) -> Result<Duration, Error> {
+    Family::BOTH.into_iter().map(|family| rig.reach(&hosts.pair(client, server, family))).sum()
+}
+
+/// Flows to the second container over IPv4 and IPv6, and one back.
+fn probes(rig: &Rig<'_>, hosts: &Topology) -> Result<[Probe; 3], Error> {
+    let start = |from: usize, family| Probe::start(rig, &hosts.pair(from, 1 - from, family));
+    Ok([start(0, Family::V4)?, start(0, Family::V6)?, start(1, Family::V4)?])
+}
+
+fn host_pair(hosts: &Topology) -> Pair<'_> {
+    let [client, server] = [0, 1].map(|host| hosts.host(host).netns());
+    Pair { client, server, address: hosts.plan().host_address(1) }
+}
+
+/// The table of a service whose backend is the second container.
+fn service(plan: &Plan, ports: &str) -> String {
+    let [backend, _] = plan.addresses(1);
+    format!(
+        "[[service]]\nname = \"front\"\nnetwork = \"web\"\nvip = \"{VIP}\"\nports = [{ports}]\n\
+         backends = [{{ address = \"{backend}\" }}]\n"
+    )
+}
+
+const VIP: Ipv4Addr = Ipv4Addr::new(10, 200, 1, 200);

@@ -1,0 +1,76 @@
+//! A UDP flow in the background that records when its datagrams arrive.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use super::rig::{Rig, with_sockets};
+use crate::lab::Error;
+use crate::lab::traffic::Pair;
+
+/// The time between datagrams, and so the resolution of the arrival times.
+const INTERVAL: Duration = Duration::from_millis(1);
+
+/// The flow ends when this is dropped.
+pub(super) struct Probe(Arc<Mutex<Vec<Instant>>>);
+
+impl Probe {
+    /// Starts a flow to the pair's address, which may be a multicast group, and waits for its first arrival.
+    pub(super) fn start(rig: &Rig<'_>, pair: &Pair<'_>) -> Result<Self, Error> {
+        let (client, server, address) = open(pair)?;
+        let probe = Self(Arc::default());
+        let arrivals = Arc::downgrade(&probe.0);
+        thread::spawn(move || {
+            while let Some(probe) = arrivals.upgrade().map(Self) {
+                // A failure shows as a gap.
+                let _ = client.send_to(&[0], address);
+                thread::sleep(INTERVAL);
+                while server.recv(&mut [0]).is_ok() {
+                    probe.arrivals().push(Instant::now());
+                }
+            }
+        });
+        probe.first_after(rig, Instant::now())?;
+        Ok(probe)
+    }
+
+    /// The time from `moment` to the next arrival, for which it waits.
+    pub(super) fn first_after(&self, rig: &Rig<'_>, moment: Instant) -> Result<Duration, Error> {
+        rig.wait("a datagram", &mut || Ok(self.arrivals().last() > Some(&moment)))?;
+        let arrivals = self.arrivals();
+        Ok(arrivals[arrivals.partition_point(|at| *at <= moment)] - moment)
+    }
+
+    /// The longest time between two arrivals, from `since` to the next arrival after this call.
+    pub(super) fn longest_gap(&self, rig: &Rig<'_>, since: Instant) -> Result<Duration, Error> {
+        self.first_after(rig, Instant::now())?;
+        let arrivals = self.arrivals();
+        let gaps = arrivals.windows(2).filter(|pair| pair[1] > since).map(|pair| pair[1] - pair[0]);
+        Ok(gaps.max().unwrap_or_default())
+    }
+
+    fn arrivals(&self) -> MutexGuard<'_, Vec<Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The non-blocking sockets of the client and the server, and the destination.
+fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
+    let any = SocketAddr::from((Ipv6Addr::UNSPECIFIED, 0));
+    let bind = || -> std::io::Result<UdpSocket> {
+        let socket = UdpSocket::bind(any)?;
+        socket.set_nonblocking(true)?;
+        Ok(socket)
+    };
+    let (port, server) = with_sockets(pair.server, any, &|| {
+        let socket = bind()?;
+        match pair.address {
+            address if !address.is_multicast() => {}
+            IpAddr::V4(group) => socket.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED)?,
+            IpAddr::V6(group) => socket.join_multicast_v6(&group, 0)?,
+        }
+        Ok((socket.local_addr()?.port(), socket))
+    })?;
+    Ok((with_sockets(pair.client, any, &bind)?, server, SocketAddr::new(pair.address, port)))
+}

@@ -1,0 +1,127 @@
+//! The lab of one measurement, and the steps that the measurements share.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dataplane::device::netns::Netns;
+use serde_json::Value;
+
+use crate::lab::host::{Container, Lab};
+use crate::lab::switch::Switch;
+use crate::lab::traffic::ping::until_answered;
+use crate::lab::traffic::{self, Pair};
+use crate::lab::{Error, process, query};
+
+/// The limit of every wait. It is far above all targets.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A crash, and an orderly stop.
+pub(super) const ENDS: [End; 2] = [Switch::kill, Switch::stop];
+pub(super) type End = fn(Switch) -> Result<(), Error>;
+
+pub(super) struct Rig<'a> {
+    pub(super) lab: Lab,
+    pub(super) heddle: &'a Path,
+    /// For the generator and for the worker.
+    pub(super) cores: [usize; 2],
+}
+
+impl Rig<'_> {
+    /// Runs a heddle command, whose arguments have no spaces, and returns its output.
+    pub(super) fn run(&self, api: &Path, arguments: &str) -> Result<String, Error> {
+        process::output(Command::new(self.heddle).arg("--api").arg(api).args(arguments.split(' ')))
+    }
+
+    pub(super) fn show(&self, api: &Path, topic: &str) -> Result<Value, Error> {
+        query::topic(self.heddle, api, topic)
+    }
+
+    /// The time until a condition holds.
+    pub(super) fn wait(
+        &self,
+        what: &str,
+        holds: &mut dyn FnMut() -> Result<bool, Error>,
+    ) -> Result<Duration, Error> {
+        let started = Instant::now();
+        while !holds()? {
+            self.lab.cancel().check()?;
+            if started.elapsed() > TIMEOUT {
+                return Err(timed_out(what));
+            }
+            thread::sleep(Duration::from_millis(2));
+        }
+        Ok(started.elapsed())
+    }
+
+    /// The time until the text of `heddle show TOPIC --json` contains `text`.
+    pub(super) fn wait_until_shown(
+        &self,
+        api: &Path,
+        topic: &str,
+        text: &str,
+    ) -> Result<Duration, Error> {
+        self.wait(text, &mut || Ok(self.show(api, topic)?.to_string().contains(text)))
+    }
+
+    /// The time until an echo request is answered.
+    pub(super) fn reach(&self, pair: &Pair<'_>) -> Result<Duration, Error> {
+        let time = until_answered(pair.client, pair.address, TIMEOUT, self.lab.cancel())?;
+        time.ok_or_else(|| timed_out("an echo reply"))
+    }
+
+    /// Runs `heddle upgrade`, and returns the pause in forwarding that it reports.
+    pub(super) fn upgrade(&self, api: &Path, switch: &mut Switch) -> Result<Duration, Error> {
+        #[derive(serde::Deserialize)]
+        struct Report {
+            pid: u32,
+            pause_us: u64,
+        }
+        let text = self.run(api, "upgrade --json")?;
+        let report: Report = serde_json::from_str(&text).map_err(|_| Error::Shown(text.clone()))?;
+        switch.follow(&self.lab, report.pid)?;
+        Ok(Duration::from_micros(report.pause_us))
+    }
+}
+
+fn timed_out(what: &str) -> Error {
+    Error::Shown(format!("timed out after {TIMEOUT:?} waiting for {what}"))
+}
+
+/// Runs `ip` in a namespace, once for each part of `commands` between "; ".
+pub(super) fn ip(container: &Container, commands: &str) -> Result<(), Error> {
+    let run = |command: &str| process::run(Command::new("ip").args(command.split(' ')));
+    container.netns().run(|| commands.split("; ").try_for_each(run))?
+}
+
+/// Runs socket calls that concern `address` in a namespace.
+pub(super) fn with_sockets<T: Send>(
+    netns: &Netns,
+    address: SocketAddr,
+    work: &(dyn Fn() -> io::Result<T> + Sync),
+) -> Result<T, Error> {
+    let failed = |source| traffic::Error::Socket { operation: "use a socket for", address, source };
+    Ok(netns.run(work)?.map_err(failed)?)
+}
+
+/// The longest of the times that `measure` returns for some cases.
+pub(super) fn longest<T>(
+    cases: impl IntoIterator<Item = T>,
+    mut measure: impl FnMut(T) -> Result<Duration, Error>,
+) -> Result<Duration, Error> {
+    cases.into_iter().try_fold(Duration::ZERO, |longest, case| Ok(longest.max(measure(case)?)))
+}
+
+/// A percentile of the times that `measure` returns for the numbers below `count`.
+pub(super) fn percentile(
+    percent: usize,
+    count: usize,
+    measure: &mut dyn FnMut(usize) -> Result<Duration, Error>,
+) -> Result<Duration, Error> {
+    let mut times = (0..count).map(measure).collect::<Result<Vec<_>, _>>()?;
+    times.sort_unstable();
+    Ok(times[(count - 1) * percent / 100])
+}
