@@ -112,9 +112,14 @@ pub(crate) fn defaults_to_taps() -> bool {
     std::env::var_os("HEDDLE_TAPS").is_some()
 }
 
-/// The line that sets `host.offload` to `HEDDLE_OFFLOAD`. It is empty if the settings in `host` have that key.
+/// The value of `host.offload` that `HEDDLE_OFFLOAD` requests.
+pub(crate) fn offload_setting() -> Option<String> {
+    std::env::var("HEDDLE_OFFLOAD").ok()
+}
+
+/// The line for [`offload_setting`]. It is empty if the settings in `host` have that key.
 pub(crate) fn offload_line(host: &str) -> String {
-    let setting = std::env::var("HEDDLE_OFFLOAD").ok().filter(|_| !host.contains("offload"));
+    let setting = offload_setting().filter(|_| !host.contains("offload"));
     setting.map(|setting| format!("offload = \"{setting}\"\n")).unwrap_or_default()
 }
 

@@ -11,7 +11,7 @@ use perf::lab::traffic::ping::ping;
 use perf::lab::traffic::tcp::{self, Amount, Bulk, Direction};
 use serde_json::Value;
 
-use crate::plan::{defaults_to_taps, offload_line};
+use crate::plan::{defaults_to_taps, offload_line, offload_setting};
 use crate::{End, PATIENCE, Turn, eventually, heddle, next_heddle};
 
 /// Several hosts with their containers on an overlay network, alive. Everything panics that does
@@ -29,9 +29,10 @@ impl Sites {
     /// Builds all of it, and waits until every container's device lets packets through.
     ///
     /// In place of the plan's TAPs, containers get the device that a container engine would give them: a veth,
-    /// unless the network is encrypted.
+    /// unless the network is encrypted. With `HEDDLE_OFFLOAD` it is always a veth.
     pub fn start(plan: Plan) -> Self {
-        let has_veths = plan.encryption.is_none() && !defaults_to_taps();
+        let has_veths =
+            (plan.encryption.is_none() || offload_setting().is_some()) && !defaults_to_taps();
         Self::with(plan, if has_veths { Kind::VethByPacketSockets } else { Kind::Tap })
     }
 

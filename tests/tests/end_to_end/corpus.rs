@@ -1,9 +1,15 @@
-//! The fuzz targets' corpora, as a regression: whatever was once worth keeping is borne.
+//! The fuzz targets without libFuzzer: their corpora, and seeded mutations of those.
 
 use std::fs;
+use std::ops::Range;
+use std::panic::catch_unwind;
 use std::path::PathBuf;
 
-use tests::hostile;
+use tests::hostile::{self, Random};
+
+/// Values at the limits of common fields.
+const LIMITS: [&str; 9] =
+    ["", "0", "-1", "255", "65535", "65536", "4294967295", "18446744073709551615", "null"];
 
 /// The inputs of a target, by the names of their files: so many at least.
 fn corpus(target: &str, least: usize) -> Vec<(PathBuf, Vec<u8>)> {
@@ -13,6 +19,86 @@ fn corpus(target: &str, least: usize) -> Vec<(PathBuf, Vec<u8>)> {
     files.sort();
     assert!(files.len() >= least, "only {} inputs in {}", files.len(), directory.display());
     files.into_iter().map(|file| (file.clone(), fs::read(file).unwrap())).collect()
+}
+
+/// Runs a target on `count` mutations of its corpus. An input that fails is saved.
+fn fuzz(target: &str, count: u64, run: fn(&[u8])) {
+    let number =
+        |name, default: u64| std::env::var(name).map_or(default, |n| n.parse().expect(name));
+    let mut random = Random::new(number("HEDDLE_SEED", 67));
+    let corpus = corpus(target, 1);
+    for _ in 0..count * number("HEDDLE_MUTATIONS", 1) {
+        let mut input = corpus[random.below(corpus.len())].1.clone();
+        for _ in 0..=random.below(3) {
+            let donor = &corpus[random.below(corpus.len())].1;
+            mutate(&mut input, donor, &mut random);
+        }
+        if catch_unwind(|| run(&input)).is_err() {
+            let file = PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("failed-{target}"));
+            fs::write(&file, input).unwrap();
+            panic!("the target `{target}` fails on {}", file.display());
+        }
+    }
+}
+
+/// Changes a byte, a word or a line. The last two usually leave text well-formed.
+fn mutate(input: &mut Vec<u8>, donor: &[u8], random: &mut Random) {
+    let word: fn(&u8) -> bool = u8::is_ascii_alphanumeric;
+    let line: fn(&u8) -> bool = |&byte| byte != b'\n';
+    let at = random.below(input.len() + 1);
+    let donor_at = random.below(donor.len() + 1);
+    let byte = at..input.len().min(at + 1);
+    let (old, new) = match random.below(8) {
+        0 => (at..input.len(), Vec::new()),
+        1 => (byte, vec![random.byte()]),
+        2 => (byte, vec![input.get(at).unwrap_or(&0) ^ (1 << random.below(8))]),
+        3 | 4 => (span(input, at, word), random.choose(&LIMITS).into()),
+        5 => (span(input, at, word), donor[span(donor, donor_at, word)].to_vec()),
+        _ => (span(input, at, line), donor[span(donor, donor_at, line)].to_vec()),
+    };
+    input.splice(old, new);
+}
+
+/// The longest range around `at` whose bytes all match.
+fn span(bytes: &[u8], at: usize, matches: fn(&u8) -> bool) -> Range<usize> {
+    let before = bytes[..at].iter().rev().take_while(|byte| matches(byte)).count();
+    let after = bytes[at..].iter().take_while(|byte| matches(byte)).count();
+    at - before..at + after
+}
+
+#[test]
+fn mutated_frames_are_handled() {
+    fuzz("frame", 1000, hostile::bear);
+}
+
+#[test]
+fn mutated_configurations_are_handled() {
+    fuzz("config", 5000, |bytes| hostile::configure(&String::from_utf8_lossy(bytes)));
+}
+
+#[test]
+fn mutated_key_exchange_messages_are_handled() {
+    fuzz("message", 5000, |bytes| hostile::listen(&String::from_utf8_lossy(bytes)));
+}
+
+#[test]
+fn mutated_dns_messages_are_handled() {
+    fuzz("names", 50_000, hostile::ask);
+}
+
+#[test]
+fn mutated_gossip_datagrams_are_handled() {
+    fuzz("datagram", 5000, hostile::hear);
+}
+
+#[test]
+fn mutated_cluster_requests_are_handled() {
+    fuzz("request", 1000, |bytes| hostile::serve(&String::from_utf8_lossy(bytes)));
+}
+
+#[test]
+fn mutated_plugin_requests_are_handled() {
+    fuzz("door", 30, |bytes| drop(hostile::knock(&String::from_utf8_lossy(bytes))));
 }
 
 #[test]
