@@ -93,7 +93,7 @@ impl Installer {
         }
     }
 
-    /// Revokes the flow and the template of a packet's replies if they would not undo the packet's
+    /// Revokes the flows and the template of a packet's replies if they would not undo the packet's
     /// translation: it then belongs to another connection.
     fn check_reply(&self, tables: &Tables, arrived: Fields, way: Egress, packet: &Packet) {
         let left = self.devices.leaving(tables, way, packet.data());
@@ -106,6 +106,8 @@ impl Installer {
         };
         conflict(left, arrived).into_iter().for_each(supersede);
         conflict(left.any_source_port(), arrived.any_source_port()).inspect(Entry::retire);
+        // A new backend's flow for any ports is in the table until the revalidation.
+        conflict(left.any_ports(), arrived.any_ports()).inspect(Entry::retire);
     }
 
     /// Installs the flow of a missed packet, and for a SYN that of its replies.

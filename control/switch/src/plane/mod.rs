@@ -340,6 +340,10 @@ impl Plane {
     ///
     /// [`PlaneError::Stuck`] when a worker does not come round.
     pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
+        if tables.served != self.served && self.heritage.is_none() {
+            // Only established connections are reset, and the kernel may have completed a handshake.
+            self.sweep_flows();
+        }
         self.close_services(&tables);
         let generation = self.tables.publish(Arc::new(tables));
         self.settle(generation)?;

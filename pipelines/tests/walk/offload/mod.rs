@@ -62,6 +62,16 @@ fn a_bad_header_checksum_is_not_routed_in_an_offloaded_flow() {
 }
 
 #[test]
+fn a_new_backends_reply_is_translated_before_the_revalidation() {
+    let mut offloaded = Offloaded::new(with_backends(&[(2, 1)]));
+    assert!(!offloaded.send(1, &direct(1, 40_000, ACK)));
+    offloaded.change_without_revocation(|tables| offer(tables, [service(VIPS[0], TCP, &[(1, 1)])]));
+    assert!(!offloaded.send(0, &request(SYN)));
+    let by_kernel = offloaded.run(1, &reply(SYN | ACK)).unwrap();
+    assert_eq!(offloaded.bench.send(1, &reply(SYN | ACK)).only(0), by_kernel);
+}
+
+#[test]
 fn a_reset_connection_stays_ended() {
     let mut offloaded = connected();
     offloaded.sweep_after(TICK);
