@@ -248,7 +248,8 @@ impl Tester {
         let conditions = watch.stop(longest_gap);
         self.settle(sent);
         let (arrivals, latencies) = (self.sink.arrivals(), self.sink.latencies().clone());
-        let intended = intended.max(plan.planned());
+        // A capture can end before the plan does.
+        let intended = if self.source.is_over() { intended } else { intended.max(plan.planned()) };
         Run { intended, sent, seconds, missed: 0, arrivals, latencies, conditions }
     }
 
