@@ -19,8 +19,8 @@ pub struct Firewalld {
 
 const POLICY: &str = "<policy context=\"default\"><allow own=\"*\"/>\
     <allow send_destination=\"*\"/><allow receive_sender=\"*\"/></policy>";
-const START: &str = "for directory in /run /var/log /etc/firewalld; do
-    mount -t tmpfs tmpfs $directory; done; exec firewalld --nofork --nopid";
+const START: &str = "for directory in /run/firewalld /var/log /etc/firewalld; do
+    mount --mkdir -t tmpfs tmpfs $directory; done; exec firewalld --nofork --nopid";
 
 impl Firewalld {
     /// Starts it, and waits until its rules are in force.

@@ -68,17 +68,17 @@ fn span(bytes: &[u8], at: usize, matches: fn(&u8) -> bool) -> Range<usize> {
 
 #[test]
 fn mutated_frames_are_handled() {
-    fuzz("frame", 1000, hostile::bear);
+    fuzz("frame", 10_000, hostile::bear);
 }
 
 #[test]
 fn mutated_configurations_are_handled() {
-    fuzz("config", 5000, |bytes| hostile::configure(&String::from_utf8_lossy(bytes)));
+    fuzz("config", 30_000, |bytes| hostile::configure(&String::from_utf8_lossy(bytes)));
 }
 
 #[test]
 fn mutated_key_exchange_messages_are_handled() {
-    fuzz("message", 5000, |bytes| hostile::listen(&String::from_utf8_lossy(bytes)));
+    fuzz("message", 20_000, |bytes| hostile::listen(&String::from_utf8_lossy(bytes)));
 }
 
 #[test]
@@ -88,12 +88,12 @@ fn mutated_dns_messages_are_handled() {
 
 #[test]
 fn mutated_gossip_datagrams_are_handled() {
-    fuzz("datagram", 5000, hostile::hear);
+    fuzz("datagram", 20_000, hostile::hear);
 }
 
 #[test]
 fn mutated_cluster_requests_are_handled() {
-    fuzz("request", 1000, |bytes| hostile::serve(&String::from_utf8_lossy(bytes)));
+    fuzz("request", 10_000, |bytes| hostile::serve(&String::from_utf8_lossy(bytes)));
 }
 
 #[test]

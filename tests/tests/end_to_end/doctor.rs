@@ -129,6 +129,11 @@ impl Hosts {
         });
     }
 
+    /// Stops the first host's heddle and removes its VXLAN device, whose port the probes need.
+    fn detach(&self) {
+        assert!(self.sites.command(0, &["stop", "--detach"]).status().unwrap().success());
+    }
+
     /// Has a host's firewall silently drop the received packets that match, and no others.
     fn drop_input(&self, host: usize, matching: &str) {
         self.sites.run(host, "nft add table inet fault");
@@ -214,12 +219,12 @@ fn a_viewer_is_told_which_checks_were_skipped() {
 
 #[test]
 fn vxlan_that_is_dropped_in_either_direction_fails() {
-    let mut hosts = Hosts::start(pair());
+    let hosts = Hosts::start(pair());
     hosts.drop_input(0, "udp dport 4789");
     hosts.expect(&[("vxlan host-2", Failed), ("firewall udp/4789", Failed)]);
     hosts.sites.run(0, "nft delete table inet fault");
     hosts.drop_input(1, "udp dport 4789");
-    hosts.sites.end(0, End::Stopped);
+    hosts.detach();
     hosts.expect(&[("vxlan host-2", Failed), ("mtu host-2", Passed)]);
 }
 
@@ -256,7 +261,7 @@ fn a_dropped_cluster_port_fails() {
 #[test]
 fn a_path_with_a_smaller_mtu_fails() {
     let underlay = Underlay { routed: true, ..Underlay::default() };
-    let mut hosts = Hosts::start(Plan { underlay, ..pair() });
+    let hosts = Hosts::start(Plan { underlay, ..pair() });
     // A black hole: one byte too small, and no ICMP error reports it.
     let router = hosts.sites.topology().wire().router(1).unwrap();
     let mut nft = Command::new("nft");
@@ -267,7 +272,7 @@ fn a_path_with_a_smaller_mtu_fails() {
     assert!(router.netns().run(|| nft.status()).unwrap().unwrap().success());
     let expected = [("mtu host-2", Failed), ("vxlan host-2", Passed)];
     hosts.expect(&expected);
-    hosts.sites.end(0, End::Stopped);
+    hosts.detach();
     hosts.expect(&expected);
 }
 

@@ -40,6 +40,8 @@ fn pair(one: Kind, other: Kind, mtu: u32, offloads: bool) {
     let plan = Plan::new().network("web", &format!("mtu = {mtu}"));
     let world = World::start(plan.port("a", "").of(one).port("b", "").of(other));
     let case = format!("{one:?} and {other:?}");
+    // During the start, frames can be flooded to a port that is not up yet.
+    let failed_at_start = world.drops("port_failed");
     for (port, kind) in [("a", one), ("b", other)] {
         if kind.is_existing() {
             world.set_mtu(port, mtu);
@@ -62,7 +64,8 @@ fn pair(one: Kind, other: Kind, mtu: u32, offloads: bool) {
             }
         }
     }
-    for reason in ["no_memory", "port_failed", "bad_offload", "too_big"] {
+    assert_eq!(world.drops("port_failed"), failed_at_start, "{case}");
+    for reason in ["no_memory", "bad_offload", "too_big"] {
         assert_eq!(world.drops(reason), 0, "{case}: {reason}");
     }
     // TCP learns from losses how much AF_XDP takes; a super-packet is never among them.

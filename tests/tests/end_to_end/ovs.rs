@@ -25,10 +25,13 @@ fn vlans_meet_those_of_open_vswitch_by_packet_sockets() {
     let plan = plan("af_packet", false);
     let keys = format!("parent = \"{NIC}\"\ntrunk = [10, 20]\nnative = 1");
     let (world, _ovs, peers) = start(plan.trunk("all", &keys).port("trunk", ""));
+    // During the start, frames can be flooded to a port that is not up yet.
+    let failed_at_start = world.drops("port_failed");
     let mut stations = stations(&world, &peers);
     stations.push((Raw::open(world.netns("trunk"), DEVICE), None));
     check_floods(&mut stations);
     check_traffic(&world, &peers);
+    assert_eq!(world.drops("port_failed"), failed_at_start);
     check_silence(&mut stations);
 }
 
@@ -36,7 +39,9 @@ fn vlans_meet_those_of_open_vswitch_by_packet_sockets() {
 fn vlans_meet_those_of_open_vswitch_by_af_xdp() {
     // The program must know which stations are heddle's: they can't be any.
     let (world, _ovs, peers) = start(plan("af_xdp", true));
+    let failed_at_start = world.drops("port_failed");
     check_traffic(&world, &peers);
+    assert_eq!(world.drops("port_failed"), failed_at_start);
 }
 
 fn plan(io: &str, anti_spoof: bool) -> Plan {
@@ -138,7 +143,7 @@ fn check_traffic(world: &World, peers: &[Container]) {
             }
         }
     }
-    for reason in ["no_memory", "port_failed", "bad_offload", "too_big", "queue_full"] {
+    for reason in ["no_memory", "bad_offload", "too_big", "queue_full"] {
         assert_eq!(world.drops(reason), 0, "{reason}");
     }
 }

@@ -42,6 +42,8 @@ fn offloads_on_one_side() {
 fn matrix(mtu: u32, offloads: [bool; 2]) {
     // Veths reorder a sender's packets between CPUs, which causes retransmissions; `kinds` covers them.
     let world = World::start(Plan::pair(&format!("mtu = {mtu}")).all_of(Kind::Tap));
+    // During the start, frames can be flooded to a port that is not up yet.
+    let failed_at_start = world.drops("port_failed");
     for (port, on) in ["a", "b"].into_iter().zip(offloads) {
         world.set_offloads(port, on);
         assert_eq!(world.link(port).unwrap().mtu, mtu);
@@ -58,7 +60,8 @@ fn matrix(mtu: u32, offloads: [bool; 2]) {
             }
         }
     }
-    for reason in ["no_memory", "port_full", "port_failed", "bad_offload", "too_big"] {
+    assert_eq!(world.drops("port_failed"), failed_at_start);
+    for reason in ["no_memory", "port_full", "bad_offload", "too_big"] {
         assert_eq!(world.drops(reason), 0, "{reason}");
     }
     for ((port, on), before) in ["a", "b"].into_iter().zip(offloads).zip(before) {
