@@ -34,7 +34,8 @@ pub(super) fn health(rig: &Rig<'_>) -> Result<Duration, Error> {
         rig.wait_until_shown(hosts.api(host), "services", &format!("\"is_up\":{is_up}"))
     };
     wait(1, true)?;
-    wait(0, true)?;
+    // Another host shows a backend's health only while it fails.
+    rig.wait_until_shown(hosts.api(0), "services", "\"health\":null")?;
     drop(server);
     wait(1, false)?;
     wait(0, false)
