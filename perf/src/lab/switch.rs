@@ -9,6 +9,7 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
 use super::Error;
@@ -194,7 +195,11 @@ impl Switch {
     /// Waits for its end without reaping it; false if `time` passed.
     fn wait(&self, time: Duration) -> io::Result<bool> {
         let process = self.process().ok_or(io::ErrorKind::NotFound)?;
-        let fd = pidfd_open(process, PidfdFlags::empty())?;
+        let fd = match pidfd_open(process, PidfdFlags::empty()) {
+            // A successor is not our child, so another process may have reaped it.
+            Err(Errno::SRCH) => return Ok(true),
+            opened => opened?,
+        };
         let timeout = Timespec::try_from(time).map_err(|_| io::ErrorKind::InvalidInput)?;
         let ready = poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&timeout))?;
         Ok(ready > 0)
