@@ -23,7 +23,7 @@ use std::ops::ControlFlow::{Break, Continue};
 use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
-use dataplane::wire::ethernet;
+use dataplane::wire::{ethernet, tcp};
 
 use super::connect::{Request, connect};
 use super::reject::refuse;
@@ -178,7 +178,12 @@ pub(crate) fn arrive<T: Trace>(
     if addresses.destination == RELAY_MAC.to_u64() {
         let question = flow.question(from.segment, destination, Target::ToService(source));
         let Some(found) = state.connections.find(&question, state.tick) else {
-            return Break(Verdict::Drop(drops::NO_BACKEND));
+            // Both hosts may end a connection at once. Its client answers only the first of their probes.
+            let ended = state.connections.find_ended(&question, state.tick);
+            return match ended.filter(|_| flow.flags & tcp::RST != 0) {
+                Some((connection, _)) => outside(tables, connection.station, packet),
+                None => Break(Verdict::Drop(drops::NO_BACKEND)),
+            };
         };
         found.note(Event::of(flow.flags, false), state.tick);
         return outside(tables, found.connection.station, packet);

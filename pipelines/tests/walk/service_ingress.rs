@@ -6,6 +6,7 @@ use std::sync::Arc;
 use dataplane::ids::{MacAddr, PortId};
 use dataplane::wire::checksum::Sum;
 use dataplane::wire::protocol;
+use dataplane::wire::tcp::{ACK, RST, SYN};
 use etherparse::icmpv4::DestUnreachableHeader;
 use etherparse::{Icmpv4Type, PacketBuilder};
 use pipelines::packet::address::Socket;
@@ -16,6 +17,7 @@ use pipelines::tables::services::{Backend, Service, Services, Settings};
 use pipelines::tables::{Identity, Tables};
 
 use crate::bench::{Bench, GATEWAY, GUARDED, UNDERLAY, mac, v4};
+use crate::offload::segment;
 use crate::overlay::{HERE, THERE, overlay};
 use crate::service_fragments::cut;
 use crate::services::packet;
@@ -107,6 +109,29 @@ fn a_client_from_outside_reaches_a_backend_of_another_host_which_sees_him() {
             assert_eq!(entry.send(UNDERLAY.0, &between).only(UNDERLAY.0), expected);
         }
     }
+}
+
+/// The backend's host probes the client first. The client ignores a second probe for half a second.
+#[test]
+fn the_client_is_reset_when_both_hosts_end_its_connection_at_once() {
+    let mut entry = Bench::with(|tables| publish(tables, HERE, THERE, &[(70, 1)]));
+    let mut second = second(&[(70, 1)]);
+    let (own, backend) = ((HERE.parse().unwrap(), PUBLISHED), (IpAddr::from(v4(70)), TARGET));
+    let request = |flags| segment([ROUTER, STATION], [CLIENT, own], Some(flags), 0);
+    let reply = |flags| segment([mac(70), GATEWAY], [backend, CLIENT], Some(flags), 0);
+    for flags in [SYN, ACK] {
+        let between = entry.send(UNDERLAY.0, &request(flags)).only(UNDERLAY.0);
+        second.send(UNDERLAY.0, &between).only(1);
+        // The second one is the probe.
+        let between = second.send(1, &reply(SYN | ACK)).only(UNDERLAY.0);
+        entry.send(UNDERLAY.0, &between).only(UNDERLAY.0);
+    }
+    let [data, reset] = [ACK, RST].map(|flags| second.send(1, &reply(flags)).only(UNDERLAY.0));
+    let now = entry.now().tick();
+    assert_eq!(entry.switch().state().connections.abort(now, |_| false).len(), 1);
+    assert_eq!(entry.send(UNDERLAY.0, &data).dropped, ["no_backend"]);
+    let expected = segment([STATION, ROUTER], [own, CLIENT], Some(RST), 0);
+    assert_eq!(entry.send(UNDERLAY.0, &reset).only(UNDERLAY.0), expected);
 }
 
 /// Hosts hear of changes one after the other.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use perf::lab::host::Container;
 use perf::lab::overlay::{HostKind, Plan};
 use perf::lab::underlay::Underlay;
+use rustix::net::sockopt::{set_socket_keepalive, set_tcp_keepidle};
 use tests::greeter::connect;
 use tests::{PATIENCE, Sites, eventually};
 
@@ -117,6 +118,29 @@ fn both_ends_are_reset_when_a_service_is_removed() {
         scene.replace("");
         expect_resets(connections);
     }
+}
+
+/// Linux answers one invalid segment of a connection per half second, and a keepalive is such a segment.
+#[test]
+fn a_client_that_ignores_the_first_probe_is_reset() {
+    let mut scene = Scene::start(1, "", "");
+    let connections = scene.connect();
+    for (_, [_, backend]) in &connections {
+        set_socket_keepalive(backend, true).unwrap();
+        set_tcp_keepidle(backend, Duration::from_secs(1)).unwrap();
+    }
+    let keepalives = || scene.sites.container(1).netns().run(keepalives_sent).unwrap();
+    eventually("the backend sends keepalives", PATIENCE, || (keepalives() > 0).then_some(()));
+    scene.replace("");
+    expect_resets(connections);
+}
+
+/// `TcpExtTCPKeepAlive` of this thread's namespace.
+fn keepalives_sent() -> u64 {
+    let text = std::fs::read_to_string("/proc/thread-self/net/netstat").unwrap();
+    let mut lines = text.lines().map(str::split_whitespace);
+    let mut columns = lines.next().unwrap().zip(lines.next().unwrap());
+    columns.find(|(name, _)| *name == "TCPKeepAlive").unwrap().1.parse().unwrap()
 }
 
 #[test]

@@ -13,7 +13,10 @@ use super::Plane;
 
 /// The most probes at a time. The ends of other connections are reset when they send.
 const MAX_PROBES: usize = 32_768;
-/// How long a removed service may stay in the tables, so that they answer its clients' challenge ACKs.
+/// When the probes of a removed service are repeated, unless all are answered. Linux ignores a probe for 500 ms
+/// after it has answered another invalid segment, such as a reordered ACK (`net.ipv4.tcp_invalid_ratelimit`).
+const RETRY_DELAY: Duration = Duration::from_millis(520);
+/// How long the service then stays in the tables, so that they answer the challenge ACKs.
 const RESET_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest time between two searches for expired entries, in seconds.
 const MAX_EXPIRY_INTERVAL: u32 = 60;
@@ -37,8 +40,14 @@ impl Plane {
             }
             let answers = || self.balancing.iter().map(|own| own.late.read()).sum::<u64>();
             let (expected, begun) = (answers() + self.probe(&ended), Instant::now());
-            while answers() < expected && begun.elapsed() < RESET_TIMEOUT {
+            while answers() < expected && begun.elapsed() < RETRY_DELAY {
                 std::thread::sleep(Duration::from_millis(1));
+            }
+            if answers() < expected {
+                // Ends that are closed answer these too, so the count says nothing any more.
+                self.probe(&ended);
+                self.flush_frames();
+                std::thread::sleep(RESET_TIMEOUT);
             }
         }
     }

@@ -72,7 +72,9 @@ impl Table {
                 let until = self.aborts.of(connection.backend.address);
                 until.store(now.after(LINGER).0, Ordering::Relaxed);
                 if self.exchange(slot, old, new) {
-                    if old.is_established() && connection.protocol == protocol::TCP {
+                    // The probe of the backend's host looks like a second SYN-ACK.
+                    let is_probed = matches!(old.phase(), Phase::Doubted | Phase::DoneDoubted);
+                    if (old.is_established() || is_probed) && connection.protocol == protocol::TCP {
                         aborted.push((connection, old.phase()));
                     }
                     break;
