@@ -132,6 +132,31 @@ pub(crate) fn create_map(map: &aya_obj::Map) -> Result<OwnedFd, Errno> {
     unsafe { create(MAP_CREATE, &attributes) }
 }
 
+/// Creates a zeroed `BPF_MAP_TYPE_ARRAY` that can be mapped into memory.
+pub(crate) fn mappable_array(value_bytes: u32, entries: u32) -> Result<OwnedFd, Errno> {
+    // SAFETY: type, key size, value size, entries and flags hold no address; the call returns a new descriptor.
+    unsafe { create(MAP_CREATE, &[MAP_TYPE_ARRAY, 4, value_bytes, entries, F_MMAPABLE]) }
+}
+
+/// The size of the values of such an array. `EINVAL` for any other descriptor.
+pub(crate) fn mappable_array_bytes(map: BorrowedFd<'_>) -> Result<u64, Errno> {
+    // The start of `struct bpf_map_info`.
+    let mut info = [0_u32; 6];
+    let mut attributes =
+        InfoAttributes { object: map.as_raw_fd(), length: 24, info: address(info.as_mut_ptr()) };
+    let (pointer, size) = (&raw mut attributes, size_of::<InfoAttributes>());
+    // SAFETY: the kernel writes the attributes' length, and at most that many bytes of `info`.
+    if unsafe { libc::syscall(libc::SYS_bpf, OBJ_GET_INFO_BY_FD, pointer, size) } < 0 {
+        return Err(crate::sockopt::last_error());
+    }
+    match info {
+        [MAP_TYPE_ARRAY, _id, _key, value, entries, F_MMAPABLE] => {
+            Ok(u64::from(value) * u64::from(entries))
+        }
+        _ => Err(Errno::INVAL),
+    }
+}
+
 /// Pins a map on a BPF file system.
 pub(crate) fn pin(map: BorrowedFd<'_>, path: &CStr) -> Result<(), Errno> {
     let attributes =
@@ -271,6 +296,14 @@ struct PinAttributes {
     flags: u32,
 }
 
+/// `union bpf_attr` for `BPF_OBJ_GET_INFO_BY_FD`.
+#[repr(C)]
+struct InfoAttributes {
+    object: i32,
+    length: u32,
+    info: u64,
+}
+
 /// The start of `union bpf_attr` for `BPF_PROG_TEST_RUN`.
 #[repr(C)]
 struct TestAttributes {
@@ -301,9 +334,12 @@ const PROG_LOAD: libc::c_long = 5;
 const OBJ_PIN: libc::c_long = 6;
 const OBJ_GET: libc::c_long = 7;
 const PROG_TEST_RUN: libc::c_long = 10;
+const OBJ_GET_INFO_BY_FD: libc::c_long = 15;
 const LINK_CREATE: libc::c_long = 28;
 const MAP_TYPE_HASH: u32 = 1;
+const MAP_TYPE_ARRAY: u32 = 2;
 const MAP_TYPE_SOCKMAP: u32 = 15;
+const F_MMAPABLE: u32 = 1 << 10;
 const PROG_TYPE_SOCKET_FILTER: u32 = 1;
 const PROG_TYPE_SCHED_CLS: u32 = 3;
 const PROG_TYPE_SK_LOOKUP: u32 = 30;

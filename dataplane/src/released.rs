@@ -152,3 +152,53 @@ pub(crate) mod worker {
     #[deprecated]
     pub type Seat = crate::worker::WorkerSlot;
 }
+
+#[cfg(not(loom))]
+mod flows {
+    use crate::device::netlink::Netlink;
+    use crate::flows::{Entry, Error, Fields, Programs, Table};
+
+    impl Fields {
+        /// The same for any source port.
+        #[deprecated]
+        #[must_use]
+        pub const fn any_source_port(self) -> Self {
+            self.with_ports([0, self.ports()[1]])
+        }
+
+        /// The same for any destination port.
+        #[deprecated]
+        #[must_use]
+        pub const fn any_destination_port(self) -> Self {
+            self.with_ports([self.ports()[0], 0])
+        }
+    }
+
+    impl Entry<'_> {
+        /// Has no effect: a worker sees the first packet of every tracked connection.
+        #[deprecated]
+        pub fn grant(&self, _credit: usize) {}
+    }
+
+    impl Table {
+        /// Has no effect: offloaded packets to peers always have a UDP checksum.
+        #[deprecated]
+        pub fn require_checksum(&self, _is_required: bool) {}
+    }
+
+    impl Programs {
+        /// Has no effect: the underlay's device needs no program.
+        ///
+        /// # Errors
+        /// None.
+        #[deprecated]
+        pub fn attach_underlay(
+            &self,
+            _: &mut Netlink,
+            _index: u32,
+            _handle: u32,
+        ) -> Result<(), Error> {
+            Ok(())
+        }
+    }
+}

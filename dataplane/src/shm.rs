@@ -1,8 +1,8 @@
 //! Tables in shared memory: cache lines of atomic words on a memfd, which the new process maps
-//! again in a hot restart.
+//! again in a hot restart, or in a BPF array, which can be pinned to outlive the process.
 //!
 //! The first page is a header that describes the contents. The lines follow, initially zero, and
-//! cost memory only once touched. They hold indices, never pointers. The file is sealed against
+//! on a memfd cost memory only once touched. They hold indices, never pointers. The file is sealed against
 //! resizing, so that no mapping can lose its pages.
 //!
 //! The table on top defines which thread writes which line. The words are atomic, so a process that
@@ -15,6 +15,8 @@ use std::ptr::NonNull;
 
 #[cfg(not(loom))]
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+#[cfg(not(loom))]
+use std::{io, path::Path};
 
 #[cfg(not(loom))]
 pub use mapped::SharedError;
@@ -104,6 +106,42 @@ impl SharedLines {
     /// kernel refuses.
     pub fn create(name: &str, layout: Layout, count: usize) -> Result<Self, SharedError> {
         mapped::Mapping::create(name, layout, count).map(|mapping| Self::over(mapping, count))
+    }
+
+    /// `count` zeroed lines in a new BPF array. All of them are resident, in small pages.
+    ///
+    /// # Errors
+    ///
+    /// As [`SharedLines::create`].
+    pub fn create_array(layout: Layout, count: usize) -> Result<Self, SharedError> {
+        mapped::Mapping::create_array(layout, count).map(|mapping| Self::over(mapping, count))
+    }
+
+    /// Whether they are in a BPF array.
+    pub fn is_array(&self) -> bool {
+        matches!(&self.backing, Backing::Mapped(mapping) if mapping.is_array())
+    }
+
+    /// Pins their array on a BPF file system, in place of what is at the path.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's, which refuses lines that are not in an array.
+    pub fn pin(&self, path: &Path) -> io::Result<()> {
+        match &self.backing {
+            Backing::Heap { .. } => Err(io::ErrorKind::InvalidInput.into()),
+            Backing::Mapped(mapping) => mapping.pin(path),
+        }
+    }
+
+    /// The lines that are pinned at a path.
+    ///
+    /// # Errors
+    ///
+    /// As [`SharedLines::map`].
+    pub fn open_pinned(path: &Path, layout: Layout) -> Result<Self, SharedError> {
+        mapped::Mapping::open_pinned(path, layout)
+            .map(|(mapping, count)| Self::over(mapping, count))
     }
 
     /// The lines that another process, or this one, created with the same layout.

@@ -3,14 +3,12 @@
  *   container ── veth ── heddle_filter, heddle_veth ──┬── veth ── container
  *                                                     ├── VXLAN device ── heddle_tunnel
  *                                                     └── heddle_inner ── transit veth ── heddle_outer ──┬── TAP ── heddle_host
- *                                                                                                        ├── parent ── heddle_lan, heddle_parent
- *                                                                                                        └── underlay ── heddle_underlay, heddle_next_hop
+ *                                                                                                        └── parent ── heddle_lan, heddle_parent
  *
- * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host, of parents
- * and of the underlay take the transit veth, with their target in the mark. */
+ * No redirect crosses from heddle's namespace into the host's except by a veth, so packets of the host and of parents
+ * take the transit veth, with their target in the mark. */
 #include "checksum.h"
-#include "paths.h"
-#include "templates.h"
+#include "vxlan.h"
 
 enum { MMAPABLE = 1 << 10 };
 
@@ -18,11 +16,14 @@ enum { MMAPABLE = 1 << 10 };
 struct verdict {
     u32 device;
     u32 slot;
-    u64 time_ns;
+    /* A time before the verdict. Its lowest bits are those of the packet's address instead. */
+    u64 stamp;
 };
 
-/* One tick of the coarse clock at most. A verdict from before the tc program was attached is never consumed. */
-#define VERDICT_LIFETIME_NS 11000000
+enum { ADDRESS_BITS = (1 << 20) - 1 };
+
+/* One tick of the coarse clock, and what `stamp` takes off. A verdict from before the tc program was attached is never consumed. */
+#define VERDICT_LIFETIME_NS 13000000
 
 SECTION("maps") struct map table = {MAP_ARRAY, 4, sizeof(struct table), 1, MMAPABLE};
 SECTION("maps") struct map verdicts = {MAP_PERCPU_ARRAY, 4, sizeof(struct verdict), 1, 0};
@@ -33,18 +34,25 @@ INLINE void *only(void *map)
     return map_lookup(map, &zero);
 }
 
+/* Tells packets apart whose verdicts can interleave on one CPU: since Linux 6.18, PREEMPT_RT lets one softirq preempt another. */
+INLINE u64 address_bits(const struct skb *skb)
+{
+    u64 address = (u64)skb;
+    asm volatile("" : "+r"(address));
+    /* The verifier allows no shift of a pointer, but it allows the difference of two. */
+    u64 shifted = address - (u64)only(&verdicts);
+    return shifted >> 8 & ADDRESS_BITS;
+}
+
 /* Whether the packet may take a flow that matches it. Records it there if so. */
 INLINE int admit(struct flow *flow, const struct backlog *backlog, const struct packet *packet, u32 length)
 {
     u32 flags = packet->tcp_flags;
     if (!fits(flow, packet))
         return 0;
-    /* Workers track the start of connections. */
-    if (flags & SYN) {
-        int is_expected = flow->admission == WITH_SYN_ACK && (flags & (ACK | FIN | RST)) == ACK;
-        if (flow->match.ports && !is_expected)
-            return 0;
-    }
+    /* Workers track the handshakes and the resets of connections. */
+    if (flow->match.ports && flags & (SYN | RST))
+        return 0;
     if (flow->admission != AT_ONCE) {
         /* It would overtake packets that wait for a worker. */
         if (flow->admission == AFTER_BACKLOG && (long long)(backlog->missed - backlog->forwarded) > 0)
@@ -53,8 +61,9 @@ INLINE int admit(struct flow *flow, const struct backlog *backlog, const struct 
     }
     __sync_fetch_and_add(&flow->packets, 1);
     __sync_fetch_and_add(&flow->bytes, length);
-    if (flow->match.ports)
-        flow->ending = (flow->ending & FIN) | (flags & (FIN | RST));
+    u64 events = flags & FIN ? FIN | NEW_FIN : NEW_DATA;
+    if (flow->match.ports && (flow->events & events) != events)
+        __sync_fetch_and_or(&flow->events, events);
     return 1;
 }
 
@@ -71,21 +80,15 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
     int is_from_container = !tunnel && !(device & ON_HOST);
     if (is_from_container && !is_checksum_in_place(skb, &packet))
         return MISS;
-    u64 pair = hash_pair(table, &packet.key), exact = mix(pair, packet.ports);
+    u64 pair = hash_pair(table, &packet.key), exact = mix(hash_unmarked(table, &packet.key, pair), packet.ports);
     struct backlog *of_pair = backlog(table, device, pair), *of_exact = backlog(table, device, exact), *own = of_pair;
     u32 slot = find(table, &packet.key, pair);
     if (slot == MISS) {
         packet.key.ports = packet.ports, own = of_exact;
         slot = find(table, &packet.key, exact);
     }
-    if (slot != MISS) {
-        if (admit(flow_at(table, slot), own, &packet, skb->len))
-            return slot;
-    } else if ((packet.tcp_flags & (SYN | ACK | FIN | RST)) == SYN) {
-        slot = open_connection(table, &packet, pair, skb->len);
-        if (slot != MISS)
-            return slot;
-    }
+    if (slot != MISS && admit(flow_at(table, slot), own, &packet, skb->len))
+        return slot;
     __sync_fetch_and_add(&of_pair->missed, packet.parts);
     __sync_fetch_and_add(&of_exact->missed, packet.parts);
     return MISS;
@@ -116,7 +119,8 @@ INLINE int filter(struct skb *skb, u32 device)
     if (verdict->device & PARENT)
         *bypassed(flows, verdict->device) = verdict->device;
     u32 slot = device & PARENT && *bypassed(flows, device) == device ? MISS : classify(skb, flows, device, 0);
-    verdict->device = device, verdict->slot = slot, verdict->time_ns = coarse_nanoseconds();
+    verdict->device = device, verdict->slot = slot;
+    verdict->stamp = ((coarse_nanoseconds() - ADDRESS_BITS) & ~(u64)ADDRESS_BITS) | address_bits(skb);
     return slot == MISS ? -1 : 0;
 }
 
@@ -126,9 +130,11 @@ INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device)
     struct verdict *verdict = only(&verdicts);
     if (!verdict)
         return MISS;
-    int is_current = verdict->device == device && coarse_nanoseconds() - verdict->time_ns < VERDICT_LIFETIME_NS;
+    struct verdict copy = *verdict;
+    int is_current = copy.device == device && (copy.stamp & ADDRESS_BITS) == address_bits(skb) &&
+                     coarse_nanoseconds() - copy.stamp < VERDICT_LIFETIME_NS;
     verdict->device = 0;
-    return is_current ? verdict->slot : classify(skb, flows, device, 0);
+    return is_current ? copy.slot : classify(skb, flows, device, 0);
 }
 
 /* The socket filter of a veth's near end. */
@@ -155,7 +161,7 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
         return TC_DROP;
     u32 device = flow->result.device;
     if (flow->result.vni)
-        return send_to_peer(skb, flows, flow);
+        return to_device(skb, &flows->underlay, &flow->result);
     if (!(device & ON_HOST))
         return to_container(skb, device);
     u32 tag = flow->result.tag;
@@ -184,26 +190,6 @@ SECTION("classifier") int heddle_parent(struct skb *skb)
     return redirect_peer(flows->transit_outer, 0);
 }
 
-/* In a mark: the packet leaves by this device of heddle's namespace, which is no veth. */
-#define EGRESS 0x20000000u
-
-/* Prepares a decapsulated packet for its container or, without a `device` to match, for the workers. Returns the target, or zero. */
-INLINE u32 from_peer(struct skb *skb, struct table *flows, u32 device, const struct tunnel_key *key)
-{
-    u32 slot = device ? classify(skb, flows, device & ~PARENT, key) : MISS;
-    if (slot == MISS)
-        return restore_outer(skb, &flows->underlay, key) ? 0 : flows->underlay.tap | EGRESS;
-    const struct flow *flow = flow_at(flows, slot);
-    return flow->flags & REWRITES && rewrite(skb, flow) ? 0 : flow->result.device;
-}
-
-INLINE int deliver(struct skb *skb, u32 target)
-{
-    if (target & EGRESS)
-        return redirect(target & ~EGRESS, 0);
-    return target ? to_container(skb, target) : TC_DROP;
-}
-
 /* Ingress of the VXLAN device, whose socket is bound to all of the host's addresses. */
 SECTION("classifier") int heddle_tunnel(struct skb *skb)
 {
@@ -214,33 +200,11 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
     u32 difference = 0;
     for (int word = 0; word < 4; word++)
         difference |= key.local[word] ^ flows->underlay.address[word];
-    if (skb->tc_index == PROBE && !difference)
-        learn_arrival(skb, &key);
-    skb->tc_index = 0;
-    return deliver(skb, from_peer(skb, flows, difference ? 0 : skb->ifindex, &key));
-}
-
-/* Ingress of the underlay's device. */
-SECTION("classifier") int heddle_underlay(struct skb *skb)
-{
-    struct table *flows = skb->pkt_type == PACKET_HOST ? only(&table) : 0;
-    struct tunnel_key key = {};
-    u32 device = flows ? receive_from_peer(skb, &flows->underlay, &key) : 0;
-    if (!device)
-        return TC_NEXT;
-    skb->mark = from_peer(skb, flows, device, &key);
-    return redirect_peer(flows->transit_outer, 0);
-}
-
-/* Its egress. */
-SECTION("classifier") int heddle_next_hop(struct skb *skb)
-{
-    struct table *flows = skb->tc_index == PROBE ? only(&table) : 0;
-    if (flows) {
-        skb->tc_index = 0;
-        learn_next_hop(skb, &flows->underlay);
-    }
-    return TC_NEXT;
+    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key);
+    if (slot == MISS)
+        return restore_outer(skb, &flows->underlay, &key) ? TC_DROP : redirect(flows->underlay.tap, 0);
+    const struct flow *flow = flow_at(flows, slot);
+    return flow->flags & REWRITES && rewrite(skb, flow) ? TC_DROP : to_container(skb, flow->result.device);
 }
 
 /* Egress of the host's TAP. */
@@ -276,5 +240,5 @@ SECTION("classifier") int heddle_inner(struct skb *skb)
 {
     u32 target = skb->mark;
     skb->mark = 0;
-    return deliver(skb, target);
+    return target ? to_container(skb, target) : TC_DROP;
 }

@@ -5,8 +5,8 @@
 enum { SLOTS = 1 << 16, WAYS = 8, BACKLOG_ROWS = 128, BACKLOG_COLUMNS = 256, PARENTS = 64, WORDS = 10 };
 
 /* A tag is a hash, the slot's way in its bucket, and a state. */
-enum { STATE_BITS = 2, STATE_MASK = 3, FREE = 0, CLAIMED = 1, LIVE = 2, WAY_MASK = (WAYS - 1) << STATE_BITS };
-enum { CLAIMED_BY_PROGRAM = CLAIMED | WAY_MASK, HASH_SHIFT = 8 };
+enum { STATE_BITS = 2, LIVE = 2, WAY_MASK = (WAYS - 1) << STATE_BITS };
+enum { HASH_SHIFT = 8 };
 
 /* Added to the index of a device in the host's namespace. Other devices are in heddle's own. */
 #define ON_HOST 0x80000000u
@@ -32,7 +32,10 @@ union fields {
 
 enum { REWRITES = 1, TRANSLATES = 2, DECREMENTS_TTL = 4 };
 
-enum { AFTER_BACKLOG, AT_ONCE, WITH_SYN_ACK, TEMPLATE, TEMPLATE_WITH_REPLY };
+enum { AFTER_BACKLOG, AT_ONCE };
+
+/* The packets that conntrack has not seen yet: any without FIN, and any with it. */
+enum { NEW_DATA = 1 << 8, NEW_FIN = 1 << 9 };
 
 struct flow {
     union fields match, result;
@@ -42,12 +45,8 @@ struct flow {
     /* What translation adds to the ones' complement sums of the addresses and of the ports. */
     u32 address_sum, port_sum;
     u64 packets, bytes, admission;
-    union {
-        /* TCP's FIN, once it has passed, and RST, if the last packet had it. */
-        u64 ending;
-        /* How many more connections a template may admit. */
-        long long credit;
-    };
+    /* Those of a connection's flow, and TCP's FIN once it has passed. */
+    u64 events;
     u64 notes[3], user_flags, unused[2];
 };
 
@@ -60,7 +59,7 @@ struct underlay {
     u32 address[4];
     /* The TAP that takes the VXLAN device's misses, and the UDP port in network order. */
     u64 tap;
-    u32 port, needs_checksum;
+    u32 port, unused;
 };
 
 struct table {
@@ -87,6 +86,18 @@ INLINE u64 hash_pair(const struct table *table, const union fields *key)
     u64 hash = table->seed;
     for (int word = 0; word < WORDS; word++)
         hash = mix(hash, key->words[word]);
+    return hash;
+}
+
+/* The same without the DSCP. A connection has one flow per direction, which workers find whatever its DSCP is. */
+INLINE u64 hash_unmarked(const struct table *table, union fields *key, u64 pair)
+{
+    u8 dscp = key->dscp;
+    if (!dscp)
+        return pair;
+    key->dscp = 0;
+    u64 hash = hash_pair(table, key);
+    key->dscp = dscp;
     return hash;
 }
 

@@ -5,7 +5,7 @@
 /* `struct __sk_buff`. */
 struct skb {
     u32 len, pkt_type, mark, queue_mapping, protocol, vlan_present, vlan_tci, vlan_proto, priority, ingress_ifindex, ifindex;
-    u32 tc_index, unused[32];
+    u32 unused[33];
     u32 gso_size;
 };
 
@@ -22,12 +22,7 @@ enum { RECOMPUTE_CSUM = 1, CSUM_PSEUDO_HEADER = 1 << 4, CSUM_ZERO_IS_NONE = 1 <<
 enum { ETHERNET = 14, TCP = 6, UDP = 17 };
 /* In network order. */
 enum { ETHERTYPE_V4 = 0x0008, ETHERTYPE_V6 = 0xdd86 };
-enum { LEVEL_QUERY = 0, BEHIND_MAC = 1, DECAPSULATE_TO_V6 = 1 << 8 };
 
-/* `BPF_F_ADJ_ROOM_FIXED_GSO`, `_ENCAP_L3_IPV4`, `_ENCAP_L4_UDP`, `_ENCAP_L2_ETH` and `_ENCAP_L2(14)`. */
-#define ENCAPSULATE_VXLAN_V4 (1 << 0 | 1 << 1 | 1 << 4 | 1 << 6 | (u64)ETHERNET << 56)
-
-static u32 (*const random)(void) = (void *)7;
 static long (*const store_bytes)(struct skb *, u32 offset, const void *from, u32 length, u64 flags) = (void *)9;
 static long (*const l4_csum_replace)(struct skb *, u32 offset, u64 from, u64 to, u64 flags) = (void *)11;
 static long (*const vlan_push)(struct skb *, u16 protocol, u16 control) = (void *)18;
@@ -37,15 +32,10 @@ static long (*const set_tunnel_key)(struct skb *, const struct tunnel_key *, u32
 static long (*const redirect)(u32 ifindex, u64 flags) = (void *)23;
 static long (*const load_bytes)(const struct skb *, u32 offset, void *to, u32 length) = (void *)26;
 static long (*const change_type)(struct skb *, u32 type) = (void *)32;
-static u32 (*const get_hash)(struct skb *) = (void *)34;
 static long (*const change_head)(struct skb *, u32 length, u64 flags) = (void *)43;
-static long (*const set_hash)(struct skb *, u32 hash) = (void *)48;
-static long (*const adjust_room)(struct skb *, int bytes, u32 mode, u64 flags) = (void *)50;
 static long (*const read_kernel)(void *to, u32 length, const void *from) = (void *)113;
-static long (*const csum_level)(struct skb *, u64 level) = (void *)135;
 static long (*const redirect_peer)(u32 ifindex, u64 flags) = (void *)155;
 static u64 (*const coarse_nanoseconds)(void) = (void *)160;
-static long (*const check_mtu)(struct skb *, u32 ifindex, u32 *mtu, int bytes, u64 flags) = (void *)163;
 
 /* The VLAN tag that the kernel has taken out of the frame, as it was on the wire. */
 INLINE u32 tag_of(const struct skb *skb)

@@ -227,3 +227,17 @@ pub mod watch {
     #[deprecated]
     pub type Watch = crate::observe::observers::Observers;
 }
+
+impl crate::tables::conntrack::Table {
+    /// Prefetches nothing, since a connection's slot depends on both of its ends. Lookups with the
+    /// [hint](Self::hint) of the result are correct.
+    #[deprecated]
+    pub fn prefetch(
+        &self,
+        _: dataplane::ids::SegmentId,
+        _protocol: u8,
+        _client: connections::Socket,
+    ) -> u64 {
+        0
+    }
+}

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 
 use dataplane::drops::Reason;
 use dataplane::engine::BATCH;
-use dataplane::ids::SegmentId;
+use dataplane::ids::{PortId, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Emitted, List, Pipeline, Step, Trace, Untraced, Verdict};
 use dataplane::publish::Subscriber;
@@ -20,11 +20,13 @@ use crate::observe::observers::Observers;
 use crate::observe::trace::Tracer;
 use crate::offload::Installer;
 use crate::packet::parse::MacAddresses;
-use crate::tables::{Role, Tables};
+use crate::tables::{Role, Tables, conntrack};
 use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, walk};
 
 /// Packets to be walked, and behind them one whose way has ended, with those that follow it.
 type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
+
+type SharedTable = std::sync::Arc<conntrack::Table>;
 
 /// The decisions of one worker.
 pub struct Switch {
@@ -52,6 +54,15 @@ impl Switch {
         self.state.cache = None;
     }
 
+    /// Uses these conntrack tables from now on: that of NAT, and that of ACLs. Returns the previous ones.
+    pub fn set_conntrack(&mut self, [nat, acl]: [SharedTable; 2]) -> [SharedTable; 2] {
+        self.state.cache.iter_mut().for_each(|cache| cache.clear());
+        [
+            std::mem::replace(&mut self.state.connections, nat),
+            std::mem::replace(&mut self.state.flows, acl),
+        ]
+    }
+
     /// What the worker keeps.
     pub fn state(&self) -> &WorkerState {
         &self.state
@@ -72,9 +83,8 @@ impl Switch {
         let watch = self.state.watch.get_or_insert_default();
         let result = change(watch);
         self.state.watch.take_if(|watch| watch.is_empty());
-        // Observers see every packet: a worker that has one installs no flows.
         if let Some(installer) = self.installer.as_mut().filter(|_| self.state.watch.is_some()) {
-            installer.revoke_all(&mut self.state, self.tables.current());
+            installer.revoke_observed(&mut self.state, self.tables.current());
         }
         result
     }
@@ -82,6 +92,42 @@ impl Switch {
     /// The tables that the last batch was walked with.
     pub fn tables(&self) -> &Arc<Tables> {
         self.tables.current()
+    }
+
+    /// As [`Installer::decide`], for an observed batch.
+    #[inline(never)]
+    fn decide_missed<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
+        let Some(mut installer) = self.installer.take() else { return };
+        for packet in part {
+            let missed = installer.before_walk(&mut self.state, self.tables.current(), packet);
+            self.open_and_walk::<T>(packet.in_port, std::slice::from_mut(packet), verdicts);
+            if let Some(verdict) = verdicts.last() {
+                installer.after_walk(
+                    &mut self.state,
+                    self.tables.current(),
+                    missed,
+                    (*verdict, packet),
+                );
+            }
+        }
+        self.installer = Some(installer);
+    }
+
+    #[inline(always)]
+    fn open_and_walk<T: Trace>(
+        &mut self,
+        port: PortId,
+        mut part: &mut [Packet],
+        verdicts: &mut Vec<Verdict>,
+    ) {
+        let sealed = self.tables.current().opens(port);
+        loop {
+            let (run, refused) = if sealed { self.open::<T>(part) } else { (part, None) };
+            self.walk::<T>(run, verdicts);
+            let Some((verdict, rest)) = refused else { return };
+            verdicts.push(verdict);
+            part = rest;
+        }
     }
 
     /// Opens what came in sealed, up to the first packet that is refused. Answers the packets before
@@ -206,17 +252,12 @@ impl Pipeline for Switch {
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         // All packets of a part come in by one port.
         let Some(port) = part.first().map(|first| first.in_port) else { return };
-        if let Some(installer) = self.installer.as_mut().filter(|own| !T::ON && own.covers(port)) {
-            return installer.decide(&mut self.state, self.tables.current(), part, verdicts);
-        }
-        let sealed = self.tables.current().opens(port);
-        let mut part = part;
-        loop {
-            let (run, refused) = if sealed { self.open::<T>(part) } else { (part, None) };
-            self.walk::<T>(run, verdicts);
-            let Some((verdict, rest)) = refused else { return };
-            verdicts.push(verdict);
-            part = rest;
+        match self.installer.as_mut().filter(|own| own.covers(port)) {
+            Some(_) if T::ON => self.decide_missed::<T>(part, verdicts),
+            Some(installer) => {
+                installer.decide(&mut self.state, self.tables.current(), part, verdicts)
+            }
+            None => self.open_and_walk::<T>(port, part, verdicts),
         }
     }
 

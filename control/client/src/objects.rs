@@ -48,13 +48,10 @@ pub struct Network {
 }
 
 impl Network {
-    /// Whether its flows can be offloaded: it is not encrypted, and a parent has packet sockets.
+    /// Whether its flows can be offloaded: it is not encrypted, and has no parent with `io = "af_xdp"`.
     pub fn has_offload(&self) -> bool {
-        let has_packet_sockets = match self.keys.get("io").and_then(|io| io.as_str()) {
-            None | Some("auto") => self.keys.get("prefer_offload").is_some_and(|is| *is == true),
-            Some(io) => io == "af_packet",
-        };
-        (self.parent.is_none() || has_packet_sockets) && !self.encrypted
+        let has_af_xdp = self.keys.get("io").is_some_and(|io| io == "af_xdp");
+        !(self.encrypted || self.parent.is_some() && has_af_xdp)
     }
 
     /// The device for a new container. Only a veth is offloaded, but workers serve a TAP faster.

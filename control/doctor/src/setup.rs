@@ -9,7 +9,7 @@ use dataplane::device::netlink::{self, Netlink};
 use dataplane::device::netns::Netns;
 use hostnet::routes::{self, Candidate, Conflict};
 use ipnet::IpNet;
-use model::{Desired, Inventory, Model, PlanError};
+use model::{Desired, Inventory, Model, PlanError, Underlay};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use switch::underlay_link::look_at;
@@ -119,7 +119,7 @@ pub struct Peer {
 impl Setup {
     /// The setup of `model`, without the run-time state of peers and without port conflicts.
     /// `is_member` says whether the host is in a cluster.
-    pub fn new(config: &Config, model: &Model, devices: Vec<Device>, is_member: bool) -> Self {
+    pub fn new(config: &Config, model: &Model, mut devices: Vec<Device>, is_member: bool) -> Self {
         let endpoints = || model.endpoints.values().map(|endpoint| &endpoint.spec.device);
         let underlay = model.underlay.as_ref();
         let has_host_device = model.endpoints.contains_key(OUTSIDE);
@@ -135,7 +135,13 @@ impl Setup {
             },
             unrouted: Vec::new(),
         };
-        let is_raw = devices.iter().any(|device| device.kind == "underlay" && device.uses_xdp());
+        let raw = devices.iter_mut().find(|device| device.kind == "underlay" && device.uses_xdp());
+        let mut is_raw = false;
+        if let Some((io, underlay)) = raw.and_then(|device| device.io.as_mut()).zip(underlay) {
+            is_raw = !io.contains("udp for VXLAN");
+            *io +=
+                &format!("; {} the host's firewall and IPsec policies", bypassed(underlay, is_raw));
+        }
         Self {
             is_assumed: false,
             netns: Self::current_netns(),
@@ -242,6 +248,19 @@ impl Device {
     fn uses_xdp(&self) -> bool {
         self.io.as_ref().is_some_and(|io| io.starts_with("af_xdp"))
     }
+}
+
+/// The traffic that AF_XDP on the underlay takes before the kernel sees it, with the verb.
+fn bypassed(underlay: &Underlay, takes_vxlan: bool) -> String {
+    let spec = &underlay.spec;
+    let kinds = [
+        ("VXLAN", takes_vxlan),
+        ("ESP", true),
+        ("published ports", spec.io == Transport::AfXdp || spec.direct_return),
+        ("egress", spec.masquerade),
+    ];
+    let kinds: Vec<_> = kinds.into_iter().filter_map(|(kind, is)| is.then_some(kind)).collect();
+    format!("{} {}", kinds.join(", "), if kinds.len() == 1 { "bypasses" } else { "bypass" })
 }
 
 /// The configuration for a host without a file: the defaults, with the device of the default route

@@ -37,7 +37,8 @@ pub(crate) fn set_gateways(network: &mut Keys, gateways: &[IpAddr]) {
 }
 
 /// Sets `prefer_offload` for a new network with a parent, unless the keys name a mode or other
-/// networks use that parent in another one.
+/// networks use that parent in another one. Without it, a card with zero-copy would get an XDP program
+/// until the first container starts, and each change resets its link.
 pub(crate) async fn prefer_offload(
     api: &AsyncClient,
     keys: &mut Keys,
@@ -46,7 +47,11 @@ pub(crate) async fn prefer_offload(
     let parent = keys.get("parent").and_then(Value::as_str).filter(|_| !has_mode);
     let Some(parent) = parent else { return Ok(()) };
     for other in api.networks().await?.iter().filter(|one| one.parent.as_deref() == Some(parent)) {
-        if api.network(&other.name).await?.is_some_and(|other| !other.has_offload()) {
+        let has_other_mode = |other: client::objects::Network| {
+            let is = |key: &str, value: Value| other.keys.get(key) == Some(&value);
+            !is("io", "af_packet".into()) && !is("prefer_offload", true.into())
+        };
+        if api.network(&other.name).await?.is_some_and(has_other_mode) {
             return Ok(());
         }
     }

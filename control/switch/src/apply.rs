@@ -103,6 +103,7 @@ impl Switch {
         if changes.is_empty() {
             return Ok(());
         }
+        self.plane.record_owners(changes);
         for change in changes {
             self.prepare(change, model)?;
         }

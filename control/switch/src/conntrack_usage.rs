@@ -87,7 +87,7 @@ impl Switch {
         let clients =
             self.loads.clients.crowding(self.plane.connections(), self.begun(), now, client);
         let port = |one: &Connection| PortId(one.segment.0);
-        let allowed = self.plane.balancing().iter().map(|worker| worker.allowed.read()).sum();
+        let [_, allowed] = self.plane.entries_created();
         let ports = self.loads.ports.crowding(self.plane.flows(), allowed, now, port);
         let clients = clients.filter(|clients| *clients != *tables.crowding);
         let ports = ports.filter(|ports| *ports != *tables.talkative);
@@ -115,9 +115,9 @@ impl Switch {
         Ok(self.plane.publish(next)?)
     }
 
-    /// How many connections were ever begun.
+    /// How many connections were ever begun, at most.
     pub(crate) fn begun(&self) -> u64 {
-        self.plane.balancing().iter().map(|worker| worker.begun.read()).sum()
+        self.plane.entries_created()[0]
     }
 }
 

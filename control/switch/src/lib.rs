@@ -124,7 +124,8 @@ impl Switch {
             big_tcp: config.host.big_tcp,
         };
         let tables = compile::compile_all(&Model::default(), &PeerPaths::default(), random()?);
-        let plane = Plane::start(&settings, tables, [random()?, random()?], legacy)?;
+        let plane =
+            Plane::start_instance(&instance, &settings, tables, [random()?, random()?], legacy)?;
         let (ways, scout, sounder, duplicates, loads, is_laid) = Default::default();
         let snooper = Snooper::new(random()?);
         Ok(Self {
@@ -210,6 +211,7 @@ impl Switch {
         }
         self.follow_parents(&Model::default(), false);
         self.scout.close();
+        self.plane.discard_conntrack();
         if let Err(error) = self.plane.backstage_mut().remove() {
             tracing::warn!(%error, "cannot remove heddle's private namespace");
         }

@@ -18,6 +18,7 @@ impl Switch {
         if let Some(plan) = self.inventory.pass(since_epoch()) {
             self.carry_out(plan)?;
         }
+        self.plane.end_adoption();
         if !self.inventory.model().services.is_empty() {
             self.plane.expire_connections(self.begun());
         }
@@ -38,6 +39,9 @@ impl Switch {
     pub fn look_after(&mut self) -> Result<bool, SwitchError> {
         let heard = self.ports.look_after(&self.plane)?;
         self.plane.follow_ports(&mut self.ports, heard)?;
+        if self.plane.has_lost_ports() {
+            self.plane.sweep()?;
+        }
         self.plane.sweep_flows();
         self.maintain_host()?;
         if heard {

@@ -144,22 +144,15 @@ impl Fields {
         !self.ports.contains(&[0; 2])
     }
 
-    /// Whether it names the server's port only. A template forwards no packet but a SYN, for which
-    /// the programs copy it into a flow with both ports.
+    /// Whether it has only one port. Commit 713f164 stores such flows, and the programs never match them.
     pub fn is_template(&self) -> bool {
         (self.ports[0] == [0; 2]) != (self.ports[1] == [0; 2])
     }
 
-    /// The same for any source port.
+    /// The same without a DSCP.
     #[must_use]
-    pub const fn any_source_port(self) -> Self {
-        Self { ports: [[0; 2], self.ports[1]], ..self }
-    }
-
-    /// The same for any destination port.
-    #[must_use]
-    pub const fn any_destination_port(self) -> Self {
-        Self { ports: [self.ports[0], [0; 2]], ..self }
+    pub(super) const fn unmarked(self) -> Self {
+        Self { dscp: 0, ..self }
     }
 
     /// The same for any ports.
@@ -180,7 +173,11 @@ impl Fields {
         self.ports.reverse();
         self.macs.reverse();
         self.addresses.reverse();
-        Self { dscp: 0, ..self }
+        self.unmarked()
+    }
+
+    pub(crate) const fn ports(self) -> [u16; 2] {
+        [u16::from_be_bytes(self.ports[0]), u16::from_be_bytes(self.ports[1])]
     }
 
     pub(super) fn words(self) -> [u64; 10] {

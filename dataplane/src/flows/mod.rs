@@ -11,4 +11,4 @@ mod table;
 
 pub use decision::{Decision, DeviceId, Fields, Segment};
 pub use programs::{Error, Hook, Programs};
-pub use table::{Admission, Entry, FlowHash, Notes, SLOTS, Table};
+pub use table::{Admission, Entry, Events, FlowHash, Notes, SLOTS, Table};

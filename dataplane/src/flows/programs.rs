@@ -103,6 +103,8 @@ impl Programs {
     pub fn load(pins: Option<&Pins>, seed: u64) -> Result<Self, Error> {
         let directory = pins.map(|pins| pins.path().join(DIRECTORY));
         let lock = directory.as_deref().map(lock).transpose()?;
+        // A map of commit 713f164.
+        let _ = directory.as_ref().map(|directory| fs::remove_file(directory.join("paths")));
         let mut object = Object::parse(OBJECT).map_err(|error| Error::Object(error.to_string()))?;
         let mut maps = HashMap::new();
         for (name, map) in std::mem::take(&mut object.maps) {
@@ -194,23 +196,6 @@ impl Programs {
     ) -> Result<(), Error> {
         let name = Hook::Parent.program();
         Ok(netlink.set_first_classifier(index, handle, self.program(name)?, name)?)
-    }
-
-    /// Attaches the programs of the path cache to the underlay's device, behind its other tc filters.
-    ///
-    /// # Errors
-    /// [`Error::Program`], [`Error::Netlink`].
-    pub fn attach_underlay(
-        &self,
-        netlink: &mut Netlink,
-        index: u32,
-        handle: u32,
-    ) -> Result<(), Error> {
-        // On an `ingress` qdisc, which has one hook, the second replaces the first.
-        for (is_ingress, name) in [(false, "heddle_next_hop"), (true, "heddle_underlay")] {
-            netlink.set_last_classifier((index, is_ingress), handle, self.program(name)?, name)?;
-        }
-        Ok(())
     }
 
     /// Attaches a program to a device, in place of an earlier process's.

@@ -5,7 +5,7 @@
 //!
 //! | change of a slot's tag | by |
 //! |---|---|
-//! | free to claimed, by compare-and-swap; then to live, after the decision is written | a worker, the sweeper, or a program that copies a template |
+//! | free to claimed, by compare-and-swap; then to live, after the decision is written | a worker |
 //! | live to retired | a worker or the sweeper |
 //! | retired to free, once no program can still be reading the slot | the sweeper |
 //!
@@ -39,6 +39,10 @@ const LIVE: u64 = 2;
 const RETIRED: u64 = 3;
 const STATE_MASK: u64 = 3;
 
+/// [`Events`] in a slot.
+const NEW_DATA: u64 = 1 << 8;
+const NEW_FIN: u64 = 1 << 9;
+
 /// The mapped table.
 #[derive(Debug)]
 pub struct Table(NonNull<Shared>);
@@ -55,7 +59,7 @@ struct Shared {
     transit: [AtomicU64; 2],
     underlay: [AtomicU64; 3],
     port: AtomicU32,
-    needs_checksum: AtomicU32,
+    _unused: AtomicU32,
     _bypassed: [AtomicU64; 64],
     tags: [AtomicU64; SLOTS],
     backlogs: [Backlog; BACKLOG_ROWS * BACKLOG_COLUMNS],
@@ -74,8 +78,7 @@ struct Slot {
     packets: AtomicU64,
     bytes: AtomicU64,
     admission: AtomicU64,
-    /// Of a template: its credit.
-    ending: AtomicU64,
+    events: AtomicU64,
     notes: Notes,
     _unused: [AtomicU64; 2],
 }
@@ -90,7 +93,7 @@ pub struct Notes {
     pub bytes: AtomicU64,
     /// When the sweeper last saw a change, in nanoseconds of `CLOCK_MONOTONIC`.
     pub changed_ns: AtomicU64,
-    /// Flags of the table's users. A template's copies inherit them.
+    /// Flags of the table's users.
     pub flags: AtomicU64,
 }
 
@@ -101,12 +104,22 @@ pub enum Admission {
     AfterBacklog,
     /// At once.
     AtOnce,
-    /// At once, and its first packet may be a SYN-ACK. Otherwise a connection's SYNs are misses.
+    /// The same as [`Admission::AtOnce`].
     WithSynAck,
-    /// It is a [template](Fields::is_template), and admits SYNs while it has [credit](Entry::grant).
+    /// The same as [`Admission::AtOnce`].
     Template,
-    /// The same, if there is a template for the replies, which is then copied too.
+    /// The same as [`Admission::AtOnce`].
     TemplateWithReply,
+}
+
+/// The packets of a connection's flow that conntrack has not seen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Events {
+    /// Whether there was one without FIN.
+    pub has_data: bool,
+    /// Whether there was one with FIN.
+    pub has_fin: bool,
 }
 
 /// The hashes of a packet's flow for any ports, and with its own.
@@ -163,17 +176,14 @@ impl Table {
         self.shared().port.store(local.port().to_be().into(), Release);
     }
 
-    /// Sets whether packets to peers need a UDP checksum, which only the VXLAN device can give them.
-    pub fn require_checksum(&self, is_required: bool) {
-        self.shared().needs_checksum.store(is_required.into(), Release);
-    }
-
     /// Hashes the fields of a packet.
     pub fn hash(&self, fields: &Fields) -> FlowHash {
         let seed = self.shared().seed.load(Relaxed);
-        let pair = fields.any_ports().words().into_iter().fold(seed, mix);
+        let of = |fields: Fields| fields.any_ports().words().into_iter().fold(seed, mix);
+        let (pair, unmarked) = (of(*fields), fields.unmarked());
+        let connection = if unmarked == *fields { pair } else { of(unmarked) };
         let row = fields.device.0 as usize % BACKLOG_ROWS;
-        FlowHash { row, pair, exact: mix(pair, fields.port_word()) }
+        FlowHash { row, pair, exact: mix(connection, fields.port_word()) }
     }
 
     /// The live flow that matches a packet.
@@ -181,7 +191,13 @@ impl Table {
         self.search(&fields.any_ports(), hash.pair).or_else(|| self.search(fields, hash.exact))
     }
 
-    /// The live flow or template that has exactly these fields.
+    /// The live flow of a packet's connection and direction, whatever its DSCP. The programs find only one.
+    pub fn of_connection(&self, fields: &Fields) -> Option<Entry<'_>> {
+        let mut entries = self.tagged(self.hash(fields).exact);
+        entries.find(|entry| entry.decision().matched.unmarked() == fields.unmarked())
+    }
+
+    /// The live flow that has exactly these fields.
     pub fn get(&self, fields: &Fields) -> Option<Entry<'_>> {
         self.search(fields, self.own_hash(fields))
     }
@@ -195,8 +211,8 @@ impl Table {
                 && tags[*index].compare_exchange(FREE, CLAIMED, Acquire, Relaxed).is_ok()
         };
         let Some(index) = bucket(hash).find(claim) else { return false };
-        let Slot { packets, bytes, ending, notes, .. } = &slots[index];
-        let state = [packets, bytes, ending, &notes.packets, &notes.bytes, &notes.changed_ns];
+        let Slot { packets, bytes, events, notes, .. } = &slots[index];
+        let state = [packets, bytes, events, &notes.packets, &notes.bytes, &notes.changed_ns];
         notes.flags.store(flags, Relaxed);
         state.into_iter().for_each(|word| word.store(0, Relaxed));
         slots[index].admission.store(admission as u64, Relaxed);
@@ -250,9 +266,12 @@ impl Table {
     }
 
     fn search(&self, fields: &Fields, hash: u64) -> Option<Entry<'_>> {
-        let has_tag = |entry: &Entry<'_>| entry.seen >> 8 == hash << 8 >> 8 && entry.is_live();
-        let mut entries = bucket(hash).map(|index| self.entry(index)).filter(has_tag);
-        entries.find(|entry| entry.decision().matched == *fields)
+        self.tagged(hash).find(|entry| entry.decision().matched == *fields)
+    }
+
+    fn tagged(&self, hash: u64) -> impl Iterator<Item = Entry<'_>> {
+        let has_tag = move |entry: &Entry<'_>| entry.seen >> 8 == hash << 8 >> 8 && entry.is_live();
+        bucket(hash).map(|index| self.entry(index)).filter(has_tag)
     }
 
     #[inline]
@@ -298,15 +317,17 @@ impl<'t> Entry<'t> {
         (take(packets, &notes.packets), take(bytes, &notes.bytes))
     }
 
-    /// The TCP flags FIN, if one has passed, and RST, if the last packet had it. A flow for any ports
-    /// has neither.
+    /// The TCP flag FIN, if one has passed. A flow for any ports never has it.
     pub fn ending(&self) -> u8 {
-        self.slot.ending.load(Relaxed).to_le_bytes()[0]
+        self.slot.events.load(Relaxed).to_le_bytes()[0]
     }
 
-    /// Sets how many more connections a template may admit.
-    pub fn grant(&self, credit: usize) {
-        self.slot.ending.store(credit as u64, Relaxed);
+    /// Takes the events since the last call, if there are any. Of concurrent callers, one gets each event.
+    #[inline]
+    pub fn take_events(&self) -> Option<Events> {
+        (self.slot.events.load(Relaxed) & (NEW_DATA | NEW_FIN) != 0).then_some(())?;
+        let events = self.slot.events.fetch_and(!(NEW_DATA | NEW_FIN), Relaxed);
+        Some(Events { has_data: events & NEW_DATA != 0, has_fin: events & NEW_FIN != 0 })
     }
 
     /// What heddle has recorded.

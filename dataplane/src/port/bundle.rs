@@ -91,7 +91,8 @@ impl Port for Bundle {
     }
 
     fn capabilities(&self) -> Capabilities {
-        self.queues[0].capabilities()
+        // A diverted packet must not leave unfinished work to a queue that cannot do it.
+        self.queues[if self.diversion.is_some() { self.queues.len() - 1 } else { 0 }].capabilities()
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {

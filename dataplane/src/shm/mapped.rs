@@ -1,8 +1,10 @@
-//! The memfd behind [`SharedLines`](super::SharedLines): its header, mapping and seals.
+//! The memfd or BPF array behind [`SharedLines`](super::SharedLines): its header, mapping and seals.
 
-use std::ffi::{c_int, c_void};
+use std::ffi::{CString, c_int, c_void};
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -13,6 +15,7 @@ use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, mun
 use thiserror::Error;
 
 use super::{Layout, Line};
+use crate::bpf;
 use crate::memory::HUGE_PAGE;
 
 /// Bytes of the header, a page; the lines begin behind it.
@@ -113,14 +116,38 @@ impl Mapping {
         Ok(mapping)
     }
 
+    pub(super) fn create_array(layout: Layout, count: usize) -> Result<Self, SharedError> {
+        let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
+        let lines =
+            u32::try_from(bytes / size_of::<Line>()).map_err(|_| SharedError::TooLarge(count))?;
+        let array = bpf::mappable_array(64, lines)
+            .map_err(|source| system("BPF_MAP_CREATE", bytes, source))?;
+        let mapping = Self::map(array, bytes)?;
+        mapping.header().write(layout, count as u64);
+        Ok(mapping)
+    }
+
+    pub(super) fn is_array(&self) -> bool {
+        bpf::mappable_array_bytes(self.file.as_fd()).is_ok()
+    }
+
+    /// Replaces an earlier pin in one step.
+    pub(super) fn pin(&self, path: &Path) -> io::Result<()> {
+        let mut temporary = path.as_os_str().to_owned();
+        temporary.push("-new");
+        let _ = std::fs::remove_file(&temporary);
+        bpf::pin(self.file.as_fd(), &CString::new(temporary.as_bytes())?)?;
+        std::fs::rename(temporary, path)
+    }
+
+    pub(super) fn open_pinned(path: &Path, layout: Layout) -> Result<(Self, usize), SharedError> {
+        let path = CString::new(path.as_os_str().as_bytes()).map_err(|_| rustix::io::Errno::INVAL);
+        let array = path.and_then(|path| bpf::open_pinned(&path));
+        Self::open(array.map_err(|source| system("BPF_OBJ_GET", 0, source))?, layout)
+    }
+
     pub(super) fn open(file: OwnedFd, layout: Layout) -> Result<(Self, usize), SharedError> {
-        let refused = |call| move |source| system(call, 0, source);
-        let seals = fcntl_get_seals(&file).map_err(refused("fcntl(F_GET_SEALS)"))?;
-        if !seals.contains(SealFlags::SHRINK) {
-            return Err(SharedError::Unsealed { found: seals.bits() });
-        }
-        let size = fstat(&file).map_err(refused("fstat"))?.st_size;
-        let size = u64::try_from(size).unwrap_or(0);
+        let size = bpf::mappable_array_bytes(file.as_fd()).or_else(|_| sealed_size(&file))?;
         let bytes = usize::try_from(size).ok().filter(|&bytes| bytes >= HEADER_BYTES);
         let mapping = Self::map(file, bytes.ok_or(SharedError::Short(size))?)?;
         let lines = mapping.header().check(layout)?;
@@ -171,10 +198,20 @@ impl Mapping {
     }
 
     fn header(&self) -> &Header {
-        // SAFETY: the mapping is page-aligned, has at least `HEADER_BYTES`, is sealed against
-        // shrinking and lives as long as `self`; any bytes are a valid `Header` of atomics.
+        // SAFETY: the mapping is page-aligned, has at least `HEADER_BYTES`, cannot
+        // shrink and lives as long as `self`; any bytes are a valid `Header` of atomics.
         unsafe { self.base.cast().as_ref() }
     }
+}
+
+/// The size of a memfd that cannot shrink.
+fn sealed_size(file: &OwnedFd) -> Result<u64, SharedError> {
+    let refused = |call| move |source| system(call, 0, source);
+    let seals = fcntl_get_seals(file).map_err(refused("fcntl(F_GET_SEALS)"))?;
+    if !seals.contains(SealFlags::SHRINK) {
+        return Err(SharedError::Unsealed { found: seals.bits() });
+    }
+    Ok(u64::try_from(fstat(file).map_err(refused("fstat"))?.st_size).unwrap_or(0))
 }
 
 /// A free address on a huge page boundary, or null. The kernel aligns shared memory by itself only where

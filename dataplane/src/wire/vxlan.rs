@@ -21,13 +21,13 @@ pub const VNI_IS_VALID: u8 = 0x08;
 )]
 #[repr(C)]
 pub struct Header {
-    /// [`VNI_IS_VALID`]; the other bits are reserved: zero when sent, ignored on receipt.
+    /// [`VNI_IS_VALID`]; the other bits are reserved, and zero when sent.
     pub flags: u8,
-    /// Zero when sent, ignored on receipt.
+    /// Zero when sent.
     pub reserved: [u8; 3],
     /// The network identifier; see [`Header::vni`].
     pub vni: [u8; 3],
-    /// Zero when sent, ignored on receipt.
+    /// Zero when sent.
     pub reserved2: u8,
 }
 
@@ -47,6 +47,15 @@ impl Header {
             return None;
         }
         Vni::new(u32::from_be_bytes([0, a, b, c]))
+    }
+
+    /// The same, but `None` if a reserved bit is set. The kernel's VXLAN device drops such a packet, whose bits may
+    /// be those of an extension such as GBP or GPE.
+    #[inline(always)]
+    pub const fn plain_vni(&self) -> Option<Vni> {
+        let ([a, b, c], [d, e, f]) = (self.reserved, self.vni);
+        let word = u64::from_be_bytes([self.flags, a, b, c, d, e, f, self.reserved2]);
+        if word & 0xffff_ffff_0000_00ff == (VNI_IS_VALID as u64) << 56 { self.vni() } else { None }
     }
 }
 

@@ -22,7 +22,7 @@ use crate::gateway::host;
 use crate::observe::trace::TraceEvent;
 use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::{
-    Connection, Event, Found, IdleTimeout, Inserted, Lookup, Reads, Target,
+    Connection, Event, Found, IdleTimeout, Inserted, Lookup, Reads, Target, probe,
 };
 use crate::tables::policy::{Direction, Flow, Policy, Rules};
 use crate::tables::services::{Listener, Services};
@@ -182,6 +182,8 @@ fn follow<T: Trace>(
             state.tell::<T>(|| TraceEvent::Followed);
             return true;
         }
+        // Only a real packet creates an entry, or counts in a rule.
+        found if probe::is_inspecting() || probe::is_running() && found.is_none() => return false,
         // The rules have changed: who has begun the flow is judged by the new ones. One that they deny stays known, so that
         // nobody's answer is taken for a beginning.
         Some((_, is_asked)) if !begins => is_asked,
@@ -236,13 +238,14 @@ fn find<'s>(
     ends: &Ends,
 ) -> Option<(Found<'s>, bool)> {
     let segment = SegmentId(port.0);
-    let asked = Target::ToService(ends.destination);
-    let asked = Lookup { segment, protocol, client: ends.source, way: asked };
-    let answered = Target::FromBackend(ends.source);
-    let answered = Lookup { segment, protocol, client: ends.destination, way: answered };
-    let found = state.flows.find(&asked, state.tick).map(|found| (found, true));
-    let found =
-        found.or_else(|| state.flows.find(&answered, state.tick).map(|found| (found, false)));
+    // Entries are not translated, so a reply's tuple is the request's, reversed.
+    let from = |client, other| {
+        state
+            .flows
+            .find(&Lookup { segment, protocol, client, way: Target::ToService(other) }, state.tick)
+    };
+    let found = from(ends.source, ends.destination).map(|found| (found, true));
+    let found = found.or_else(|| from(ends.destination, ends.source).map(|found| (found, false)));
     Reads::note(&state.flow_reads, found.as_ref().map(|(found, _)| found));
     found
 }

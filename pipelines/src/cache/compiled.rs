@@ -125,6 +125,14 @@ pub(super) fn compile<const N: usize>(decision: &Decision) -> Option<(Header<N>,
 }
 
 impl<const N: usize> Rewrite<N> {
+    /// Whether the walk would not drop a packet for its IPv4 header checksum, which the gateway checks.
+    #[inline(always)]
+    pub(super) fn accepts(&self, packet: &Packet) -> bool {
+        let is_right = |header: &[u8]| Sum::of(header).is_right();
+        !(Header::<N>::IS_V4 && self.translates)
+            || packet.data().get(L3..Header::<N>::L4).is_some_and(is_right)
+    }
+
     /// Changes a packet that has the decision's key.
     #[inline(always)]
     pub(super) fn apply(&self, packet: &mut Packet) {

@@ -10,7 +10,7 @@
 //! | the tables and the clock's second | is emptied when they change |
 //! | conntrack entries | compares their state words for every packet |
 //! | the length | checks the MTU for every packet |
-//! | SYN, FIN and RST; a TTL of 1; learned MAC addresses; anything on the way to the gateway or a relay | leaves such packets to the walk |
+//! | SYN, FIN and RST; a TTL of 1; a bad IPv4 header checksum; learned MAC addresses; anything on the way to the gateway or a relay | leaves such packets to the walk |
 //!
 //! With too many misses, as in a scan or with more flows than it holds, the cache pauses.
 
@@ -74,9 +74,14 @@ impl FlowCache {
     pub(crate) fn begin(&mut self, generation: Generation, now: Tick) {
         if self.epoch != Some((generation, now)) {
             self.epoch = Some((generation, now));
-            self.v4.clear();
-            self.v6.clear();
+            self.clear();
         }
+    }
+
+    #[inline(always)]
+    pub(crate) fn clear(&mut self) {
+        self.v4.clear();
+        self.v6.clear();
     }
 
     /// Whether the next packets are to be looked up.

@@ -88,7 +88,10 @@ impl<const N: usize> Table<N> {
     ) -> Option<Egress> {
         let header = Header::key_of(packet.data())?;
         let (_, entry) = self.find(place(context, &header), context, &header)?;
-        (holds(&entry.outcome) && egress::is_within(entry.mtu, packet)).then(|| {
+        (holds(&entry.outcome)
+            && egress::is_within(entry.mtu, packet)
+            && entry.rewrite.accepts(packet))
+        .then(|| {
             entry.rewrite.apply(packet);
             entry.outcome.way
         })

@@ -63,9 +63,7 @@ fn has_bad_checksum(gateway: &Identity, packet: &Packet) -> bool {
     let is_own_icmp = match packet.layers.kind {
         Kind::Ipv4 => {
             let Some((ip, _)) = layer3::<ipv4::Header>(packet) else { return false };
-            let l3 = usize::from(packet.layers.l3);
-            let header = ip.length().and_then(|length| frame.get(l3..l3 + length));
-            if header.is_some_and(|header| !Sum::of(header).is_right()) {
+            if has_bad_ipv4_header(packet) {
                 return true;
             }
             ip.protocol == protocol::ICMP && gateway.v4.contains(&ip.destination())
@@ -77,6 +75,14 @@ fn has_bad_checksum(gateway: &Identity, packet: &Packet) -> bool {
     is_own_icmp
         && packet.offload.checksum == Checksum::Unverified
         && Layers::of(frame).is_some_and(|all| !all.fragment && !checksum::verify(frame, &all))
+}
+
+/// Whether it is IPv4 with a wrong header checksum.
+#[inline]
+pub(crate) fn has_bad_ipv4_header(packet: &Packet) -> bool {
+    let (l3, ip) = (usize::from(packet.layers.l3), layer3::<ipv4::Header>(packet));
+    let header = || packet.data().get(l3..l3 + ip?.0.length()?);
+    packet.layers.kind == Kind::Ipv4 && header().is_some_and(|header| !Sum::of(header).is_right())
 }
 
 /// What becomes of a packet for the gateway's station that has no answer in place.

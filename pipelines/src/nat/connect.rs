@@ -10,7 +10,7 @@ use dataplane::wire::protocol;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::tables::Tables;
-use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Phase, Target};
+use crate::tables::conntrack::{Connection, Event, Inserted, Lookup, Phase, Target, probe};
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Backend, Service};
 
@@ -71,6 +71,7 @@ fn begin(
     let Lookup { segment, protocol, client, way: Target::ToService(listener) } = *question else {
         return Continue(None);
     };
+    probe::refuse_new_entry()?;
     if !tables.admits(Neighbor { segment, address: client.address }) {
         return Break(Verdict::Drop(drops::CLIENT_LIMIT));
     }

@@ -8,9 +8,9 @@ use dataplane::memory::Packet;
 
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
-use crate::packet::address::Socket;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, Headers, has_ports};
+use crate::tables::conntrack::{Lookup, Target};
 
 /// Prefetches the conntrack entries of parsed packets that all have the same origin.
 #[inline(never)]
@@ -23,17 +23,16 @@ pub fn prefetch(
     let connections = &*state.connections;
     state.hashes.clear();
     state.hashes.extend(packets.iter().zip(addresses).map(|(packet, addresses)| {
-        let client = client(packet, addresses.destination == from.gateway_mac);
-        client
-            .map_or(0, |client| connections.prefetch(from.segment, packet.layers.protocol, client))
+        let lookup = lookup(from, packet, addresses.destination == from.gateway_mac);
+        lookup.map_or(0, |lookup| connections.prefetch_tags(&lookup))
     }));
     state.hints.clear();
     state.hints.extend(state.hashes.iter().map(|hash| connections.hint(*hash, state.tick)));
 }
 
-/// Who has begun the connection that a packet belongs to, if it leads to a service or comes from one.
+/// The first lookup of a packet that is for a service, or else may be a backend's reply.
 #[inline(always)]
-fn client(packet: &Packet, leads: bool) -> Option<Socket> {
+fn lookup(from: &Origin<'_>, packet: &Packet, is_request: bool) -> Option<Lookup> {
     let layers = &packet.layers;
     if layers.l4 == 0 || !has_ports(layers.protocol) {
         return None;
@@ -41,6 +40,11 @@ fn client(packet: &Packet, leads: bool) -> Option<Socket> {
     let frame = packet.data().get(usize::from(layers.outer)..)?;
     let (l3, l4) = (layers.l3.into(), Some(layers.l4.into()));
     let headers = Headers { kind: layers.kind, l3, l4, protocol: layers.protocol };
-    let ends = Ends::read(frame, &headers)?;
-    Some(if leads { ends.source } else { ends.destination })
+    let Ends { source, destination } = Ends::read(frame, &headers)?;
+    let (client, way) = if is_request {
+        (source, Target::ToService(destination))
+    } else {
+        (destination, Target::FromBackend(source))
+    };
+    Some(Lookup { segment: from.segment, protocol: layers.protocol, client, way })
 }

@@ -27,7 +27,7 @@ use crate::packet::headers::{at, count_hop};
 use crate::packet::icmp_error::IcmpError;
 use crate::packet::rewrite::{Ends, Headers, has_ports, rewrite};
 use crate::tables::conntrack::snat::{SNAT_PORTS, SnatAddress, SnatLookup};
-use crate::tables::conntrack::{Connection, Event, Found, IdleTimeout, Inserted};
+use crate::tables::conntrack::{Connection, Event, Found, IdleTimeout, Inserted, probe};
 use crate::tables::fdb::Key;
 use crate::tables::fragments::{self, FragmentState};
 use crate::tables::maps::Neighbor;
@@ -224,6 +224,7 @@ fn begin(
         found.move_to(station);
         return Continue(found.connection);
     }
+    probe::refuse_new_entry()?;
     let direct = tables.direct.as_ref().and_then(|direct| direct.address(protocol, remote));
     // The other way has more ports.
     let direct =

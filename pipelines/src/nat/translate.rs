@@ -14,19 +14,21 @@ use super::{abort, client_snat, errors, published};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::context::undo::Translated;
-use crate::drops;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
 use crate::packet::fragment::Fragment;
 use crate::packet::headers::at;
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
-use crate::tables::conntrack::{Connection, Event, Found, IdleTimeout, Inserted, Lookup, Target};
+use crate::tables::conntrack::{
+    Connection, Event, Found, IdleTimeout, Inserted, Lookup, Target, probe,
+};
 use crate::tables::fdb::Key;
 use crate::tables::fragments::{self, FragmentState};
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Listener, Services};
 use crate::tables::{Role, Tables};
+use crate::{drops, gateway};
 
 /// Translates what is for a service, and what comes back from its backends. Answers where the packet goes now.
 #[inline(always)]
@@ -54,6 +56,9 @@ fn in_network<T: Trace>(
     state.translated = None;
     if addresses.is_to_group() {
         return Continue(addresses);
+    }
+    if addresses.destination == from.gateway_mac && gateway::has_bad_ipv4_header(packet) {
+        return Break(Verdict::Drop(drops::BAD_CHECKSUM));
     }
     match Flow::of(packet) {
         Some(flow) => whole::<T>(state, (tables, services), from, (addresses, flow), packet),
@@ -317,7 +322,7 @@ fn between<T: Trace>(
     // A peer has done so already, and no service's client has the gateway's address.
     let is_client = !matches!(from.port.role, Role::Tunnel(_) | Role::Host(_));
     if is_client && services.has_backend(listener) {
-        directly::<T>(state, tables, from, (addresses, flow), packet);
+        directly::<T>(state, tables, from, (addresses, flow), packet)?;
     }
     Continue(())
 }
@@ -338,7 +343,7 @@ fn directly<T: Trace>(
     from: &Origin<'_>,
     (addresses, flow): (MacAddresses, Flow),
     packet: &mut Packet,
-) {
+) -> Step {
     let Ends { source: client, destination: backend } = flow.ends;
     let question = flow.question(from.segment, client, Target::ToService(backend));
     let connection = match state.find(&question) {
@@ -346,10 +351,11 @@ fn directly<T: Trace>(
             found.note(Event::of(flow.flags, true), state.tick);
             found.connection
         }
-        None if !tables.admits(Neighbor { segment: from.segment, address: client.address }) => {
-            return;
-        }
         None => {
+            probe::refuse_new_entry()?;
+            if !tables.admits(Neighbor { segment: from.segment, address: client.address }) {
+                return Continue(());
+            }
             let connection = Connection {
                 segment: from.segment,
                 protocol: flow.protocol(),
@@ -362,7 +368,7 @@ fn directly<T: Trace>(
             };
             match state.count(state.connections.insert(&connection, state.tick)) {
                 Inserted::New(connection) | Inserted::Known(connection) => connection,
-                Inserted::Clash | Inserted::Full | Inserted::Busy => return,
+                Inserted::Clash | Inserted::Full | Inserted::Busy => return Continue(()),
             }
         }
     };
@@ -371,6 +377,7 @@ fn directly<T: Trace>(
         let ends = Ends { source, destination: backend };
         exchange::<T>(state, &connection, (flow, ends), packet);
     }
+    Continue(())
 }
 
 /// Gives a packet its new ends, and notes how to undo it.

@@ -103,6 +103,10 @@ impl CaptureSpec {
 }
 
 impl Recorder {
+    pub(crate) const fn spec(&self) -> &CaptureSpec {
+        &self.wanted
+    }
+
     /// A packet begins its walk.
     pub fn enter(&mut self, packet: &Packet, at: Nanos) {
         // What it is between opening and unwrapping was on no wire.

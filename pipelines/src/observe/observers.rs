@@ -9,6 +9,7 @@ use dataplane::pipeline::{Egress, Step, Verdict};
 use dataplane::time::Nanos;
 
 use crate::observe::capture::Recorder;
+use crate::observe::filter::Filter;
 use crate::observe::trace::{TraceEvent, Tracer};
 
 /// The tracer and the capture recorder of one worker.
@@ -24,6 +25,12 @@ impl Observers {
     /// Whether nobody watches.
     pub fn is_empty(&self) -> bool {
         self.teller.is_none() && self.recorder.is_none()
+    }
+
+    /// The port and the filter by which each observer selects packets.
+    pub(crate) fn selections(&self) -> impl Iterator<Item = (Option<PortId>, &Filter)> {
+        let traced = self.teller.iter().map(|tracer| (None, tracer.filter()));
+        traced.chain(self.recorder.iter().map(Recorder::spec).map(|spec| (spec.port, &spec.filter)))
     }
 
     /// A batch begins: who no longer listens is let go.

@@ -157,6 +157,10 @@ impl Tracer {
         Self { filter, ring, following: false }
     }
 
+    pub(crate) const fn filter(&self) -> &Filter {
+        &self.filter
+    }
+
     /// Whether someone still listens.
     pub fn is_heard(&self) -> bool {
         !self.ring.is_abandoned()

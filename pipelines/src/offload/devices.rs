@@ -192,13 +192,6 @@ impl Devices {
         self.index_of(port).is_some_and(|index| self.slots[index].load(Relaxed) < free / 2)
     }
 
-    /// How many more connections from and to a device leave it within that share.
-    pub(super) fn room_for_connections(&self, id: DeviceId) -> usize {
-        let free = SLOTS.saturating_sub(self.total.load(Relaxed));
-        let own = self.position(id).map_or(SLOTS, |index| self.slots[index].load(Relaxed));
-        free.saturating_sub(2 * own) / 4
-    }
-
     /// Counts a slot that a flow from a port has taken.
     pub(super) fn take_slot(&self, port: PortId) {
         if let Some(index) = self.index_of(port) {

@@ -5,20 +5,21 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::engine::BATCH;
-use dataplane::flows::Admission::{self, AfterBacklog, AtOnce, WithSynAck};
-use dataplane::flows::{Decision, Entry, Fields, FlowHash, Segment, Table};
+use dataplane::flows::Admission::{AfterBacklog, AtOnce};
+use dataplane::flows::{Entry, Fields, FlowHash, Segment, Table};
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Untraced, Verdict};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::Devices;
-use super::flags::{REQUEST, SUPERSEDED};
+use super::flags::{SUPERSEDED, TRACKED};
+use super::observed::is_selected;
 use super::probe::{Prober, walk_one};
-use super::restore::track;
 use crate::context::state::WorkerState;
 use crate::ipsec;
 use crate::tables::Tables;
+use crate::tables::conntrack::probe;
 
 /// One worker's access to the flow table.
 pub struct Installer {
@@ -27,12 +28,20 @@ pub struct Installer {
     prober: Prober,
     /// The missed packets that wait in transmit arrays.
     unsent: Vec<FlowHash>,
+    /// Whether the packet that is being walked has no decision so far, as when it needs a new conntrack entry.
+    is_undecided: bool,
 }
 
 impl Installer {
     /// An installer that has no devices yet.
     pub fn new(table: Arc<Table>, prober: Prober) -> Self {
-        Self { table, devices: Arc::default(), prober, unsent: Vec::with_capacity(BATCH) }
+        Self {
+            table,
+            devices: Arc::default(),
+            prober,
+            unsent: Vec::with_capacity(BATCH),
+            is_undecided: false,
+        }
     }
 
     /// Installs flows between these devices from now on.
@@ -46,8 +55,7 @@ impl Installer {
         self.devices.of(port).is_some()
     }
 
-    /// Decides about packets of such a port. Each is probed before the next is walked, so that
-    /// conntrack sees their flags in order.
+    /// Decides about packets of such a port, one at a time, so that conntrack sees their flags in order.
     #[inline(never)]
     pub(crate) fn decide(
         &mut self,
@@ -57,23 +65,70 @@ impl Installer {
         verdicts: &mut Vec<Verdict>,
     ) {
         for packet in part {
-            let missed = self.devices.arriving(tables, packet.in_port, packet.data());
-            if let Some(entry) = missed.and_then(|missed| self.table.get(&missed.fields)) {
-                track((&mut self.prober, state), (tables, &self.devices), &self.table, entry);
-            }
+            let missed = self.before_walk(state, tables, packet);
             let is_sealed = tables.opens(packet.in_port);
             let refused = is_sealed.then(|| ipsec::open::<Untraced>(state, tables, packet));
             let refused = refused.and_then(ControlFlow::break_value);
             let verdict = refused.unwrap_or_else(|| walk_one(state, tables, packet));
-            if let Some(missed) = missed {
-                let mut can_offload = false;
-                if let Verdict::Forward(way) = verdict {
-                    self.check_reply(tables, missed.fields, way, packet);
-                    can_offload = self.devices.check_path(tables, packet.in_port, way).is_ok();
-                }
-                self.install_for(state, tables, missed, can_offload);
-            }
+            self.after_walk(state, tables, missed, (verdict, packet));
             verdicts.push(verdict);
+        }
+    }
+
+    /// Replays what the kernel has forwarded of a packet's connection, and revokes the flows that the packet
+    /// ends. Returns the packet as its program has seen it, if that has counted a miss.
+    #[inline(never)]
+    pub(crate) fn before_walk(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        packet: &Packet,
+    ) -> Option<Segment> {
+        let missed @ Segment { fields, tcp_flags, .. } =
+            self.devices.arriving(tables, packet.in_port, packet.data())?;
+        let world = (tables, &*self.devices);
+        let own = self.table.of_connection(&fields);
+        let decision =
+            own.map(|own| own.decision()).or_else(|| self.prober.decide(state, world, fields));
+        self.is_undecided = decision.is_none();
+        let result = decision.map(|own| own.result).filter(Fields::has_ports);
+        let reverse = result.and_then(|result| self.table.of_connection(&result.reversed()));
+        for entry in [own, reverse].into_iter().flatten() {
+            entry
+                .take_events()
+                .map(|events| self.prober.replay(state, world, &entry.decision(), events));
+        }
+        let ends_connection = tcp_flags & RST != 0 || tcp_flags & (SYN | ACK) == SYN;
+        let is_replaced = |own: &Entry<'_>| ends_connection || own.decision().matched != fields;
+        own.filter(is_replaced)
+            .into_iter()
+            .chain(reverse.filter(|_| ends_connection))
+            .for_each(supersede);
+        Some(missed)
+    }
+
+    /// Installs the flow of a missed packet.
+    #[inline(never)]
+    pub(crate) fn after_walk(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        missed: Option<Segment>,
+        (verdict, packet): (Verdict, &Packet),
+    ) {
+        let Some(Segment { fields, tcp_flags, .. }) = missed else { return };
+        if self.unsent.len() == BATCH {
+            self.flushed();
+        }
+        let hash = self.table.hash(&fields);
+        self.unsent.push(hash);
+        let Verdict::Forward(way) = verdict else { return };
+        self.check_reply(tables, fields, way, packet);
+        if tcp_flags & (FIN | RST) == 0
+            && self.devices.check_path(tables, packet.in_port, way).is_ok()
+            && self.table.find(&fields, hash).is_none()
+        {
+            self.install(state, tables, fields, tcp_flags);
         }
     }
 
@@ -83,88 +138,60 @@ impl Installer {
         self.unsent.drain(..).for_each(|hash| self.table.settle(hash));
     }
 
-    /// Returns all flows to the workers.
-    pub(crate) fn revoke_all(&mut self, state: &mut WorkerState, tables: &Tables) {
-        let templates = self.table.entries().filter(|entry| entry.decision().matched.is_template());
-        templates.for_each(|entry| entry.retire());
+    /// Returns the flows that the worker's observers select to the workers.
+    pub(crate) fn revoke_observed(&mut self, state: &mut WorkerState, tables: &Tables) {
+        let world = (tables, &*self.devices);
         for entry in self.table.entries().filter(Entry::is_live) {
-            track((&mut self.prober, state), (tables, &self.devices), &self.table, entry);
-            entry.retire();
+            let decision = entry.decision();
+            if state.watch.as_ref().is_some_and(|own| is_selected(own, world, &decision)) {
+                entry.retire();
+                entry
+                    .take_events()
+                    .map(|events| self.prober.replay(state, world, &decision, events));
+            }
         }
     }
 
-    /// Revokes the flows and the template of a packet's replies if they would not undo the packet's
-    /// translation: it then belongs to another connection.
+    /// Revokes the flows of a packet's replies if they would not undo the packet's translation: they then
+    /// belong to another connection.
     fn check_reply(&self, tables: &Tables, arrived: Fields, way: Egress, packet: &Packet) {
         let left = self.devices.leaving(tables, way, packet.data());
         let Some(Segment { fields: left, .. }) = left else { return };
-        let conflict = |left: Fields, arrived: Fields| {
-            let differs = |entry: &Entry<'_>| {
-                entry.decision().result.sockets() != arrived.reversed().sockets()
-            };
-            self.table.get(&left.reversed()).filter(differs)
+        let differs = |entry: &Entry<'_>, arrived: Fields| {
+            entry.decision().result.sockets() != arrived.reversed().sockets()
         };
-        conflict(left, arrived).into_iter().for_each(supersede);
-        conflict(left.any_source_port(), arrived.any_source_port()).inspect(Entry::retire);
+        let of_connection = self.table.of_connection(&left.reversed());
+        // Those packets have passed before the entry existed, and are no replies to it.
+        of_connection.filter(|_| self.is_undecided).map(|own| own.take_events());
+        of_connection.filter(|own| differs(own, arrived)).into_iter().for_each(supersede);
         // A new backend's flow for any ports is in the table until the revalidation.
-        conflict(left.any_ports(), arrived.any_ports()).inspect(Entry::retire);
+        let for_any_ports = self.table.get(&left.any_ports().reversed());
+        for_any_ports.filter(|own| differs(own, arrived.any_ports())).inspect(Entry::retire);
     }
 
-    /// Installs the flow of a missed packet, and for a SYN that of its replies.
-    fn install_for(
-        &mut self,
-        state: &mut WorkerState,
-        tables: &Tables,
-        Segment { fields, tcp_flags, .. }: Segment,
-        can_offload: bool,
-    ) {
-        if self.unsent.len() == BATCH {
-            self.flushed();
-        }
-        let hash = self.table.hash(&fields);
-        self.unsent.push(hash);
-        if !self.vacate(&fields, hash, tcp_flags) || tcp_flags & (FIN | RST) != 0 || !can_offload {
-            return;
-        }
-        // What follows a SYN is sent only after that has arrived.
-        let admission = if tcp_flags & SYN == 0 { AfterBacklog } else { AtOnce };
-        let installed = self.install(state, tables, (fields, tcp_flags & (SYN | ACK)), admission);
-        // With its reply installed too, a new connection wakes a worker once.
-        if let Some(Decision { result, .. }) = installed.filter(|_| tcp_flags & (SYN | ACK) == SYN)
-            && result.has_ports()
-            && let reply = result.reversed()
-            && self.vacate(&reply, self.table.hash(&reply), SYN)
-        {
-            self.install(state, tables, (reply, SYN | ACK), WithSynAck);
-        }
-    }
-
-    /// Whether a packet that a worker has seen is without a flow. A SYN or RST ends its connection's.
-    fn vacate(&self, fields: &Fields, hash: FlowHash, tcp_flags: u8) -> bool {
-        let Some(entry) = self.table.find(fields, hash) else { return true };
-        let ends = tcp_flags & (SYN | RST) != 0 && entry.decision().matched.has_ports();
-        if ends {
-            supersede(entry);
-        }
-        ends
-    }
-
-    /// Probes a flow with these TCP flags, and installs its decision if there is room.
+    /// Probes a flow, and installs its decision if there is room.
     fn install(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
-        (fields, tcp_flags): (Fields, u8),
-        admission: Admission,
-    ) -> Option<Decision> {
-        let from = self.devices.find(fields.device)?.port;
+        fields: Fields,
+        tcp_flags: u8,
+    ) -> Option<()> {
+        let (from, world) = (self.devices.find(fields.device)?.port, (tables, &*self.devices));
         self.devices.has_room(from).then_some(())?;
-        let decision = self.prober.decide(state, (tables, &self.devices), fields, tcp_flags)?;
-        // Other connections of the pair may have packets that wait.
-        let admission = if decision.matched.has_ports() { admission } else { AfterBacklog };
-        let flags = if tcp_flags == SYN { REQUEST } else { 0 };
-        self.table.insert(&decision, admission, flags).then(|| self.devices.take_slot(from))?;
-        Some(decision)
+        // A worker has to see the packet that proves a reset to be forged.
+        let decision =
+            self.prober.decide(state, world, fields).filter(|_| !probe::has_met_closed())?;
+        if state.watch.as_ref().is_some_and(|own| is_selected(own, world, &decision)) {
+            return None;
+        }
+        // What follows a SYN is sent only after that has arrived. Other connections of a pair may have packets that wait.
+        let admission = if tcp_flags & SYN != 0 && decision.matched.has_ports() {
+            AtOnce
+        } else {
+            AfterBacklog
+        };
+        self.table.insert(&decision, admission, TRACKED).then(|| self.devices.take_slot(from))
     }
 }
 

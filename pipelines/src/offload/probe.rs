@@ -2,7 +2,7 @@
 
 use std::ops::ControlFlow::{Break, Continue};
 
-use dataplane::flows::{Decision, Fields, Segment};
+use dataplane::flows::{Decision, Events, Fields, Segment};
 use dataplane::ids::MacAddr;
 use dataplane::memory::{Packet, Pool};
 use dataplane::pipeline::{Untraced, Verdict};
@@ -15,6 +15,7 @@ use crate::context::state::WorkerState;
 use crate::packet::headers::HOP_LIMIT;
 use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::tables::conntrack::Hint;
+use crate::tables::conntrack::probe::{self, Mode};
 use crate::tables::services::Services;
 use crate::tables::{Role, Tables};
 use crate::{egress, walk};
@@ -31,27 +32,48 @@ impl Prober {
         Self(pool)
     }
 
-    /// Whether a decision is still the pipeline's, for a packet with these TCP flags.
+    /// Whether a decision is still the pipeline's. Conntrack does not change.
     pub(super) fn confirms(
         &mut self,
         state: &mut WorkerState,
         world: (&Tables, &Devices),
         decision: &Decision,
-        tcp_flags: u8,
     ) -> bool {
-        // Otherwise a probe with made-up ports could leave a tracked connection.
-        (decision.matched.has_ports() || !depends_on_ports(state, world, decision))
-            && self.decide(state, world, decision.matched, tcp_flags).as_ref() == Some(decision)
+        self.decide(state, world, decision.matched).as_ref() == Some(decision)
     }
 
-    /// The decision for a packet with these fields and TCP flags; `None` if the kernel cannot repeat
-    /// it. Connection state changes as it would for a real packet.
+    /// Shows conntrack the packets that a flow has forwarded. Returns whether its decision is still the pipeline's.
+    pub(super) fn replay(
+        &mut self,
+        state: &mut WorkerState,
+        world: (&Tables, &Devices),
+        decision: &Decision,
+        events: Events,
+    ) -> bool {
+        let packets = [(events.has_data, tcp::ACK), (events.has_fin, tcp::FIN | tcp::ACK)];
+        packets.into_iter().filter(|(has_passed, _)| *has_passed).all(|(_, flags)| {
+            self.walk(state, world, (decision.matched, flags), Mode::Replay).as_ref()
+                == Some(decision)
+        })
+    }
+
+    /// The decision for the packets with these fields; `None` if the kernel cannot repeat it, or if conntrack
+    /// lacks an entry for it. Conntrack does not change.
     pub(super) fn decide(
         &mut self,
         state: &mut WorkerState,
-        world @ (tables, devices): (&Tables, &Devices),
+        world: (&Tables, &Devices),
         fields: Fields,
-        tcp_flags: u8,
+    ) -> Option<Decision> {
+        self.walk(state, world, (fields, tcp::ACK), Mode::Inspect)
+    }
+
+    fn walk(
+        &mut self,
+        state: &mut WorkerState,
+        world @ (tables, devices): (&Tables, &Devices),
+        (fields, tcp_flags): (Fields, u8),
+        mode: Mode,
     ) -> Option<Decision> {
         let from = devices.open(tables, devices.find(fields.device)?.port).ok()?.port;
         let fields = if fields.has_ports() { fields } else { fields.with_ports(SOME_PORTS) };
@@ -59,8 +81,11 @@ impl Prober {
         let probe = Segment { fields, ttl: HOP_LIMIT, tcp_flags };
         let frame = probe.write(&mut buffer);
         let mut packet = Packet::holding(&mut self.0, from, frame).ok()?;
+        // The cache would record that the packets of this flow leave conntrack as it is.
+        let cache = state.cache.take();
         let decision = encapsulate(tables, fields, &mut packet)
-            .and_then(|()| observe(state, world, &probe, &mut packet));
+            .and_then(|()| probe::run(mode, || observe(state, world, &probe, &mut packet)));
+        state.cache = cache;
         self.0.give(packet.into_frame());
         decision.map(|own| {
             if depends_on_ports(state, world, &own) { own } else { own.map(Fields::any_ports) }

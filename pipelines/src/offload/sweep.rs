@@ -5,21 +5,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use dataplane::counters::PortCounters;
-use dataplane::flows::{Decision, Entry, Fields, Table};
+use dataplane::flows::{Decision, Entry, Events, Fields, Table};
 use dataplane::ids::PortId;
 use dataplane::time::Nanos;
 use dataplane::wire::ethernet::TAG_LEN;
-use dataplane::wire::tcp::{ACK, FIN, RST};
 
 use super::devices::Devices;
-use super::flags::{FINISHED, REQUEST, SUPERSEDED, SWEPT, UNTRACKED};
+use super::flags::{SUPERSEDED, SWEPT};
+use super::migrate;
 use super::probe::Prober;
-use super::restore::{restore, track};
-use super::templates::Templates;
 use crate::context::state::WorkerState;
 use crate::packet::outer::{V4_LEN, V6_LEN};
-use crate::tables::Tables;
 use crate::tables::fdb::Key;
+use crate::tables::{Tables, conntrack};
 
 const SECOND: u64 = Nanos::SECOND.0;
 /// How long the kernel forwards without a sweep.
@@ -27,7 +25,7 @@ const LEASE_NS: u64 = 30 * SECOND;
 /// The idle timeout of a connection's flow. It is below the shortest one of conntrack, whose entry
 /// therefore outlasts the flow.
 const CONNECTION_IDLE_NS: u64 = 3 * SECOND;
-/// The idle timeout of a template, and of a flow for any ports.
+/// The idle timeout of a flow for any ports.
 const PAIR_IDLE_NS: u64 = 60 * SECOND;
 /// How long a flow stays after a FIN without a packet, and a retired slot stays untouched for
 /// programs that are still reading it.
@@ -43,7 +41,6 @@ pub struct Sweeper {
     prober: Prober,
     /// It shares the workers' conntrack tables.
     state: WorkerState,
-    templates: Templates,
     backlogs: Vec<u64>,
     next_write_off: Nanos,
 }
@@ -62,8 +59,8 @@ impl Sweeper {
     /// Takes over a table, with the flows of an earlier process. No worker may install flows yet.
     pub fn new(table: Arc<Table>, prober: Prober, state: WorkerState) -> Self {
         table.recover();
-        let (devices, peers, templates, backlogs) = Default::default();
-        Self { table, devices, peers, prober, state, templates, backlogs, next_write_off: Nanos(0) }
+        let (devices, peers, backlogs) = Default::default();
+        Self { table, devices, peers, prober, state, backlogs, next_write_off: Nanos(0) }
     }
 
     /// The flow table.
@@ -86,13 +83,30 @@ impl Sweeper {
         &mut self.peers
     }
 
-    /// Recreates the conntrack entries of flows that have outlived a crash. `now` is the workers' time.
+    /// Uses these conntrack tables from now on: that of NAT, and that of ACLs.
+    pub fn set_conntrack(&mut self, tables: [Arc<conntrack::Table>; 2]) {
+        [self.state.connections, self.state.flows] = tables;
+    }
+
+    /// Creates the conntrack entries of the flows that commit 713f164 has left. `now` is the workers' time.
     pub fn restore_connections(&mut self, tables: &Tables, now: Nanos) {
-        let is_open = |entry: &Entry<'_>| entry.is_live() && entry.ending() == 0;
-        let is_tracked = |entry: &Entry<'_>| entry.notes().flags.load(Relaxed) & UNTRACKED == 0;
-        for entry in self.table.entries().filter(is_open).filter(is_tracked) {
-            let world = (tables, &*self.devices);
-            restore(&self.state.connections, world, &entry.decision(), now.tick());
+        migrate::adopt(&self.table, &self.state.connections, (tables, &self.devices), now.tick());
+    }
+
+    /// Shows conntrack what the flows have forwarded. Call it before these tables are replaced.
+    pub fn replay(&mut self, tables: &Tables, now: Nanos) {
+        self.set_time(now);
+        for entry in self.table.entries() {
+            if let Some(events) = take_events(entry)
+                && !self.prober.replay(
+                    &mut self.state,
+                    (tables, &self.devices),
+                    &entry.decision(),
+                    events,
+                )
+            {
+                entry.retire();
+            }
         }
     }
 
@@ -109,7 +123,7 @@ impl Sweeper {
     }
 
     fn run(&mut self, pass: Pass<'_>, now: Nanos) {
-        (self.state.now, self.state.tick) = (now, now.tick());
+        self.set_time(now);
         let (table, mut total) = (Arc::clone(&self.table), 0);
         let mut slots = vec![0; self.devices.rows().len()];
         for entry in table.entries() {
@@ -122,7 +136,6 @@ impl Sweeper {
             }
         }
         self.devices.set_slots(&slots, total);
-        self.templates.renew(&table, (pass.tables, &self.devices), &self.state.connections, now);
         if pass.clock >= self.next_write_off {
             table.write_off(&mut self.backlogs);
             self.next_write_off = Nanos(pass.clock.0 + WRITE_OFF_NS);
@@ -133,28 +146,27 @@ impl Sweeper {
     /// Returns whether the slot is still needed.
     fn visit(&mut self, pass: Pass<'_>, entry: Entry<'_>, decision: &Decision) -> bool {
         let (notes, is_used) = (entry.notes(), self.count(pass.tables, entry, decision));
-        let is_new = notes.changed_ns.load(Relaxed) == 0;
-        if is_used || is_new {
+        let previous_ns = notes.changed_ns.load(Relaxed);
+        if is_used || previous_ns == 0 {
             notes.changed_ns.store(pass.clock.0, Relaxed);
         }
         let idle_ns = pass.clock.0.saturating_sub(notes.changed_ns.load(Relaxed));
         let is_valid = if !self.has_same_stations(pass.tables, decision) {
             false
         } else if decision.matched.has_ports() {
-            if is_new && !pass.has_changed {
-                self.templates.consider(entry, decision);
-            }
-            let world = (pass.tables, &*self.devices);
-            track((&mut self.prober, &mut self.state), world, &self.table, entry);
-            self.follow_connection(pass, (entry, decision), is_used, idle_ns)
-        } else if decision.matched.is_template() {
-            // That of the replies counts no packets, and ends with the other.
-            let is_reply = notes.flags.load(Relaxed) & REQUEST == 0;
-            !pass.has_changed && (is_reply || idle_ns < PAIR_IDLE_NS)
+            let holds = match take_events(entry) {
+                Some(events) => self.replay_since(pass, decision, events, previous_ns),
+                // Revoking idle flows keeps a change quick.
+                None => {
+                    !pass.has_changed
+                        || idle_ns < SECOND && entry.is_live() && self.holds(pass, decision)
+                }
+            };
+            holds && idle_ns < if entry.ending() == 0 { CONNECTION_IDLE_NS } else { LINGER_NS }
         } else {
             // A probe from a parent keeps its source in the FDB.
             let is_probed = pass.has_changed || is_used && decision.matched.device.is_parent();
-            idle_ns < PAIR_IDLE_NS && (!is_probed || self.holds(pass, decision, ACK))
+            idle_ns < PAIR_IDLE_NS && (!is_probed || self.holds(pass, decision))
         };
         if is_valid && entry.is_live() {
             return true;
@@ -182,31 +194,30 @@ impl Sweeper {
         ends.into_iter().all(|(end, mac)| !end.device.is_parent() || stays(end, mac) == Some(true))
     }
 
-    /// Shows the pipeline what has passed of one connection. Returns whether its flow stays.
-    fn follow_connection(
+    /// Replays a flow's events. If sweeps have been missed since `previous_ns`, as without a daemon, the packets
+    /// may have passed at any time of the lease. They are replayed throughout, so that no short timeout expires.
+    fn replay_since(
         &mut self,
         pass: Pass<'_>,
-        (entry, decision): (Entry<'_>, &Decision),
-        is_used: bool,
-        idle_ns: u64,
+        decision: &Decision,
+        events: Events,
+        previous_ns: u64,
     ) -> bool {
-        let (notes, ending) = (entry.notes(), entry.ending());
-        if notes.flags.load(Relaxed) & SUPERSEDED != 0 {
-            return false;
+        let now = self.state.now;
+        let gap_ns = if previous_ns == 0 { 0 } else { pass.clock.0.saturating_sub(previous_ns) };
+        let steps =
+            (1..=gap_ns.min(LEASE_NS) / CONNECTION_IDLE_NS).map(|step| step * CONNECTION_IDLE_NS);
+        let mut holds = true;
+        for time in steps.map(|offset| Nanos(now.0.saturating_sub(gap_ns - offset))).chain([now]) {
+            self.set_time(time);
+            holds =
+                self.prober.replay(&mut self.state, (pass.tables, &self.devices), decision, events);
         }
-        // A probe counts as a packet, so a change revokes a flow that has not just had one.
-        let is_busy = notes.packets.load(Relaxed) > 0 && ending == 0 && idle_ns < SECOND;
-        let is_probed = is_used || pass.has_changed && is_busy && entry.is_live();
-        let holds = if is_probed { self.holds(pass, decision, ACK) } else { !pass.has_changed };
-        if ending & FIN != 0 && notes.flags.fetch_or(FINISHED, Relaxed) & FINISHED == 0 {
-            self.holds(pass, decision, FIN | ACK);
-        }
-        if ending & RST != 0 {
-            self.holds(pass, decision, RST);
-            notes.flags.fetch_or(SUPERSEDED, Relaxed);
-            return false;
-        }
-        holds && idle_ns < if ending == 0 { CONNECTION_IDLE_NS } else { LINGER_NS }
+        holds
+    }
+
+    fn set_time(&mut self, now: Nanos) {
+        (self.state.now, self.state.tick) = (now, now.tick());
     }
 
     /// Adds a flow's new packets to the counters of its ports. Returns whether it had any.
@@ -241,7 +252,12 @@ impl Sweeper {
     }
 
     /// Probes a flow, and returns whether its decision is still the pipeline's.
-    fn holds(&mut self, pass: Pass<'_>, decision: &Decision, tcp_flags: u8) -> bool {
-        self.prober.confirms(&mut self.state, (pass.tables, &self.devices), decision, tcp_flags)
+    fn holds(&mut self, pass: Pass<'_>, decision: &Decision) -> bool {
+        self.prober.confirms(&mut self.state, (pass.tables, &self.devices), decision)
     }
+}
+
+/// The events of a flow that conntrack still needs.
+fn take_events(entry: Entry<'_>) -> Option<Events> {
+    entry.take_events().filter(|_| entry.notes().flags.load(Relaxed) & SUPERSEDED == 0)
 }

@@ -139,6 +139,8 @@ fn headers<'t>(
     let (flow, class) = flow::hash_and_class(packet);
     let Some(hop) = tunnel.hop(flow) else { return drop(drops::NO_NEXT_HOP) };
     let checksum = tunnel.underlay.checksum;
+    // CE becomes ECT(0), as in the kernel's VXLAN device (RFC 3168, 9.1.1).
+    let class = class & !(class >> 1 & 1);
     Continue((hop, PerPacket { vni, class, source_port: source_port(flow), checksum }))
 }
 

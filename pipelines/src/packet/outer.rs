@@ -66,12 +66,12 @@ impl Mark {
             && outer.ethernet.ethertype == ethernet::IPV4
         {
             let source = Address::v4(outer.ip.source_address);
-            return Self { source, vni: outer.vxlan.vni(), len: V4_LEN };
+            return Self { source, vni: outer.vxlan.plain_vni(), len: V4_LEN };
         }
         match V6::ref_from_prefix(frame) {
             Ok((outer, _)) if outer.ethernet.ethertype == ethernet::IPV6 => Self {
                 source: Address::v6(outer.ip.source_address),
-                vni: outer.vxlan.vni(),
+                vni: outer.vxlan.plain_vni(),
                 len: V6_LEN,
             },
             _ => Self::NONE,
@@ -148,7 +148,7 @@ impl Decap {
         }
         Ok(Self {
             source: Address::v4(ip.source_address),
-            vni: outer.vxlan.vni().ok_or(drops::NOT_TUNNELED)?,
+            vni: outer.vxlan.plain_vni().ok_or(drops::NOT_TUNNELED)?,
             class: ip.type_of_service,
             len: V4_LEN,
             inner: outer.udp.length.get() - ABOVE_IP,
@@ -180,7 +180,7 @@ impl Decap {
         }
         Ok(Self {
             source: Address::v6(ip.source_address),
-            vni: outer.vxlan.vni().ok_or(drops::NOT_TUNNELED)?,
+            vni: outer.vxlan.plain_vni().ok_or(drops::NOT_TUNNELED)?,
             class: ip.class(),
             len: V6_LEN,
             inner: outer.udp.length.get() - ABOVE_IP,

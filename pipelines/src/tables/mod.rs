@@ -368,17 +368,18 @@ impl Tables {
     }
 
     /// Whether the service of a connection still has its backend, at the same station. One that leads to the
-    /// backend's own address needs none.
+    /// backend's own address is tracked while any service has that backend.
     pub fn serves(&self, connection: &Connection) -> bool {
         let Connection { segment, protocol, service, backend, station, .. } = *connection;
+        let services = self.segment(segment).and_then(|row| row.services.as_ref());
         if connection.is_direct() {
-            return true;
+            return services
+                .is_some_and(|all| all.has_backend(Listener { protocol, socket: backend }));
         }
         if self.leads_out(connection) {
             let routes = self.segment(segment).and_then(|row| row.routes.as_ref());
             return routes.is_some_and(|routes| routes.lead_out);
         }
-        let services = self.segment(segment).and_then(|row| row.services.as_ref());
         let Some(services) = services else { return false };
         if let Some(service) = services.find(Listener { protocol, socket: service }) {
             return service.backend_at(backend).is_some_and(|one| one.station == station);
@@ -391,6 +392,30 @@ impl Tables {
         let published = services.published(Frontend::at(protocol, service));
         let backend = published.and_then(|service| service.backend_at(backend));
         backend.is_some_and(|one| is_entry || one.station == station)
+    }
+
+    /// Whether packets can create entries in the conntrack table of NAT, and in that of ACLs.
+    pub fn uses_conntrack(&self) -> [bool; 2] {
+        // The host's kernel translates for the senders that it has a route to.
+        let has_unrouted_subnet = |segment, routes: &Routes| {
+            routes.lead_out
+                && routes.subnets.iter().any(|own| !self.host.routes_to(segment, own.first()))
+        };
+        let translates = |(id, row): (SegmentId, &Segment)| {
+            row.services.is_some()
+                || row.routes.as_ref().is_some_and(|own| has_unrouted_subnet(id, own))
+        };
+        let nat = (0..=u16::MAX).map(SegmentId).zip(self.segments.iter()).any(translates)
+            || self.direct.as_ref().is_some_and(|direct| direct.masquerades)
+            || self.exit.as_ref().is_some_and(|exit| {
+                self.ports.iter().any(|port| port.learns && port.role.segment() != exit.segment)
+            });
+        let acl = self.rules.iter().any(Option::is_some)
+            || self
+                .ports
+                .iter()
+                .any(|port| port.policy.as_ref().is_some_and(|own| own.rules.is_some()));
+        [nat, acl]
     }
 
     /// Whether these tables have a service's address or port that `next` lacks.

@@ -292,11 +292,6 @@ impl Service {
         self.load(other.loads.iter().map(|load| load.load(Ordering::Relaxed)));
     }
 
-    /// Whether every new connection goes where this one went, and changes no state of the service.
-    pub(crate) fn takes_only(&self, connection: &Connection) -> bool {
-        self.ring.is_none() && self.settings.affinity.is_none() && self.takes(connection)
-    }
-
     /// Whether a new connection may go where this one went.
     pub(crate) fn takes(&self, connection: &Connection) -> bool {
         self.number(connection.backend).is_some_and(|number| self.backends[number].weight > 0)

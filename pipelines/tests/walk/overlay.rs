@@ -190,17 +190,21 @@ fn a_vxlan_packet_of_a_peer_reaches_the_endpoint() {
         assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), from_70());
         assert_eq!(bench.tunnels[0].rx_packets.read(), 1);
         assert_eq!(bench.tunnels[0].rx_bytes.read(), from_70().len() as u64);
-        // Ethernet's padding, and reserved bits, mean nothing.
+        // Ethernet's padding means nothing.
         packet.extend_from_slice(&[0; 67]);
         assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), from_70());
         let second = udp6(mac(71), mac(1), v6(71));
         let mut packet = vxlan(there[1], here, VNI, &second);
-        // Without a checksum, since the reserved bits are under it.
+        // Without a checksum, since the reserved bits are under it. The kernel's VXLAN device refuses them too.
         let udp = packet.len() - second.len() - 16;
         packet[udp + 6..udp + 8].fill(0);
-        packet[udp + 8] |= 0xf7;
-        packet[udp + 15] = 0xff;
         assert_eq!(bench.send(UNDERLAY.0, &packet).only(1), second);
+        for (at, bit) in [(8, 0x80), (8, 0x01), (9, 0x40), (11, 0x01), (15, 0x01)] {
+            let mut reserved = packet.clone();
+            reserved[udp + at] |= bit;
+            let fate = bench.send(UNDERLAY.0, &reserved);
+            assert_eq!((fate.ports().len(), fate.dropped.len()), (0, 1), "byte {at}");
+        }
     }
 }
 
@@ -395,11 +399,12 @@ fn congestion_is_carried_both_ways() {
     assert_eq!(bench.send(0, &frame).only(UNDERLAY.0)[15], 0xb8 | 2);
     let mut frame = udp6(mac(0), mac(70), v6(0));
     (frame[14], frame[15]) = (0x6b, 0xb0);
-    assert_eq!(bench.send(0, &frame).only(UNDERLAY.0)[15], 0xbb);
+    // CE becomes ECT(0), as in the kernel's VXLAN device.
+    assert_eq!(bench.send(0, &frame).only(UNDERLAY.0)[15], 0xba);
 }
 
 /// Sets the type of service of an IPv4 packet.
-fn set_class(frame: &mut [u8], class: u8) {
+pub(crate) fn set_class(frame: &mut [u8], class: u8) {
     frame[15] = class;
     frame[24..26].fill(0);
     let sum = Sum::of(&frame[14..34]).checksum();

@@ -468,7 +468,7 @@ fn both_ends_of_an_expired_connection_get_a_reset() {
 fn a_late_datagram_of_a_backend_is_dropped() {
     let mut bench = bench();
     let (to, reply) = established(&mut bench, protocol::UDP);
-    bench.wait(Duration::from_secs(50));
+    bench.wait(Duration::from_secs(160));
     assert_eq!(bench.send(to, &reply).dropped, ["connection_ended"]);
     bench.wait(Duration::from_secs(60));
     assert_eq!(bench.send(to, &reply).only(0), reply, "by then it starts a direct flow");

@@ -1,22 +1,18 @@
 //! Flow offload between hosts: through a kernel VXLAN device, and never for an encrypted network.
 
-use std::collections::BTreeSet;
 use std::net::{TcpStream, UdpSocket};
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
 
 use perf::lab::overlay::{Encryption, Family, HostKind, Kind, Plan};
 use perf::lab::traffic::listen::Listener;
 use perf::lab::tunnelled::Tunnelled;
-use perf::lab::underlay::{DEVICE, Underlay};
+use perf::lab::underlay::Underlay;
 use serde_json::{Value, json};
 use tests::{End, PATIENCE, Paced, Sites, eventually, greeter};
 
 const ECHO: u16 = 7001;
 const EXCHANGES: u64 = 200;
-/// Longer than an entry of the path cache lasts.
-const PATH_EXPIRY: Duration = Duration::from_millis(150);
 
 fn plan(family: Family, other: HostKind) -> Plan {
     let underlay = Underlay { family, ..Underlay::default() };
@@ -114,12 +110,6 @@ impl Datagrams {
             words.nth(1).unwrap().parse().unwrap()
         })
     }
-
-    fn wait_for_path_cache(&self, sites: &Sites) {
-        eventually("the host's stack is bypassed", PATIENCE, || {
-            self.filtered(sites).iter().all(|seen| *seen < EXCHANGES / 4).then_some(())
-        });
-    }
 }
 
 fn on_host(sites: &Sites, script: &str) -> String {
@@ -143,7 +133,7 @@ fn start_with_firewall(plan: Plan) -> (Sites, Datagrams) {
 }
 
 #[test]
-fn the_path_cache_bypasses_the_hosts_stack_and_follows_its_firewall_and_routes() {
+fn the_hosts_firewall_and_routes_apply_to_every_offloaded_packet() {
     let (sites, datagrams) = start_with_firewall(plan(Family::V4, HostKind::Heddle));
     let peer = sites.topology().plan().host_address(1);
     let block = |hook| {
@@ -158,47 +148,38 @@ fn the_path_cache_bypasses_the_hosts_stack_and_follows_its_firewall_and_routes()
         (1, block("input"), unblock()),
         (0, route("add"), route("delete")),
     ] {
-        datagrams.wait_for_path_cache(&sites);
+        eventually("the datagrams are offloaded", PATIENCE, || {
+            let before = total(&sites, "workers", "packets");
+            let seen = datagrams.filtered(&sites);
+            assert!(seen.iter().all(|seen| *seen >= EXCHANGES), "{seen:?}");
+            (total(&sites, "workers", "packets") - before < EXCHANGES / 4).then_some(())
+        });
         on_host(&sites, &change);
-        thread::sleep(PATH_EXPIRY);
-        assert!(!datagrams.arrives(from, PATH_EXPIRY), "{change}");
+        assert!(!datagrams.arrives(from, Duration::from_millis(150)), "{change}");
         on_host(&sites, &undo);
     }
-    output(&sites, &["stop", "--detach"]);
-    eventually("the underlay's device is restored", PATIENCE, || {
-        (!on_host(&sites, &format!("tc qdisc show dev {DEVICE}")).contains("clsact")).then_some(())
-    });
-}
-
-/// Another port would select another queue of the receiver, and reorder the flow.
-#[test]
-fn probes_and_cached_packets_of_a_flow_have_one_source_port() {
-    let (sites, datagrams) = start_with_firewall(plan(Family::V4, HostKind::Heddle));
-    datagrams.wait_for_path_cache(&sites);
-    let listener = Listener::open(sites.topology().host(1).netns()).unwrap();
-    let (mut ports, mut has_checksum) = (BTreeSet::new(), BTreeSet::new());
-    eventually("both kinds were sent", PATIENCE, || {
-        assert!((0..4).all(|_| datagrams.arrives(0, PATIENCE)));
-        let is_datagram =
-            |frame: &Vec<u8>| Tunnelled::parse(frame).is_some() && frame.ends_with(&[7; 100]);
-        for frame in listener.frames().unwrap().into_iter().filter(is_datagram) {
-            ports.insert([frame[34], frame[35]]);
-            has_checksum.insert(frame[40..42] != [0, 0]);
-        }
-        (has_checksum.len() == 2).then_some(())
-    });
-    assert_eq!(ports.len(), 1, "{ports:?}");
 }
 
 #[test]
-fn with_udp_checksums_every_packet_leaves_by_the_hosts_stack() {
-    let mut with_checksums = plan(Family::V4, HostKind::Heddle);
-    with_checksums.settings.underlay += "udp_checksum = true\n";
-    let (sites, datagrams) = start_with_firewall(with_checksums);
-    eventually("arrivals bypass it", PATIENCE, || {
-        let [sent, received] = datagrams.filtered(&sites);
-        assert!(sent >= EXCHANGES, "{sent}");
-        (received < EXCHANGES / 4).then_some(())
+fn misses_that_find_the_workers_queue_full_are_counted() {
+    const SENT: u64 = 20_000;
+    let mut sites = start(plan(Family::V4, HostKind::Kernel));
+    // This resolves the addresses, and leaves no flow for UDP.
+    drop(connect(&sites, Family::V4));
+    let pid = sites.pid(0);
+    let to = (sites.topology().plan().addresses(0)[0], ECHO);
+    let socket = sites.container(1).netns().run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+    let before = total(&sites, "peers", "rx_packets");
+    on_host(
+        &sites,
+        &format!("kill -STOP {pid}; while grep -qv ') T ' /proc/{pid}/task/*/stat; do :; done"),
+    );
+    let sent = (0..SENT).filter(|_| socket.send_to(b"x", to).is_ok()).count();
+    on_host(&sites, &format!("kill -CONT {pid}"));
+    eventually("every datagram is forwarded or counted", PATIENCE, || {
+        let (forwarded, lost) =
+            (total(&sites, "peers", "rx_packets") - before, sites.drops(0, "queue_full"));
+        (lost > 0 && forwarded + lost >= sent as u64).then_some(())
     });
 }
 

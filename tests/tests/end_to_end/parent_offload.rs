@@ -4,6 +4,7 @@ use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
+use dataplane::device::netlink::Netlink;
 use dataplane::offload::Offload;
 use etherparse::PacketBuilder;
 use perf::lab::host::Container;
@@ -146,4 +147,16 @@ fn tags_are_removed_and_added_as_workers_do() {
     // The same flow in another VLAN is not the container's.
     ends[1].send(&frame(true, &[(CUSTOMER, 30)]), Offload::PLAIN);
     eventually("it is dropped", PATIENCE, || (world.drops("unknown_vlan") == 1).then_some(()));
+}
+
+#[test]
+fn stations_that_were_learned_on_a_parent_go_with_its_device() {
+    let (world, outside) = start();
+    let find = || Netlink::open().unwrap().link(WIRE).unwrap().unwrap().mac.to_string();
+    let station = outside.netns().run(find).unwrap();
+    let is_learned = || world.show("fdb").to_string().contains(&station);
+    drop(offloaded(&world, Family::V4));
+    assert!(is_learned());
+    on_host(&world, &format!("ip link delete {NIC}"));
+    eventually("the station is forgotten", PATIENCE, || (!is_learned()).then_some(()));
 }

@@ -104,7 +104,7 @@ impl Reader {
         reading.read_host(switch);
         reading.cluster = cluster::View::of(daemon);
         let pools = reading.is_manager().then(|| daemon.cluster().order(AdminCommand::Usage));
-        let was_used = reading.balancing.begun > 0;
+        let was_used = switch.plane.entries_created()[0] > 0;
         let connections = || (Arc::clone(switch.plane.connections()), switch.plane.now().tick());
         let rest = DeferredReads { connections: was_used.then(connections), pools };
         reading.took = begun.elapsed();

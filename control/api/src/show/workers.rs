@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use dataplane::time::Nanos;
 use dataplane::worker::WorkerError;
 use serde::{Deserialize, Serialize};
 use switch::Switch;
@@ -49,7 +50,7 @@ impl View {
     ///
     /// [`WorkerError::Ended`] when one is gone.
     pub fn of(switch: &Switch) -> Result<Self, WorkerError> {
-        let elapsed = switch.plane.now().0;
+        let elapsed = Nanos::from(switch.plane.uptime()).0;
         let workers = switch.plane.workers().iter().zip(switch.cores());
         let workers = workers.map(|(handle, &core)| {
             let (tracing, capturing) = handle.ask(|worker| {

@@ -65,7 +65,11 @@ pub(crate) const IDLE: Schema = Schema::new(
     "idle",
     &[
         Key::new("tcp", TIME, "Idle timeout of established TCP connections; 2h11m by default."),
-        Key::new("udp", TIME, "Idle timeout of UDP flows; 30s by default."),
+        Key::new(
+            "udp",
+            TIME,
+            "Idle timeout of UDP flows; by default 2m, and 30s for a single exchange.",
+        ),
     ],
 );
 

@@ -45,8 +45,8 @@ pub(crate) const UNDERLAY: Schema = Schema::new(
         Key::new(
             "udp_checksum",
             Shape::Boolean,
-            "Compute outer UDP checksums over IPv4 with AF_XDP and for offloaded flows. They are \
-             always computed over IPv6 and with UDP sockets.",
+            "Compute outer UDP checksums over IPv4 with AF_XDP. They are always computed over \
+             IPv6, with UDP sockets and for offloaded flows.",
         )
         .or("false"),
         Key::new(

@@ -109,7 +109,7 @@ impl Simulator {
         let (plane, model) = (&switch.plane, switch.inventory.model());
         let served = switch.ports.iter();
         let served = served.filter(|(_, port)| !matches!(port.device, Device::Waiting { .. }));
-        let was_used = plane.balancing().iter().any(|worker| worker.begun.read() > 0);
+        let was_used = plane.entries_created()[0] > 0;
         let has_rules = model.networks.values().any(|network| network.spec.acl.is_some())
             || model.endpoints.values().any(|endpoint| endpoint.spec.acl.is_some());
         let live = LiveState {

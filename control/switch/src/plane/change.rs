@@ -7,7 +7,7 @@ use dataplane::worker::WorkerError;
 
 use super::device::{self, DeviceError, Wanted};
 use super::frame_match::FrameMatch;
-use super::io_backend::IoBackendError;
+use super::io_backend::{BackendReason, IoBackend, IoBackendError};
 use super::port::{Device, Port};
 use super::port_spec::PortSpec;
 use super::{Plane, engine_device, veth};
@@ -28,7 +28,7 @@ impl Port {
             // An engine has said where it takes the device, which is served wherever that is.
             return Ok(());
         }
-        if before.is_driven_otherwise_than(&self.wish) {
+        if before.is_driven_otherwise_than(&self.wish) || self.has_outgrown_af_xdp(&before) {
             if matches!(self.device, Device::Waiting { .. }) {
                 return self.try_again(plane);
             }
@@ -40,6 +40,18 @@ impl Port {
         self.adapt(plane);
         self.measure();
         Ok(())
+    }
+
+    /// Whether AF_XDP, as `auto` has set it up, no longer suits the port's traffic: a parent has got its first veth,
+    /// or an underlay that diverts UDP to sockets has to send for clients.
+    fn has_outgrown_af_xdp(&self, before: &PortSpec) -> bool {
+        let is_chosen =
+            |drive: &&IoBackend| drive.is_xdp() && *drive.why() == BackendReason::Hardware;
+        self.driven().filter(is_chosen).is_some_and(|drive| {
+            let sends_for_clients = self.wish.claim().is_some_and(|own| own.sends_for_clients());
+            self.wish.has_veths() && !before.has_veths()
+                || drive.has_kernel_vxlan() && sends_for_clients
+        })
     }
 
     /// Has the device follow the wish.

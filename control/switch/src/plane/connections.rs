@@ -1,15 +1,16 @@
-//! Ends the conntrack entries of removed backends and idle connections, and has both ends
+//! Gives the workers their conntrack tables. Ends the entries of removed backends and idle connections, and has both ends
 //! [reset](pipelines::nat::abort).
 
 use std::time::{Duration, Instant};
 
 use dataplane::time::Tick;
+use model::Change;
 use pipelines::nat::abort::{self, Probe};
 use pipelines::tables::Tables;
 use pipelines::tables::conntrack::{Connection, Phase};
 use protocols::snooping::Outgoing;
 
-use super::Plane;
+use super::{Plane, PlaneError};
 
 /// The most probes at a time. The ends of other connections are reset when they send.
 const MAX_PROBES: usize = 32_768;
@@ -21,6 +22,9 @@ const RESET_TIMEOUT: Duration = Duration::from_millis(100);
 /// The longest time between two searches for expired entries, in seconds.
 const MAX_EXPIRY_INTERVAL: u32 = 60;
 
+/// The seconds after a start within which peers must have announced the backends of inherited connections.
+const ADOPTION_SECONDS: u32 = 30;
+
 /// When conntrack was last searched for expired entries.
 #[derive(Default)]
 pub(super) struct ExpiryScan {
@@ -31,10 +35,58 @@ pub(super) struct ExpiryScan {
 }
 
 impl Plane {
+    /// Records the numbers of new networks and endpoints in conntrack.
+    pub(crate) fn record_owners(&mut self, changes: &[Change]) {
+        self.conntrack.record_owners(changes);
+    }
+
+    /// Makes the conntrack tables that `next` needs outlive the process, with the entries of an earlier one.
+    pub(super) fn prepare_conntrack(&mut self, next: &Tables) -> Result<(), PlaneError> {
+        let now = self.now().tick();
+        if self.conntrack.has_pinned_source() {
+            self.adoption_ends =
+                Some(now.after(if next.peers.is_empty() { 0 } else { ADOPTION_SECONDS }));
+        }
+        if !self.conntrack.has_unused() || !self.conntrack.prepare(next.uses_conntrack(), now) {
+            return Ok(());
+        }
+        if !self.is_heir() {
+            self.conntrack.pin();
+        }
+        for worker in &self.workers {
+            let tables = self.conntrack.current();
+            // The previous ones are unmapped on this thread.
+            drop(worker.ask(|worker| worker.engine().pipeline().set_conntrack(tables))?);
+        }
+        self.share_conntrack_with_sweeper();
+        Ok(())
+    }
+
+    /// Ends the inherited connections that the tables still do not serve, once their time is over.
+    pub(crate) fn end_adoption(&mut self) {
+        let now = self.now().tick();
+        if self.adoption_ends.take_if(|end| now.age(*end) == 0).is_some() {
+            self.abort_connections(&self.tables());
+        }
+    }
+
+    /// Removes the pins of conntrack.
+    pub(crate) fn discard_conntrack(&mut self) {
+        self.conntrack.discard();
+    }
+
+    /// Ends the entries that `next` does not serve. Inherited ones stay for a while if no tables have served them yet.
+    fn abort(&self, previous: &Tables, next: &Tables) -> Vec<(Connection, Phase)> {
+        let is_adopting = self.adoption_ends.is_some();
+        self.connections().abort(self.now().tick(), |one| {
+            next.serves(one) || is_adopting && !previous.serves(one)
+        })
+    }
+
     /// Resets the connections of services that `next` lacks, while the tables in force have them.
     pub(super) fn close_services(&self, next: &Tables) {
         if self.heritage.is_none() && self.tables().has_services_beyond(next) {
-            let ended = self.connections.abort(self.now().tick(), |one| next.serves(one));
+            let ended = self.abort(&self.tables(), next);
             if !ended.is_empty() {
                 self.revalidate_flows();
             }
@@ -53,9 +105,8 @@ impl Plane {
     }
 
     /// Resets the connections whose backends the tables in force lack, and revokes their offloaded flows.
-    pub(super) fn abort_connections(&self) {
-        let tables = self.tables();
-        let ended = self.connections.abort(self.now().tick(), |one| tables.serves(one));
+    pub(super) fn abort_connections(&self, previous: &Tables) {
+        let ended = self.abort(previous, &self.tables());
         self.revalidate_flows();
         self.probe(&ended);
     }
@@ -65,7 +116,7 @@ impl Plane {
         let now = self.now().tick();
         let is_due = self.expiry.due.is_none_or(|due| now.age(due) == 0);
         if self.heritage.is_none() && (is_due || begun != self.expiry.begun) {
-            let expired = self.connections.take_expired(now);
+            let expired = self.connections().take_expired(now);
             let due = now.after(expired.next_in.min(MAX_EXPIRY_INTERVAL));
             self.expiry = ExpiryScan { begun, due: Some(due) };
             self.probe(&expired.connections);
@@ -79,7 +130,7 @@ impl Plane {
             let host = tables.segment(segment)?.host.as_ref()?.port;
             Some(Outgoing { host, to, frame: frame.into() })
         };
-        let probes = abort::probes((&tables, &self.connections), ended, self.now().tick());
+        let probes = abort::probes((&tables, self.connections()), ended, self.now().tick());
         let frames: Vec<_> = probes.filter_map(outgoing).take(MAX_PROBES).collect();
         let count = frames.len() as u64;
         self.say(frames);

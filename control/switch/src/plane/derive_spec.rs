@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
-use config::overlay_mtu;
+use config::{Io, overlay_mtu};
 use dataplane::device::xdp::{self, MAX_MACS};
 use dataplane::ids::Mtu;
 use dataplane::wire::protocol;
@@ -52,7 +53,18 @@ pub(super) fn endpoint_spec(instance: &str, endpoint: &Endpoint, network: &Netwo
 
 pub(super) fn parent(uplink: &Uplink, model: &Model) -> PortSpec {
     let (name, stations) = (uplink.device.clone(), stations(&uplink.device, model));
-    PortSpec::Parent { name, io: uplink.io, stations, mtu: uplink.mtu }
+    let is_on_it = |network: &&Arc<Network>| {
+        network.spec.parent.as_ref().is_some_and(|parent| parent.device == name)
+    };
+    let has_veths = (model.networks.values().filter(is_on_it))
+        .any(|network| model.endpoints_of(&network.spec.name).any(|own| can_offload(own)));
+    PortSpec::Parent { name, io: uplink.io, stations, mtu: uplink.mtu, has_veths }
+}
+
+/// Whether an endpoint has a veth with packet sockets, the one kind of device that has a tc program.
+pub(super) fn can_offload(endpoint: &Endpoint) -> bool {
+    use config::Device::{Handover, Veth};
+    matches!(endpoint.spec.device, Veth { io, .. } | Handover { io: Some(io), .. } if io != Io::AfXdp)
 }
 
 /// The port spec of the underlay.

@@ -110,6 +110,11 @@ impl FrameMatch<'_> {
         matches!(self, Self::Tunnels(_, tunnels) if tunnels.direct_return && !tunnels.published.is_empty())
     }
 
+    /// Whether workers send packets of clients through an underlay, besides tunnels.
+    pub(super) fn sends_for_clients(&self) -> bool {
+        matches!(self, Self::Tunnels(_, tunnels) if tunnels.direct_return || tunnels.masquerades)
+    }
+
     /// What an XDP program is to take of the device called `name`; `None` is everything.
     ///
     /// # Errors

@@ -135,8 +135,8 @@ impl Plane {
         let learned = self.fdb.files();
         let [addresses, counts] = [0, 1].map(|at| copy(learned.map(|files| files[at])));
         let learned = [files.add(addresses?), files.add(counts?)];
-        let connections = files.add(copy(self.connections.file())?);
-        let flows = files.add(copy(self.flows.file())?);
+        let connections = files.add(copy(self.connections().file())?);
+        let flows = files.add(copy(self.flows().file())?);
         let mut queues: BTreeMap<PortId, Vec<Queue<FdIndex>>> = BTreeMap::new();
         for worker in &self.workers {
             for bequest in worker.ask(|worker| worker.engine().bequests())?? {
@@ -149,7 +149,7 @@ impl Plane {
             Some((id.0, PortHandoff::of(port, queues.remove(id).unwrap_or_default())?))
         });
         Ok(PlaneHandoff {
-            origin: monotonic().saturating_sub(self.origin.elapsed()),
+            origin: self.conntrack.origin(),
             cores: cores.to_vec(),
             learned,
             connections,

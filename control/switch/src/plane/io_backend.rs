@@ -2,6 +2,7 @@
 //! sockets.
 
 mod bind;
+mod clear_vxlan;
 mod error;
 mod inherit;
 mod predict;
@@ -56,6 +57,8 @@ pub(super) struct OpenRequest<'a> {
     pub claim: FrameMatch<'a>,
     /// Whether heddle has made the device.
     pub made: bool,
+    /// Whether it is a parent with endpoints whose flows can be offloaded.
+    pub has_veths: bool,
 }
 
 /// Its queues, by worker, and what drives them.
@@ -99,7 +102,7 @@ pub(super) fn reopen_sockets(
     let why = match detour {
         Some(detour) => BackendReason::NoXdp(detour.to_string()),
         // With zero-copy, AF_XDP would have been chosen without published ports.
-        None => choose(&task.claim, task.link, || Ok(false))?.1,
+        None => choose(&task.claim, task.link, task.has_veths, || Ok(false))?.1,
     };
     open_sockets(task, why)
 }
@@ -108,7 +111,7 @@ fn choice(task: &OpenRequest<'_>) -> Result<(BackendKind, BackendReason), IoBack
     let (ledger, device) = (task.backstage.ledger(), task.link.index);
     let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
     let has_zero_copy = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
-    choose(&task.claim, task.link, || Ok(task.netns.run(has_zero_copy)??))
+    choose(&task.claim, task.link, task.has_veths, || Ok(task.netns.run(has_zero_copy)??))
 }
 
 /// The kinds of I/O backend.
@@ -123,11 +126,12 @@ enum BackendKind {
 ///
 /// # Errors
 ///
-/// Those of `has_zero_copy`, which is asked only of hardware below tunnels: there sockets are
-/// better at bulk than AF_XDP that copies, and else they are not.
+/// Those of `has_zero_copy`, which is asked only of hardware. In copy mode AF_XDP has neither GRO nor GSO, and
+/// reaches about a tenth of the TCP throughput of sockets.
 fn choose(
     claim: &FrameMatch<'_>,
     link: &Link,
+    has_veths: bool,
     has_zero_copy: impl FnOnce() -> Result<bool, IoBackendError>,
 ) -> Result<(BackendKind, BackendReason), IoBackendError> {
     Ok(match (claim, link.kind.as_deref()) {
@@ -136,9 +140,8 @@ fn choose(
         (_, Some("veth")) => (BackendKind::Sockets, BackendReason::Veth),
         (_, Some(_)) => (BackendKind::Sockets, BackendReason::Virtual),
         (FrameMatch::Stations(_, None), None) => (BackendKind::Sockets, BackendReason::Stations),
-        (FrameMatch::Tunnels(..), None) if !has_zero_copy()? => {
-            (BackendKind::Sockets, BackendReason::Copies)
-        }
+        (_, None) if has_veths => (BackendKind::Sockets, BackendReason::Offload),
+        (_, None) if !has_zero_copy()? => (BackendKind::Sockets, BackendReason::Copies),
         (_, None) => (BackendKind::Xdp, BackendReason::Hardware),
     })
 }
@@ -250,23 +253,27 @@ mod tests {
     }
 
     #[test]
-    fn auto_drives_hardware_by_af_xdp_unless_any_station_may_be_there() {
+    fn auto_uses_af_xdp_only_with_zero_copy_and_for_traffic_that_cannot_be_offloaded() {
+        use BackendKind::{Sockets, Xdp};
+
         let (some, any) = (Some(BTreeSet::new()), None);
-        for (kind, shared, chosen) in [
-            (Some("veth"), None, (BackendKind::Sockets, BackendReason::Veth)),
-            (Some("bond"), Some(&some), (BackendKind::Sockets, BackendReason::Virtual)),
-            (None, None, (BackendKind::Xdp, BackendReason::Hardware)),
-            (None, Some(&some), (BackendKind::Xdp, BackendReason::Hardware)),
-            (None, Some(&any), (BackendKind::Sockets, BackendReason::Stations)),
+        for (kind, shared, has_veths, zero_copy, chosen) in [
+            (Some("veth"), None, false, true, (Sockets, BackendReason::Veth)),
+            (Some("bond"), Some(&some), false, true, (Sockets, BackendReason::Virtual)),
+            (None, None, false, true, (Xdp, BackendReason::Hardware)),
+            (None, None, false, false, (Sockets, BackendReason::Copies)),
+            (None, Some(&some), false, true, (Xdp, BackendReason::Hardware)),
+            (None, Some(&some), false, false, (Sockets, BackendReason::Copies)),
+            (None, Some(&some), true, true, (Sockets, BackendReason::Offload)),
+            (None, Some(&any), false, true, (Sockets, BackendReason::Stations)),
         ] {
             let claim = |io| match shared {
                 Some(stations) => FrameMatch::Stations(io, stations),
                 None => FrameMatch::All(io),
             };
-            let choose = |claim| choose(&claim, &link(kind), || panic!("no tunnels")).unwrap();
+            let choose = |claim| choose(&claim, &link(kind), has_veths, || Ok(zero_copy)).unwrap();
             assert_eq!(choose(claim(Io::Auto)), chosen);
-            for (io, asked) in [(Io::AfXdp, BackendKind::Xdp), (Io::AfPacket, BackendKind::Sockets)]
-            {
+            for (io, asked) in [(Io::AfXdp, Xdp), (Io::AfPacket, Sockets)] {
                 assert_eq!(choose(claim(io)), (asked, BackendReason::Asked));
             }
         }
@@ -295,7 +302,7 @@ mod tests {
             (None, true, Transport::Udp, (BackendKind::Sockets, BackendReason::Asked)),
         ] {
             let claim = FrameMatch::Tunnels(io, &tunnels);
-            assert_eq!(choose(&claim, &link(kind), || Ok(zero_copy)).unwrap(), chosen);
+            assert_eq!(choose(&claim, &link(kind), false, || Ok(zero_copy)).unwrap(), chosen);
         }
     }
 }

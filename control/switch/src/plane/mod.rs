@@ -7,6 +7,7 @@
 //! | `tap`, `veth`, `engine_device`, `private_netns` | container devices, and heddle's own namespace |
 //! | `reconcile` | devices that disappear, are renamed, or change their queues or MTU |
 //! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
+//! | `conntrack_tables`, `connections` | conntrack's memory and pins; resets of ended connections |
 //! | `published`, `reserved`, `proxy` | published ports |
 //! | `offload`, `offload_programs` | flows that the kernel forwards |
 //! | `handoff`, `pause`, `takeover`, `inherit` | hot restart |
@@ -18,6 +19,7 @@
 mod bindings;
 mod change;
 mod connections;
+mod conntrack_tables;
 mod derive_spec;
 mod device;
 mod engine_device;
@@ -52,7 +54,8 @@ mod tunnels;
 mod veth;
 mod xdp_stats;
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -62,7 +65,7 @@ use dataplane::ids::{PortId, WorkerId};
 use dataplane::memory::{Arena, ArenaError, Geometry, Pool};
 use dataplane::publish::{Generation, Publication};
 use dataplane::shm::{SharedError, SharedLines};
-use dataplane::time::Nanos;
+use dataplane::time::{Nanos, Tick};
 use dataplane::worker::{Handle, Policy, WorkerError, WorkerSlot};
 use pipelines::context::state::{Balancing, Learning, WorkerState};
 use pipelines::switch::Switch;
@@ -72,6 +75,7 @@ use pipelines::tables::{Tables, conntrack};
 use rtrb::{Producer, RingBuffer};
 use thiserror::Error;
 
+pub use conntrack_tables::conntrack_tables;
 pub use device::DeviceError;
 pub use engine_device::remove_forgotten;
 pub use handoff::monotonic;
@@ -97,6 +101,7 @@ use base::privileges::{SandboxProfile, confine};
 use protocols::dns::DnsServer;
 use protocols::host_stack::{Host, Wiring};
 
+use conntrack_tables::ConntrackTables;
 use packets::PacketMemory;
 use takeover::{InheritedState, Start};
 
@@ -154,9 +159,11 @@ pub struct Plane {
     tunnels: BTreeMap<PortId, CountersByWorker>,
     tables: Publication<Tables>,
     fdb: Arc<fdb::Table>,
-    connections: Arc<conntrack::Table>,
-    /// What access rules have allowed.
-    flows: Arc<conntrack::Table>,
+    /// The ports that have lost their devices since the last sweep of the FDB.
+    lost_ports: RefCell<BTreeSet<PortId>>,
+    conntrack: ConntrackTables,
+    /// When the connections of an earlier process are ended, unless the tables serve them by then.
+    adoption_ends: Option<Tick>,
     /// Which services the connections are of: see [`Tables::served`].
     served: u64,
     expiry: connections::ExpiryScan,
@@ -167,16 +174,17 @@ pub struct Plane {
     backstage: PortResources,
     offload: Option<offload::Offload>,
     has_big_tcp: bool,
+    /// The zero of the workers' time, which may be an earlier process's.
     origin: Instant,
+    started: Instant,
     /// What the heddle before this one has left, until that has ended.
     heritage: Option<InheritedState>,
 }
 
 /// The learned addresses' part of the memory: at 512 MiB, room for 400,000 addresses.
 const FDB_PART: usize = 32;
-/// Bytes of the memory for each connection that there can be, and for each flow that access rules have allowed. Their 81
-/// bytes come on top of it, as soon as a service is changed or all connections are shown.
-const CONNECTION_PART: usize = 1024;
+/// From so many learned addresses on, lookups miss the TLB unless the FDB is in huge pages.
+const HUGE_FDB_ENTRIES: usize = 256;
 /// Port numbers that there can be.
 const PORTS: usize = 1 << 16;
 /// Messages that may be queued from one worker to another.
@@ -191,6 +199,17 @@ impl Plane {
     ///
     /// [`PlaneError`] when memory, threads or descriptors can't be had.
     pub fn start(
+        settings: &Settings,
+        tables: Tables,
+        seed: [u64; 2],
+        legacy: Option<(PlaneHandoff, &mut FdList)>,
+    ) -> Result<Self, PlaneError> {
+        Self::start_instance("", settings, tables, seed, legacy)
+    }
+
+    /// The same for a heddle that finds the conntrack tables of its earlier processes by `instance`.
+    pub(crate) fn start_instance(
+        instance: &str,
         settings: &Settings,
         tables: Tables,
         seed: [u64; 2],
@@ -215,21 +234,24 @@ impl Plane {
         let first = first.ok_or(ArenaError::Owners(0))?;
         let mut wiring = Wiring::new().map_err(PlaneError::Host)?;
         let (neighbours, from_host) = neighbours(&seats, &mut wiring);
-        let [connections, flows] = conntrack_tables(settings.memory, seed[0])?;
-        let start = Start { fdb, connections, flows, origin: Instant::now(), heritage: None };
-        let Start { fdb, connections, flows, origin, heritage } = match legacy {
+        let empty = conntrack_tables(settings.memory, seed[0])?;
+        let conntrack = ConntrackTables::new(empty, &settings.netns, instance, monotonic());
+        let start = Start { fdb, conntrack, heritage: None };
+        let Start { fdb, conntrack, heritage } = match legacy {
             Some((legacy, files)) => start.take_over(legacy, files),
-            None => start,
+            None => start.after_stop(),
         };
+        let started = Instant::now();
+        let origin =
+            started.checked_sub(monotonic().saturating_sub(conntrack.origin())).unwrap_or(started);
         let tables = Publication::new(Arc::new(tables), count);
         let mut workers = Vec::new();
         let (mut learning, mut balancing, mut duplicates) = (Vec::new(), Vec::new(), Vec::new());
         for (((seat, pool), neighbours), &core) in
             seats.into_iter().zip(pools).zip(neighbours).zip(&settings.cores)
         {
-            let (connections, own) = (Arc::clone(&connections), Arc::clone(&flows));
-            let state =
-                WorkerState { connections, flows: own, ..WorkerState::new(Arc::clone(&fdb)) };
+            let [connections, flows] = conntrack.current();
+            let state = WorkerState { connections, flows, ..WorkerState::new(Arc::clone(&fdb)) };
             learning.push(Arc::clone(&state.learning));
             balancing.push(Arc::clone(&state.balancing));
             duplicates.push(Arc::clone(&state.duplicates));
@@ -252,8 +274,9 @@ impl Plane {
             tunnels,
             tables,
             fdb,
-            connections,
-            flows,
+            lost_ports: RefCell::default(),
+            conntrack,
+            adoption_ends: None,
             served: 0,
             expiry: connections::ExpiryScan::default(),
             sweeper,
@@ -264,6 +287,7 @@ impl Plane {
             offload: None,
             has_big_tcp: settings.big_tcp,
             origin,
+            started,
             heritage,
         };
         if plane.heritage.is_some() {
@@ -299,12 +323,20 @@ impl Plane {
 
     /// The connections to services.
     pub fn connections(&self) -> &Arc<conntrack::Table> {
-        &self.connections
+        self.conntrack.nat()
     }
 
     /// The flows that access rules have allowed.
     pub fn flows(&self) -> &Arc<conntrack::Table> {
-        &self.flows
+        self.conntrack.acl()
+    }
+
+    /// Upper bounds of the entries that were ever created in those two tables, by any process.
+    pub fn entries_created(&self) -> [u64; 2] {
+        let total =
+            |count: fn(&Balancing) -> u64| self.balancing.iter().map(|own| count(own)).sum::<u64>();
+        let [nat, acl] = self.conntrack.inherited();
+        [nat + total(|own| own.begun.read()), acl + total(|own| own.allowed.read())]
     }
 
     /// What learning came to, by worker.
@@ -332,6 +364,11 @@ impl Plane {
         Nanos::from(self.origin.elapsed())
     }
 
+    /// The time since the workers have started.
+    pub fn uptime(&self) -> Duration {
+        self.started.elapsed()
+    }
+
     /// Puts tables in force, and waits until every worker has taken them up: from then on nothing
     /// refers to what they no longer contain, connections to backends that are gone and offloaded
     /// flows included.
@@ -340,39 +377,42 @@ impl Plane {
     ///
     /// [`PlaneError::Stuck`] when a worker does not come round.
     pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
-        if tables.served != self.served && self.heritage.is_none() {
-            // Only established connections are reset, and the kernel may have completed a handshake.
-            self.sweep_flows();
-        }
+        self.prepare_conntrack(&tables)?;
+        self.replay_flows();
         self.close_services(&tables);
+        let previous = self.tables.current();
         let generation = self.tables.publish(Arc::new(tables));
         self.settle(generation)?;
         let tables = self.tables.current();
         // Another heddle may serve them so far.
         if tables.served != self.served && self.heritage.is_none() {
             self.served = tables.served;
-            self.abort_connections();
+            self.abort_connections(&previous);
         } else {
             self.revalidate_flows();
         }
         Ok(())
     }
 
-    /// Removes learned addresses that are old, or whose port has another owner, and gives their
-    /// slots back. To be called every second or so.
+    /// Removes learned addresses that are old, or whose port has another owner or has lost its device, and
+    /// frees their slots. To be called every second or so.
     ///
     /// # Errors
     ///
     /// [`PlaneError::Stuck`] when a worker does not come round.
     pub fn sweep(&mut self) -> Result<(), PlaneError> {
         self.tables.collect();
-        self.collapse_busy_tables();
+        if self.fdb.len() >= HUGE_FDB_ENTRIES {
+            // A few per call, to keep it short.
+            self.fdb.collapse(4);
+        }
+        let lost = self.lost_ports.take();
         // The workers of another heddle would not be waited for.
         if self.fdb.is_empty() || self.heritage.is_some() {
             return Ok(());
         }
         let (tables, now) = (self.tables.current(), self.now().tick());
-        let keep = |row: &fdb::Row| tables.remembers(row, now);
+        let keep = |row: &fdb::Row| tables.remembers(row, now) && !lost.contains(&row.entry.port);
         let retired = self.sweeper.sweep(self.sweeper.buckets(), keep);
         if !retired.is_empty() {
             let generation = self.tables.advance();
@@ -382,21 +422,9 @@ impl Plane {
         Ok(())
     }
 
-    /// Moves tables into huge pages once they are used enough to miss the TLB; a few per call, to keep it short.
-    fn collapse_busy_tables(&self) {
-        const HUGE_PAGES: usize = 4;
-        let total =
-            |count: fn(&Balancing) -> u64| self.balancing.iter().map(|own| count(own)).sum::<u64>();
-        if self.fdb.len() >= 256 {
-            self.fdb.collapse(HUGE_PAGES);
-        }
-        let added = [total(|own| own.begun.read()), total(|own| own.allowed.read())];
-        for (table, added) in [&self.connections, &self.flows].into_iter().zip(added) {
-            // By then most of its small pages are resident anyway.
-            if added >= table.lines() as u64 / 32 {
-                table.collapse(HUGE_PAGES);
-            }
-        }
+    /// Whether a port has lost its device since the last [`Plane::sweep`].
+    pub(crate) fn has_lost_ports(&self) -> bool {
+        !self.lost_ports.borrow().is_empty()
     }
 
     /// Waits until every worker has reported `generation` or is offline.
@@ -422,26 +450,6 @@ pub fn memory(
     seed: [u64; 2],
 ) -> Result<(Arc<fdb::Table>, Vec<Pool>), PlaneError> {
     Ok((learned_table(bytes / FDB_PART, seed)?, Arena::create(geometry(bytes, owners))?))
-}
-
-/// The conntrack tables of NAT and of ACLs that go with a memory budget.
-///
-/// # Errors
-///
-/// [`SharedError`] when there is no memory.
-pub fn conntrack_tables(
-    bytes: usize,
-    seed: u64,
-) -> Result<[Arc<conntrack::Table>; 2], SharedError> {
-    let table = |name| {
-        let lines = SharedLines::create(
-            name,
-            conntrack::LAYOUT,
-            conntrack::lines_for(bytes / CONNECTION_PART),
-        )?;
-        Ok::<_, SharedError>(Arc::new(conntrack::Table::new(lines, seed)))
-    };
-    Ok([table("heddle-connections")?, table("heddle-flows")?])
 }
 
 fn geometry(bytes: usize, owners: u16) -> Geometry {

@@ -22,6 +22,8 @@ use model::Model;
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{self, Devices, Installer, Prober, Sweeper};
 
+use super::frame_match::FrameMatch;
+use super::io_backend::BackendReason;
 use super::port::{Device, Owner, Port};
 use super::port_spec::PortSpec;
 use super::private_netns::PortResourcesError;
@@ -30,6 +32,8 @@ use super::{IoBackend, Plane, PlaneError, Ports, monotonic};
 /// The state of offload, once a port has a program.
 pub(super) struct Offload {
     sweeper: RefCell<Sweeper>,
+    /// Present while the underlay has a VXLAN device.
+    lost_misses: RefCell<Option<vxlan::LostMisses>>,
     /// Whether the transit veth is ready; `None` if that has to be found out.
     has_transit: Option<bool>,
 }
@@ -86,10 +90,12 @@ impl Plane {
             return Ok(());
         }
         programs.has_tunnels.set(true);
-        let underlay = ports.ports.values_mut().find(|port| port.hook() == Some(Hook::Tunnel));
+        let underlay = ports.ports.values_mut().find(|port| port.can_have_vxlan_device());
         if let Some(port) = underlay.filter(|_| !self.is_heir() && programs.load().is_some()) {
-            port.lose(self, "a VXLAN device takes its port, for flow offload")?;
-            port.try_again(self)?;
+            port.rebind(self, "a VXLAN device takes its port, for flow offload")?;
+            if port.served().is_none() {
+                port.try_again(self)?;
+            }
         }
         Ok(())
     }
@@ -128,12 +134,22 @@ impl Plane {
             Some(offload) => offload,
             None => self.start_offload(&programs)?,
         };
+        if is_first {
+            card::remove_underlay_programs(self.backstage.offload());
+        }
         offload.has_transit.take_if(|is_ready| *is_ready && has_link_events);
         let devices = self.attach_programs(&programs, ports, &mut offload.has_transit);
         let is_same = offload.sweeper.get_mut().devices().rows() == devices;
         let is_tunnel =
             |own: &offload::Device| ports.port(own.port).and_then(Port::hook) == Some(Hook::Tunnel);
-        if devices.iter().any(is_tunnel) {
+        let tunnel = devices.iter().find(|own| is_tunnel(own));
+        if !is_same {
+            let open = |own: &offload::Device| {
+                vxlan::LostMisses::open(&self.backstage, Arc::clone(&own.counters)).ok()
+            };
+            *offload.lost_misses.get_mut() = tunnel.and_then(open);
+        }
+        if tunnel.is_some() {
             self.count_peers(offload.sweeper.get_mut());
         } else if is_first {
             vxlan::remove(&self.backstage);
@@ -160,14 +176,14 @@ impl Plane {
         }
         self.revalidate_flows();
         let parents = devices.rows().iter().filter_map(|own| own.id.parent_index());
-        let underlay = ports.ports.values().find_map(Port::card_with_path_cache);
-        card::release_others(self.backstage.offload(), &Vec::from_iter(parents), underlay);
+        card::release_others(self.backstage.offload(), &Vec::from_iter(parents));
         Ok(())
     }
 
     /// Brings counters and conntrack up to date with the offloaded packets, and expires flows.
     pub fn sweep_flows(&self) {
-        if let Some(Offload { sweeper, .. }) = &self.offload {
+        if let Some(Offload { sweeper, lost_misses, .. }) = &self.offload {
+            lost_misses.borrow_mut().iter_mut().for_each(vxlan::LostMisses::count);
             sweeper.borrow_mut().sweep(&self.tables(), self.now(), Nanos::from(monotonic()));
         }
     }
@@ -175,6 +191,19 @@ impl Plane {
     /// What keeps the offloaded flows, if any port can have some.
     pub fn offloaded(&self) -> Option<Ref<'_, Sweeper>> {
         self.offload.as_ref().map(|offload| offload.sweeper.borrow())
+    }
+
+    /// Shows conntrack what the flows have forwarded under the tables in force.
+    pub(super) fn replay_flows(&self) {
+        if let Some(Offload { sweeper, .. }) = &self.offload {
+            sweeper.borrow_mut().replay(&self.tables(), self.now());
+        }
+    }
+
+    pub(super) fn share_conntrack_with_sweeper(&self) {
+        if let Some(Offload { sweeper, .. }) = &self.offload {
+            sweeper.borrow_mut().set_conntrack(self.conntrack.current());
+        }
     }
 
     /// Revokes the flows that the tables in force decide differently.
@@ -188,7 +217,7 @@ impl Plane {
         let owners = u16::try_from(self.workers.len() + 1).unwrap_or(u16::MAX);
         let pools = Arena::create(Geometry { owners, small: 1, runs: 1 })?;
         let mut probers: Vec<_> = pools.into_iter().map(Prober::new).collect();
-        let (connections, flows) = (Arc::clone(&self.connections), Arc::clone(&self.flows));
+        let [connections, flows] = self.conntrack.current();
         let state = WorkerState { connections, flows, ..WorkerState::new(Arc::clone(&self.fdb)) };
         self.balancing.push(Arc::clone(&state.balancing));
         let sweeper = Sweeper::new(Arc::clone(programs.table()), probers.remove(0), state);
@@ -196,7 +225,11 @@ impl Plane {
             let installer = Box::new(Installer::new(Arc::clone(programs.table()), prober));
             worker.ask(move |worker| *worker.engine().pipeline().installer() = Some(installer))?;
         }
-        Ok(Offload { sweeper: RefCell::new(sweeper), has_transit: None })
+        Ok(Offload {
+            sweeper: RefCell::new(sweeper),
+            lost_misses: RefCell::default(),
+            has_transit: None,
+        })
     }
 
     /// Gives each peer counters for its offloaded packets.
@@ -227,20 +260,11 @@ impl Plane {
             if matches!(hook, Hook::HostLink | Hook::Parent) && !has_transit() {
                 continue;
             }
-            let is_new = port.offload.attached.is_none_or(|(known, _)| known != served);
-            if is_new {
+            if port.offload.attached.is_none_or(|(known, _)| known != served) {
                 let attached = port.attach_program(self, programs, hook).inspect_err(|error| {
                     tracing::warn!(port = port.name(), %error, "workers forward all its flows");
                 });
                 port.offload.attached = Some((served, attached.ok().flatten()));
-            }
-            if let Owner::Underlay(underlay) = &port.owner {
-                programs.table().require_checksum(underlay.spec.udp_checksum);
-            }
-            if let Some(index) = port.card_with_path_cache().filter(|_| has_transit() && is_new)
-                && let Err(error) = card::attach_underlay(self.backstage.offload(), programs, index)
-            {
-                tracing::warn!(%error, "offloaded flows of peers pass the host's IP stack");
             }
             let Some((_, Some(device))) = port.offload.attached else { continue };
             let counters = port
@@ -266,21 +290,19 @@ impl Port {
             (Device::Driven { drive: IoBackend::Packet(_), .. }, PortSpec::Parent { .. }) => {
                 Some(Hook::Parent)
             }
-            (Device::Driven { drive: IoBackend::Udp { .. }, .. }, _) => Some(Hook::Tunnel),
+            (Device::Driven { drive, .. }, _) if drive.has_kernel_vxlan() => Some(Hook::Tunnel),
             (Device::Tap { .. }, _) if self.name() == OUTSIDE => Some(Hook::HostLink),
             _ => None,
         }
     }
 
-    /// The index of its device, if it is an IPv4 underlay on Ethernet, behind a VXLAN device.
-    fn card_with_path_cache(&self) -> Option<u32> {
-        let (PortSpec::Underlay { tunnels, .. }, Device::Driven { link, .. }) =
-            (&self.wish, &self.device)
-        else {
-            return None;
-        };
-        let has_vxlan_device = matches!(self.offload.attached, Some((_, Some(_))));
-        (has_vxlan_device && link.is_ethernet && tunnels.address.is_ipv4()).then_some(link.index)
+    /// Whether it is an underlay on UDP sockets, or on AF_XDP that `auto` has chosen for its tunnels alone.
+    fn can_have_vxlan_device(&self) -> bool {
+        let Some(claim @ FrameMatch::Tunnels(..)) = self.wish.claim() else { return false };
+        self.driven().is_some_and(|drive| {
+            drive.has_kernel_vxlan()
+                || *drive.why() == BackendReason::Hardware && !claim.sends_for_clients()
+        })
     }
 
     /// Whether it is an underlay whose VXLAN device has been deleted.

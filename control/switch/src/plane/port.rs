@@ -363,6 +363,9 @@ impl Port {
         if io == Io::AfXdp && !adopted {
             veth::keep_tags(&here, wanted)?;
         }
+        if adopted {
+            self.in_container(veth::restrict_features);
+        }
         let drive = self.drive(plane, backstage, &near, FrameMatch::All(io))?;
         let netns = here.identity().map_err(DeviceError::from)?;
         Ok(Device::Driven { link: near, netns, drive, adopted })
@@ -420,7 +423,8 @@ impl Port {
     ) -> OpenRequest<'a> {
         let (backstage, port, workers) = (plane.backstage(), self.id(), plane.workers());
         let made = matches!(self.wish, PortSpec::Veth(..) | PortSpec::Handover(..));
-        OpenRequest { backstage, netns, link, port, workers, claim, made }
+        let has_veths = self.wish.has_veths();
+        OpenRequest { backstage, netns, link, port, workers, claim, made, has_veths }
     }
 
     /// A memory port has one queue: the other workers hand what is for it to its owner.
@@ -501,7 +505,7 @@ impl Port {
             tracing::warn!(
                 port = self.name(),
                 %error,
-                "cannot refresh the device; traffic may stall for a second"
+                "cannot refresh the container's device; traffic may stall"
             );
         }
     }
@@ -529,7 +533,8 @@ impl Port {
         if drive.is_xdp() {
             self.closed = Some(self.closed.unwrap_or_default().with(drive.meters()));
         }
-        if matches!(drive, IoBackend::Udp { .. }) {
+        // The backend that has replaced it may use the same device.
+        if drive.has_kernel_vxlan() && !self.driven().is_some_and(IoBackend::has_kernel_vxlan) {
             vxlan::remove(plane.backstage());
             self.offload.reset();
         }

@@ -48,6 +48,8 @@ pub(super) enum PortSpec {
         stations: MacSet,
         /// What it is to carry.
         mtu: Mtu,
+        /// Whether an endpoint behind it can have its flows offloaded.
+        has_veths: bool,
     },
     /// The way to other hosts, by a device that the host uses as well, in heddle's namespace.
     Underlay {
@@ -106,6 +108,11 @@ impl PortSpec {
             }
             _ => false,
         }
+    }
+
+    /// Whether it is a parent whose flows packet sockets would let the kernel forward.
+    pub(super) const fn has_veths(&self) -> bool {
+        matches!(self, Self::Parent { has_veths: true, .. })
     }
 
     /// The name of a device that heddle has not made: what has it now is what is meant.
@@ -192,7 +199,7 @@ mod tests {
     fn a_parent_is_opened_anew_only_when_it_must_be() {
         let wish = |io, stations| {
             let (name, mtu) = ("eth1".to_owned(), Mtu::ETHERNET);
-            PortSpec::Parent { name, io, stations, mtu }
+            PortSpec::Parent { name, io, stations, mtu, has_veths: false }
         };
         let some = |number| Some(BTreeSet::from([dataplane::ids::MacAddr::from_u64(number)]));
         let before = wish(Io::Auto, some(1));

@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use base::descriptors::{FdIndex, FdList};
 use base::host_listeners;
+use config::Transport;
 use dataplane::counters::PortCounters;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
@@ -168,11 +169,15 @@ impl Ports {
         self.reserved.redirected()
     }
 
-    /// The published ports that AF_XDP could take at the underlay's address.
+    /// The published ports that AF_XDP takes at the underlay's address, past the host's firewall. That has to be
+    /// asked for.
     pub(crate) fn bypassable(&self, underlay: &Underlay) -> BTreeSet<PublishedPort> {
         let is_possible = |((_, port), targets): &(PublishedPort, &[IpAddr])| {
             let has_version = targets.iter().any(|to| to.is_ipv4() == underlay.address.is_ipv4());
-            underlay.spec.direct_return || has_version && *port < FIRST_EPHEMERAL_PORT
+            underlay.spec.direct_return
+                || underlay.spec.io == Transport::AfXdp
+                    && has_version
+                    && *port < FIRST_EPHEMERAL_PORT
         };
         self.reserved.held_everywhere().filter(is_possible).map(|(port, _)| port).collect()
     }

@@ -30,7 +30,7 @@ pub fn predict(model: &Model) -> Vec<Prediction> {
     });
     let predict = |(kind, spec): (_, PortSpec)| {
         let (device, claim) = (spec.finds()?, spec.claim()?);
-        let (io, mtu) = io_backend::predict(device, &claim);
+        let (io, mtu) = io_backend::predict(device, &claim, spec.has_veths());
         let mtu_mismatch = mtu.and_then(|mtu| spec.exceeds(mtu)).map(|small| small.to_string());
         Some(Prediction { device: device.to_owned(), kind, io, mtu_mismatch })
     };

@@ -30,7 +30,7 @@ impl Port {
         if let Some(reason) = self.fault(plane, there, heard) {
             self.lose(plane, &reason)?;
         } else if self.misses_queues(plane, heard) {
-            self.rebind(plane)?;
+            self.rebind(plane, "the queue count of its device has changed")?;
         }
         self.take_in_published(plane)?;
         self.take_in_esp(plane)?;
@@ -67,6 +67,7 @@ impl Port {
     pub(super) fn lose(&mut self, plane: &Plane, reason: &str) -> Result<(), WorkerError> {
         self.retire(plane)?;
         self.release(plane, reason);
+        plane.lost_ports.borrow_mut().insert(self.id());
         tracing::info!(port = self.name(), "{reason}");
         Ok(())
     }
@@ -84,13 +85,12 @@ impl Port {
 
     /// Binds sockets to the queues that the device has now. Its program stays attached meanwhile:
     /// detaching resets the link of many cards, and the host would reset published connections.
-    fn rebind(&mut self, plane: &Plane) -> Result<(), WorkerError> {
-        const REASON: &str = "the queue count of its device has changed";
-        let Some(IoBackend::Xdp { .. }) = self.driven() else { return self.lose(plane, REASON) };
+    pub(super) fn rebind(&mut self, plane: &Plane, reason: &str) -> Result<(), WorkerError> {
+        let Some(IoBackend::Xdp { .. }) = self.driven() else { return self.lose(plane, reason) };
         self.retire(plane)?;
-        tracing::info!(port = self.name(), "{REASON}");
+        tracing::info!(port = self.name(), "{reason}");
         self.closed = self.sockets();
-        let before = std::mem::replace(&mut self.device, Device::waiting(REASON.to_owned(), None));
+        let before = std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None));
         let Device::Driven { link, drive: IoBackend::Xdp { program, off, fill, .. }, .. } = before
         else {
             return Ok(());

@@ -5,7 +5,6 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Instant;
 
 use base::descriptors::{FdIndex, FdList};
 use dataplane::ids::PortId;
@@ -13,10 +12,11 @@ use dataplane::memory::Reclaim;
 use dataplane::port::af_xdp::AfXdp;
 use dataplane::shm::{Layout, SharedError, SharedLines};
 use dataplane::worker::WorkerError;
-use pipelines::tables::{conntrack, fdb};
+use pipelines::tables::fdb;
 
 use super::Plane;
-use super::handoff::{PlaneHandoff, PortHandoff, Queue, monotonic};
+use super::conntrack_tables::ConntrackTables;
+use super::handoff::{PlaneHandoff, PortHandoff, Queue};
 use super::port::PortError;
 use super::port_spec::PortSpec;
 
@@ -60,7 +60,8 @@ impl Plane {
                 }
             })?;
         }
-        self.abort_connections();
+        self.conntrack.pin();
+        self.abort_connections(&self.tables());
         Ok(Some(heritage))
     }
 }
@@ -166,16 +167,20 @@ impl InheritedState {
 /// What a data plane begins with.
 pub(super) struct Start {
     pub(super) fdb: Arc<fdb::Table>,
-    pub(super) connections: Arc<conntrack::Table>,
-    pub(super) flows: Arc<conntrack::Table>,
-    pub(super) origin: Instant,
+    pub(super) conntrack: ConntrackTables,
     pub(super) heritage: Option<InheritedState>,
 }
 
 impl Start {
+    /// Continues with the conntrack tables of a process that has ended, if there are any.
+    pub(super) fn after_stop(mut self) -> Self {
+        self.conntrack.open_pinned();
+        self
+    }
+
     /// Goes on with what was left, as far as this version can read it.
     pub(super) fn take_over(self, legacy: PlaneHandoff, files: &mut FdList) -> Self {
-        let Self { mut fdb, mut connections, mut flows, .. } = self;
+        let Self { mut fdb, mut conntrack, .. } = self;
         let mut heritage = InheritedState { refused: legacy.refused, ..InheritedState::default() };
         let [addresses, counts] = legacy.learned.map(|file| files.take(file));
         let learned = map(addresses, fdb::LAYOUT).and_then(|lines| {
@@ -186,17 +191,14 @@ impl Start {
             Ok(table) => fdb = Arc::new(table),
             Err(error) => heritage.refused.push(format!("the MAC table is reset: {error}")),
         }
-        match map(files.take(legacy.connections), conntrack::LAYOUT) {
-            Ok(lines) => connections = Arc::new(conntrack::Table::taken_over(lines)),
-            Err(error) => {
-                heritage.refused.push(format!("the conntrack table is reset: {error}"));
-            }
-        }
-        match map(files.take(legacy.flows), conntrack::LAYOUT) {
-            Ok(lines) => flows = Arc::new(conntrack::Table::taken_over(lines)),
-            Err(error) => {
-                heritage.refused.push(format!("the ACL flow table is reset: {error}"));
-            }
+        let errors = conntrack.take_over(
+            [legacy.connections, legacy.flows].map(|file| files.take(file)),
+            legacy.origin,
+        );
+        for (name, error) in ["conntrack", "ACL flow"].into_iter().zip(errors) {
+            heritage
+                .refused
+                .extend(error.map(|error| format!("the {name} table is reset: {error}")));
         }
         for (port, mut given) in legacy.ports {
             given.queues.append(&mut given.xdp_queues);
@@ -213,9 +215,7 @@ impl Start {
             let queues = given.queues.iter().map(take).collect::<Option<_>>().unwrap_or_default();
             heritage.ports.get_mut().insert(PortId(port), Inherited { given, queues });
         }
-        let age = monotonic().saturating_sub(legacy.origin);
-        let origin = Instant::now().checked_sub(age).unwrap_or(self.origin);
-        Self { fdb, connections, flows, origin, heritage: Some(heritage) }
+        Self { fdb, conntrack, heritage: Some(heritage) }
     }
 }
 

@@ -29,6 +29,26 @@ const KIND: &str = "veth";
 /// Bytes of a VLAN tag (IEEE 802.1Q-2018, 9.3).
 const TAG: u16 = 4;
 
+/// The transmit features that the far end keeps. A packet socket's virtio-net header describes their packets, and
+/// the container's kernel does the work of all others, such as SCTP checksums and the segmentation of tunnels.
+const ALLOWED_FEATURES: [&str; 13] = [
+    "tx-checksum-ip-generic",
+    "tx-checksum-ipv4",
+    "tx-checksum-ipv6",
+    "tx-generic-segmentation",
+    "tx-nocache-copy",
+    "tx-scatter-gather",
+    "tx-scatter-gather-fraglist",
+    "tx-tcp-ecn-segmentation",
+    "tx-tcp-mangleid-segmentation",
+    "tx-tcp-segmentation",
+    "tx-tcp6-segmentation",
+    "tx-vlan-hw-insert",
+    "tx-vlan-stag-hw-insert",
+];
+/// Allowed as well where packet sockets describe it.
+const UDP_SEGMENTATION: &str = "tx-udp-segmentation";
+
 /// The veth between `netns` and `backstage`, heddle's own namespace: the one that is there from an
 /// earlier run, or a new one with as many queues as there are workers.
 ///
@@ -54,6 +74,7 @@ pub(super) fn open(
         None => backstage.run(|| create(netns, wanted, queues))??,
     };
     let finished = finish(netns, backstage, wanted, &near, prepare)
+        .and_then(|()| restrict_features(netns, &wanted.name))
         .and_then(|()| backstage.run(|| start(&near, wanted))?);
     finished.inspect_err(|_| {
         if !adopted {
@@ -127,6 +148,27 @@ pub(super) fn keep_tags(netns: &Netns, wanted: &Wanted) -> Result<(), DeviceErro
     Ok(netns.run(|| ethtool::switch(&wanted.name, &ethtool::TAG_INSERTION, false))??)
 }
 
+/// Turns off the far end's transmit features that are not [allowed](ALLOWED_FEATURES).
+///
+/// # Errors
+///
+/// [`DeviceError`] when the device is gone, or the kernel refuses.
+pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceError> {
+    let has_uso = uso::is_supported();
+    let is_allowed = |name: &str| {
+        !name.starts_with("tx-")
+            || ALLOWED_FEATURES.contains(&name)
+            || name == UDP_SEGMENTATION && has_uso
+    };
+    let restrict = || {
+        let features = ethtool::features(name)?;
+        let others =
+            features.iter().filter(|own| own.active && own.changeable && !is_allowed(&own.name));
+        ethtool::set_features(name, &others.map(|own| (&*own.name, false)).collect::<Vec<_>>())
+    };
+    Ok(netns.run(restrict)??)
+}
+
 /// Enables BIG TCP on the far end, or logs why the kernel refuses.
 pub(super) fn enable_big_tcp(netns: &Netns, wanted: &Wanted) {
     let enable = || -> Result<(), DeviceError> {
@@ -178,10 +220,6 @@ fn create(netns: &Netns, wanted: &Wanted, queues: u32) -> Result<Link, DeviceErr
     let name = near_name(wanted);
     let mut netlink = Netlink::open()?;
     netlink.add_veth(&name, &wanted.name, queues, Some(netns))?;
-    if !uso::is_supported() {
-        // Packet sockets would lose the container's UDP super-packets.
-        netns.run(|| ethtool::switch(&wanted.name, &["tx-udp-segmentation"], false))??;
-    }
     link(&mut netlink, &name)
 }
 

@@ -75,6 +75,25 @@ impl Netlink {
         self.find(subject, message(index, vec![]))
     }
 
+    /// The packets that a device has dropped instead of transmitting them.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn transmit_drops(&mut self, name: &str) -> Result<u64, Error> {
+        let subject = Subject { operation: "read the counters of", device: name };
+        let request = message(0, vec![LinkAttribute::IfName(name.to_owned())]);
+        let Some(RouteNetlinkMessage::NewLink(link)) =
+            self.query(subject, RouteNetlinkMessage::GetLink(request))?
+        else {
+            return Ok(0);
+        };
+        let drops = |attribute| match attribute {
+            LinkAttribute::Stats64(counters) => Some(counters.tx_dropped),
+            _ => None,
+        };
+        Ok(link.attributes.into_iter().find_map(drops).unwrap_or(0))
+    }
+
     /// All devices of the namespace.
     ///
     /// # Errors

@@ -53,6 +53,13 @@ pub fn both(queues: [Box<dyn Port>; 2]) -> Both {
     })
 }
 
+/// Joins a port that sends whole frames with one for clear VXLAN. All UDP but ESP leaves by the second.
+pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
+    Box::new(Both::new([raw, clear]).diverting(|packet| {
+        Address::of(packet.data()).is_some_and(|address| address.source_port != esp::UDP_PORT)
+    }))
+}
+
 /// One worker's sockets.
 #[derive(Debug)]
 pub struct Queue {

@@ -3,12 +3,14 @@
 
 use std::sync::atomic::AtomicU32;
 
-use dataplane::sync::{Ordering, fence};
+use dataplane::sync::Ordering;
 use dataplane::time::Tick;
 use dataplane::wire::protocol;
 
-use super::{Connection, IdleTimeout, LINES, Lookup, Phase, State, Table, affinity, mix, tag};
+use super::hash::Kind;
+use super::{Connection, IdleTimeout, Lookup, Phase, Slot, State, Table, affinity, probe};
 use crate::packet::address::Address;
+use crate::tables::maglev::mix;
 
 /// For how many seconds an ended entry applies to UDP, and to a sender that is no backend any more. Their
 /// later packets may be those of a direct flow between the same ports.
@@ -24,6 +26,14 @@ impl Default for Aborts {
 }
 
 impl Aborts {
+    /// Has no effect unless the entry is aborted.
+    pub(super) fn record(&self, connection: &Connection, state: State) {
+        if state.is_aborted() {
+            let until = state.until().after(LINGER);
+            self.of(connection.backend.address).fetch_max(until.0, Ordering::Relaxed);
+        }
+    }
+
     #[inline(always)]
     fn of(&self, backend: Address) -> &AtomicU32 {
         let [high, low] = backend.to_words();
@@ -53,28 +63,42 @@ impl Table {
         self.aborts.of(backend).load(Ordering::Relaxed) > now.0
     }
 
+    /// Derives [`Table::has_aborted`] from the entries that another process has written.
+    pub fn recall_aborts(&self) {
+        let aborted = self.slots().filter(|(_, state)| state.is_aborted());
+        for (connection, state) in
+            aborted.filter_map(|(slot, state)| self.read_if_same(slot, state))
+        {
+            self.aborts.record(&connection, state);
+        }
+    }
+
     /// Removes what [`Table::find_ended`] would return.
     pub fn forget_ended(&self, lookup: &Lookup, now: Tick) {
-        if let Some((_, slot, state)) = self.ended(lookup, now) {
+        if let Some((_, slot, state)) = self.ended(lookup, now).filter(|_| !probe::is_running()) {
             self.exchange(slot, state, state.ended());
         }
     }
 
-    /// Ends the entries that `keep` refuses. Returns the established TCP connections among them.
+    /// Ends the entries that `keep` refuses. Returns the established, translated TCP connections among them.
     pub fn abort(&self, now: Tick, keep: impl Fn(&Connection) -> bool) -> Vec<(Connection, Phase)> {
         let is_refused = |one: &Connection| one.protocol != affinity::PROTOCOL && !keep(one);
         let mut aborted = Vec::new();
-        for (slot @ (bucket, way), mut state) in self.slots() {
+        for (slot, mut state) in self.slots() {
             // Until no packet changes its state meanwhile.
-            while let Some(found) = self.look(bucket, way, state, now, is_refused) {
+            while let Some(found) = self.look(slot, state, now, is_refused) {
                 let (connection, old) = (found.connection, found.state);
-                let new = if old.phase().is_over() { old.ended() } else { old.aborted(now) };
-                let until = self.aborts.of(connection.backend.address);
-                until.store(now.after(LINGER).0, Ordering::Relaxed);
+                // A direct connection goes on without its entry.
+                let is_cut = !old.phase().is_over() && !connection.is_direct();
+                let new = if is_cut { old.aborted(now) } else { old.ended() };
+                self.aborts.record(&connection, new);
                 if self.exchange(slot, old, new) {
                     // The probe of the backend's host looks like a second SYN-ACK.
                     let is_probed = matches!(old.phase(), Phase::Doubted | Phase::DoneDoubted);
-                    if (old.is_established() || is_probed) && connection.protocol == protocol::TCP {
+                    if is_cut
+                        && (old.is_established() || is_probed)
+                        && connection.protocol == protocol::TCP
+                    {
                         aborted.push((connection, old.phase()));
                     }
                     break;
@@ -95,7 +119,7 @@ impl Table {
                 let left = if state.is_established() { state.left(now) + 1 } else { shortest };
                 expired.next_in = expired.next_in.min(left);
             } else if state.is_established()
-                && let Some(connection) = self.read(slot, state)
+                && let Some((connection, _)) = self.read_if_same(slot, state)
                 && self.exchange(slot, state, state.aborted(state.until()))
                 && connection.protocol == protocol::TCP
             {
@@ -107,62 +131,28 @@ impl Table {
 
     #[inline(always)]
     fn ended(&self, lookup: &Lookup, now: Tick) -> Option<(Connection, Slot, State)> {
-        let hash = self.hash(lookup.segment, lookup.protocol, lookup.client);
-        let (first, second) = self.both(hash);
-        let candidates = [first, second].map(|bucket| (bucket, self.candidates(bucket, tag(hash))));
-        if candidates[0].1 | candidates[1].1 == 0 {
-            return None;
-        }
-        self.ended_among(candidates, lookup, now)
+        let hash = self.key.hash(Kind::Dnat, lookup);
+        let visit = |slot| self.ended_in(slot, lookup, now);
+        if hash.is_reply() { self.find_indexed(hash, visit) } else { self.find_tagged(hash, visit) }
     }
 
-    /// `candidates` are buckets, each with a bit for every slot that has the lookup's tag.
     #[cold]
-    fn ended_among(
+    fn ended_in(
         &self,
-        candidates: [(usize, u32); 2],
+        slot: Slot,
         lookup: &Lookup,
         now: Tick,
     ) -> Option<(Connection, Slot, State)> {
-        let slots = candidates.into_iter().flat_map(|(bucket, ways)| {
-            self.places(bucket).filter(move |((_, way), _)| ways >> way & 1 != 0)
-        });
+        let state = self.state(slot);
         // The entry of a TCP connection in another phase may expire while the connection lives on, as
         // with direct server return.
-        let was_open = |state: State| match lookup.protocol {
+        let was_open = match lookup.protocol {
             protocol::TCP => state.is_established(),
             _ => matches!(state.phase(), Phase::Opening | Phase::Open),
         };
-        let has_ended =
-            |state: State| state.is_aborted() || !state.is_alive(now) && was_open(state);
-        slots.filter(|(_, state)| has_ended(*state)).find_map(|(slot, state)| {
-            let connection = self.read(slot, state)?;
-            (lookup.is_about(&connection) && !connection.is_direct())
-                .then_some((connection, slot, state))
-        })
-    }
-
-    fn slots(&self) -> impl Iterator<Item = (Slot, State)> {
-        (0..self.buckets).flat_map(|bucket| self.places(bucket))
-    }
-
-    fn state(&self, (bucket, way): Slot) -> State {
-        State(self.lines[bucket * LINES].0[way].load(Ordering::Acquire))
-    }
-
-    /// The connection in a slot, unless its state has changed.
-    fn read(&self, slot @ (bucket, way): Slot, state: State) -> Option<Connection> {
-        let connection = Connection::read(&self.lines[bucket * LINES + 1 + way]);
-        fence(Ordering::Acquire);
-        (self.state(slot) == state).then_some(connection)
-    }
-
-    /// Returns false if the state has changed.
-    fn exchange(&self, (bucket, way): Slot, old: State, new: State) -> bool {
-        let word = &self.lines[bucket * LINES].0[way];
-        word.compare_exchange(old.0, new.0, Ordering::Relaxed, Ordering::Relaxed).is_ok()
+        (state.is_aborted() || !state.is_alive(now) && was_open).then_some(())?;
+        let (connection, later) = self.read(slot);
+        (later == state && lookup.matches(&connection) && !connection.is_direct())
+            .then_some((connection, slot, state))
     }
 }
-
-/// A bucket, and a way in it.
-type Slot = (usize, usize);

@@ -2,92 +2,78 @@
 //! before the lookup.
 
 use dataplane::cpu::prefetch;
-use dataplane::ids::SegmentId;
 use dataplane::sync::Ordering;
 use dataplane::time::Tick;
 
-use super::state::State;
-use super::{Found, LINES, Lookup, Table, WAYS, tag};
-use crate::packet::address::Socket;
+use super::hash::{Hash, Kind};
+use super::{Found, LINES, Lookup, Slot, State, Table, WAYS};
 
-/// Where a connection probably is: what a look ahead has found.
+/// The slot that a connection is probably in.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hint(u32);
 
 impl Hint {
-    /// It may be anywhere, or nowhere. No table has so many places.
+    /// No guess. No table has so many slots.
     pub const NONE: Self = Self(u32::MAX);
 
     #[inline(always)]
-    pub(super) fn of(bucket: usize, way: usize) -> Self {
+    pub(super) fn of((bucket, way): Slot) -> Self {
         u32::try_from(bucket * WAYS + way).map_or(Self::NONE, Self)
     }
 
-    /// The bucket and the way.
     #[inline(always)]
-    pub(super) const fn place(self) -> (usize, usize) {
+    pub(super) const fn slot(self) -> Slot {
         (self.0 as usize / WAYS, self.0 as usize % WAYS)
     }
 }
 
 impl Table {
-    /// As [`Table::find`], after a look at where the connection probably is.
+    /// As [`Table::find`], after a look at the hint's slot.
     #[inline(always)]
-    pub fn find_near(&self, hint: Hint, question: &Lookup, now: Tick) -> Option<Found<'_>> {
-        let found = self.find_at(hint, question, now);
-        if found.is_some() {
-            found
-        } else {
-            self.find_at(self.locate(question, now)?, question, now)
-        }
+    pub fn find_near(&self, hint: Hint, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
+        let found = self.find_at(hint, lookup, now);
+        if found.is_some() { found } else { self.find_at(self.locate(lookup, now)?, lookup, now) }
     }
 
     #[inline(always)]
-    fn find_at(&self, hint: Hint, question: &Lookup, now: Tick) -> Option<Found<'_>> {
-        let (bucket, way) = hint.place();
-        let states = self.lines.get(bucket * LINES)?;
-        let state = State(states.0[way].load(Ordering::Acquire));
-        self.look(bucket, way, state, now, |connection| question.is_about(connection))
+    fn find_at(&self, hint: Hint, lookup: &Lookup, now: Tick) -> Option<Found<'_>> {
+        let slot @ (bucket, way) = hint.slot();
+        let state = State(self.lines.get(bucket * LINES)?.0[way].load(Ordering::Acquire));
+        self.look(slot, state, now, |connection| lookup.matches(connection))
     }
 
-    /// Where a connection is. On its own and small, so that what is found nearby stays in registers.
+    /// Not inlined and with a small result, so that a connection at the hint stays in registers.
     #[inline(never)]
-    fn locate(&self, question: &Lookup, now: Tick) -> Option<Hint> {
-        self.find(question, now).map(|found| found.hint)
+    fn locate(&self, lookup: &Lookup, now: Tick) -> Option<Hint> {
+        self.find(lookup, now).map(|found| found.hint)
     }
 
-    /// Asks for the states of all that a client's connection may be among. Answers what [`Table::hint`] is to be asked
-    /// for, once those are there.
+    /// Prefetches the tags that a lookup reads. Returns the argument for [`Table::hint`].
     #[inline(always)]
-    pub fn prefetch(&self, segment: SegmentId, protocol: u8, client: Socket) -> u64 {
-        let hash = self.hash(segment, protocol, client);
-        let (first, second) = self.both(hash);
-        for bucket in [first, second] {
-            if let Some(states) = self.lines.get(bucket * LINES) {
-                prefetch(states);
-            }
-        }
-        hash
+    pub(crate) fn prefetch_tags(&self, lookup: &Lookup) -> u64 {
+        let hash = self.key.hash(Kind::Dnat, lookup);
+        let lines = if hash.is_reply() {
+            self.index_lines(hash).map(|number| self.index_line(number))
+        } else {
+            self.buckets_of(hash).map(|bucket| self.lines.get(bucket * LINES))
+        };
+        lines.into_iter().flatten().for_each(|line| prefetch(line));
+        hash.0
     }
 
-    /// Where the states say that the connection probably is. Asks for that line, or for the one that a new connection
-    /// would get.
+    /// The slot that the tags suggest. Prefetches its line, or the one that a new connection would get.
     #[inline(always)]
     pub fn hint(&self, hash: u64, now: Tick) -> Hint {
-        let (first, second) = self.both(hash);
-        let tag = tag(hash);
-        let (mut bucket, mut candidates) = (first, self.candidates(first, tag));
-        if candidates == 0 {
-            (bucket, candidates) = (second, self.candidates(second, tag));
+        let hash = Hash(hash);
+        let slot = if hash.is_reply() {
+            self.find_indexed(hash, Some).inspect(|slot| prefetch(self.state_word(*slot)))
+        } else {
+            self.find_tagged(hash, Some)
+        };
+        let vacant = || self.vacant(hash, now).map(|(slot, _)| slot);
+        if let Some(slot) = slot.or_else(|| (!hash.is_reply()).then(vacant)?) {
+            prefetch(self.line(slot));
         }
-        if candidates == 0 {
-            if let Some((bucket, way)) = self.free(first, second, now) {
-                prefetch(&raw const self.lines[bucket * LINES + 1 + way]);
-            }
-            return Hint::NONE;
-        }
-        let way = candidates.trailing_zeros() as usize;
-        prefetch(&raw const self.lines[bucket * LINES + 1 + way]);
-        Hint::of(bucket, way)
+        slot.map_or(Hint::NONE, Hint::of)
     }
 }

@@ -1,11 +1,13 @@
 //! Loom tests of two workers on a bucket of two slots. A worker is preempted at most twice, since a
 //! connection has eight words.
 
+use dataplane::ids::SegmentId;
 use dataplane::sync::Arc;
 use loom::thread;
 
 use super::snat::SnatAddress;
 use super::*;
+use crate::packet::address::Address;
 
 fn table() -> Arc<Table> {
     Arc::new(Table::new(SharedLines::heap(LINES), 67))

@@ -1,20 +1,18 @@
 //! SNAT port choice, and conntrack lookup for connections that endpoints open to external hosts.
 //! All endpoints share one source address, so the chosen port identifies the connection.
 //!
-//! Both directions know the external host, its port, and a few bits of the chosen port, the *lane*,
-//! which are derived from the initiator. In the table the external host is the client, whose
-//! address and port are hashed, the endpoint is the backend, and the service is the SNAT address
-//! and port.
+//! In the table the external host is the client, the endpoint is the backend, and the service is the
+//! SNAT address and port.
 //!
-//! The port is claimed under the locks of the two buckets that hold all competing connections. An
-//! endpoint keeps its own source port if that is free: a server in TIME-WAIT accepts a new connection
+//! An endpoint keeps its own source port if that is free: a server in TIME-WAIT accepts a new connection
 //! from the same port only if sequence numbers and timestamps continue, which another endpoint's don't.
 
 use dataplane::ids::SegmentId;
-use dataplane::sync::Ordering;
 use dataplane::time::Tick;
 
-use super::{Connection, Found, Inserted, State, Table, first_free, mix};
+use super::hash::Kind;
+use super::insert::{PORT_ATTEMPTS, UNPRIVILEGED};
+use super::{Connection, Found, Inserted, Lookup, Table, Target};
 use crate::packet::address::Socket;
 
 /// The ports that endpoints have at an address which is not heddle's alone: the last 4,096, beyond those that hosts give
@@ -22,12 +20,8 @@ use crate::packet::address::Socket;
 pub const SNAT_PORTS: std::ops::RangeInclusive<u16> = FIRST..=u16::MAX;
 
 const FIRST: u16 = 0xf000;
-/// Ports below are for who may have them (`net.ipv4.ip_unprivileged_port_start`).
-const UNPRIVILEGED: u16 = 1024;
 /// The first of the ports that Linux gives a host's own connections by default.
 const EPHEMERAL: u16 = 0x8000;
-/// Where ports are few, who finds a place finds a port.
-const _: () = assert!(2 * super::WAYS <= SnatAddress::Shared.choices() as usize);
 
 /// Whether the SNAT address is heddle's own or shared with the host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,22 +34,6 @@ pub enum SnatAddress {
 }
 
 impl SnatAddress {
-    /// Bits of a port that tell the lane.
-    const fn bits(self) -> u32 {
-        match self {
-            Self::Shared => 8,
-            Self::Own => 13,
-        }
-    }
-
-    /// Ports of a lane.
-    const fn choices(self) -> u16 {
-        match self {
-            Self::Shared => 1 << (12 - self.bits()),
-            Self::Own => 1 << (16 - self.bits()),
-        }
-    }
-
     /// Whether endpoints may have this port.
     #[inline(always)]
     pub fn has(self, port: u16) -> bool {
@@ -63,27 +41,6 @@ impl SnatAddress {
             Self::Shared => SNAT_PORTS.contains(&port),
             Self::Own => (UNPRIVILEGED..FIRST).contains(&port),
         }
-    }
-
-    /// The lane of a port. Linux gives connections even ports as long as there are some.
-    const fn lane(self, port: u16) -> u16 {
-        let bits = match self {
-            Self::Shared => port,
-            Self::Own => port >> 1,
-        };
-        bits & ((1 << self.bits()) - 1)
-    }
-
-    /// The ports of a lane for an endpoint's, the best first: its own, and others that few have by themselves.
-    /// Only the bits of `mask` may be set in them.
-    fn ports(self, lane: u16, own: u16, mask: u16) -> impl Iterator<Item = u16> {
-        let choice = move |number: u16| match self {
-            Self::Shared => FIRST | number << self.bits() | lane,
-            Self::Own => number >> 1 << (self.bits() + 1) | lane << 1 | number & 1,
-        };
-        let kept = Some(own & mask).filter(|_| self == Self::Own && self.lane(own) == lane);
-        let others = (2..self.choices()).chain(0..2).map(choice);
-        kept.into_iter().chain(others).filter(move |port| self.has(*port) && port & !mask == 0)
     }
 }
 
@@ -101,15 +58,14 @@ pub struct SnatLookup {
 }
 
 impl SnatLookup {
-    fn is_of(&self, connection: &Connection, outside: SnatAddress) -> bool {
-        let Connection { segment, protocol, client, backend, service, .. } = *connection;
-        let found = Self { segment, protocol, own: backend, remote: client };
-        *self == found && outside.has(service.port)
+    const fn outbound(&self) -> Lookup {
+        let Self { segment, protocol, own, remote } = *self;
+        Lookup { segment, protocol, client: remote, way: Target::FromBackend(own) }
     }
 }
 
 impl Table {
-    /// The connection that an endpoint's packet belongs to, as whomever it is known outside.
+    /// The connection that an endpoint's packet belongs to.
     #[inline]
     pub fn outward(
         &self,
@@ -117,10 +73,9 @@ impl Table {
         outside: SnatAddress,
         now: Tick,
     ) -> Option<Found<'_>> {
-        self.lanes(packet, outside).find_map(|lane| {
-            let hash = self.lane_hash(lane, outside, packet.protocol, packet.remote);
-            self.search(hash, now, |connection| packet.is_of(connection, outside))
-        })
+        let lookup = packet.outbound();
+        let is = |one: &Connection| lookup.matches(one) && outside.has(one.service.port);
+        self.search_index(self.key.hash(Kind::Snat, &lookup), now, is)
     }
 
     /// The connection that a packet from outside belongs to, which is for `known`.
@@ -135,19 +90,21 @@ impl Table {
         if !outside.has(known.port) {
             return None;
         }
-        let hash = self.lane_hash(outside.lane(known.port), outside, protocol, remote);
-        self.search(hash, now, |connection| {
-            (connection.protocol, connection.client, connection.service)
-                == (protocol, remote, known)
-        })
+        let is =
+            |one: &Connection| (one.protocol, one.client, one.service) == (protocol, remote, known);
+        self.search(self.key.hash(Kind::Snat, &inbound(protocol, remote, known)), now, is)
     }
 
     /// Whether an endpoint's new connection would get a port that no connection has had lately.
     pub fn has_port(&self, packet: &SnatLookup, outside: SnatAddress, now: Tick) -> bool {
-        self.lanes(packet, outside).any(|lane| {
-            let hash = self.lane_hash(lane, outside, packet.protocol, packet.remote);
-            let (first, second) = self.both(hash);
-            self.free(first, second, now).is_some()
+        let SnatLookup { protocol, own, remote, .. } = *packet;
+        self.ports(packet, outside, u16::MAX).any(|port| {
+            let hash =
+                self.key.hash(Kind::Snat, &inbound(protocol, remote, Socket { port, ..own }));
+            let is = |one: &Connection| {
+                (one.protocol, one.client, one.service.port) == (protocol, remote, port)
+            };
+            self.search(hash, now, is).is_none() && self.vacant(hash, now).is_some()
         })
     }
 
@@ -174,82 +131,38 @@ impl Table {
         (outside, mask): (SnatAddress, u16),
         now: Tick,
     ) -> Inserted {
-        let Connection { segment, protocol, client: remote, backend: own, .. } = *connection;
-        let packet = SnatLookup { segment, protocol, own, remote };
-        let mut inserted = Inserted::Full;
-        // Nobody gives way as long as one of the lanes has room.
-        for others_stay in [true, false] {
-            for lane in self.lanes(&packet, outside) {
-                inserted =
-                    self.insert_in((lane, others_stay), &packet, (connection, outside, mask), now);
-                if !matches!(inserted, Inserted::Clash | Inserted::Full) {
-                    return inserted;
-                }
-            }
-        }
-        inserted
-    }
-
-    fn insert_in(
-        &self,
-        (lane, others_stay): (u16, bool),
-        packet: &SnatLookup,
-        (connection, outside, mask): (&Connection, SnatAddress, u16),
-        now: Tick,
-    ) -> Inserted {
-        let SnatLookup { protocol, own, remote, .. } = *packet;
-        let service = connection.service;
-        let hash = self.lane_hash(lane, outside, protocol, remote);
-        let (first, second) = self.both(hash);
-        let Some(_locked) = self.locks.try_both(first, second) else { return Inserted::Busy };
-        if let Some(found) = self.outward(packet, outside, now) {
-            return Inserted::Known(found.connection);
-        }
-        let room = if others_stay { self.vacant(hash, now) } else { self.room(hash, now) };
-        let Some((place, state)) = room else { return Inserted::Full };
-        // What gives way leaves its port, too.
-        let Some(state) = self.vacate(place, state, now) else { return Inserted::Busy };
-        let who_has =
-            |port: u16| self.inward(protocol, remote, (Socket { port, ..service }, outside), now);
-        let mut ports = outside.ports(lane, own.port, mask);
-        let port = if others_stay {
-            ports.find(|port| who_has(*port).is_none())
-        } else {
-            first_free(ports, who_has, now)
+        let Connection { segment, protocol, client: remote, service, backend: own, .. } =
+            *connection;
+        let ports = self.ports(&SnatLookup { segment, protocol, own, remote }, outside, mask);
+        let variant = |port| Connection {
+            service: Socket { port, ..service },
+            source: remote.port,
+            ..*connection
         };
-        let Some(port) = port else { return Inserted::Clash };
-        let service = Socket { port, ..service };
-        let connection = Connection { service, source: remote.port, ..*connection };
-        self.fill((place, state), hash, connection, now)
+        self.insert_first(Kind::Snat, ports.map(variant), now)
     }
 
-    /// Ends the connection that is at a place, if one is. `None` if its state has changed.
-    fn vacate(&self, (bucket, way): (usize, usize), state: State, now: Tick) -> Option<State> {
-        if !state.is_alive(now) {
-            return Some(state);
-        }
-        let place = &self.lines[bucket * super::LINES].0[way];
-        let (ended, relaxed) = (state.ended(), Ordering::Relaxed);
-        place.compare_exchange(state.0, ended.0, relaxed, relaxed).ok()?;
-        Some(ended)
+    /// The ports to try for an endpoint's connection. Only the bits of `mask` are set in them.
+    ///
+    /// Linux gives its connections even ports first, so odd substitutes let other endpoints keep theirs.
+    fn ports(
+        &self,
+        packet: &SnatLookup,
+        outside: SnatAddress,
+        mask: u16,
+    ) -> impl Iterator<Item = u16> + use<> {
+        let is_own = outside == SnatAddress::Own;
+        let (first, last) =
+            if is_own { (UNPRIVILEGED, mask.min(FIRST - 1)) } else { (FIRST, u16::MAX) };
+        let kept = Some(packet.own.port & mask).filter(|port| is_own && outside.has(*port));
+        let random =
+            self.key.hash(Kind::Snat, &packet.outbound()).ports(first, last).zip(0..PORT_ATTEMPTS);
+        let odd_first =
+            move |(port, attempt)| port | u16::from(is_own && attempt < PORT_ATTEMPTS / 2);
+        kept.into_iter().chain(random.map(odd_first))
     }
+}
 
-    /// Where an endpoint's connection may be: in the lane of its own port, if it may have that outside; and in one that
-    /// follows from all that it is, since many may have the same port, as all servers of a kind do.
-    fn lanes(&self, packet: &SnatLookup, outside: SnatAddress) -> impl Iterator<Item = u16> {
-        let SnatLookup { segment, own, .. } = *packet;
-        let kept = (outside == SnatAddress::Own).then(|| outside.lane(own.port));
-        kept.into_iter().chain(std::iter::once_with(move || {
-            let [high, low] = own.address.to_words();
-            let rest = u64::from(segment.0) << 16 | u64::from(own.port);
-            let hash = mix(mix(high ^ self.seed).wrapping_add(low) ^ rest.rotate_left(29));
-            u16::try_from(hash >> (64 - outside.bits())).unwrap_or_default()
-        }))
-    }
-
-    /// Lanes are where networks are for connections to services, and must not be taken for them.
-    fn lane_hash(&self, lane: u16, outside: SnatAddress, protocol: u8, remote: Socket) -> u64 {
-        let lane = SegmentId(lane | u16::from(outside == SnatAddress::Own) << 15);
-        mix(!self.hash(lane, protocol, remote))
-    }
+const fn inbound(protocol: u8, remote: Socket, known: Socket) -> Lookup {
+    Lookup { segment: SegmentId::NONE, protocol, client: remote, way: Target::ToService(known) }
 }

@@ -4,7 +4,7 @@
 use dataplane::time::Tick;
 use dataplane::wire::{protocol, tcp};
 
-use super::Connection;
+use super::{Connection, LINGER};
 
 /// How far a connection is.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,6 +81,11 @@ impl Event {
     }
 }
 
+/// In the place of a phase: an open flow of datagrams whose last packet was its first reply.
+const REPLIED: u64 = 12;
+/// The default timeout of such a flow, and of one without a reply (`nf_conntrack_udp_timeout`).
+const EXCHANGE_SECONDS: u32 = 30;
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct State(pub(super) u64);
 
@@ -97,7 +102,7 @@ impl State {
             1 => Phase::Filling,
             2 => Phase::Opening,
             3 => Phase::Answered,
-            4 => Phase::Open,
+            4 | REPLIED => Phase::Open,
             5 => Phase::ClientDone,
             6 => Phase::BackendDone,
             7 => Phase::Closing,
@@ -133,8 +138,14 @@ impl State {
         self.0 >> 40 == other.0 >> 40 && self.0 >> 32 & 0xff > Phase::Filling as u64
     }
 
-    /// Whether a new connection may have the place of this one: the less it is worth, the lower.
-    pub(super) const fn gives_way(self) -> Option<u8> {
+    /// Whether a new table needs its entry: a live one, or an ended one whose late packets are still refused.
+    pub(super) fn is_kept(self, now: Tick) -> bool {
+        let is_unanswered = self.phase() == Phase::Opening && self.until().age(now) <= LINGER;
+        self.is_alive(now) || self.is_established() || self.is_aborted() || is_unanswered
+    }
+
+    /// Lower ranks are evicted first; `None` is never evicted.
+    pub(super) const fn eviction_rank(self) -> Option<u8> {
         match self.phase() {
             phase if phase.is_over() => Some(0),
             Phase::Opening | Phase::Answered | Phase::Doubted | Phase::DoneDoubted => Some(1),
@@ -171,6 +182,11 @@ impl State {
     pub(super) fn opened(self, tag: u16, connection: &Connection, now: Tick) -> Self {
         let version = self.0 & 0xff << 40;
         Self(u64::from(tag) << 48 | version).with(Phase::Opening, connection, now)
+    }
+
+    /// What was written, with the phase and the expiry of another entry.
+    pub(super) const fn like(self, tag: u16, other: Self) -> Self {
+        Self((tag as u64) << 48 | self.0 & 0xff << 40 | other.0 & 0xff_ffff_ffff)
     }
 
     /// Whether this is what a packet of this connection leaves, as most do.
@@ -218,6 +234,9 @@ impl State {
             | (Phase::Answered | Phase::Doubted, Event::Spoken) => Phase::Open,
             (phase, _) => phase,
         };
+        if (self.phase(), phase) == (Phase::Opening, Phase::Open) && is_exchange(connection) {
+            return self.until_after(REPLIED, EXCHANGE_SECONDS, now);
+        }
         let left = now.age(self.until());
         if phase == self.phase() && left >= lifetime(phase, connection) {
             return self;
@@ -225,12 +244,22 @@ impl State {
         self.with(phase, connection, now)
     }
 
-    /// An eighth longer than it must be, so that not every packet stores it anew.
     fn with(self, phase: Phase, connection: &Connection, now: Tick) -> Self {
-        let seconds = lifetime(phase, connection);
-        let until = now.after(seconds + seconds / 8 + 1);
-        Self(self.0 & !0xff_ffff_ffff | (phase as u64) << 32 | u64::from(until.0))
+        self.until_after(phase as u64, lifetime(phase, connection), now)
     }
+
+    /// An eighth longer than it must be, so that not every packet stores it again.
+    fn until_after(self, phase: u64, seconds: u32, now: Tick) -> Self {
+        let until = now.after(seconds + seconds / 8 + 1);
+        Self(self.0 & !0xff_ffff_ffff | phase << 32 | u64::from(until.0))
+    }
+}
+
+/// Whether a flow has the short timeout until it is more than a request and a reply, as in Linux. A configured
+/// timeout applies from the start.
+const fn is_exchange(connection: &Connection) -> bool {
+    matches!(connection.protocol, protocol::UDP | protocol::ICMP | protocol::ICMPV6)
+        && connection.idle.0 == IdleTimeout::UDP.0
 }
 
 /// Seconds that a connection lives at least without a packet.
@@ -242,6 +271,7 @@ const fn lifetime(phase: Phase, connection: &Connection) -> u32 {
     match phase {
         Phase::Open | Phase::ClientDone | Phase::BackendDone => connection.idle.seconds(),
         _ if connection.protocol == protocol::TCP => 60,
+        _ if is_exchange(connection) => EXCHANGE_SECONDS,
         _ => connection.idle.seconds(),
     }
 }
@@ -254,8 +284,8 @@ pub struct IdleTimeout(u8);
 impl IdleTimeout {
     /// As long as keepalives take by default (RFC 1122, 4.2.3.6), with their probes.
     pub const TCP: Self = Self::at_least(2 * 3600 + 11 * 60);
-    /// That of datagrams.
-    pub const UDP: Self = Self::at_least(30);
+    /// That of a stream of datagrams (`nf_conntrack_udp_timeout_stream`).
+    pub const UDP: Self = Self::at_least(120);
     /// Several heartbeats (RFC 9260, 8.3).
     pub const SCTP: Self = Self::at_least(210);
 

@@ -2,10 +2,12 @@
 
 use std::collections::HashMap;
 
+use dataplane::ids::SegmentId;
 use dataplane::wire::protocol;
 use proptest::prelude::*;
 
 use super::*;
+use crate::packet::address::Address;
 
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
@@ -94,7 +96,11 @@ fn a_backend_can_tell_connections_from_one_port_apart() {
         sources.push(given.source);
     }
     assert_eq!(sources, [1000, 1000 | 1 << 14, 1000 | 2 << 14, 1000 | 3 << 14]);
-    assert_eq!(table.insert(&connection(socket(5, 1000), 14, 2), Tick(9)), Inserted::Clash);
+    // Further ones get random ports.
+    let Inserted::New(fifth) = table.insert(&connection(socket(5, 1000), 17, 2), Tick(9)) else {
+        panic!("there are other ports")
+    };
+    assert!(!sources.contains(&fifth.source) && find(&table, &fifth, Tick(9)) == Some(fifth));
     // At another backend its own port is free.
     let other = connection(socket(5, 1000), 14, 3);
     assert_eq!(table.insert(&other, Tick(9)), Inserted::New(other));
@@ -111,13 +117,13 @@ fn a_backend_can_tell_connections_from_one_port_apart() {
     };
     assert_eq!(table.insert(&of_sctp(1), Tick(9)), Inserted::New(of_sctp(1)));
     assert_eq!(table.insert(&of_sctp(2), Tick(9)), Inserted::Clash);
-    // There is room again when one of them is over, even if it would last longer.
+    // A closed connection keeps its port while there are others, since its backend may be in TIME-WAIT.
     let third = Connection { source: sources[2], ..connection(socket(5, 1000), 12, 2) };
     let about = question(&third, Target::ToService(third.service));
     table.find(&about, Tick(9)).unwrap().note(Event::ClientReset, Tick(9));
-    let later = Connection { source: third.source, ..connection(socket(5, 1000), 16, 2) };
-    assert_eq!(table.insert(&later, Tick(9)), Inserted::New(later));
-    assert!(table.find(&about, Tick(9)).is_none());
+    let later = table.insert(&connection(socket(5, 1000), 16, 2), Tick(9));
+    assert!(matches!(later, Inserted::New(later) if !sources.contains(&later.source)));
+    assert!(table.find(&about, Tick(9)).is_some());
 }
 
 #[test]
@@ -286,9 +292,9 @@ fn what_is_not_wanted_ends() {
 }
 
 #[test]
-fn four_million_fit_into_eighty_bytes_each() {
+fn four_million_fit_into_109_bytes_each() {
     let lines = lines_for(4 << 20);
-    assert!(lines * 64 <= (4 << 20) * 82, "{} bytes each", lines * 64 / (4 << 20));
+    assert!(lines * 64 <= (4 << 20) * 109, "{} bytes each", lines * 64 / (4 << 20));
     let capacity = 20_000;
     let many = (0..100).flat_map(|host| (0..200).map(move |port| socket(host, port)));
     // As many as Linux has ports for: some of them differ in the upper bits alone.
@@ -307,6 +313,115 @@ fn four_million_fit_into_eighty_bytes_each() {
     }
 }
 
+#[test]
+fn one_socket_reaches_a_hundred_thousand_destinations() {
+    let table = table(1 << 18);
+    let to = |number: u32| {
+        let service =
+            Socket { address: Address::v4((0x0a10_0000 + number).to_be_bytes()), port: 53 };
+        Connection { service, backend: service, ..connection(socket(5, 1000), 1, 2) }
+    };
+    for connection in (0..100_000).map(to) {
+        assert_eq!(table.insert(&connection, Tick(0)), Inserted::New(connection));
+        establish(&table, &connection, Tick(0));
+    }
+    assert!((0..100_000).map(to).all(|one| find(&table, &one, Tick(0)) == Some(one)));
+}
+
+/// The kernel's defaults are 30 s, and 120 s once a flow is more than one exchange.
+#[test]
+fn udp_timeouts_are_no_shorter_than_the_kernels() {
+    for (events, seconds) in [
+        (&[][..], 30),
+        (&[Event::Answered], 30),
+        (&[Event::Answered, Event::Spoken], 120),
+        (&[Event::Answered, Event::Answered], 120),
+    ] {
+        let (table, protocol, idle) = (table(64), protocol::UDP, IdleTimeout::UDP);
+        let connection = Connection { protocol, idle, ..connection(socket(5, 53), 1, 2) };
+        assert_eq!(table.insert(&connection, Tick(0)), Inserted::New(connection));
+        for event in events {
+            table.find(&connection.request(), Tick(0)).unwrap().note(*event, Tick(0));
+        }
+        assert!(find(&table, &connection, Tick(seconds)).is_some(), "{events:?}");
+        assert!(find(&table, &connection, Tick(seconds * 5 / 4)).is_none(), "{events:?}");
+    }
+}
+
+#[test]
+fn a_probe_creates_and_ends_nothing() {
+    let (table, known) = (table(64), connection(socket(5, 1000), 1, 2));
+    assert_eq!(table.insert(&known, Tick(0)), Inserted::New(known));
+    let found = || table.find(&known.request(), Tick(0)).unwrap();
+    for (mode, phase) in
+        [(probe::Mode::Inspect, Phase::Opening), (probe::Mode::Replay, Phase::Answered)]
+    {
+        probe::run(mode, || {
+            assert_eq!(table.insert(&connection(socket(6, 1000), 1, 2), Tick(0)), Inserted::Full);
+            assert!(!found().end());
+            found().note(Event::Accepted, Tick(0));
+        });
+        assert_eq!(table.iter(Tick(0)).collect::<Vec<_>>(), [(known, phase)]);
+    }
+}
+
+/// A process can die after any store of an insertion, with the buckets locked.
+#[test]
+fn a_crash_in_an_insertion_leaves_no_lock_and_no_half_entry() {
+    let (old, new) = (connection(socket(5, 1000), 1, 2), connection(socket(6, 2000), 3, 4));
+    let words = |table: &Table| -> Vec<u64> {
+        table
+            .lines
+            .iter()
+            .flat_map(|line| &line.0)
+            .map(|word| word.load(Ordering::Relaxed))
+            .collect()
+    };
+    let table = Table::new(SharedLines::heap(LINES), SEED);
+    assert_eq!(table.insert(&old, Tick(0)), Inserted::New(old));
+    let (before, filling) = (words(&table), table.state((0, 0)).filling());
+    // The first has expired, so this reuses its slot.
+    assert_eq!(table.insert(&new, Tick(100)), Inserted::New(new));
+    let after = words(&table);
+    let changed: Vec<_> = (1..after.len()).filter(|at| before[*at] != after[*at]).collect();
+    for written in 0..1_u32 << changed.len() {
+        let (lines, mut image) = (SharedLines::heap(LINES), before.clone());
+        image[0] = filling.0;
+        for (_, at) in changed.iter().enumerate().filter(|(bit, _)| written >> bit & 1 != 0) {
+            image[*at] = after[*at];
+        }
+        for (word, value) in lines.iter().flat_map(|line| &line.0).zip(image) {
+            word.store(value, Ordering::Relaxed);
+        }
+        let table = Table::new(lines, SEED);
+        assert_eq!((table.iter(Tick(100)).count(), find(&table, &new, Tick(100))), (0, None));
+        for one in (0..8).map(|port| connection(socket(6, 2000 + port), 3, 4)) {
+            assert_eq!(table.insert(&one, Tick(100)), Inserted::New(one));
+            establish(&table, &one, Tick(100));
+            assert_eq!(find(&table, &one, Tick(100)), Some(one));
+        }
+    }
+}
+
+#[test]
+fn an_import_keeps_phases_timeouts_and_ports_under_new_numbers() {
+    let old = table(64);
+    let gone = Connection { segment: SegmentId(8), ..connection(socket(5, 1000), 1, 2) };
+    let all =
+        [connection(socket(5, 1000), 1, 2), connection(socket(5, 1000), 3, 2), gone].map(|one| {
+            let Inserted::New(given) = old.insert(&one, Tick(0)) else { panic!("{one:?}") };
+            given
+        });
+    establish(&old, &all[0], Tick(0));
+    let new = Table::new(SharedLines::heap(lines_for(1_000)), !SEED);
+    assert_eq!(new.import(&old, &|number| (number == 7).then_some(9), Tick(10)), 0);
+    let [open, opening] = [0, 1].map(|at| Connection { segment: SegmentId(9), ..all[at] });
+    assert_ne!(opening.source, opening.client.port);
+    assert_eq!(new.iter(Tick(10)).count(), 2);
+    assert_eq!([&open, &opening].map(|one| find(&new, one, Tick(60))), [Some(open), Some(opening)]);
+    assert_eq!([&open, &opening].map(|one| find(&new, one, Tick(7_000))), [Some(open), None]);
+}
+
 proptest! {
     /// With few ports, so that tuples clash.
     #[test]
@@ -318,27 +433,28 @@ proptest! {
         let mut now = 0;
         for (host, port, service, backend, pause) in steps {
             now += pause;
-            // Three ports, each with two others that it may be given.
+            // Three ports, each with two others that it is given first.
             let port = (1 + port / 3) | ((port % 3) << 14);
             let new = connection(socket(host, port), 100 + service, 200 + backend);
             let new = Connection { protocol: protocol::UDP, idle: IdleTimeout::UDP, ..new };
-            // It lives for 32 s, an eighth more, and one.
-            model.retain(|_, (_, since)| now - *since <= 37);
+            // Without a reply it lives for 30 s, an eighth more, and one.
+            model.retain(|_, (_, since)| now - *since <= 34);
             let is_free = |source: &u16| !model.values().any(|(other, _)| {
                 let ends = |one: &Connection| (one.client.address, one.backend);
                 ends(other) == ends(&new) && other.source == *source
             });
             let source = [0, 1, 2, 3].map(|high| port ^ high << 14).into_iter().find(is_free);
-            let expected = match (model.get(&(new.client, new.service)), source) {
+            let inserted = table.insert(&new, Tick(now));
+            let expected = match (model.get(&(new.client, new.service)), inserted) {
                 (Some((known, _)), _) => Inserted::Known(*known),
-                (None, None) => Inserted::Clash,
-                (None, Some(source)) => {
-                    let new = Connection { source, ..new };
+                (None, Inserted::New(given)) if is_free(&given.source) => {
+                    let new = Connection { source: source.unwrap_or(given.source), ..new };
                     model.insert((new.client, new.service), (new, now));
                     Inserted::New(new)
                 }
+                (None, other) => return Err(TestCaseError::fail(format!("{other:?}"))),
             };
-            prop_assert_eq!(table.insert(&new, Tick(now)), expected);
+            prop_assert_eq!(inserted, expected);
             prop_assert_eq!(table.iter(Tick(now)).count(), model.len());
             for (known, _) in model.values() {
                 prop_assert_eq!(find(&table, known, Tick(now)), Some(*known));

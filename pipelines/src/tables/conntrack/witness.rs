@@ -48,7 +48,7 @@ impl Table {
     /// Whether a slot still has that state word.
     #[inline(always)]
     pub fn holds(&self, Witness { slot, state }: Witness) -> bool {
-        let (bucket, way) = slot.place();
+        let (bucket, way) = slot.slot();
         slot == Hint::NONE
             || self
                 .lines

@@ -1,15 +1,17 @@
 //! The test bench with the real tc programs in front of it (`BPF_PROG_TEST_RUN`).
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use dataplane::flows::{DeviceId, Entry, Hook, Programs};
 use dataplane::ids::PortId;
 use dataplane::memory::{Arena, Geometry};
+use dataplane::shm::SharedLines;
 use dataplane::time::Nanos;
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{Device, Devices, Installer, Prober, Sweeper};
-use pipelines::tables::conntrack::Phase;
+use pipelines::tables::conntrack::{self, Phase};
 use pipelines::tables::{Role, Tables};
 
 use crate::bench::{Bench, UNDERLAY};
@@ -48,17 +50,7 @@ impl Offloaded {
         let vxlan = (!tables.peers.is_empty()).then_some((UNDERLAY, DeviceId::private(68)));
         let devices = Devices::new((0..).map(PortId).zip(ids).chain(vxlan).map(device).collect());
         let devices = Arc::new(devices.with_checksum_validation(programs.validates_checksums()));
-        let mut pools = Arena::create(Geometry { owners: 2, small: 1, runs: 1 }).unwrap();
-        let mut prober = || Prober::new(pools.remove(0));
-        let mut installer = Installer::new(Arc::clone(programs.table()), prober());
-        installer.set_devices(Arc::clone(&devices));
-        *bench.switch().installer() = Some(Box::new(installer));
-        let WorkerState { connections, flows, fdb, .. } = bench.switch().state();
-        let (connections, flows) = (Arc::clone(connections), Arc::clone(flows));
-        let state = WorkerState { connections, flows, ..WorkerState::new(Arc::clone(fdb)) };
-        let mut sweeper = Sweeper::new(Arc::clone(programs.table()), prober(), state);
-        sweeper.set_devices(devices);
-        sweeper.restore_connections(&tables, bench.now());
+        let sweeper = start(&mut bench, &programs, devices);
         let mut offloaded = Self { bench, programs, sweeper, hooks };
         offloaded.revalidate();
         offloaded
@@ -85,9 +77,26 @@ impl Offloaded {
     }
 
     pub(super) fn change_without_revocation(&mut self, change: impl FnOnce(&mut Tables)) {
+        self.sweeper.replay(&self.bench.tables(), self.bench.now());
         self.bench.change(change);
         let (tables, now) = (self.bench.tables(), self.bench.now().tick());
         self.bench.switch().state().connections.abort(now, |one| tables.serves(one));
+    }
+
+    /// Continues as a new process does: with the flows in the kernel, and copies of the conntrack tables.
+    pub(super) fn restart(&mut self) {
+        let now = self.bench.now().tick();
+        let WorkerState { connections, flows, .. } = self.bench.switch().state();
+        let copies = [connections, flows].map(|old| {
+            let seed = old.memory().notes().0[0].load(Relaxed);
+            let lines = SharedLines::create("restarted", conntrack::LAYOUT, old.lines()).unwrap();
+            let new = conntrack::Table::new(lines, seed);
+            assert_eq!(new.import(old, &Some, now), 0);
+            Arc::new(new)
+        });
+        self.bench.switch().set_conntrack(copies);
+        self.sweeper = start(&mut self.bench, &self.programs, Arc::clone(self.sweeper.devices()));
+        self.revalidate();
     }
 
     /// Continues as on a kernel whose programs cannot validate partial checksums.
@@ -125,4 +134,20 @@ impl Offloaded {
         let now = self.bench.now();
         self.sweeper.revalidate(&self.bench.tables(), now, Nanos(CLOCK + now.0));
     }
+}
+
+/// Gives the worker an installer, and returns a sweeper.
+fn start(bench: &mut Bench, programs: &Programs, devices: Arc<Devices>) -> Sweeper {
+    let mut pools = Arena::create(Geometry { owners: 2, small: 1, runs: 1 }).unwrap();
+    let mut prober = || Prober::new(pools.remove(0));
+    let mut installer = Installer::new(Arc::clone(programs.table()), prober());
+    installer.set_devices(Arc::clone(&devices));
+    *bench.switch().installer() = Some(Box::new(installer));
+    let WorkerState { connections, flows, fdb, .. } = bench.switch().state();
+    let (connections, flows) = (Arc::clone(connections), Arc::clone(flows));
+    let state = WorkerState { connections, flows, ..WorkerState::new(Arc::clone(fdb)) };
+    let mut sweeper = Sweeper::new(Arc::clone(programs.table()), prober(), state);
+    sweeper.set_devices(devices);
+    sweeper.restore_connections(&bench.tables(), bench.now());
+    sweeper
 }

@@ -3,10 +3,11 @@
 pub(crate) mod differential;
 mod harness;
 mod parents;
-mod templates;
+mod sequences;
 mod tunnels;
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use dataplane::flows::SLOTS;
@@ -15,9 +16,12 @@ use dataplane::time::Nanos;
 use dataplane::wire::protocol::TCP;
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 use etherparse::PacketBuilder;
+use pipelines::observe::filter::Filter;
 use pipelines::tables::conntrack::Phase;
+use pipelines::tables::policy::{Direction, Rule};
 
 use crate::bench::{Bench, GATEWAY, mac};
+use crate::overlay::set_class;
 use crate::policy::{ANY, rule};
 use crate::routing::{address, route};
 use crate::services::{VIPS, offer, own, service};
@@ -37,7 +41,7 @@ fn new_connections_between_plain_endpoints_need_no_miss() {
 }
 
 #[test]
-fn conntrack_follows_a_connection_of_which_workers_see_only_the_syn() {
+fn conntrack_follows_a_connection_of_which_workers_see_only_the_handshake() {
     let mut offloaded = connected();
     assert_eq!(offloaded.phases(), [Phase::Answered]);
     offloaded.sweep_after(TICK);
@@ -67,15 +71,16 @@ fn a_new_backends_reply_is_translated_before_the_revalidation() {
     assert!(!offloaded.send(1, &direct(1, 40_000, ACK)));
     offloaded.change_without_revocation(|tables| offer(tables, [service(VIPS[0], TCP, &[(1, 1)])]));
     assert!(!offloaded.send(0, &request(SYN)));
-    let by_kernel = offloaded.run(1, &reply(SYN | ACK)).unwrap();
-    assert_eq!(offloaded.bench.send(1, &reply(SYN | ACK)).only(0), by_kernel);
+    assert!(!offloaded.send(1, &reply(SYN | ACK)));
+    let by_kernel = offloaded.run(1, &reply(ACK)).unwrap();
+    assert_eq!(offloaded.bench.send(1, &reply(ACK)).only(0), by_kernel);
 }
 
 #[test]
 fn a_reset_connection_stays_ended() {
     let mut offloaded = connected();
     offloaded.sweep_after(TICK);
-    assert!(offloaded.send(0, &request(ACK)) && offloaded.send(0, &request(RST)));
+    assert!(offloaded.send(0, &request(ACK)) && !offloaded.send(0, &request(RST)));
     offloaded.sweep_after(TICK);
     assert_eq!(offloaded.phases(), [Phase::ClientGone]);
 }
@@ -83,7 +88,7 @@ fn a_reset_connection_stays_ended() {
 #[test]
 fn a_forged_reset_or_a_second_syn_ack_has_the_same_effect_as_on_a_worker() {
     let mut offloaded = connected();
-    assert!(offloaded.send(0, &request(RST)) && offloaded.send(0, &request(ACK)));
+    assert!(!offloaded.send(0, &request(RST)) && !offloaded.send(0, &request(ACK)));
     offloaded.sweep_after(TICK);
     assert_eq!(offloaded.phases(), [Phase::Open]);
     assert!(!offloaded.send(1, &reply(SYN | ACK)));
@@ -93,7 +98,7 @@ fn a_forged_reset_or_a_second_syn_ack_has_the_same_effect_as_on_a_worker() {
 #[test]
 fn a_change_does_not_open_a_half_open_connection() {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
-    assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
+    assert!(!offloaded.send(0, &request(SYN)) && !offloaded.send(1, &reply(SYN | ACK)));
     offloaded.change(|_| ());
     assert_eq!(offloaded.phases(), [Phase::Answered]);
 }
@@ -113,8 +118,9 @@ fn offloaded_packets_keep_a_connection_beyond_its_idle_timeout() {
 }
 
 #[test]
-fn a_connection_keeps_its_backend_when_conntrack_is_lost() {
+fn a_flow_of_a_release_without_persistent_conntrack_keeps_its_backend() {
     let before = connected();
+    before.programs.table().entries().for_each(|entry| entry.notes().flags.store(0, Relaxed));
     let translated = before.run(0, &request(ACK)).unwrap();
     // New connections now go to the other backend.
     let mut after = Offloaded::over(with_backends(&[(1, 0), (2, 1)]), before.programs);
@@ -148,8 +154,9 @@ fn a_missed_packet_that_was_lost_delays_its_flow_by_two_seconds_at_most() {
 fn a_scan_evicts_no_flow_and_leaves_room_for_other_ports() {
     let mut offloaded = Offloaded::new(Bench::with(|tables| rule(tables, 1, &[ANY])));
     let established = direct(0, 1, ACK);
-    assert!(!offloaded.send(0, &established));
-    for port in 2..40_000 {
+    // The receiver's ACL creates its entry as a packet leaves, so the second packet installs the flow.
+    assert!(!offloaded.send(0, &established) && !offloaded.send(0, &established));
+    for port in (2..40_000).flat_map(|port| [port; 2]) {
         assert_eq!(offloaded.bench.send(0, &direct(0, port, ACK)).ports(), [1]);
     }
     assert!((SLOTS / 4..=SLOTS / 3 + 1).contains(&offloaded.flows()), "{}", offloaded.flows());
@@ -170,10 +177,56 @@ fn a_trace_and_the_end_of_the_lease_return_flows_to_the_workers() {
     assert_eq!((offloaded.flows(), offloaded.run(0, &frame)), (0, None));
 }
 
+#[test]
+fn a_trace_leaves_the_flows_that_its_filter_does_not_select() {
+    let mut offloaded = connected();
+    let other = |port| Filter { l4_port: Some(port), ..Filter::ANY };
+    offloaded.bench.told_of(other(53), 0, &request(ACK));
+    assert!(offloaded.send(0, &request(ACK)) && offloaded.send(1, &reply(ACK)));
+    // The backend's port is in the packets only after the translation.
+    offloaded.bench.told_of(other(8080), 2, &[0; 60]);
+    assert_eq!(offloaded.flows(), 0);
+}
+
+#[test]
+fn a_reply_with_another_dscp_is_translated() {
+    let mut offloaded = connected();
+    let mut marked = reply(ACK);
+    set_class(&mut marked, 0x10);
+    assert_eq!(offloaded.run(1, &marked), None);
+    let translated = offloaded.bench.send(1, &marked).only(0);
+    assert_eq!(translated[26..30], VIPS[0].parse::<Ipv4Addr>().unwrap().octets());
+}
+
+#[test]
+fn a_new_acl_stops_the_earlier_clients_of_a_udp_server() {
+    let mut offloaded = Offloaded::new(Bench::with(|tables| rule(tables, 0, &[ANY])));
+    let ends = [(own(0, false), 40_000), (own(1, false), 53)];
+    let query = segment([mac(0), mac(1)], ends, None, 7);
+    let answer = segment([mac(1), mac(0)], [ends[1], ends[0]], None, 7);
+    for _ in 0..3 {
+        offloaded.send(0, &query);
+        offloaded.send(1, &answer);
+    }
+    assert_eq!(offloaded.flows(), 2);
+    offloaded.change(|tables| rule(tables, 1, &[Rule { direction: Some(Direction::Sent), ..ANY }]));
+    assert_eq!(offloaded.run(0, &query), None);
+    assert_eq!(offloaded.bench.send(0, &query).dropped, ["denied"]);
+}
+
+#[test]
+fn a_bad_header_checksum_does_not_reach_a_backend() {
+    let (mut offloaded, mut frame) = (connected(), request(ACK));
+    frame[24] ^= 1;
+    assert_eq!(offloaded.run(0, &frame), None);
+    let fate = offloaded.bench.send(0, &frame);
+    assert_eq!((fate.ports().len(), fate.dropped.len()), (0, 1));
+}
+
 /// A connection to a service whose handshake is complete.
 fn connected() -> Offloaded {
     let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
-    assert!(!offloaded.send(0, &request(SYN)) && offloaded.send(1, &reply(SYN | ACK)));
+    assert!(!offloaded.send(0, &request(SYN)) && !offloaded.send(1, &reply(SYN | ACK)));
     assert!(offloaded.send(0, &request(ACK)));
     offloaded
 }

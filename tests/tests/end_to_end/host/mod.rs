@@ -4,6 +4,7 @@
 //! heddle. Both have to give the stated outcome. The other tests cover what only heddle does.
 
 mod bridges;
+mod conntrack;
 mod egress;
 mod forwarding;
 mod networks;

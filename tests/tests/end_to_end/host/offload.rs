@@ -102,21 +102,6 @@ fn big_tcp_crosses_every_path_with_and_without_offload() {
 }
 
 #[test]
-fn a_busy_client_opens_connections_without_a_worker() {
-    let site = start(plan(""));
-    // Not to the backend's own address: a second way from `a` rules templates out, and the backend's
-    // SYN-ACK to the host is always a miss.
-    for path in paths().iter().filter(|path| !address(1, 3).contains(&path.1.parse().unwrap())) {
-        eventually(&format!("{path:?} needs no worker"), PATIENCE, || {
-            let by_workers = || total(&site.world.show("workers"), "workers", "packets");
-            let before = by_workers();
-            (0..20).for_each(|_| greeter::speak(&mut connect(&site, path)));
-            (by_workers() - before < 10).then_some(())
-        });
-    }
-}
-
-#[test]
 fn explain_says_whether_a_flow_is_offloaded() {
     let mut site = start(plan(""));
     let explain =

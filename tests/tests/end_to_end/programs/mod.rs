@@ -1,12 +1,11 @@
 //! Debian's servers and clients on every path, with the kernel as the expected value.
 //!
 //! A case is a program with a workload. It runs on a Linux bridge with nftables, on heddle with default
-//! settings, and on heddle with offload off. The outcomes must be equal, except for
-//! [`expected_failures`]. Each path has a test with a selection of cases, and an ignored one in
+//! settings, and on heddle with offload off. The outcomes must be equal. While connection pools idle,
+//! heddle is stopped, killed and upgraded. Each path has a test with a selection of cases, and an ignored one in
 //! [`full`] with all of them.
 
 mod comparison;
-mod expected_failures;
 mod local;
 mod outcome;
 mod process;
@@ -47,7 +46,7 @@ paths! {
         Nginx Short, Nginx Pool, MariaDb Pool, Redis Pool, Dnsmasq Pool, Dnsmasq ManyServers
     ];
     published_port_from_the_host: PublishedFromHost [PostgreSql Short, PostgreSql Bulk, Redis Bulk];
-    published_port_from_the_lan: PublishedFromLan [MariaDb Short, MariaDb Bulk, Dnsmasq Short];
+    published_port_from_the_lan: PublishedFromLan [Redis Pool, MariaDb Short, MariaDb Bulk, Dnsmasq Short];
     egress: Egress [Nginx Short, OpenSsh Greeting, OpenSsh Bulk, Dnsmasq ManyServers];
     overlay: Overlay [MariaDb Short, OpenSsh Pool, PostgreSql Pool, Nginx Bulk];
     encrypted_overlay: EncryptedOverlay [Redis Short, MariaDb Greeting, OpenSsh Bulk, Dnsmasq Short];

@@ -7,29 +7,25 @@ pub(super) type Exchange = Result<String, String>;
 
 #[derive(PartialEq, Eq, Default, Debug)]
 pub(super) struct Outcome {
-    pub(super) succeeded: usize,
+    succeeded: usize,
     /// The distinct results of the successful exchanges.
-    pub(super) observations: BTreeSet<String>,
+    observations: BTreeSet<String>,
     /// Error messages with their counts.
     pub(super) errors: BTreeMap<String, usize>,
 }
 
-impl Outcome {
-    pub(super) fn failed(&self) -> usize {
-        self.errors.values().sum()
-    }
-}
-
-impl Extend<Exchange> for Outcome {
-    fn extend<I: IntoIterator<Item = Exchange>>(&mut self, exchanges: I) {
+impl From<Vec<Exchange>> for Outcome {
+    fn from(exchanges: Vec<Exchange>) -> Self {
+        let mut outcome = Self::default();
         for exchange in exchanges {
             match exchange {
                 Ok(observation) => {
-                    self.succeeded += 1;
-                    self.observations.insert(observation);
+                    outcome.succeeded += 1;
+                    outcome.observations.insert(observation);
                 }
-                Err(error) => *self.errors.entry(error).or_default() += 1,
+                Err(error) => *outcome.errors.entry(error).or_default() += 1,
             }
         }
+        outcome
     }
 }

@@ -10,7 +10,7 @@ use perf::lab::host::Container;
 use perf::lab::overlay::{Encryption, Family, HostKind, Kind, Plan};
 use perf::lab::underlay::Underlay;
 use serde::de::DeserializeOwned;
-use tests::{PATIENCE, Sites, eventually};
+use tests::{End, PATIENCE, Sites, eventually};
 
 use super::local::LocalHost;
 
@@ -41,8 +41,8 @@ pub(super) enum Driver {
 }
 
 pub(super) struct Topology {
-    pub(super) path: Path,
-    pub(super) driver: Driver,
+    path: Path,
+    driver: Driver,
     hosts: Hosts,
 }
 
@@ -84,6 +84,26 @@ impl Topology {
             Hosts::Overlay(sites) => {
                 let [address, _] = sites.topology().plan().addresses(1);
                 Route::new(sites.container(0), address, &[(sites.container(1), address)])
+            }
+        }
+    }
+
+    /// Stops, kills and upgrades each heddle.
+    pub(super) fn restart_in_every_way(&mut self) {
+        let ends = [End::Stopped, End::Killed];
+        match &mut self.hosts {
+            _ if self.driver == Driver::Kernel => {}
+            Hosts::Local(host) => {
+                ends.into_iter().for_each(|end| host.world.restart(end));
+                host.world.upgrade(&[]).unwrap();
+            }
+            Hosts::Overlay(sites) => {
+                for (host, end) in ends.into_iter().enumerate() {
+                    sites.end(host, end);
+                    sites.launch(host);
+                    sites.hand_over(host);
+                }
+                wait_for_overlay(sites, self.path == Path::EncryptedOverlay);
             }
         }
     }
@@ -136,11 +156,15 @@ fn start_overlay(path: Path, driver: Driver) -> Sites {
     plan.encryption = is_encrypted.then_some(Encryption::Agreed);
     plan.settings.host += driver.settings();
     let sites = Sites::start(plan);
+    wait_for_overlay(&sites, is_encrypted);
+    sites
+}
+
+fn wait_for_overlay(sites: &Sites, is_encrypted: bool) {
     if is_encrypted {
         sites.wait_for_keys();
     }
     eventually("the overlay forwards", PATIENCE, || {
         (sites.lost([0, 1], Family::V4, 56) == 0).then_some(())
     });
-    sites
 }

@@ -9,19 +9,18 @@ use tests::PATIENCE;
 
 use super::local::HOST_ALIASES;
 use super::outcome::Exchange;
-use super::process::{Client, Server};
+use super::process::{Client, Server, Session};
 use super::program::{DNS_PORTS, Program, Reply};
 
-pub(super) const NO_GREETING: &str = "connected, but no greeting arrived";
+const NO_GREETING: &str = "connected, but no greeting arrived";
 
 /// The probability that so many connections miss one of three backends is 3 × (2/3)^47, or 2e-8.
 const CONNECTIONS: u16 = 47;
 /// From the start of one connection to that of the next.
 const INTERVAL: Duration = Duration::from_millis(25);
-/// A larger pool could hit one of the [`super::expected_failures`] by chance.
-const POOL_SIZE: u16 = 3;
+const POOL_SIZE: u16 = 5;
 /// Longer than the 3 s after which the flows of an idle connection leave the kernel.
-const IDLE_TIME: Duration = Duration::from_secs(4);
+pub(super) const IDLE_TIME: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Case {
@@ -71,7 +70,7 @@ impl Workload {
 
     pub(super) fn run(self, client: Client<'_>) -> Vec<Exchange> {
         match self {
-            Self::Pool => concurrently(0..POOL_SIZE, |number| idle_and_resume(client, number)),
+            Self::Pool => Pool::open(client).resume(),
             Self::Bulk => vec![transfer(client)],
             Self::Short => at_steady_rate(CONNECTIONS, |number| short_connection(client, number)),
             Self::Greeting => at_steady_rate(CONNECTIONS, |_| read_greeting(client)),
@@ -100,19 +99,35 @@ fn at_steady_rate(count: u16, exchange: impl Fn(u16) -> Exchange + Sync) -> Vec<
     })
 }
 
-fn idle_and_resume(client: Client<'_>, number: u16) -> Exchange {
-    let spec = client.program.spec();
-    let mut session = client.spawn(number, spec.session);
-    let before = session.request(spec.request)?;
-    thread::sleep(IDLE_TIME);
-    // The first request installs the flows again, and the second uses them.
-    for _ in 0..2 {
-        let after = session.request(spec.request)?;
-        if after != before {
-            return Err(format!("the connection changed from {before:?} to {after:?}"));
-        }
+/// Open connections, each with its first reply.
+pub(super) struct Pool {
+    request: &'static str,
+    sessions: Vec<Result<(Session, Reply), String>>,
+}
+
+impl Pool {
+    pub(super) fn open(client: Client<'_>) -> Self {
+        let spec = client.program.spec();
+        let open = |number| {
+            let mut session = client.spawn(number, spec.session);
+            session.request(spec.request).map(|reply| (session, reply))
+        };
+        Self { request: spec.request, sessions: concurrently(0..POOL_SIZE, open) }
     }
-    session.finish().map(|_| format!("resumed from {}", source(before)))
+
+    pub(super) fn resume(self) -> Vec<Exchange> {
+        concurrently(self.sessions, |opened| {
+            let (mut session, before) = opened?;
+            // The first request installs the flows again, and the second uses them.
+            for _ in 0..2 {
+                let after = session.request(self.request)?;
+                if after != before {
+                    return Err(format!("the connection changed from {before:?} to {after:?}"));
+                }
+            }
+            session.finish().map(|_| format!("resumed from {}", source(before)))
+        })
+    }
 }
 
 fn transfer(client: Client<'_>) -> Exchange {

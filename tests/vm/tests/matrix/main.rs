@@ -27,20 +27,21 @@ macro_rules! guests {
 
 mod default {
     guests! {
-        igb(Newest, Igb, Two): overlay, published, parent, restarts;
-        virtio(Newest, Virtio, Two): overlay, published, parent, restarts, offload;
+        igb(Newest, Igb, Two): overlay, after_setup, parent, restarts;
+        virtio(Newest, Virtio, Two): overlay, after_setup, parent, restarts, offload;
     }
 }
 
 mod full {
     guests! {
         newest_igb(Newest, Igb, Two):
+            published, encrypted_after_setup, parent_offload,
             overlay_udp, ipv6_published_af_xdp, ipv6_parent, jumbo_published_af_xdp, jumbo_parent,
             vlan_parent, one_queue_two_workers, three_queues_two_workers, queue_count_changes,
             bond_active_backup, bond_balance_xor, vlan_device, bridge_one_port,
             esp_gcm, esp_chacha20, esp_esn, esp_tunnel, esp_ipv6, esp_in_udp;
         newest_virtio(Newest, Virtio, Two):
-            overlay_udp, overlay_af_xdp, parent_af_xdp, ipv6_published, ipv6_published_af_xdp,
+            published, overlay_udp, overlay_af_xdp, parent_af_xdp, ipv6_published, ipv6_published_af_xdp,
             jumbo_published_af_xdp, jumbo_parent, vlan_parent, bond_published, bond_active_backup,
             bond_balance_xor, vlan_published, vlan_device, bridge_published, bridge_one_port,
             bridge_two_ports, ipip_device, esp_udp_sockets, overlay_offload, parent_offload, ipvlan;

@@ -21,8 +21,8 @@ use super::receiver::queues;
 use super::spread::{self, Spread};
 use super::xdp_backend::Receivers;
 use super::{
-    BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, choose, esp,
-    offload_filter,
+    BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, choose,
+    clear_vxlan, esp, offload_filter,
 };
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::handoff::Queue;
@@ -42,7 +42,7 @@ pub(in crate::plane) fn take_over(
         return take_over_xdp(task, inherited);
     }
     // Sockets work, and replacing them would lose packets.
-    let why = match choose(&task.claim, task.link, || Ok(true))? {
+    let why = match choose(&task.claim, task.link, task.has_veths, || Ok(true))? {
         (BackendKind::Xdp, BackendReason::Hardware) => BackendReason::NoXdp(inherited.refusal(0)),
         (BackendKind::Xdp, _) => return Ok(None),
         (BackendKind::Sockets, why) => why,
@@ -88,11 +88,17 @@ fn take_over_xdp(
         parts.push((receiver, counted, first..sockets.queues.len()));
     }
     sockets.groups = workers[0].packet_socket(task, Frames::Groups);
+    let clear = workers.iter_mut().filter(|own| !own.files.is_empty());
+    let clear: Vec<_> = clear
+        .filter_map(|own| clear_vxlan::take_over(task, own.files.drain(..).collect()))
+        .collect();
     let is_complete = sockets.groups.is_some() == matches!(task.claim, FrameMatch::Stations(..))
         && (!is_lower || sockets.senders.len() == task.workers.len())
         && workers.iter().all(Remaining::is_empty);
     let zero_copy = sockets.queues.iter().all(|queue| queue.mode() == Mode::ZeroCopy);
-    let why = match choose(&task.claim, task.link, || Ok(zero_copy))? {
+    // Earlier versions chose AF_XDP for any parent or device on hardware. Replacing its sockets would lose packets.
+    let is_kept = !matches!(task.claim, FrameMatch::Tunnels(..));
+    let why = match choose(&task.claim, task.link, false, || Ok(zero_copy || is_kept))? {
         (BackendKind::Xdp, why) if is_complete => why,
         // If that no longer needs AF_XDP, the underlay switches to sockets later, without a pause.
         (BackendKind::Sockets, why)
@@ -111,6 +117,7 @@ fn take_over_xdp(
             let at = settings(task, &receiver.link, number, 0).queue;
             task.backstage.bindings().replace(netns, at, queue);
         }
+        receiver.passes_vxlan = !clear.is_empty();
         let binding = queues[0].binding();
         let copies = receiver.link.kind.is_none() && binding.mode == Mode::Copy;
         receiver.opened(counted, binding, copies.then(|| inherited.refusal(device)));
@@ -127,7 +134,8 @@ fn take_over_xdp(
     });
     let mut devices: Vec<_> = drives.collect();
     let drive = if is_lower { IoBackend::Lower { devices, why } } else { devices.remove(0) };
-    Ok(Some(Opened { places: spread.places(sockets, task.workers.len()), drive }))
+    let places = clear_vxlan::join(spread.places(sockets, task.workers.len()), clear);
+    Ok(Some(Opened { places, drive }))
 }
 
 /// The sockets of one worker that have not been taken yet.

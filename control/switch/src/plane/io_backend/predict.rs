@@ -8,13 +8,14 @@ use super::{BackendKind, BackendReason, IoBackendError, choose};
 use crate::plane::frame_match::FrameMatch;
 
 const NOT_REPORTED: &str =
-    "udp, or af_xdp if the driver has zero-copy, which this kernel does not report";
+    "or af_xdp if the driver has zero-copy, which this kernel does not report";
 
 /// The I/O backend that a device in the calling thread's namespace would get, or why its port would
 /// wait; and the device's MTU.
 pub(in crate::plane) fn predict(
     device: &str,
     claim: &FrameMatch<'_>,
+    has_veths: bool,
 ) -> (Result<String, String>, Option<u32>) {
     let links = match Netlink::open().and_then(|mut netlink| netlink.links()) {
         Ok(links) => links,
@@ -29,10 +30,18 @@ pub(in crate::plane) fn predict(
         return (Err(missing.to_string()), Some(link.mtu));
     }
     let advice = claim.advice().map(|advice| format!("; {advice}")).unwrap_or_default();
-    (backend(link, &links, claim).map_err(|error| format!("{error}{advice}")), Some(link.mtu))
+    (
+        backend(link, &links, claim, has_veths).map_err(|error| format!("{error}{advice}")),
+        Some(link.mtu),
+    )
 }
 
-fn backend(link: &Link, links: &[Link], claim: &FrameMatch<'_>) -> Result<String, IoBackendError> {
+fn backend(
+    link: &Link,
+    links: &[Link],
+    claim: &FrameMatch<'_>,
+    has_veths: bool,
+) -> Result<String, IoBackendError> {
     let sockets = if matches!(claim, FrameMatch::Tunnels(..)) { "udp" } else { "af_packet" };
     let mut is_reported = true;
     let has_zero_copy = || {
@@ -40,9 +49,9 @@ fn backend(link: &Link, links: &[Link], claim: &FrameMatch<'_>) -> Result<String
         is_reported = reported.is_some();
         Ok(reported.unwrap_or(false))
     };
-    let why = match choose(claim, link, has_zero_copy)? {
+    let why = match choose(claim, link, has_veths, has_zero_copy)? {
         _ if !is_reported => {
-            return Ok(NOT_REPORTED.to_owned());
+            return Ok(format!("{sockets}, {NOT_REPORTED}"));
         }
         (BackendKind::Sockets, _) if claim.publishes() => BackendReason::Published,
         (BackendKind::Sockets, why) => return Ok(format!("{sockets}{why}")),

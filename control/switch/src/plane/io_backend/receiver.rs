@@ -24,12 +24,14 @@ pub struct Receiver {
     multi_buffer: bool,
     /// Why hardware is not in driver mode with zero-copy.
     pub(super) refusal: Option<String>,
+    /// Whether its program leaves clear VXLAN to the kernel's VXLAN device.
+    pub(super) passes_vxlan: bool,
 }
 
 impl Receiver {
     pub(super) fn new(link: Link, vlan: Option<Vid>) -> Self {
         let queues = Queues { receive: 0, send: 0 };
-        Self { link, vlan, queues, multi_buffer: false, refusal: None }
+        Self { link, vlan, queues, multi_buffer: false, refusal: None, passes_vxlan: false }
     }
 
     /// Records how its sockets are bound, and why not in a better way.
@@ -47,6 +49,7 @@ impl Receiver {
         claim: &FrameMatch<'_>,
     ) -> Result<Option<Vec<Rule>>, IoBackendError> {
         let Some(mut rules) = claim.rules(&self.link.name)? else { return Ok(None) };
+        rules.retain(|rule| !(self.passes_vxlan && matches!(rule, Rule::Vxlan { .. })));
         rules.extend(self.vlan.map(Rule::Vlan));
         Ok(Some(rules))
     }

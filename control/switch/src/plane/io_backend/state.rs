@@ -82,6 +82,8 @@ pub enum BackendReason {
     Published,
     /// The program must know which frames are not the host's, and here any may be.
     Stations,
+    /// The tc program of a parent would not see the frames that AF_XDP takes.
+    Offload,
 }
 
 const COPIES: &str = "the driver would copy for AF_XDP";
@@ -90,6 +92,11 @@ impl IoBackend {
     /// Whether AF_XDP receives the frames.
     pub(in crate::plane) fn is_xdp(&self) -> bool {
         matches!(self, Self::Xdp { .. } | Self::Lower { .. })
+    }
+
+    /// Whether clear VXLAN goes through the kernel, by UDP sockets or a VXLAN device.
+    pub(in crate::plane) fn has_kernel_vxlan(&self) -> bool {
+        matches!(self, Self::Udp { .. }) || self.receivers().any(|receiver| receiver.passes_vxlan)
     }
 
     /// Why it is driven so.
@@ -262,6 +269,9 @@ impl fmt::Display for IoBackend {
             Self::Xdp { why, .. } => {
                 f.write_str("af_xdp, ")?;
                 self.fmt_mode(f)?;
+                if self.has_kernel_vxlan() {
+                    f.write_str(" for ESP, udp for VXLAN")?;
+                }
                 why.fmt(f)
             }
             Self::Lower { devices, why } => {
@@ -287,6 +297,7 @@ impl fmt::Display for BackendReason {
             Self::NoXdp(reason) => return write!(f, " (auto: {reason})"),
             Self::Published => " (required for direct return)",
             Self::Stations => " (auto: its networks allow any MAC address, or have too many)",
+            Self::Offload => " (auto: the flows of its veths are offloaded)",
         })
     }
 }

@@ -17,7 +17,9 @@ use super::program::{Attached, Request, set_rules};
 use super::receiver::{Receiver, queues};
 use super::spread::{Sockets, Spread};
 use super::stack::Stack;
-use super::{BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, packet_sockets};
+use super::{
+    BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, clear_vxlan, packet_sockets,
+};
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::offloads;
 
@@ -43,8 +45,11 @@ pub(in crate::plane) fn open_xdp(
     if is_lower {
         sockets.senders = packet(Frames::Nothing, task.workers.len())?;
     }
+    // Also before the program: VXLAN that it passes must find the device.
+    let clear = if why == BackendReason::Hardware { clear_vxlan::open(task)? } else { Vec::new() };
     let (mut drives, mut spread) = (Vec::new(), Spread { owners: task.workers.len() });
-    for receiver in devices {
+    for mut receiver in devices {
+        receiver.passes_vxlan = !clear.is_empty();
         let first = is_lower.then_some(sockets.queues.len());
         match open_device(task, receiver, first, &why) {
             Ok((drive, bound)) => {
@@ -60,7 +65,8 @@ pub(in crate::plane) fn open_xdp(
         }
     }
     let drive = if is_lower { IoBackend::Lower { devices: drives, why } } else { drives.remove(0) };
-    Ok(Opened { places: spread.places(sockets, task.workers.len()), drive })
+    let places = clear_vxlan::join(spread.places(sockets, task.workers.len()), clear);
+    Ok(Opened { places, drive })
 }
 
 /// Finds what rules AF_XDP out on a port, as far as that is known without changing a device.
@@ -174,8 +180,7 @@ fn open_device(
     let (pins, made) = (task.backstage.pins()?, task.made);
     let request = Request { pins, link, rules: rules.as_deref(), allows_skb, made };
     let mut attached = task.netns.run(|| Attached::new(&request))??;
-    let needs_zero_copy =
-        *why == BackendReason::Hardware && matches!(task.claim, FrameMatch::Tunnels(..));
+    let needs_zero_copy = *why == BackendReason::Hardware;
     let allows = |binding: &Binding| match binding.mode {
         Mode::ZeroCopy => attached.mode == xdp::Mode::Driver,
         Mode::Copy => !needs_zero_copy,

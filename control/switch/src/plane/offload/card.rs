@@ -1,9 +1,10 @@
-//! The offload programs of parents and of the underlay's device. These are the host's, so what heddle
-//! puts on them is recorded beside the pins, for whichever process has to remove it.
+//! The offload programs of parents. These are the host's devices, so what heddle puts on them is
+//! recorded beside the pins, for whichever process has to remove it.
 
 use std::fs;
+use std::path::PathBuf;
 
-use dataplane::device::netlink::{Link, Netlink};
+use dataplane::device::netlink::{self, Link, Netlink};
 use dataplane::flows::{DeviceId, Programs};
 use dataplane::ids::PortId;
 use dataplane::sockopt;
@@ -14,8 +15,9 @@ use crate::plane::{OffloadPrograms, Plane};
 /// In a parent's record if heddle has set `IFF_PROMISC`. The sockets' own membership would end with
 /// the process, and the card would then drop the frames of offloaded flows.
 const PROMISCUOUS: &str = "promiscuous";
-/// In a device's record while it has the programs of this role. One card can have both.
+/// In a device's record while it has the program of a parent.
 const PARENT: &str = "parent";
+/// In the record of an underlay's device to which commit 713f164 has attached programs.
 const UNDERLAY: &str = "underlay";
 
 /// Attaches the tc program to a parent, and the filter to its sockets.
@@ -44,48 +46,40 @@ pub(super) fn attach_parent(
     Ok(Some(device))
 }
 
-/// Attaches the programs of the path cache to the underlay's device.
-pub(super) fn attach_underlay(
-    own: &OffloadPrograms,
-    programs: &Programs,
-    index: u32,
-) -> Result<(), AttachError> {
-    fs::create_dir_all(own.cards().join(index.to_string()).join(UNDERLAY))?;
-    Ok(programs.attach_underlay(&mut Netlink::open()?, index, own.handle())?)
+/// Removes the programs with which commit 713f164 bypasses the host's IP stack.
+pub(super) fn remove_underlay_programs(own: &OffloadPrograms) {
+    for (index, _) in
+        records(own).filter(|(_, record)| fs::remove_dir(record.join(UNDERLAY)).is_ok())
+    {
+        log_failure(
+            Netlink::open()
+                .and_then(|mut netlink| netlink.remove_last_classifiers(index, own.handle())),
+        );
+    }
 }
 
-/// Removes the programs from every recorded device, except those that `parents` and `underlay` need.
-pub(in crate::plane) fn release_others(
-    own: &OffloadPrograms,
-    parents: &[u32],
-    underlay: Option<u32>,
-) {
-    for record in fs::read_dir(own.cards()).into_iter().flatten().flatten() {
-        let index = record.file_name().to_str().and_then(|name| name.parse().ok());
-        let Some(index) = index else { continue };
-        let (is_parent, is_underlay) = (parents.contains(&index), underlay == Some(index));
-        let is_unused = !is_parent && !is_underlay;
-        let take = |entry| fs::remove_dir(record.path().join(entry)).is_ok();
-        let restore = || {
-            if !is_parent && take(PROMISCUOUS) {
-                Netlink::open()?.set_promiscuous(index, false)?;
+/// Restores every recorded device that is not among `parents`.
+pub(in crate::plane) fn release_others(own: &OffloadPrograms, parents: &[u32]) {
+    for (index, record) in records(own).filter(|(index, _)| !parents.contains(index)) {
+        log_failure(Netlink::open().and_then(|mut netlink| {
+            if record.join(PROMISCUOUS).exists() {
+                netlink.set_promiscuous(index, false)?;
             }
-            if is_unused {
-                Netlink::open()?.remove_classifiers(index, own.handle())
-            } else if !is_parent && take(PARENT) {
-                Netlink::open()?.remove_first_classifier(index, own.handle())
-            } else if !is_underlay && take(UNDERLAY) {
-                Netlink::open()?.remove_last_classifiers(index, own.handle())
-            } else {
-                Ok(())
-            }
-        };
-        // The device or its filter may be gone.
-        if let Err(error) = restore() {
-            tracing::debug!(%error, "cannot remove the offload program of a host device");
-        }
-        if is_unused {
-            let _ = fs::remove_dir_all(record.path());
-        }
+            netlink.remove_classifiers(index, own.handle())
+        }));
+        let _ = fs::remove_dir_all(record);
+    }
+}
+
+/// The index of each recorded device, with its record.
+fn records(own: &OffloadPrograms) -> impl Iterator<Item = (u32, PathBuf)> {
+    let entries = fs::read_dir(own.cards()).into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+}
+
+/// The device or its filter may be gone.
+fn log_failure(result: Result<(), netlink::Error>) {
+    if let Err(error) = result {
+        tracing::debug!(%error, "cannot remove the offload program of a host device");
     }
 }

@@ -6,16 +6,19 @@
 
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
+use std::sync::Arc;
 
-use config::{Device, Io};
+use dataplane::counters::PortCounters;
 use dataplane::device::netlink::{Link, Netlink};
 use dataplane::device::netns::Netns;
+use dataplane::drops;
 use dataplane::flows::{DeviceId, Hook, Programs};
 use dataplane::port::tap::device as tap;
 use model::{Endpoint, Model};
 
 use super::AttachError;
 use crate::plane::PortResources;
+use crate::plane::derive_spec::can_offload;
 
 const MISSES: &str = "vxlan-misses";
 /// About as many packets as an underlay's socket holds.
@@ -24,9 +27,9 @@ const QUEUE_LENGTH: u32 = 8192;
 /// Whether an endpoint could have flows to peers offloaded. With direct server return, the underlay
 /// switches to AF_XDP and back, which the device would make lossy.
 pub(super) fn is_wanted(model: &Model) -> bool {
-    let qualifies = |Endpoint { spec, .. }: &Endpoint| {
-        let network = model.networks.get(&spec.network);
-        matches!(spec.device, Device::Veth { io, .. } | Device::Handover { io: Some(io), .. } if io != Io::AfXdp)
+    let qualifies = |endpoint: &Endpoint| {
+        let network = model.networks.get(&endpoint.spec.network);
+        can_offload(endpoint)
             && network.is_some_and(|network| network.vni.is_some() && !network.spec.is_encrypted())
     };
     model.underlay.as_ref().is_some_and(|underlay| !underlay.spec.direct_return)
@@ -70,6 +73,32 @@ pub(super) fn attach(
     programs.table().set_underlay(local, misses.index);
     programs.attach(&mut private, device.index, Hook::Tunnel)?;
     Ok(Some(DeviceId::private(device.index)))
+}
+
+/// Counts the misses that find the TAP's queues full. Only the kernel sees those.
+pub(super) struct LostMisses {
+    netlink: Netlink,
+    known: u64,
+    counters: Arc<PortCounters>,
+}
+
+impl LostMisses {
+    /// Counts from now on, among the underlay's counters.
+    pub(super) fn open(
+        resources: &PortResources,
+        counters: Arc<PortCounters>,
+    ) -> Result<Self, AttachError> {
+        let mut netlink = resources.netns()?.run(Netlink::open)??;
+        Ok(Self { known: netlink.transmit_drops(MISSES)?, netlink, counters })
+    }
+
+    pub(super) fn count(&mut self) {
+        if let Ok(total) = self.netlink.transmit_drops(MISSES) {
+            let more = total.saturating_sub(std::mem::replace(&mut self.known, total));
+            self.counters.rx_packets.add(more);
+            self.counters.drops.of(drops::QUEUE_FULL).add(more);
+        }
+    }
 }
 
 /// Removes the device, if there is one.

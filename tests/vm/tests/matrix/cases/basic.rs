@@ -6,7 +6,7 @@ pub(crate) fn overlay(guest: &Guest) {
     run_overlay(&Lan::new(guest).up());
 }
 
-/// A published port does not select AF_XDP: the kernel serves it unless the NIC has zero-copy.
+/// A published port does not select AF_XDP. The kernel serves it, also if the NIC has zero-copy.
 pub(crate) fn published(guest: &Guest) {
     let lan = Lan::new(guest).up();
     if guest.machine.has_zero_copy() { run_published(&lan) } else { run_without_af_xdp(&lan) }

@@ -26,7 +26,7 @@ pub(crate) fn esp_ipv6(guest: &Guest) {
 
 /// heddle's defaults for a manual SA.
 pub(crate) fn esp_in_udp(guest: &Guest) {
-    run(guest, Esp { udp_encap: true, esn: true, io: None, ..PLAIN });
+    run(guest, IN_UDP);
 }
 
 pub(crate) fn esp_udp_sockets(guest: &Guest) {
@@ -62,21 +62,7 @@ struct Sa {
 fn run(guest: &Guest, esp: Esp) {
     let lan = Lan::with_peer_in_guest(guest);
     let lan = Lan { family: esp.family, io: esp.io, encrypted: true, ..lan }.up();
-    let (host, peer) = (lan.host_address(), lan.peer_address());
-    let mut configuration = lan.overlay();
-    for sa in [
-        Sa { direction: "out", spi: 1, source: host, destination: peer },
-        Sa { direction: "in", spi: 2, source: peer, destination: host },
-    ] {
-        let key = esp.key(&sa);
-        guest.host().run(&format!("umask 077; echo {key} >/tmp/{}.sa", sa.direction));
-        lan.peer.run(&esp.xfrm(&sa));
-        configuration += &esp.table(&sa);
-    }
-    if esp.udp_encap {
-        // The kernel decapsulates only for a socket with UDP_ENCAP (100) set to UDP_ENCAP_ESPINUDP (2).
-        lan.peer.run("socat -u UDP4-RECV:4500,setsockopt-listen=17:100:x02000000 /dev/null &");
-    }
+    let configuration = lan.overlay() + &add_sas(&lan, esp);
     let heddle = Heddle::start(guest, &configuration);
     lan.check_overlay();
     if esp.esn {
@@ -84,6 +70,31 @@ fn run(guest: &Guest, esp: Esp) {
     }
     lan.check_mode(&heddle);
     heddle.stop();
+}
+
+/// [`add_sas`] with heddle's defaults for a manual SA.
+pub(super) fn add_esp_in_udp(lan: &Lan) -> String {
+    add_sas(lan, IN_UDP)
+}
+
+/// Gives the peer its SAs, and returns heddle's tables for them.
+fn add_sas(lan: &Lan, esp: Esp) -> String {
+    let (host, peer) = (lan.host_address(), lan.peer_address());
+    let mut configuration = String::new();
+    for sa in [
+        Sa { direction: "out", spi: 1, source: host, destination: peer },
+        Sa { direction: "in", spi: 2, source: peer, destination: host },
+    ] {
+        let key = esp.key(&sa);
+        lan.guest.host().run(&format!("umask 077; echo {key} >/tmp/{}.sa", sa.direction));
+        lan.peer.run(&esp.xfrm(&sa, lan.vxlan_port));
+        configuration += &esp.table(&sa);
+    }
+    if esp.udp_encap {
+        // The kernel decapsulates only for a socket with UDP_ENCAP (100) set to UDP_ENCAP_ESPINUDP (2).
+        lan.peer.run("socat -u UDP4-RECV:4500,setsockopt-listen=17:100:x02000000 /dev/null &");
+    }
+    configuration
 }
 
 impl Esp {
@@ -111,7 +122,7 @@ impl Esp {
     }
 
     /// The peer's state and policy. The inbound policy drops VXLAN that is not encrypted.
-    fn xfrm(&self, sa: &Sa) -> String {
+    fn xfrm(&self, sa: &Sa, vxlan_port: u16) -> String {
         let ends = format!("src {} dst {}", sa.source, sa.destination);
         let template = format!("{ends} proto esp reqid 1 mode {}", self.mode);
         // The low 32 bits of the peer's sequence number wrap after 1,280 packets. A start within
@@ -121,7 +132,7 @@ impl Esp {
         format!(
             "ip xfrm state add {ends} proto esp spi 0x100{} reqid 1 mode {} \
                  aead '{}' 0x{} 128 {esn} {encap} sel {ends}
-             ip xfrm policy add {ends} proto 17 dport 4789 dir {} tmpl {template}",
+             ip xfrm policy add {ends} proto 17 dport {vxlan_port} dir {} tmpl {template}",
             sa.spi,
             self.mode,
             self.cipher.kernel,
@@ -146,3 +157,5 @@ const PLAIN: Esp = Esp {
     family: Family::V4,
     io: Some("af_xdp"),
 };
+
+const IN_UDP: Esp = Esp { udp_encap: true, esn: true, io: None, ..PLAIN };

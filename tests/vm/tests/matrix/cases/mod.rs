@@ -5,6 +5,7 @@ mod esp;
 mod offload;
 mod pinning;
 mod queues;
+mod setup;
 mod stacked;
 mod variants;
 
@@ -13,5 +14,6 @@ pub(crate) use esp::*;
 pub(crate) use offload::*;
 pub(crate) use pinning::*;
 pub(crate) use queues::*;
+pub(crate) use setup::*;
 pub(crate) use stacked::*;
 pub(crate) use variants::*;

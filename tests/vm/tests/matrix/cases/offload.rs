@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use vm::echo;
 
 use super::variants::tagged_parent;
-use crate::rig::{Family, Guest, Heddle, Lan, eventually};
+use crate::rig::{Family, Guest, HANDSHAKES, Heddle, Lan, eventually};
 
 const CONFIGURATION: &str = r#"
     network = [{ name = "net", driver = "bridge", subnets = ["10.0.9.0/24", "fd00:9::/64"] }]
@@ -31,12 +31,15 @@ pub(crate) fn offload(guest: &Guest) {
     client.wait_for_ping("fd00:9::2".parse().unwrap(), 1500);
     let paths = [vip, vip_v6, gateway].map(|address| (client, address, echo::PORT));
     for (shell, address, port) in paths.into_iter().chain([(lan.peer, lan.host_address(), 8080)]) {
-        // The first connections create a template, and later ones use it.
         eventually(|| {
             let before = heddle.packets_of_workers();
             shell.check_tcp(address, port);
             let misses = heddle.packets_of_workers() - before;
-            if misses < 20 { Ok(()) } else { Err(format!("{misses} misses to {address}")) }
+            if misses < 20 + HANDSHAKES {
+                Ok(())
+            } else {
+                Err(format!("{misses} misses to {address}"))
+            }
         });
     }
     client.check_tcp(server, echo::PORT);
@@ -46,10 +49,7 @@ pub(crate) fn offload(guest: &Guest) {
 pub(crate) fn parent_offload(guest: &Guest) {
     let lan = Lan::with_peer_in_guest(guest).up();
     let configuration = tagged_parent(&lan).replace(r#""tap""#, r#""veth""#);
-    let heddle = Heddle::start(
-        guest,
-        &configuration.replace("vlan = 100", r#"vlan = 100, io = "af_packet""#),
-    );
+    let heddle = Heddle::start(guest, &configuration);
     eventually(|| {
         let before = heddle.packets_of_workers();
         lan.check_parent();
@@ -79,16 +79,11 @@ pub(crate) fn ipv6_overlay_offload(guest: &Guest) {
 }
 
 fn run_overlay(lan: &Lan) {
-    // With an ACL, flows to a peer are offloaded only if the programs validate partial checksums. Workers
-    // then see the SYN of each connection, of which both ends open 68.
-    for (port, limit) in [(r#""veth""#, 100), (r#""veth", acl = ["allow any"]"#, 100 + 2 * 68)] {
+    // With an ACL, flows to a peer are offloaded only if the programs validate partial checksums.
+    for (port, handshakes) in [(r#""veth""#, 0), (r#""veth", acl = ["allow any"]"#, 2 * HANDSHAKES)]
+    {
         let heddle = Heddle::start(lan.guest, &lan.overlay().replace(r#""tap""#, port));
-        eventually(|| {
-            let before = heddle.packets_of_workers();
-            lan.check_overlay();
-            let misses = heddle.packets_of_workers() - before;
-            if misses < limit { Ok(()) } else { Err(format!("{misses} misses")) }
-        });
+        lan.check_offloaded_overlay(&heddle, handshakes);
         heddle.stop();
     }
 }

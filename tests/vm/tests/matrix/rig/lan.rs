@@ -39,6 +39,7 @@ pub(crate) struct Lan<'a> {
     pub(crate) direct_return: bool,
     /// Whether the overlay is encrypted.
     pub(crate) encrypted: bool,
+    pub(crate) vxlan_port: u16,
 }
 
 impl<'a> Lan<'a> {
@@ -54,6 +55,7 @@ impl<'a> Lan<'a> {
             io: None,
             direct_return: false,
             encrypted: false,
+            vxlan_port: 4789,
         }
     }
 
@@ -81,8 +83,9 @@ impl<'a> Lan<'a> {
         // move away from a queue that is not served.
         self.peer.run(&format!(
             "echo 0 >/proc/sys/net/core/txrehash
-             ip link add overlay address {PEER_MAC} type vxlan id 5000 local {peer} remote {host} dstport 4789
+             ip link add overlay address {PEER_MAC} type vxlan id 5000 local {peer} remote {host} dstport {}
              {}",
+            self.vxlan_port,
             self.configure("overlay", self.overlay_mtu(), self.on_overlay(PEER))
         ));
         self.peer.wait_for_ping(host, self.mtu);
@@ -161,6 +164,17 @@ impl<'a> Lan<'a> {
     #[track_caller]
     pub(crate) fn check_overlay(&self) {
         self.check_between(self.on_overlay(CONTAINER), self.on_overlay(PEER), self.overlay_mtu());
+    }
+
+    /// Checks the overlay, and that workers see few of its packets besides so many of handshakes.
+    #[track_caller]
+    pub(crate) fn check_offloaded_overlay(&self, heddle: &Heddle, handshakes: u64) {
+        eventually(|| {
+            let before = heddle.packets_of_workers();
+            self.check_overlay();
+            let misses = heddle.packets_of_workers() - before;
+            if misses < 100 + handshakes { Ok(()) } else { Err(format!("{misses} misses")) }
+        });
     }
 
     /// Checks the container, and that the host still gets its own traffic.

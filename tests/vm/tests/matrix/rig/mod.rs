@@ -28,6 +28,7 @@ pub(crate) use heddle::Heddle;
 pub(crate) use lan::{Family, Lan};
 pub(crate) use machine::{Cpus, Kernel, Machine, Nic};
 pub(crate) use session::Session;
+pub(crate) use shell::HANDSHAKES;
 
 /// Runs `case` in a guest of `machine`: that of the previous test if it was the same and passed.
 pub(crate) fn run(name: &str, machine: Machine, case: fn(&Guest)) {

@@ -19,6 +19,9 @@ pub(crate) enum Shell<'a> {
     Wire(&'a Guest),
 }
 
+/// The SYNs and SYN-ACKs of [`Shell::check_tcp`]. Workers see those of connections that conntrack has to know.
+pub(crate) const HANDSHAKES: u64 = 2 * (FLOWS as u64 + 1);
+
 impl Shell<'_> {
     /// Returns the output of a script, and panics if any of its commands fails.
     #[track_caller]

@@ -1,0 +1,317 @@
+//! The two conntrack tables, and how they outlive the process.
+//!
+//! A table starts as an untouched memfd. Before the first tables that can create entries in it are published,
+//! a pinned BPF array replaces it. A start copies the pinned table into a new one, since numbers and the size
+//! may differ. A hot restart maps the same array.
+
+use std::collections::{BTreeMap, HashMap};
+use std::error::Error;
+use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use base::hash::fnv1a;
+use dataplane::device::xdp::{MOUNT_POINT, OURS, Pins};
+use dataplane::shm::{SharedError, SharedLines};
+use dataplane::time::{Nanos, Tick};
+use model::Change;
+use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_2, OWNER_LINES};
+use rustix::fs::{FlockOperation, flock};
+
+/// Bytes of `host.memory` for each entry of a table. The tables' own memory comes on top of that budget.
+const BYTES_PER_ENTRY: usize = 1024;
+/// The word of a table's notes that has the origin of its times, in nanoseconds of `CLOCK_MONOTONIC`.
+const ORIGIN_NOTE: usize = 4;
+
+/// The table of NAT and that of ACLs.
+pub(super) struct ConntrackTables {
+    both: [Table; 2],
+    pins: PinDirectory,
+    /// The origin of the workers' time, by `CLOCK_MONOTONIC`.
+    origin: Duration,
+}
+
+struct Table {
+    /// The name of its pin.
+    name: &'static str,
+    current: Arc<conntrack::Table>,
+    /// Whether `current` is the memfd that it has started as, and no published tables have needed it.
+    is_unused: bool,
+    /// Whether it can have entries that this process has not counted.
+    is_inherited: bool,
+    /// A table whose entries are still to be copied.
+    source: Option<Source>,
+    /// Hashes of the names of networks or ports, by their numbers.
+    owners: BTreeMap<u16, u64>,
+}
+
+enum Source {
+    /// Left by a process that has ended.
+    Pinned(conntrack::Table),
+    /// The memfd of a hot restart's old process, which writes it until this one forwards.
+    Handed(conntrack::Table),
+    /// The same in the layout of commits 147231e and 713f164.
+    HandedLayout2(SharedLines),
+}
+
+struct PinDirectory {
+    /// The name of heddle's directory of pins.
+    owner: String,
+    path: PathBuf,
+    /// Keeps [`Pins::sweep`] from removing it.
+    lock: Option<File>,
+}
+
+/// The conntrack tables of NAT and of ACLs that go with a memory budget.
+///
+/// # Errors
+///
+/// [`SharedError`] when there is no memory.
+pub fn conntrack_tables(
+    bytes: usize,
+    seed: u64,
+) -> Result<[Arc<conntrack::Table>; 2], SharedError> {
+    let table = |name| {
+        let lines =
+            SharedLines::create(name, LAYOUT, conntrack::lines_for(bytes / BYTES_PER_ENTRY))?;
+        Ok::<_, SharedError>(Arc::new(conntrack::Table::new(lines, seed)))
+    };
+    Ok([table("heddle-connections")?, table("heddle-flows")?])
+}
+
+impl ConntrackTables {
+    /// Empty tables, whose pins belong to the heddle with this `host.netns` and this instance name.
+    pub(super) fn new(
+        [nat, acl]: [Arc<conntrack::Table>; 2],
+        owner: &str,
+        instance: &str,
+        origin: Duration,
+    ) -> Self {
+        let table = |name, current| Table {
+            name,
+            current,
+            is_unused: true,
+            is_inherited: false,
+            source: None,
+            owners: BTreeMap::new(),
+        };
+        let name = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
+        let path = Path::new(MOUNT_POINT).join(OURS).join(owner).join(name);
+        let pins = PinDirectory { owner: owner.to_owned(), path, lock: None };
+        Self { both: [table("nat", nat), table("acl", acl)], pins, origin }
+    }
+
+    /// Opens the tables that an earlier process has pinned, and continues its time.
+    pub(super) fn open_pinned(&mut self) {
+        for table in &mut self.both {
+            let path = self.pins.path.join(table.name);
+            if !path.exists() {
+                continue;
+            }
+            match SharedLines::open_pinned(&path, LAYOUT) {
+                Ok(lines) => {
+                    self.origin = Duration::from_nanos(lines.notes().0[ORIGIN_NOTE].load(Relaxed));
+                    table.source = Some(Source::Pinned(conntrack::Table::taken_over(lines)));
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot open the previous conntrack table: its connections are lost")
+                }
+            }
+        }
+    }
+
+    /// Maps the tables of a hot restart's old process, and continues its time. Returns why a table is lost.
+    pub(super) fn take_over(
+        &mut self,
+        files: [Option<OwnedFd>; 2],
+        origin: Duration,
+    ) -> [Option<String>; 2] {
+        self.origin = origin;
+        let ([nat, acl], [nat_file, acl_file]) = (&mut self.both, files);
+        [nat.take_over(nat_file), acl.take_over(acl_file)]
+            .map(|result| result.err().map(|error| error.to_string()))
+    }
+
+    pub(super) const fn origin(&self) -> Duration {
+        self.origin
+    }
+
+    pub(super) const fn nat(&self) -> &Arc<conntrack::Table> {
+        &self.both[0].current
+    }
+
+    pub(super) const fn acl(&self) -> &Arc<conntrack::Table> {
+        &self.both[1].current
+    }
+
+    pub(super) fn current(&self) -> [Arc<conntrack::Table>; 2] {
+        [self.nat(), self.acl()].map(Arc::clone)
+    }
+
+    /// For each table, the most entries that an earlier process has created in it.
+    pub(super) fn inherited(&self) -> [u64; 2] {
+        self.both
+            .each_ref()
+            .map(|table| if table.is_inherited { table.current.capacity() as u64 } else { 0 })
+    }
+
+    /// Records the numbers of new networks and endpoints, before tables name them.
+    pub(super) fn record_owners(&mut self, changes: &[Change]) {
+        let [nat, acl] = &mut self.both;
+        for change in changes {
+            match change {
+                // A trunk network has no segment of its own, and no services.
+                Change::NetworkAdded(own) if own.trunk.is_none() => {
+                    nat.set_owner(own.id.0, &own.spec.name);
+                }
+                Change::EndpointAdded(own) => acl.set_owner(own.id.0, &own.spec.name),
+                _ => {}
+            }
+        }
+    }
+
+    /// Whether entries of a process that has ended are still to be copied.
+    pub(super) fn has_pinned_source(&self) -> bool {
+        self.both.iter().any(|table| matches!(table.source, Some(Source::Pinned(_))))
+    }
+
+    /// Whether a table has not been needed yet.
+    pub(super) fn has_unused(&self) -> bool {
+        self.both.iter().any(|table| table.is_unused)
+    }
+
+    /// Moves each table that is needed for the first time into a BPF array. Returns whether there was one.
+    pub(super) fn prepare(&mut self, needed: [bool; 2], now: Tick) -> bool {
+        let mut has_changed = false;
+        for (table, is_needed) in self.both.iter_mut().zip(needed) {
+            let is_pinned = matches!(table.source, Some(Source::Pinned(_)));
+            if table.is_unused && (is_needed || is_pinned) {
+                has_changed = true;
+                table.move_to_array(self.origin);
+                if is_pinned { table.import(now) } else { table.touch_source() }
+            }
+        }
+        has_changed
+    }
+
+    /// Copies the entries of a hot restart's old process, whose workers are paused.
+    pub(super) fn import_handed(&self, now: Tick) {
+        self.both.iter().filter(|table| !table.is_unused).for_each(|table| table.copy_entries(now));
+    }
+
+    /// Pins the arrays in place of those of an earlier process, which must have ended.
+    pub(super) fn pin(&mut self) {
+        for table in &mut self.both {
+            table.source.take_if(|source| !matches!(source, Source::Pinned(_)));
+            let lines = table.current.memory();
+            if lines.is_array()
+                && let Err(error) =
+                    self.pins.lock().and_then(|path| Ok(lines.pin(&path.join(table.name))?))
+            {
+                tracing::warn!(%error, "cannot pin the conntrack table: a restart loses its connections");
+            }
+        }
+    }
+
+    /// Removes the pins.
+    pub(super) fn discard(&mut self) {
+        if fs::remove_dir_all(&self.pins.path).is_ok() {
+            // It stays if it has other pins.
+            let _ = self.pins.path.parent().map(fs::remove_dir);
+        }
+        self.pins.lock = None;
+    }
+}
+
+impl Table {
+    fn take_over(&mut self, file: Option<OwnedFd>) -> Result<(), Box<dyn Error>> {
+        let file = file.ok_or("its memory descriptor was not received")?;
+        match SharedLines::map(file.try_clone()?, LAYOUT) {
+            Ok(lines) if lines.is_array() => {
+                self.current = Arc::new(conntrack::Table::taken_over(lines));
+                self.current.recall_aborts();
+                (self.is_unused, self.is_inherited) = (false, true);
+            }
+            Ok(lines) => self.source = Some(Source::Handed(conntrack::Table::taken_over(lines))),
+            Err(SharedError::Layout { found: LAYOUT_2, .. }) => {
+                self.source = Some(Source::HandedLayout2(SharedLines::map(file, LAYOUT_2)?));
+            }
+            Err(error) => return Err(error.into()),
+        }
+        Ok(())
+    }
+
+    fn set_owner(&mut self, number: u16, name: &str) {
+        let owner = fnv1a(name.bytes()) | 1;
+        self.owners.insert(number, owner);
+        self.current.set_owner(number, owner);
+    }
+
+    fn move_to_array(&mut self, origin: Duration) {
+        (self.is_unused, self.is_inherited) = (false, self.source.is_some());
+        match SharedLines::create_array(LAYOUT, self.current.lines() + OWNER_LINES) {
+            Ok(lines) => {
+                lines.notes().0[ORIGIN_NOTE].store(Nanos::from(origin).0, Relaxed);
+                let table = conntrack::Table::with_owners(lines, RandomState::new().hash_one(0));
+                self.owners.iter().for_each(|(number, owner)| table.set_owner(*number, *owner));
+                self.current = Arc::new(table);
+            }
+            Err(error) => {
+                tracing::warn!(%error, "conntrack cannot use a BPF array: a restart loses its connections")
+            }
+        }
+    }
+
+    /// Maps the pages of a handed table, so that copying it causes no page faults while packets wait.
+    fn touch_source(&self) {
+        let lines = match &self.source {
+            Some(Source::Handed(table)) => table.memory(),
+            Some(Source::HandedLayout2(lines)) => lines,
+            _ => return,
+        };
+        lines.iter().step_by(64).for_each(|line| _ = std::hint::black_box(line.0[0].load(Relaxed)));
+    }
+
+    fn import(&mut self, now: Tick) {
+        self.copy_entries(now);
+        self.source = None;
+    }
+
+    fn copy_entries(&self, now: Tick) {
+        let lost = match &self.source {
+            None => 0,
+            Some(Source::Pinned(old)) => {
+                let numbers: HashMap<_, _> =
+                    self.owners.iter().map(|(number, owner)| (*owner, *number)).collect();
+                self.current.import(old, &|number| numbers.get(&old.owner(number)).copied(), now)
+            }
+            Some(Source::Handed(old)) => self.current.import(old, &Some, now),
+            Some(Source::HandedLayout2(lines)) => self.current.import_layout_2(lines, now),
+        };
+        if lost > 0 {
+            tracing::warn!(
+                table = self.name,
+                lost,
+                "connections of the previous process do not fit: raise `host.memory`"
+            );
+        }
+    }
+}
+
+impl PinDirectory {
+    /// Creates it, and takes a shared lock.
+    fn lock(&mut self) -> Result<&Path, Box<dyn Error>> {
+        if self.lock.is_none() {
+            Pins::open(MOUNT_POINT, &self.owner)?;
+            fs::create_dir_all(&self.path)?;
+            let directory = File::open(&self.path)?;
+            flock(&directory, FlockOperation::LockShared)?;
+            self.lock = Some(directory);
+        }
+        Ok(&self.path)
+    }
+}

@@ -1,0 +1,76 @@
+//! Adopts the flows of commit 713f164. Its conntrack table ends with its process, and lacks the newest connections
+//! that its programs have created from templates. Balancing those again might choose another backend.
+
+use std::net::SocketAddr;
+use std::sync::atomic::Ordering::Relaxed;
+
+use dataplane::flows::{Decision, Entry, Table};
+use dataplane::time::Tick;
+
+use super::devices::Devices;
+use super::flags::TRACKED;
+use crate::packet::address::Socket;
+use crate::tables::Tables;
+use crate::tables::conntrack::{self, Connection, Event, Inserted, Lookup, Target};
+use crate::tables::published::Frontend;
+use crate::tables::services::Listener;
+
+/// Revokes the templates, and adds the connections of the other flows to conntrack.
+pub(super) fn adopt(
+    table: &Table,
+    connections: &conntrack::Table,
+    world: (&Tables, &Devices),
+    now: Tick,
+) {
+    let is_old =
+        |entry: &Entry<'_>| entry.is_live() && entry.notes().flags.load(Relaxed) & TRACKED == 0;
+    table
+        .entries()
+        .filter(|entry| entry.decision().matched.is_template())
+        .for_each(|entry| entry.retire());
+    for entry in table.entries().filter(is_old).filter(|entry| entry.ending() == 0) {
+        if let Some(connection) = balanced(world, &entry.decision()) {
+            insert_established(connections, connection, now);
+        }
+        entry.notes().flags.fetch_or(TRACKED, Relaxed);
+    }
+}
+
+fn insert_established(connections: &conntrack::Table, connection: Connection, now: Tick) {
+    let Connection { segment, protocol, client, service, .. } = connection;
+    let lookup = Lookup { segment, protocol, client, way: Target::ToService(service) };
+    if matches!(connections.insert(&connection, now), Inserted::New(_)) {
+        for event in [Event::Answered, Event::Spoken] {
+            connections.find(&lookup, now).inspect(|found| found.note(event, now));
+        }
+    }
+}
+
+/// The connection of a flow that leads from a client to a backend.
+fn balanced(
+    (tables, devices): (&Tables, &Devices),
+    Decision { matched, result, .. }: &Decision,
+) -> Option<Connection> {
+    let ([client, mut service], [_, backend]) =
+        (matched.sockets().map(socket), result.sockets().map(socket));
+    let segment = devices.end(tables, result)?.1;
+    let (services, protocol) = (tables.segment(segment)?.services.as_deref()?, matched.protocol);
+    let (found, station) = match Frontend::slot_of(service.address) {
+        None => (services.find(Listener { protocol, socket: service })?, result.stations()[1]),
+        // A published port: see `nat::via_kernel`.
+        Some(slot) => {
+            if slot == 0 {
+                service.address = tables.host.entry(service.address)?.address;
+            }
+            (services.published(Frontend::at(protocol, service))?, matched.stations()[0])
+        }
+    };
+    let (source, idle) = (client.port, found.settings().idle);
+    let connection =
+        Connection { segment, protocol, client, source, service, backend, station, idle };
+    (!connection.is_direct() && tables.serves(&connection)).then_some(connection)
+}
+
+fn socket(socket: SocketAddr) -> Socket {
+    Socket { address: socket.ip().into(), port: socket.port() }
+}

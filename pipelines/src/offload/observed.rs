@@ -1,0 +1,57 @@
+//! Which flows a trace or a capture needs to see. Only those are kept from the kernel.
+
+use dataplane::flows::{Decision, Fields, Segment};
+use dataplane::memory::Kind;
+use dataplane::wire::protocol;
+
+use super::devices::Devices;
+use crate::observe::filter::Filter;
+use crate::observe::observers::Observers;
+use crate::packet::headers::HOP_LIMIT;
+use crate::tables::{Role, Tables};
+
+/// Outer source ports are in Linux's ephemeral range, or above.
+const FIRST_SOURCE_PORT: u16 = 32_768;
+
+/// Whether an observer could select a packet of the flow, as it arrives or as it leaves.
+pub(super) fn is_selected(
+    observers: &Observers,
+    world @ (tables, devices): (&Tables, &Devices),
+    decision: &Decision,
+) -> bool {
+    let ends = [&decision.matched, &decision.result];
+    let is_passed = |port| {
+        ends.iter().any(|end| {
+            devices.find(end.device).is_some_and(|own| own.port == port)
+                || devices.end(tables, end).is_some_and(|(own, _)| own == port)
+        })
+    };
+    observers.selections().any(|(port, filter)| {
+        [port, filter.port].into_iter().flatten().all(is_passed)
+            && ends
+                .iter()
+                .any(|end| may_match_frame(filter, end) || may_match_tunnel(filter, world, end))
+    })
+}
+
+fn may_match_frame(filter: &Filter, fields: &Fields) -> bool {
+    let filter = Filter { l4_port: filter.l4_port.filter(|_| fields.has_ports()), ..*filter };
+    let segment = Segment { fields: *fields, ttl: HOP_LIMIT, tcp_flags: 0 };
+    filter.pick(segment.write(&mut [0; Segment::MAX_LEN])).is_some()
+}
+
+/// The kernel chooses the outer MAC addresses and the source port, so any of them may match.
+fn may_match_tunnel(
+    filter: &Filter,
+    (tables, devices): (&Tables, &Devices),
+    fields: &Fields,
+) -> bool {
+    let role = devices.find(fields.device).map(|own| &tables.port(own.port).role);
+    let (Some((peer, _)), Some(Role::Underlay(underlay))) = (fields.tunnel(), role) else {
+        return false;
+    };
+    filter.kind.is_none_or(|kind| kind == if peer.is_ipv4() { Kind::Ipv4 } else { Kind::Ipv6 })
+        && filter.protocol.is_none_or(|own| own == protocol::UDP)
+        && filter.host.is_none_or(|host| host == peer || host == underlay.address)
+        && filter.l4_port.is_none_or(|port| port == underlay.port || port >= FIRST_SOURCE_PORT)
+}

@@ -1,0 +1,130 @@
+//! A connection, the key by which a packet finds it, and its encoding in a cache line.
+
+use dataplane::ids::{MacAddr, SegmentId};
+use dataplane::shm::Line;
+use dataplane::sync::Ordering;
+
+use super::IdleTimeout;
+use crate::packet::address::{Address, Socket};
+
+/// A connection of a client to a service and the backend that it was given, or to a backend itself.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Connection {
+    /// The network of all three.
+    pub segment: SegmentId,
+    /// The transport protocol.
+    pub protocol: u8,
+    /// The initiator.
+    pub client: Socket,
+    /// The client's port as the backend sees it: its own, unless another connection has that.
+    pub source: u16,
+    /// The client's destination: a virtual IP address with the service's port, or else the backend.
+    pub service: Socket,
+    /// The responder.
+    pub backend: Socket,
+    /// The backend's MAC address.
+    pub station: MacAddr,
+    /// The timeout once it is established.
+    pub idle: IdleTimeout,
+}
+
+/// The direction of a packet in its connection, with the end that is not the client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Target {
+    /// From a client to this address of a service.
+    ToService(Socket),
+    /// From this backend to a client, by the port that it sees.
+    FromBackend(Socket),
+}
+
+/// The key of a conntrack lookup, as read from a packet.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Lookup {
+    /// The packet's network.
+    pub segment: SegmentId,
+    /// Its transport protocol.
+    pub protocol: u8,
+    /// The client, if the packet belongs to a connection.
+    pub client: Socket,
+    /// Its direction, and the other end.
+    pub way: Target,
+}
+
+/// The bits of a connection's last word that hold its MAC address.
+pub(super) const MAC_MASK: u64 = 0xffff_ffff_ffff;
+
+impl Connection {
+    /// Whether it leads to the backend's own address.
+    pub fn is_direct(&self) -> bool {
+        self.service == self.backend
+    }
+
+    /// The lookup of the client's packets.
+    pub(super) const fn request(&self) -> Lookup {
+        let Self { segment, protocol, client, service, .. } = *self;
+        Lookup { segment, protocol, client, way: Target::ToService(service) }
+    }
+
+    /// The lookup of the backend's packets.
+    pub(super) const fn reply(&self) -> Lookup {
+        let Self { segment, protocol, client, source, backend, .. } = *self;
+        let client = Socket { port: source, ..client };
+        Lookup { segment, protocol, client, way: Target::FromBackend(backend) }
+    }
+
+    /// Decodes a line. `source` gets the client's port and the line's two flag bits.
+    #[inline(always)]
+    pub(super) fn read(line: &Line, source: impl FnOnce(u16, u8) -> u16) -> Self {
+        let word = |at: usize| line.0[at].load(Ordering::Relaxed);
+        let address = |at: usize| Address::from_words([word(at), word(at + 1)]);
+        let (client, service, backend) = (address(0), address(2), address(4));
+        let [client_port, service_port, backend_port, segment] = quarters(word(6));
+        let last = word(7);
+        let [protocol, rest, ..] = last.to_be_bytes();
+        Self {
+            segment: SegmentId(segment),
+            protocol,
+            client: Socket { address: client, port: client_port },
+            source: source(client_port, rest & 3),
+            service: Socket { address: service, port: service_port },
+            backend: Socket { address: backend, port: backend_port },
+            station: MacAddr::from_u64(last & MAC_MASK),
+            idle: IdleTimeout::from_bits(rest >> 2),
+        }
+    }
+
+    /// Encodes all but `source`, for which the line has no room. A flag is set if that is not the client's port.
+    pub(super) fn write(&self, line: &Line) {
+        let [a, b] = self.client.address.to_words();
+        let [c, d] = self.service.address.to_words();
+        let [e, f] = self.backend.address.to_words();
+        let ports = [self.client.port, self.service.port, self.backend.port, self.segment.0];
+        let ports = ports.into_iter().fold(0, |word, port| word << 16 | u64::from(port));
+        let rest = self.idle.to_bits() << 2 | u8::from(self.source != self.client.port);
+        let last = u64::from(self.protocol) << 56 | u64::from(rest) << 48 | self.station.to_u64();
+        for (word, value) in line.0.iter().zip([a, b, c, d, e, f, ports, last]) {
+            word.store(value, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Lookup {
+    #[inline(always)]
+    pub(super) fn matches(&self, connection: &Connection) -> bool {
+        let Connection { segment, protocol, client, source, service, backend, .. } = *connection;
+        let (port, own, other) = match self.way {
+            Target::ToService(wanted) => (client.port, wanted, service),
+            Target::FromBackend(wanted) => (source, wanted, backend),
+        };
+        // No branch for each field: an entry with the right tag nearly always matches.
+        own.is(other)
+            & Socket { port, ..client }.is(self.client)
+            & (self.segment.0 == segment.0)
+            & (self.protocol == protocol)
+    }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "a quarter of a word")]
+pub(super) const fn quarters(word: u64) -> [u16; 4] {
+    [(word >> 48) as u16, (word >> 32) as u16, (word >> 16) as u16, word as u16]
+}

@@ -1,0 +1,111 @@
+//! The keyed hash of a tuple, and the buckets and tags that follow from it.
+
+use dataplane::ids::SegmentId;
+
+use super::{Connection, Lookup, Target};
+use crate::packet::address::{Address, Socket};
+use crate::tables::maglev::mix;
+
+const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// The kind of NAT. Tags include it, so a lookup of one kind never finds an entry of the other.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Kind {
+    /// A connection to a service or to a backend, or an ACL's flow.
+    Dnat = 0,
+    /// See [`snat`](super::snat).
+    Snat = 1,
+}
+
+/// The hash of one direction of a connection. Bit 0 is its [`Kind`], and bit 1 is set for the backend's packets.
+#[derive(Clone, Copy)]
+pub(super) struct Hash(pub(super) u64);
+
+/// The secret of a table's hash.
+pub(super) struct Key([u64; 6]);
+
+impl Key {
+    pub(super) fn new(seed: u64) -> Self {
+        let mut counter = seed;
+        Self([(); 6].map(|()| {
+            counter = counter.wrapping_add(GOLDEN_RATIO);
+            mix(counter)
+        }))
+    }
+
+    #[inline(always)]
+    pub(super) fn hash(&self, kind: Kind, lookup: &Lookup) -> Hash {
+        let Lookup { mut segment, protocol, client, way } = *lookup;
+        let (is_reply, mut other) = match way {
+            Target::ToService(service) => (false, service),
+            Target::FromBackend(backend) => (true, backend),
+        };
+        if kind == Kind::Snat && !is_reply {
+            // A packet from outside is in no network, and `has_port` does not know the SNAT address.
+            (segment, other) = (SegmentId(0), Socket { address: Address::UNSPECIFIED, ..other });
+        }
+        let ([a, b], [c, d], key) = (client.address.to_words(), other.address.to_words(), &self.0);
+        let addresses = fold(a ^ key[0], b ^ key[1]) ^ fold(c ^ key[2], d ^ key[3]);
+        let ports = u64::from(client.port) << 16 | u64::from(other.port);
+        let rest = u64::from(protocol) << 48 | u64::from(segment.0) << 32 | ports;
+        let hash = fold(fold(addresses ^ key[4], rest ^ key[5]), GOLDEN_RATIO);
+        Hash(hash & !3 | u64::from(is_reply) << 1 | kind as u64)
+    }
+
+    /// The hashes of the client's packets and of the backend's.
+    pub(super) fn both(&self, kind: Kind, connection: &Connection) -> [Hash; 2] {
+        [self.hash(kind, &connection.request()), self.hash(kind, &connection.reply())]
+    }
+}
+
+impl Hash {
+    #[inline(always)]
+    pub(super) const fn is_reply(self) -> bool {
+        self.0 & 2 != 0
+    }
+
+    /// Two numbers below `count`.
+    #[inline(always)]
+    pub(super) const fn choices(self, count: usize) -> [usize; 2] {
+        let count = count as u64;
+        [
+            (((self.0 >> 32) * count) >> 32) as usize,
+            (((self.0 & 0xffff_ffff) * count) >> 32) as usize,
+        ]
+    }
+
+    /// The tag in an index word.
+    #[inline(always)]
+    pub(super) const fn long_tag(self) -> u64 {
+        self.0.wrapping_mul(GOLDEN_RATIO) >> 32 & !1 | self.0 & 1
+    }
+
+    /// The tag in a state word.
+    #[inline(always)]
+    pub(super) const fn tag(self) -> u16 {
+        (self.0.wrapping_mul(GOLDEN_RATIO) >> 48) as u16 & !1 | (self.0 & 1) as u16
+    }
+
+    /// An endless sequence of ports in a range, the same for the same hash.
+    pub(super) fn ports(self, first: u16, last: u16) -> impl Iterator<Item = u16> {
+        let count = u64::from(last - first) + 1;
+        (1..).map(move |number: u64| {
+            let random = mix(self.0.wrapping_add(number.wrapping_mul(GOLDEN_RATIO))) >> 32;
+            first + u16::try_from((random * count) >> 32).unwrap_or_default()
+        })
+    }
+}
+
+impl Kind {
+    pub(super) const fn of_tag(tag: u16) -> Self {
+        if tag & 1 == 0 { Self::Dnat } else { Self::Snat }
+    }
+}
+
+/// The two halves of the full product, combined.
+#[inline(always)]
+#[expect(clippy::cast_possible_truncation, reason = "the lower half")]
+const fn fold(a: u64, b: u64) -> u64 {
+    let product = a as u128 * b as u128;
+    product as u64 ^ (product >> 64) as u64
+}

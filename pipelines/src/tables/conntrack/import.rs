@@ -1,0 +1,108 @@
+//! Copies entries into a new table: at a start, at an upgrade from layout 2, and for `heddle explain`.
+//!
+//! An entry names its network by number, or in the ACL table its port. A start assigns those numbers
+//! again, so a table that outlives the process records the *owner* of each number.
+
+use dataplane::ids::SegmentId;
+use dataplane::shm::{Layout, SharedLines};
+use dataplane::sync::{AtomicU64, Ordering};
+use dataplane::time::Tick;
+
+use super::hash::Kind;
+use super::{Connection, Inserted, LAYOUT, LINES, State, Table, WAYS, notes};
+use crate::tables::maglev::mix;
+
+/// The layout of commits 147231e and 713f164: a bucket is a line of state words and a line per connection.
+pub const LAYOUT_2: Layout = Layout { version: 2, ..LAYOUT };
+
+/// The lines that [`Table::with_owners`] needs beyond [`lines_for`](super::lines_for).
+pub const OWNER_LINES: usize = (1 << u16::BITS) / 8;
+
+impl Table {
+    /// As [`Table::new`], with the last [`OWNER_LINES`] set aside for [`Table::set_owner`].
+    pub fn with_owners(lines: SharedLines, seed: u64) -> Self {
+        lines.notes().0[notes::OWNER_LINES].store(OWNER_LINES as u64, Ordering::Relaxed);
+        Self::new(lines, seed)
+    }
+
+    /// Records a hash of the name of the network or port that has a number. It must not be zero.
+    pub fn set_owner(&self, number: u16, owner: u64) {
+        self.owner_word(number).inspect(|word| word.store(owner, Ordering::Relaxed));
+    }
+
+    /// What [`Table::set_owner`] has recorded for a number, or zero.
+    pub fn owner(&self, number: u16) -> u64 {
+        self.owner_word(number).map_or(0, |word| word.load(Ordering::Relaxed))
+    }
+
+    /// Adds the entries of an earlier process's table that `renumber` has a new number for. Returns how many
+    /// live entries found no room. No other thread may add connections meanwhile.
+    pub fn import(&self, from: &Self, renumber: &dyn Fn(u16) -> Option<u16>, now: Tick) -> usize {
+        let entries = from.entries(now).filter_map(|(connection, state)| {
+            let segment = SegmentId(renumber(connection.segment.0)?);
+            Some((Kind::of_tag(state.tag()), Connection { segment, ..connection }, state))
+        });
+        self.add_all(entries, now)
+    }
+
+    /// The same from lines with [`LAYOUT_2`], whose numbers are still valid and whose writers are paused.
+    pub fn import_layout_2(&self, from: &SharedLines, now: Tick) -> usize {
+        let seed = from.notes().0[notes::SEED].load(Ordering::Relaxed);
+        let slots =
+            from.chunks_exact(1 + WAYS).flat_map(|bucket| bucket[0].0.iter().zip(&bucket[1..]));
+        let entries = slots.filter_map(|(state, line)| {
+            let state =
+                Some(State(state.load(Ordering::Acquire))).filter(|own| own.is_kept(now))?;
+            let connection = Connection::read(line, |port, high| port ^ u16::from(high) << 14);
+            let is_dnat = state.tag() == layout_2_tag(seed, &connection);
+            Some((if is_dnat { Kind::Dnat } else { Kind::Snat }, connection, state))
+        });
+        self.add_all(entries, now)
+    }
+
+    /// A separate table with the live connections that `keep` accepts. `lines` are zeroed, and as many as these.
+    pub fn copy(&self, lines: SharedLines, now: Tick, keep: impl Fn(&Connection) -> bool) -> Self {
+        let copy = Self::new(lines, self.lines.notes().0[notes::SEED].load(Ordering::Relaxed));
+        let kept = self.entries(now).filter(|(one, state)| state.is_alive(now) && keep(one));
+        copy.add_all(kept.map(|(one, state)| (Kind::of_tag(state.tag()), one, state)), now);
+        copy
+    }
+
+    fn owner_word(&self, number: u16) -> Option<&AtomicU64> {
+        let line = self.lines.get(self.buckets * LINES + usize::from(number / 8))?;
+        Some(&line.0[usize::from(number % 8)])
+    }
+
+    /// The live entries, and the ended ones that lookups still report.
+    fn entries(&self, now: Tick) -> impl Iterator<Item = (Connection, State)> {
+        let kept = self.slots().filter(move |(_, state)| state.is_kept(now));
+        kept.filter_map(|(slot, state)| self.read_if_same(slot, state))
+    }
+
+    fn add_all(
+        &self,
+        entries: impl Iterator<Item = (Kind, Connection, State)>,
+        now: Tick,
+    ) -> usize {
+        let is_lost = |(kind, connection, state): &(Kind, Connection, State)| {
+            self.aborts.record(connection, *state);
+            let [forward, reverse] = self.key.both(*kind, connection);
+            let new = |filling: State| filling.like(forward.tag(), *state);
+            let added = self
+                .vacant(forward, now)
+                .map(|slot| self.fill(slot, reverse, connection, new, now));
+            !matches!(added, Some(Inserted::New(_))) && state.is_alive(now)
+        };
+        entries.filter(is_lost).count()
+    }
+}
+
+/// The tag that layout 2 gives an entry, unless that is SNAT's.
+fn layout_2_tag(seed: u64, connection: &Connection) -> u16 {
+    let Connection { segment, protocol, client, .. } = *connection;
+    let [high, low] = client.address.to_words();
+    let rest =
+        u64::from(client.port & 0x3fff) << 32 | u64::from(segment.0) << 8 | u64::from(protocol);
+    let hash = mix(mix(high ^ seed).wrapping_add(low) ^ rest.rotate_left(13));
+    (hash.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48) as u16
+}

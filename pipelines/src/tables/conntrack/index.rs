@@ -1,0 +1,110 @@
+//! The reverse index, by which a backend's packets find their connection.
+//!
+//! The hash of the reply's tuple selects two lines. Each word there is zero, or a 32-bit tag and a
+//! slot's number plus one. A word is only a hint: readers compare the connection that it leads to.
+//! There are twice as many words as slots, and a slot's word is cleared when the slot is reused.
+
+use dataplane::shm::Line;
+use dataplane::sync::{AtomicU64, Ordering};
+use dataplane::time::Tick;
+
+use super::hash::Hash;
+use super::{Connection, Found, INDEX_LINES, LINES, Slot, Table, WAYS};
+
+const SLOT_MASK: u64 = 0xffff_ffff;
+
+impl Table {
+    /// The two index lines of a hash, by their numbers.
+    #[inline(always)]
+    pub(super) fn index_lines(&self, hash: Hash) -> [usize; 2] {
+        hash.choices(self.buckets * INDEX_LINES)
+    }
+
+    #[inline(always)]
+    pub(super) fn index_line(&self, number: usize) -> Option<&Line> {
+        self.lines.get(line_of(number))
+    }
+
+    /// The first result of `visit` for the slots whose index words have the hash's tag.
+    #[inline(always)]
+    pub(super) fn find_indexed<R>(
+        &self,
+        hash: Hash,
+        visit: impl Fn(Slot) -> Option<R>,
+    ) -> Option<R> {
+        let tag = hash.long_tag();
+        for number in self.index_lines(hash) {
+            for word in &self.index_line(number)?.0[..WAYS] {
+                let word = word.load(Ordering::Acquire);
+                if word >> 32 == tag
+                    && let Some(result) = self.slot_of(word).and_then(&visit)
+                {
+                    return Some(result);
+                }
+            }
+        }
+        None
+    }
+
+    #[inline(always)]
+    pub(super) fn search_index(
+        &self,
+        hash: Hash,
+        now: Tick,
+        is: impl Fn(&Connection) -> bool,
+    ) -> Option<Found<'_>> {
+        self.find_indexed(hash, |slot| self.look(slot, self.state(slot), now, &is))
+    }
+
+    /// The position of the word that a new connection gets. Both lines are locked.
+    ///
+    /// An ended connection with the same tuple is replaced, or a reused port would fill both lines.
+    pub(super) fn index_room(&self, hash: Hash, now: Tick) -> Option<usize> {
+        let lines = self.index_lines(hash).map(|line| line * WAYS..(line + 1) * WAYS);
+        let word = |position: &usize| self.index_word(*position).load(Ordering::Acquire);
+        let has_ended = |position: &usize| {
+            self.slot_of(word(position)).is_none_or(|slot| !self.state(slot).is_alive(now))
+        };
+        let all = || lines.clone().into_iter().flatten();
+        let empty = || {
+            let [first, second] = lines.clone().map(|line| line.filter(|one| word(one) == 0));
+            let mut emptier =
+                if second.clone().count() > first.clone().count() { second } else { first };
+            emptier.next()
+        };
+        let replaced = all().find(|one| word(one) >> 32 == hash.long_tag() && has_ended(one));
+        replaced.or_else(empty).or_else(|| all().find(has_ended))
+    }
+
+    /// Clears the word at a position, unless another slot has it by now.
+    pub(super) fn unindex(&self, position: usize, slot: Slot) {
+        if position < self.buckets * INDEX_LINES * WAYS {
+            let word = self.index_word(position);
+            let old = word.load(Ordering::Relaxed);
+            if self.slot_of(old) == Some(slot) {
+                let _ = word.compare_exchange(old, 0, Ordering::Relaxed, Ordering::Relaxed);
+            }
+        }
+    }
+
+    pub(super) fn index(&self, position: usize, hash: Hash, (bucket, way): Slot) {
+        let word = hash.long_tag() << 32 | (bucket * WAYS + way + 1) as u64;
+        self.index_word(position).store(word, Ordering::Release);
+    }
+
+    fn index_word(&self, position: usize) -> &AtomicU64 {
+        &self.lines[line_of(position / WAYS)].0[position % WAYS]
+    }
+
+    #[inline(always)]
+    fn slot_of(&self, word: u64) -> Option<Slot> {
+        let number = usize::try_from(word & SLOT_MASK).ok()?.checked_sub(1)?;
+        (number / WAYS < self.buckets).then_some((number / WAYS, number % WAYS))
+    }
+}
+
+/// The index lines are the last ones of each bucket.
+#[inline(always)]
+const fn line_of(number: usize) -> usize {
+    number / INDEX_LINES * LINES + LINES - INDEX_LINES + number % INDEX_LINES
+}

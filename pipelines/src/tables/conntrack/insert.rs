@@ -1,0 +1,185 @@
+//! Adds connections: chooses a port that makes both tuples unique, and a slot.
+
+use dataplane::sync::{Ordering, fence};
+use dataplane::time::Tick;
+use dataplane::wire::protocol;
+
+use super::hash::{Hash, Kind};
+use super::{Connection, Found, Lookup, Slot, State, Table, probe};
+
+/// Ports below need a privilege (`net.ipv4.ip_unprivileged_port_start`).
+pub(super) const UNPRIVILEGED: u16 = 1024;
+/// The most ports that are tried for one connection.
+pub(super) const PORT_ATTEMPTS: usize = 64;
+
+/// What became of a new connection.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[must_use = "only what is in the table is translated on its way back"]
+pub enum Inserted {
+    /// It is in the table, perhaps with another source port.
+    New(Connection),
+    /// Another worker has added it first, with this decision.
+    Known(Connection),
+    /// No port was found that tells it from the other connections to the same backend.
+    Clash,
+    /// Both buckets are full of established connections.
+    Full,
+    /// Another worker is changing one of the buckets.
+    Busy,
+}
+
+/// Why a connection cannot be added with one port.
+enum Refusal<'t> {
+    /// This connection has the port.
+    Taken(Found<'t>),
+    NoRoom,
+}
+
+impl Table {
+    /// Adds a connection. A closed or half-open one is evicted if there is no other room, but never an
+    /// established one.
+    pub fn insert(&self, connection: &Connection, now: Tick) -> Inserted {
+        let own = connection.client.port;
+        // SCTP's checksum covers its ports, and cannot be updated incrementally.
+        let attempts = if connection.protocol == protocol::SCTP { 1 } else { PORT_ATTEMPTS };
+        let nearby = (1..4).map(|high| own ^ high << 14).filter(|port| *port != 0);
+        let random = std::iter::once_with(|| self.key.hash(Kind::Dnat, &connection.request()));
+        let random = random.flat_map(|hash| hash.ports(UNPRIVILEGED, u16::MAX));
+        let sources = [own].into_iter().chain(nearby).chain(random).take(attempts);
+        self.insert_first(
+            Kind::Dnat,
+            sources.map(|source| Connection { source, ..*connection }),
+            now,
+        )
+    }
+
+    /// Adds the first of several variants of a connection whose port is free. Without one, it takes the port of
+    /// the closed connection that would expire first, which its other end is least likely to have in TIME-WAIT.
+    #[inline(always)]
+    pub(super) fn insert_first(
+        &self,
+        kind: Kind,
+        variants: impl Iterator<Item = Connection>,
+        now: Tick,
+    ) -> Inserted {
+        if probe::is_running() {
+            return Inserted::Full;
+        }
+        let (mut without_room, mut oldest) = (None, None::<(Connection, Found<'_>)>);
+        for variant in variants {
+            // The variants of SNAT have different buckets, so another one may need no eviction.
+            match self.try_insert(kind, &variant, kind == Kind::Dnat, now) {
+                Ok(inserted) => return inserted,
+                Err(Refusal::NoRoom) if kind == Kind::Dnat => return Inserted::Full,
+                Err(Refusal::NoRoom) => without_room = without_room.or(Some(variant)),
+                Err(Refusal::Taken(holder)) => {
+                    let is_older = |(_, other): &(_, Found<'_>)| {
+                        holder.state.left(now) < other.state.left(now)
+                    };
+                    if holder.phase().is_over() && oldest.as_ref().is_none_or(is_older) {
+                        oldest = Some((variant, holder));
+                    }
+                }
+            }
+        }
+        let freed = || oldest.filter(|(_, holder)| holder.end()).map(|(variant, _)| variant);
+        match without_room.or_else(freed).map(|variant| self.try_insert(kind, &variant, true, now))
+        {
+            Some(Ok(inserted)) => inserted,
+            Some(Err(Refusal::NoRoom)) => Inserted::Full,
+            Some(Err(Refusal::Taken(_))) | None => Inserted::Clash,
+        }
+    }
+
+    fn try_insert(
+        &self,
+        kind: Kind,
+        connection: &Connection,
+        may_evict: bool,
+        now: Tick,
+    ) -> Result<Inserted, Refusal<'_>> {
+        let [forward, reverse] = self.key.both(kind, connection);
+        let ([first, second], [third, fourth]) =
+            (self.buckets_of(forward), self.index_lines(reverse));
+        let Some(_locked) =
+            self.locks.try_both(first, second).zip(self.index_locks.try_both(third, fourth))
+        else {
+            return Ok(Inserted::Busy);
+        };
+        let (request, reply) = (connection.request(), connection.reply());
+        let by_client = || {
+            let segment = |other: &Connection| {
+                if kind == Kind::Snat { other.segment } else { request.segment }
+            };
+            self.search(forward, now, |other| {
+                Lookup { segment: segment(other), ..request }.matches(other)
+            })
+        };
+        let by_backend = || self.search_index(reverse, now, |other| reply.matches(other));
+        // The initiator's tuple is the same in all variants.
+        let (same, rival) = match kind {
+            Kind::Dnat => (by_client(), by_backend()),
+            Kind::Snat => (by_backend(), by_client()),
+        };
+        if let Some(same) = same {
+            return Ok(Inserted::Known(same.connection));
+        }
+        if let Some(rival) = rival {
+            return Err(Refusal::Taken(rival));
+        }
+        let room = self.vacant(forward, now).or_else(|| self.victim(forward).filter(|_| may_evict));
+        let (slot, old) = room.ok_or(Refusal::NoRoom)?;
+        let opened = |filling: State| filling.opened(forward.tag(), connection, now);
+        Ok(self.fill((slot, old), reverse, connection, opened, now))
+    }
+
+    /// A free slot of the emptier bucket, and its state. If the first bucket were filled first, seven times as
+    /// many connections would find no room.
+    #[inline(always)]
+    pub(super) fn vacant(&self, hash: Hash, now: Tick) -> Option<(Slot, State)> {
+        let [first, second] = self.buckets_of(hash);
+        let is_free = |state: State| !state.is_alive(now);
+        let (mut bucket, mut ways) = (first, self.ways_where(first, is_free));
+        let others = self.ways_where(second, is_free);
+        if others.count_ones() > ways.count_ones() {
+            (bucket, ways) = (second, others);
+        }
+        let slot = (ways != 0).then(|| (bucket, ways.trailing_zeros() as usize))?;
+        Some((slot, self.state(slot))).filter(|(_, state)| is_free(*state))
+    }
+
+    /// The slot of the connection that is evicted first.
+    fn victim(&self, hash: Hash) -> Option<(Slot, State)> {
+        let slots = self.buckets_of(hash).into_iter().flat_map(|bucket| self.slots_of(bucket));
+        let ranked = slots.filter_map(|slot| Some((slot.1.eviction_rank()?, slot)));
+        ranked.min_by_key(|(rank, _)| *rank).map(|(_, slot)| slot)
+    }
+
+    /// Writes a connection into a slot that had the state `old`. Its buckets and index lines are locked.
+    ///
+    /// The order makes a crash harmless. The slot counts as free until the last store, and its side word
+    /// names the index word before that is written, so the slot's next use clears it.
+    pub(super) fn fill(
+        &self,
+        (slot, old): (Slot, State),
+        reverse: Hash,
+        connection: &Connection,
+        new: impl FnOnce(State) -> State,
+        now: Tick,
+    ) -> Inserted {
+        let filling = old.filling();
+        if !self.exchange(slot, old, filling) {
+            // A packet of the old connection has just arrived.
+            return Inserted::Busy;
+        }
+        fence(Ordering::Release);
+        let side = self.side_word(slot);
+        self.unindex((side.load(Ordering::Relaxed) >> 16) as usize, slot);
+        let Some(position) = self.index_room(reverse, now) else { return Inserted::Full };
+        side.store((position as u64) << 16 | u64::from(connection.source), Ordering::Relaxed);
+        connection.write(self.line(slot));
+        self.index(position, reverse, slot);
+        self.state_word(slot).store(new(filling).0, Ordering::Release);
+        Inserted::New(*connection)
+    }
+}

@@ -1,0 +1,216 @@
+//! Two switches get the same random sequence of connections, changes, pauses and restarts, and only one has offload.
+//! Every packet must have the same fate in both, and their conntrack tables must be equal.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::ids::MacAddr;
+use dataplane::shm::SharedLines;
+use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
+use etherparse::{LinkSlice, NetSlice, SlicedPacket, TransportSlice};
+use pipelines::tables::Tables;
+use pipelines::tables::conntrack::{Table, lines_for};
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+
+use super::differential::{Change, changes};
+use super::harness::Offloaded;
+use super::{TICK, segment};
+use crate::bench::{Bench, Fate, GATEWAY, mac};
+use crate::overlay::set_class;
+use crate::routing::{address, route};
+use crate::services::VIPS;
+
+const STEPS: usize = 20_000;
+/// Few, so that their tuples are used again.
+const CONNECTIONS: usize = 8;
+
+#[derive(Debug, Clone, Copy)]
+enum Step {
+    Packet {
+        connection: usize,
+        is_reply: bool,
+        flags: u8,
+        class: u8,
+    },
+    Change(Change),
+    /// Longer ones let flows and entries expire.
+    Pause(Duration),
+    Restart,
+}
+
+struct Pair {
+    with: Offloaded,
+    without: Bench,
+    first: [Arc<Tables>; 2],
+    /// For each connection, the last packet that has reached its server, and the server's port.
+    requests: [Option<(u16, Vec<u8>)>; CONNECTIONS],
+    hits: usize,
+}
+
+#[test]
+fn offload_changes_neither_a_packet_nor_conntrack() {
+    let (with, without) = (Offloaded::new(bench()), bench());
+    let first = [with.bench.tables(), without.tables()];
+    let mut pair = Pair { with, without, first, requests: Default::default(), hits: 0 };
+    let (steps, mut runner, mut history) = (steps(), TestRunner::deterministic(), Vec::new());
+    for number in 0..STEPS {
+        let step = steps.new_tree(&mut runner).unwrap().current();
+        history.push(step);
+        if let Err(difference) = pair.step(step) {
+            panic!(
+                "step {number}: {difference}\nsteps, from the last one backwards: {:#?}",
+                last_lines(&history)
+            );
+        }
+    }
+    assert!(pair.hits > STEPS / 8, "only {} packets were offloaded", pair.hits);
+}
+
+/// With large tables. Which ended entry a new one overwrites depends on their slots, and those on a restart.
+fn bench() -> Bench {
+    let table = |seed| Arc::new(Table::new(SharedLines::heap(lines_for(1 << 14)), seed));
+    let mut bench = Bench::with(route);
+    bench.switch().set_conntrack([table(67), table(257)]);
+    bench
+}
+
+impl Pair {
+    fn step(&mut self, step: Step) -> Result<(), String> {
+        match step {
+            Step::Packet { connection, is_reply, flags, class } => {
+                let packet = match (is_reply, &self.requests[connection]) {
+                    (false, _) => (0, request(connection, flags)),
+                    (true, Some((server, request))) => (*server, reply(request, flags)),
+                    (true, None) => return Ok(()),
+                };
+                let mut fate = self.send(packet, class)?;
+                // What returns to the client is a reset or an ICMP error.
+                if !is_reply && let Some((server @ 1.., frame, _)) = fate.out.pop() {
+                    self.requests[connection] = Some((server, frame));
+                }
+                return Ok(());
+            }
+            Step::Change(change) => {
+                self.with.change(|tables| change.apply(tables, &self.first[0]));
+                self.without.change(|tables| change.apply(tables, &self.first[1]));
+                let (tables, now) = (self.without.tables(), self.without.now().tick());
+                self.without.switch().state().connections.abort(now, |one| tables.serves(one));
+            }
+            Step::Pause(time) => {
+                self.with.sweep_after(Duration::ZERO);
+                // No flow of a connection outlasts 20 sweeps without a packet.
+                let mut left = time;
+                for sweep in 0..=20 {
+                    let part = if sweep < 20 { left.min(TICK) } else { left };
+                    self.with.sweep_after(part);
+                    self.without.wait(part);
+                    left -= part;
+                    if left.is_zero() {
+                        break;
+                    }
+                }
+            }
+            Step::Restart => self.with.restart(),
+        }
+        let [with, without] = [&mut self.with.bench, &mut self.without].map(conntrack);
+        let differing: Vec<_> =
+            with.symmetric_difference(&without).map(|one| (with.contains(one), one)).collect();
+        if differing.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("(with offload, entry): {differing:#?}"))
+        }
+    }
+
+    fn send(&mut self, (port, mut frame): (u16, Vec<u8>), class: u8) -> Result<Fate, String> {
+        set_class(&mut frame, class);
+        let expected = self.without.send(port, &frame);
+        // Port 2 has no program.
+        let by_kernel = (port < 2).then(|| self.with.run(port, &frame)).flatten();
+        let is_same = match &by_kernel {
+            Some(sent) => matches!(&expected.out[..], [(_, only, _)] if only == sent),
+            None => self.with.bench.send(port, &frame) == expected,
+        };
+        self.hits += usize::from(by_kernel.is_some());
+        if is_same {
+            Ok(expected)
+        } else {
+            Err(format!("{by_kernel:02x?}, expected {expected:02x?}"))
+        }
+    }
+}
+
+/// The entries of both tables, with their phases.
+fn conntrack(bench: &mut Bench) -> BTreeSet<String> {
+    let now = bench.now().tick();
+    let state = bench.switch().state();
+    let tables = [("NAT", &state.connections), ("ACL", &state.flows)];
+    let entries =
+        tables.into_iter().flat_map(|(name, table)| table.iter(now).map(move |one| (name, one)));
+    entries.map(|entry| format!("{entry:?}")).collect()
+}
+
+/// From port 0. The bits of a connection's number choose the protocol, the server and the client's port.
+fn request(connection: usize, flags: u8) -> Vec<u8> {
+    let [is_tcp, is_direct, is_other] = [1, 2, 4].map(|bit| connection & bit != 0);
+    let (station, server) = match is_direct {
+        true => (mac(1), (address(1, false), 8080)),
+        false => (GATEWAY, (VIPS[0].parse().unwrap(), 80)),
+    };
+    let client = (address(0, false), 40_000 + u16::from(is_other));
+    segment([mac(0), station], [client, server], is_tcp.then_some(flags), 7)
+}
+
+fn reply(request: &[u8], flags: u8) -> Vec<u8> {
+    let packet = SlicedPacket::from_ethernet(request).unwrap();
+    let (Some(LinkSlice::Ethernet2(link)), Some(NetSlice::Ipv4(ip))) = (packet.link, packet.net)
+    else {
+        panic!("{request:02x?}")
+    };
+    let (client, server, flags) = match packet.transport.unwrap() {
+        TransportSlice::Tcp(tcp) => {
+            let flags = if flags == SYN { SYN | ACK } else { flags };
+            (tcp.source_port(), tcp.destination_port(), Some(flags))
+        }
+        TransportSlice::Udp(udp) => (udp.source_port(), udp.destination_port(), None),
+        other => panic!("{other:?}"),
+    };
+    let [from, to] = [ip.header().destination_addr(), ip.header().source_addr()].map(IpAddr::from);
+    segment(
+        [link.destination(), link.source()].map(MacAddr),
+        [(from, server), (to, client)],
+        flags,
+        7,
+    )
+}
+
+fn steps() -> impl Strategy<Value = Step> {
+    let flags = prop_oneof![12 => Just(ACK), 2 => Just(SYN), 1 => Just(FIN | ACK), 1 => Just(RST)];
+    let class = prop_oneof![15 => Just(0), 1 => Just(0x10), 1 => Just(0xb8)];
+    let packet = (0..CONNECTIONS, any::<bool>(), flags, class).prop_map(
+        |(connection, is_reply, flags, class)| Step::Packet { connection, is_reply, flags, class },
+    );
+    let milliseconds =
+        prop_oneof![8 => 1..1_000_u64, 2 => 1_000..40_000_u64, 1 => 40_000..200_000_u64];
+    prop_oneof![
+        200 => packet,
+        2 => changes().prop_map(Step::Change),
+        4 => milliseconds.prop_map(|time| Step::Pause(Duration::from_millis(time))),
+        1 => Just(Step::Restart),
+    ]
+}
+
+/// The last steps, without the packets of the other protocol.
+fn last_lines(history: &[Step]) -> Vec<String> {
+    let protocol = |step: &Step| match step {
+        Step::Packet { connection, .. } => Some(connection & 1),
+        _ => None,
+    };
+    let last = history.last().and_then(protocol);
+    let is_related = |step: &&Step| last.zip(protocol(step)).is_none_or(|(last, own)| last == own);
+    history.iter().rev().filter(is_related).take(100).map(|step| format!("{step:?}")).collect()
+}

@@ -1,0 +1,81 @@
+//! The configuration that `heddle setup` writes, with a container on a veth as Docker creates it.
+
+use toml::{Table, Value};
+
+use super::esp::add_esp_in_udp;
+use crate::rig::{Guest, HANDSHAKES, Heddle, Lan};
+
+/// That of `heddle setup`.
+const VXLAN_PORT: u16 = 4790;
+
+const CLOSE_PUBLISHED_PORT: &str = "nft 'table inet own { chain closed { \
+    type filter hook forward priority 0; meta l4proto tcp ct original proto-dst 8080 drop; }; }'";
+
+/// An overlay that only gives the underlay flows to offload.
+const CLEAR_OVERLAY: &str = r#"
+    [[network]]
+    name = "clear"
+    driver = "overlay"
+    vni = 5001
+    subnets = ["10.0.21.0/24"]
+    [[port]]
+    network = "clear"
+    name = "other"
+    kind = "veth"
+    netns = "other""#;
+
+/// A clear overlay is offloaded, also after an upgrade, and the host's firewall can close a published port.
+pub(crate) fn after_setup(guest: &Guest) {
+    let lan = Lan { vxlan_port: VXLAN_PORT, ..Lan::new(guest) }.up();
+    let tables = lan.overlay().replace(r#""tap""#, r#""veth""#) + &lan.service();
+    let heddle = start_after_setup(&lan, &[&tables]);
+    lan.check_offloaded_overlay(&heddle, 2 * HANDSHAKES);
+    lan.check_mode(&heddle);
+    heddle.upgrade();
+    lan.check_offloaded_overlay(&heddle, 2 * HANDSHAKES);
+    lan.check_published(&heddle);
+    guest.host().run(CLOSE_PUBLISHED_PORT);
+    let connect = format!("socat -u /dev/null TCP:{}:8080,connect-timeout=2", lan.host_address());
+    let closed = lan.peer.attempt(&connect);
+    guest.host().run("nft delete table inet own");
+    assert!(closed.as_ref().is_err_and(|error| error.contains("timed out")), "{closed:?}");
+    lan.peer.run(&connect);
+    heddle.stop();
+}
+
+/// ESP takes zero-copy AF_XDP on the card on which clear VXLAN is offloaded.
+pub(crate) fn encrypted_after_setup(guest: &Guest) {
+    let lan =
+        Lan { vxlan_port: VXLAN_PORT, encrypted: true, ..Lan::with_peer_in_guest(guest) }.up();
+    guest.host().run("ip netns add other");
+    let heddle =
+        start_after_setup(&lan, &[&(lan.overlay() + &add_esp_in_udp(&lan)), CLEAR_OVERLAY]);
+    let check = || {
+        lan.check_overlay();
+        lan.expect_mode(&heddle, |mode| mode.contains("zero-copy for ESP, udp for VXLAN"));
+    };
+    check();
+    heddle.upgrade();
+    check();
+    heddle.stop();
+}
+
+/// Adds the objects of these configurations to the file of `heddle setup`, whose settings stay as they are.
+fn start_after_setup<'a>(lan: &Lan<'a>, configurations: &[&str]) -> Heddle<'a> {
+    let written = lan.guest.host().run(&format!(
+        "ip route add default via {}; heddle setup >/dev/null; cat /etc/heddle/heddle.toml; rm -r /etc/heddle",
+        lan.peer_address()
+    ));
+    let mut merged: Table = written.parse().unwrap();
+    for (key, value) in configurations.iter().flat_map(|text| text.parse::<Table>().unwrap()) {
+        if let Value::Array(rows) = value {
+            merged
+                .entry(key)
+                .or_insert(Value::Array(Vec::new()))
+                .as_array_mut()
+                .unwrap()
+                .extend(rows);
+        }
+    }
+    Heddle::start(lan.guest, &merged.to_string())
+}
