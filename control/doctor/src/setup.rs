@@ -315,3 +315,27 @@ fn peers(config: &Config, model: &Model) -> Vec<Peer> {
 
 /// The subnet for which the firewall is evaluated if there is no configuration.
 const ASSUMED_SUBNET: &str = "10.0.9.0/24";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_underlay_on_af_xdp_says_what_it_bypasses() {
+        for (key, io, expected) in [
+            ("io = \"af_xdp\"", "af_xdp, copy", Some("VXLAN, ESP, published ports bypass")),
+            ("direct_return = true", "af_xdp, copy", Some("VXLAN, ESP, published ports bypass")),
+            ("", "af_xdp, zero-copy for ESP, udp for VXLAN", Some("ESP bypasses")),
+            ("", "udp", None),
+        ] {
+            let text = format!("[underlay]\ndevice = \"lo\"\naddress = \"192.0.2.11\"\n{key}\n");
+            let config = Config::parse(&text, "test").unwrap();
+            let (name, kind) = ("lo".to_owned(), "underlay".to_owned());
+            let device = Device { name, kind, io: Some(io.to_owned()), problem: None };
+            let setup = Setup::new(&config, &plan(&config).unwrap(), vec![device], false);
+            let note = |what| format!("; {what} the host's firewall and IPsec policies");
+            let expected = format!("{io}{}", expected.map(note).unwrap_or_default());
+            assert_eq!(setup.devices[0].io, Some(expected));
+        }
+    }
+}

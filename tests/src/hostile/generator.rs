@@ -3,7 +3,7 @@
 
 use dataplane::ids::PortId;
 use dataplane::offload::Offload;
-use dataplane::wire::vnet;
+use dataplane::wire::{ipv4, protocol, vnet};
 use zerocopy::FromBytes;
 
 use super::stage::{GREEDY, PORTS, SECRET_VNI, THERE, UNDERLAY, VIDS, VIPS, mac};
@@ -111,8 +111,8 @@ impl Generator {
         let part = random.choose(&[Part::Syn, Part::Request, Part::Answer]);
         self.served = self.served.wrapping_add(1);
         let mut frame = templates::served(self.served / 8, random.choose(&VIPS), part);
-        match random.below(8) {
-            0 | 1 => random.choose(SPOILERS)(random, &mut frame),
+        let variant = random.below(8);
+        match variant {
             // A first fragment, one over it, or one behind it.
             2 => {
                 let piece = random.choose(&[0x2000_u16, 0x2001, 0x2009]);
@@ -120,7 +120,13 @@ impl Generator {
             }
             // Of the client that gets no more.
             3 if !matches!(part, Part::Answer) => frame[26..30].copy_from_slice(&GREEDY),
+            // Its ports cannot be remapped, so two connections to one backend clash.
+            4 => frame[23] = protocol::SCTP,
             _ => {}
+        }
+        ipv4::fill_checksum(&mut frame[14..34]);
+        if variant < 2 {
+            random.choose(SPOILERS)(random, &mut frame);
         }
         let header = vnet::Header::from_offload(Offload::PLAIN, &frame);
         let port = PortId(if matches!(part, Part::Answer) { 1 } else { 0 });
@@ -131,7 +137,7 @@ impl Generator {
 /// Marks a packet with some class of traffic, and leaves out or spoils its UDP checksum now and then.
 fn congest(random: &mut Random, frame: &mut [u8]) {
     frame[15] = random.choose(&[0, 0, 1, 2, 3, 0xbb]);
-    dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
+    ipv4::fill_checksum(&mut frame[14..34]);
     match random.below(4) {
         0 => frame[40..42].fill(0),
         1 if random.below(4) == 0 => frame[41] ^= 1,
@@ -197,7 +203,7 @@ fn fragment(random: &mut Random, frame: &mut Vec<u8>) {
     if frame.get(12..14) == Some(&[8, 0]) && frame.len() >= 34 {
         let field = random.choose(&[0x2000_u16, 0x2001, 0x0001, 0x1fff, 0x3fff, 0x8000]);
         frame[20..22].copy_from_slice(&field.to_be_bytes());
-        dataplane::wire::ipv4::fill_checksum(&mut frame[14..34]);
+        ipv4::fill_checksum(&mut frame[14..34]);
     }
 }
 

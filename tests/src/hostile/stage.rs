@@ -534,10 +534,12 @@ fn services() -> Services {
     let socket = |address: [u8; 4]| Socket { address: IpAddr::from(address).into(), port: SERVED };
     // One is answered by who asks, the others by one and the same.
     let backends = std::iter::once((V4, 0)).chain(std::iter::repeat((V4_PEER, 1)));
-    let services = VIPS.into_iter().zip(backends).map(|(vip, (address, port))| {
+    let services = VIPS.into_iter().zip(backends).flat_map(|(vip, (address, port))| {
         let backend = Backend { socket: socket(address), station: mac(port), weight: 1 };
-        let listener = Listener { protocol: protocol::TCP, socket: socket(vip) };
-        (listener, Arc::new(Service::new(vec![backend], Settings::of(protocol::TCP))))
+        [protocol::TCP, protocol::SCTP].map(|protocol| {
+            let listener = Listener { protocol, socket: socket(vip) };
+            (listener, Arc::new(Service::new(vec![backend], Settings::of(protocol))))
+        })
     });
     Services::new(services, [])
 }

@@ -147,11 +147,6 @@ fn parents_work_on_the_card_of_the_underlay() {
     host.run("heddle show ports | grep '^eth0:parent ' && heddle show ports | grep '^eth0 '");
     host.run("docker rm --force c10 c20 && docker network rm mcvlan10 ipvlan20");
     let filters = host.run("tc filter show dev eth0 ingress; tc filter show dev eth0 egress");
-    assert!(
-        filters.contains("heddle_underlay")
-            && !filters.contains("_lan")
-            && !filters.contains("_parent"),
-        "{filters}"
-    );
+    assert_eq!(filters, "");
     host.remove_containers();
 }

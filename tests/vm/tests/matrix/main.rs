@@ -28,7 +28,7 @@ macro_rules! guests {
 mod default {
     guests! {
         igb(Newest, Igb, Two): overlay, after_setup, parent, restarts;
-        virtio(Newest, Virtio, Two): overlay, after_setup, parent, restarts, offload;
+        virtio(Newest, Virtio, Two): after_setup, parent, restarts, offload;
     }
 }
 
@@ -41,7 +41,7 @@ mod full {
             bond_active_backup, bond_balance_xor, vlan_device, bridge_one_port,
             esp_gcm, esp_chacha20, esp_esn, esp_tunnel, esp_ipv6, esp_in_udp;
         newest_virtio(Newest, Virtio, Two):
-            published, overlay_udp, overlay_af_xdp, parent_af_xdp, ipv6_published, ipv6_published_af_xdp,
+            overlay, published, overlay_udp, overlay_af_xdp, parent_af_xdp, ipv6_published, ipv6_published_af_xdp,
             jumbo_published_af_xdp, jumbo_parent, vlan_parent, bond_published, bond_active_backup,
             bond_balance_xor, vlan_published, vlan_device, bridge_published, bridge_one_port,
             bridge_two_ports, ipip_device, esp_udp_sockets, overlay_offload, parent_offload, ipvlan;

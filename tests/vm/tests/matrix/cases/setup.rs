@@ -3,7 +3,7 @@
 use toml::{Table, Value};
 
 use super::esp::add_esp_in_udp;
-use crate::rig::{Guest, HANDSHAKES, Heddle, Lan};
+use crate::rig::{Guest, HANDSHAKES, Heddle, Lan, Nic};
 
 /// That of `heddle setup`.
 const VXLAN_PORT: u16 = 4790;
@@ -26,6 +26,10 @@ const CLEAR_OVERLAY: &str = r#"
 
 /// A clear overlay is offloaded, also after an upgrade, and the host's firewall can close a published port.
 pub(crate) fn after_setup(guest: &Guest) {
+    if guest.machine.nic == Nic::Igb {
+        // QEMU's igb ignores the offset of a checksum, so a kernel VXLAN device's inner one would stay unfinished.
+        guest.host().run("ethtool -K eth0 tx off");
+    }
     let lan = Lan { vxlan_port: VXLAN_PORT, ..Lan::new(guest) }.up();
     let tables = lan.overlay().replace(r#""tap""#, r#""veth""#) + &lan.service();
     let heddle = start_after_setup(&lan, &[&tables]);
