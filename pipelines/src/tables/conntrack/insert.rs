@@ -101,9 +101,9 @@ impl Table {
         let [forward, reverse] = self.key.both(kind, connection);
         let ([first, second], [third, fourth]) =
             (self.buckets_of(forward), self.index_lines(reverse));
-        let Some(_locked) =
-            self.locks.try_both(first, second).zip(self.index_locks.try_both(third, fourth))
-        else {
+        // In this order, and the second only after the first, so that one of two workers gets all.
+        let Some(_buckets) = self.locks.try_both(first, second) else { return Ok(Inserted::Busy) };
+        let Some(_index) = self.index_locks.try_both(third, fourth) else {
             return Ok(Inserted::Busy);
         };
         let (request, reply) = (connection.request(), connection.reply());
