@@ -49,15 +49,23 @@ struct Socket {
     inode: u64,
 }
 
+impl Socket {
+    fn listener(&self) -> Option<Listener> {
+        let Self { protocol, address, port, takes_connections, inode } = *self;
+        let address = SocketAddr::new(address, port);
+        takes_connections.then_some(Listener { protocol, address, inode })
+    }
+}
+
 /// A snapshot of the listeners in the calling thread's network namespace.
 pub fn listeners() -> Vec<Listener> {
-    let listening = sockets().into_iter().filter(|socket| socket.takes_connections);
-    let listener = |Socket { protocol, address, port, inode, .. }| Listener {
-        protocol,
-        address: SocketAddr::new(address, port),
-        inode,
-    };
-    listening.map(listener).collect()
+    sockets().iter().filter_map(Socket::listener).collect()
+}
+
+/// The UDP sockets among [`listeners`]. Its cost does not grow with the host's TCP connections.
+pub fn udp_listeners() -> Vec<Listener> {
+    let lists = LISTS.into_iter().filter(|(_, protocol)| *protocol == protocol::UDP);
+    lists.flat_map(read_list).filter_map(|socket| socket.listener()).collect()
 }
 
 /// The ports at which there are sockets, each with its protocol.
@@ -106,11 +114,12 @@ pub fn port_conflict(ports: RangeInclusive<u16>) -> Option<String> {
 }
 
 fn sockets() -> Vec<Socket> {
-    let of = |(list, protocol): (&str, u8)| {
-        let text = fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
-        text.lines().filter_map(|line| read(line, protocol)).collect::<Vec<_>>()
-    };
-    LISTS.into_iter().flat_map(of).collect()
+    LISTS.into_iter().flat_map(read_list).collect()
+}
+
+fn read_list((list, protocol): (&str, u8)) -> Vec<Socket> {
+    let text = fs::read_to_string(format!("/proc/thread-self/net/{list}")).unwrap_or_default();
+    text.lines().filter_map(|line| read(line, protocol)).collect()
 }
 
 /// `0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000 0 0 12345 …`

@@ -25,6 +25,7 @@ mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 pub mod gateway_channel;
+mod host_servers;
 mod message;
 mod netns_listeners;
 mod netns_sockets;

@@ -20,6 +20,7 @@ use self::connections::Client;
 use super::answer::{answer, nxdomain};
 use super::forward::{Forwarder, QueryTimer};
 use super::gateway_channel::{DnsServerEnd, GatewayClient, GatewayMessage};
+use super::host_servers::HostServers;
 use super::message::{InvalidQuery, MAX_UDP_PAYLOAD, QueryTransport, Request, Response};
 use super::netns_listeners::{NetnsListener, NetnsListeners};
 use super::random::RandomPool;
@@ -46,6 +47,7 @@ pub(super) struct Server {
     forwarder: Forwarder<ClientKey, PendingRequest>,
     sockets: Sockets,
     system: SystemResolvers,
+    host_servers: HostServers,
     /// Opens what this thread may not.
     porter: PrivilegedHelper,
     numbers: RandomPool,
@@ -110,6 +112,7 @@ impl Server {
             forwarder: Forwarder::new(most.clamp(16, MAX_IN_FLIGHT)),
             sockets: Sockets::default(),
             system: SystemResolvers::default(),
+            host_servers: HostServers::default(),
             porter,
             numbers: RandomPool::default(),
             backlog: Vec::new(),
@@ -278,7 +281,7 @@ impl Server {
             return self.reply(to, request.respond(response));
         }
         let upstreams = match self.zones.upstreams(scope) {
-            Some(given) => given.unwrap_or_else(|| self.system.upstreams(&self.porter, now)),
+            Some(given) => given.unwrap_or_else(|| self.default_upstreams(asker, now)),
             // Whatever else there is can't be reached. Many clients wait for seconds after any other refusal.
             None => {
                 self.counters.own.add(1);

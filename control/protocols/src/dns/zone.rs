@@ -87,6 +87,11 @@ impl Zones {
         self.hosts.get(&host).copied()
     }
 
+    /// The model that the names are from.
+    pub(super) fn model(&self) -> &Model {
+        &self.model
+    }
+
     /// The network of a segment.
     pub fn network(&self, segment: SegmentId) -> Option<&Arc<Network>> {
         self.zones.get(&segment)?.network.as_ref()

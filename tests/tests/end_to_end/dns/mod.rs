@@ -1,6 +1,7 @@
 //! DNS alongside other software: the host's resolvers, servers in containers, and other clients.
 
 mod connections;
+mod host_server;
 mod port_53;
 mod resolv_conf;
 

@@ -20,14 +20,18 @@ const PRIVATE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 7);
 const PUBLIC: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 8);
 
 /// A host whose heddle has a private `/etc/resolv.conf`.
-struct Host {
-    world: World,
+pub(super) struct Host {
+    pub(super) world: World,
     file: PathBuf,
 }
 
 impl Host {
     fn start(resolv_conf: &str) -> Self {
-        let mut world = World::prepare(Plan::pair(""));
+        Self::start_with(Plan::pair(""), resolv_conf)
+    }
+
+    pub(super) fn start_with(plan: Plan, resolv_conf: &str) -> Self {
+        let mut world = World::prepare(plan);
         let [file, script] =
             ["resolv.conf", "heddle.sh"].map(|name| world.lab().directory().join(name));
         fs::write(&file, resolv_conf).unwrap();
@@ -38,7 +42,7 @@ impl Host {
         fs::write(&script, text).unwrap();
         fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
         world.launch_program(&script);
-        wait_until_served(&world, 2);
+        wait_until_served(&world, world.plan().ports().count());
         Self { world, file }
     }
 
@@ -68,7 +72,7 @@ impl Host {
         queries
     }
 
-    fn bind(&self, address: &str) -> UdpSocket {
+    pub(super) fn bind(&self, address: &str) -> UdpSocket {
         let bind = || self.world.host().netns().run(|| UdpSocket::bind(address)).unwrap().ok();
         eventually(&format!("{address} can be bound"), PATIENCE, bind)
     }

@@ -13,6 +13,21 @@ use crate::dns::forward::{QueryOutcome, UpstreamOutcome};
 use crate::dns::message::{Request, Response};
 
 impl Server {
+    /// The upstreams of a network that names none: for a query to a gateway, the host's name server
+    /// at that address if there is one; otherwise the resolvers of `resolv.conf`.
+    pub(super) fn default_upstreams(
+        &mut self,
+        client: ClientKey,
+        now: Duration,
+    ) -> Arc<[SocketAddr]> {
+        let system = self.system.upstreams(&self.porter, now);
+        let ClientKey::Address(segment, client) = client else { return system };
+        let server = self.zones.network(segment).and_then(|network| {
+            self.host_servers.find((&network.spec, client), self.zones.model(), &self.porter, now)
+        });
+        server.map(|server| server.upstreams(&system)).unwrap_or(system)
+    }
+
     /// Answers a query from the cache, or sends it upstream.
     pub(super) fn forward(
         &mut self,

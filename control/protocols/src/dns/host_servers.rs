@@ -1,0 +1,108 @@
+//! Name servers that programs of the host run at a network's gateway address.
+//!
+//! heddle intercepts port 53 at a gateway, so it has to forward to such a server the queries that
+//! a Linux bridge would deliver to it. The servers are found in the kernel's list of UDP sockets.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::host_listeners::udp_listeners;
+use base::privileges::PrivilegedHelper;
+use config::Network;
+use dataplane::wire::protocol;
+use model::Model;
+
+/// A name server of the host that receives queries at a gateway's address.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct HostServer {
+    address: SocketAddr,
+    /// Whether it is bound to `0.0.0.0` or `::` instead of that address.
+    is_wildcard: bool,
+}
+
+/// The host's name servers, as of at most [`REFRESH_INTERVAL`] ago.
+#[derive(Debug, Default)]
+pub(super) struct HostServers {
+    /// The addresses at which other programs have UDP port 53.
+    bound: Vec<IpAddr>,
+    /// The results of [`is_local`] since the last refresh.
+    local: HashMap<IpAddr, bool>,
+    due: Duration,
+}
+
+impl HostServer {
+    /// The upstreams for a query to this server's gateway. A wildcard socket does not show that its
+    /// program serves this network, or this IP version, so the `system` resolvers follow it.
+    pub(super) fn upstreams(self, system: &[SocketAddr]) -> Arc<[SocketAddr]> {
+        let fallbacks = system.iter().filter(|other| self.is_wildcard && **other != self.address);
+        std::iter::once(self.address).chain(fallbacks.copied()).collect()
+    }
+}
+
+impl HostServers {
+    /// The server at one of the network's gateways. A server bound to that address is preferred to a
+    /// wildcard, and then the gateway of the client's subnet to others.
+    pub(super) fn find(
+        &mut self,
+        (network, client): (&Network, IpAddr),
+        model: &Model,
+        helper: &PrivilegedHelper,
+        now: Duration,
+    ) -> Option<HostServer> {
+        if now >= self.due {
+            self.due = now.saturating_add(REFRESH_INTERVAL);
+            self.refresh(model, helper);
+        }
+        let servers = network.subnets.iter().filter_map(|subnet| {
+            Some((self.at(subnet.gateway?, helper)?, subnet.prefix.contains(&client)))
+        });
+        let best = servers.min_by_key(|(server, is_clients)| (server.is_wildcard, !is_clients));
+        best.map(|(server, _)| server)
+    }
+
+    fn refresh(&mut self, model: &Model, helper: &PrivilegedHelper) {
+        let Ok(listeners) = helper.ask(udp_listeners) else { return };
+        let sockets = listeners.iter().map(|listener| listener.address);
+        let addresses = sockets.filter(|socket| socket.port() == PORT).map(|socket| socket.ip());
+        self.bound = addresses.filter(|address| !is_published(model, *address)).collect();
+        self.local.clear();
+    }
+
+    fn at(&mut self, gateway: IpAddr, helper: &PrivilegedHelper) -> Option<HostServer> {
+        let covers = |any: &IpAddr| any.is_unspecified() && (any.is_ipv6() || gateway.is_ipv4());
+        let is_wildcard = !self.bound.contains(&gateway);
+        if is_wildcard && !self.bound.iter().any(covers) {
+            return None;
+        }
+        let address = SocketAddr::new(gateway, PORT);
+        let ask = || helper.ask(move || is_local(address)).unwrap_or(false);
+        self.local.entry(gateway).or_insert_with(ask).then_some(HostServer { address, is_wildcard })
+    }
+}
+
+/// Whether the socket at `address` is heddle's own, for a published port. Its backend may use the
+/// gateway as its upstream, which would be a forwarding loop.
+fn is_published(model: &Model, address: IpAddr) -> bool {
+    model.services.values().flat_map(|service| &service.ports).any(|port| {
+        let at = port.published.and_then(|published| published.address);
+        port.protocol == protocol::UDP
+            && port.published_ports().is_some_and(|ports| ports.contains(&PORT))
+            && at.map_or(address.is_unspecified(), |at| at == address)
+    })
+}
+
+/// Whether the host has the address: the kernel then selects it as the source too. Otherwise a query
+/// would go to another machine, or through a `parent` device back to heddle. Sends nothing.
+fn is_local(server: SocketAddr) -> bool {
+    let any: IpAddr =
+        if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let source = UdpSocket::bind((any, 0))
+        .and_then(|socket| socket.connect(server).and_then(|()| socket.local_addr()));
+    source.is_ok_and(|source| source.ip() == server.ip())
+}
+
+const PORT: u16 = 53;
+/// The list of sockets is read at most this often, and only for a query that is to be forwarded.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
