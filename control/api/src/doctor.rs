@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use cluster::Liveness;
 use config::Config;
 use daemon::Daemon;
-use doctor::{Device, Setup};
+use doctor::{Device, Setup, SpoofingEndpoint};
 use hyper::StatusCode;
 use protocols::path_probe::{PathResult, TICK};
 use protocols::pmtu::State;
@@ -14,6 +14,18 @@ use serde::{Deserialize, Serialize};
 use super::Api;
 use super::response::ApiResponse;
 use crate::show;
+
+/// The body of the response to `GET /v1/doctor`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[non_exhaustive]
+pub struct DoctorInput {
+    /// What heddle needs from its host.
+    #[serde(flatten)]
+    pub setup: Setup,
+    /// The endpoints whose packets anti-spoofing drops.
+    #[serde(default)]
+    pub spoofing: Vec<SpoofingEndpoint>,
+}
 
 /// The body of the response to `POST /v1/doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -26,12 +38,13 @@ impl Api {
     /// Describes what the daemon needs from its host.
     pub(crate) async fn setup(&self) -> Result<ApiResponse, ApiResponse> {
         let mut setup = setup(&self.daemon.borrow());
+        let spoofing = self.daemon.borrow().switch().spoofing.findings().map(Into::into).collect();
         let netns = self.daemon.borrow().host().netns.clone();
         // Finding the owner of a port reads all of /proc, so requests take turns.
         let _turn = self.doctor.lock().await;
         let completed = tokio::task::spawn_blocking(move || {
             doctor::find_conflicts(&mut setup.ports, &netns);
-            setup
+            DoctorInput { setup, spoofing }
         });
         completed.await.map(ApiResponse::ok).map_err(|error| {
             ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, error.to_string())

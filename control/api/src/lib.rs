@@ -62,7 +62,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Mutex, Notify, Semaphore};
 use tokio::task::JoinSet;
 
-pub use self::doctor::ProbedPaths;
+pub use self::doctor::{DoctorInput, ProbedPaths};
 
 /// Timeout for a client to send its request and to read a response.
 pub const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);

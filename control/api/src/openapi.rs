@@ -332,7 +332,7 @@ fn of_process() -> Vec<Call> {
                 "get",
                 "/v1/doctor",
                 "Get what heddle needs from its host.",
-                schema::<doctor::Setup>(),
+                schema::<crate::DoctorInput>(),
             )
         },
         Call::new(

@@ -9,6 +9,7 @@
 //! | `host` | devices, IP forwarding and subnets |
 //! | `firewall`, `ports`, `resolvers` | foreign firewall rules, port conflicts, upstream DNS servers |
 //! | `peers`, `probes` | the paths to peers; the probes that need no daemon |
+//! | `spoofing` | endpoints whose packets anti-spoofing drops |
 #![forbid(unsafe_code)]
 
 mod firewall;
@@ -20,6 +21,7 @@ mod probes;
 mod report;
 mod resolvers;
 mod setup;
+mod spoofing;
 
 use std::io;
 use std::time::Duration;
@@ -30,6 +32,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 pub use ports::{Port, Purpose, find_conflicts};
 pub use report::{Check, Report, Status};
 pub use setup::{Device, Network, Peer, Setup, Unrouted, assumed_config, plan};
+pub use spoofing::SpoofingEndpoint;
 
 /// The timeout of every connection and query. They all run concurrently.
 const TIMEOUT: Duration = Duration::from_secs(3);

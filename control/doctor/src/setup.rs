@@ -16,7 +16,7 @@ use switch::underlay_link::look_at;
 
 use crate::ports::{self, Port};
 
-/// What heddle needs from its host. The body of `GET /v1/doctor`.
+/// What heddle needs from its host. `GET /v1/doctor` returns it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Setup {

@@ -4,10 +4,10 @@
 use std::io::ErrorKind;
 use std::path::Path;
 
-use api::ProbedPaths;
+use api::{DoctorInput, ProbedPaths};
 use client::Client;
 use config::Config;
-use doctor::{Check, Daemon, Report, Setup, Status};
+use doctor::{Check, Daemon, Report, Setup, SpoofingEndpoint, Status};
 use hyper::Method;
 use protocols::path_probe::{self, PathResult};
 use serde_json::json;
@@ -83,12 +83,13 @@ fn gather(
 /// Gets the setup and the results of path probes from the daemon at `api`.
 fn ask(api: &Path, checks: &mut Vec<Check>) -> Result<Option<(Setup, Daemon)>, client::Error> {
     let (client, check) = (Client::new(api)?, Check::new("daemon", api.display()));
-    let setup: Setup = serde_json::from_value(client.fetch(PATH)?)?;
+    let DoctorInput { setup, spoofing, .. } = serde_json::from_value(client.fetch(PATH)?)?;
     if setup.netns != Setup::current_netns() {
         checks.push(check.fail("runs in another network namespace", "run `heddle doctor` there"));
         return Ok(None);
     }
     checks.push(check.ok("running; its objects are checked in place of the file"));
+    checks.extend(spoofing.iter().map(SpoofingEndpoint::check));
     let paths = probe(&client).map_err(|error| format!("cannot send probes: {error}"));
     Ok(Some((setup, Daemon::Running(paths))))
 }

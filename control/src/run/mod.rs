@@ -3,6 +3,7 @@
 
 mod api_server;
 mod docker;
+mod spoofing;
 
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -246,5 +247,7 @@ fn housekeeping(daemon: &mut Daemon) -> Result<(), SwitchError> {
     daemon.report_usage();
     daemon.fit_in();
     daemon.introduce();
-    daemon.switch_mut().tend()
+    daemon.switch_mut().tend()?;
+    spoofing::log_findings(daemon);
+    Ok(())
 }

@@ -14,6 +14,7 @@
 //! | [`host_network`] | routes, NAT and published ports in the host's kernel |
 //! | `parents` | Linux bridges, and ipvlan on parents |
 //! | [`duplicates`] | duplicate and flapping MAC addresses |
+//! | [`spoofing`] | endpoints whose packets anti-spoofing drops |
 //! | `handoff` | state kept across a hot restart |
 #![forbid(unsafe_code)]
 
@@ -36,6 +37,7 @@ pub mod plane;
 mod reconcile;
 mod rerouted;
 pub mod sa;
+pub mod spoofing;
 pub mod underlay_link;
 
 pub use error::SwitchError;
@@ -63,6 +65,7 @@ use parents::Parents;
 use path_mtu::PmtuTracker;
 use plane::{Plane, PlaneHandoff, Ports, Settings};
 use sa::static_keys::StaticSa;
+use spoofing::Spoofing;
 use underlay_link::look_at;
 
 /// The switch as control runs it.
@@ -90,6 +93,8 @@ pub struct Switch {
     examined: BackendHealth,
     /// Addresses that were seen in two places.
     duplicates: Duplicates,
+    /// Endpoints whose packets anti-spoofing drops.
+    pub spoofing: Spoofing,
     /// Who has how many connections.
     loads: ConntrackUsage,
     /// Whether the underlay was served when it was last looked after.
@@ -139,6 +144,7 @@ impl Switch {
             snooper,
             examined: BackendHealth::default(),
             duplicates,
+            spoofing: Spoofing::default(),
             loads,
             host_network: HostNetwork::open(&config.host.state, config.outside.clone()),
             parents: Parents::new(&instance, &config.host.state),

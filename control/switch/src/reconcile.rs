@@ -26,6 +26,7 @@ impl Switch {
         self.restrain()?;
         let now = self.plane.now().tick();
         self.duplicates.follow(self.plane.duplicates(), self.inventory.model(), now);
+        self.spoofing.sample(&self.ports, self.inventory.model(), now);
         Ok(())
     }
 

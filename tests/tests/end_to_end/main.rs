@@ -1,6 +1,7 @@
 //! heddle as its users have it: the binary, in namespaces that stand for hosts and containers. One program, since
 //! linking one for each file would take longer than most of them run.
 
+mod anti_spoof;
 mod api;
 mod attack;
 mod bridge;

@@ -5,6 +5,7 @@
 //! each network only once, so the networks are kept in a state file.
 
 mod builtin_options;
+mod container_names;
 mod driver;
 mod endpoints;
 mod engine;
@@ -51,6 +52,7 @@ use driver::Driver;
 use error::{DriverError, Result};
 use state::StateFile;
 
+pub use container_names::container_names;
 pub use node_setup::NodeSetup;
 pub use services::Watcher;
 pub use swarm::Scope;

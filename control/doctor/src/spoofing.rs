@@ -1,0 +1,66 @@
+//! Endpoints whose packets anti-spoofing drops. Only a running daemon knows them.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use switch::spoofing::Finding;
+
+use crate::Check;
+
+/// An endpoint that has used an address other than its own within the last hour.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct SpoofingEndpoint {
+    /// The endpoint's name.
+    pub name: String,
+    /// The name of its Docker container, or else its first alias; null if neither is known.
+    pub container: Option<String>,
+    /// Its network's name.
+    pub network: String,
+    /// Its own addresses.
+    pub addresses: Vec<IpAddr>,
+    /// The packets that anti-spoofing has dropped at its port.
+    pub packets: u64,
+}
+
+impl SpoofingEndpoint {
+    /// The option that allows other addresses.
+    pub const FIX: &str = "if it needs further addresses, as keepalived does, set `anti_spoof = false` \
+                           on the network (Docker: create the network with `-o anti_spoof=false`)";
+
+    /// The warning of `heddle doctor`.
+    pub fn check(&self) -> Check {
+        let subject = self.container.as_ref().unwrap_or(&self.name);
+        Check::new("anti_spoof", subject).warn(self.description(), Self::FIX)
+    }
+
+    /// A sentence that names the container and says what was dropped.
+    pub fn description(&self) -> String {
+        let Self { name, container, network, addresses, packets } = self;
+        let sender = match container {
+            Some(container) => format!("container {} (endpoint {name})", container.escape_debug()),
+            None => format!("endpoint {name}"),
+        };
+        let own: Vec<_> = addresses.iter().map(IpAddr::to_string).collect();
+        let own = if own.is_empty() { "none".to_owned() } else { own.join(", ") };
+        format!(
+            "{sender} in network {network} uses an address other than its own ({own}); \
+             packets dropped by anti-spoofing: {packets}"
+        )
+    }
+}
+
+impl From<Finding> for SpoofingEndpoint {
+    fn from(finding: Finding) -> Self {
+        let spec = &finding.endpoint.spec;
+        Self {
+            name: spec.name.clone(),
+            container: finding.container.get().or(spec.aliases.first()).cloned(),
+            network: spec.network.clone(),
+            addresses: finding.endpoint.addresses.iter().map(IpNet::addr).collect(),
+            packets: finding.packets,
+        }
+    }
+}

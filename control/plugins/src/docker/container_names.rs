@@ -1,0 +1,49 @@
+//! Finds the containers of Docker's endpoints, which Docker does not name to a network driver.
+
+use std::collections::HashMap;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde_json::json;
+use tokio::time::timeout;
+
+use super::driver::object_name;
+use super::engine::Engine;
+
+/// The names of the running containers of the engine at `socket`, by heddle's names for their
+/// endpoints. Empty if the engine does not answer within three seconds.
+pub async fn container_names(socket: &Path) -> HashMap<String, String> {
+    let (engine, all) = (Engine::at(socket), json!({}));
+    let listed = timeout(TIMEOUT, engine.list::<Container>("/containers/json", &all)).await;
+    let mut names = HashMap::new();
+    for container in listed.ok().and_then(Result::ok).unwrap_or_default() {
+        // The other names are those of legacy links: `/web/db`.
+        let all = container.names.iter().map(|name| name.trim_start_matches('/'));
+        let Some(name) = all.min_by_key(|name| name.contains('/')) else { continue };
+        let endpoints = container.network_settings.networks.values();
+        names.extend(endpoints.map(|endpoint| (object_name(&endpoint.id), name.to_owned())));
+    }
+    names
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Container {
+    names: Vec<String>,
+    network_settings: NetworkSettings,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    networks: HashMap<String, Endpoint>,
+}
+
+#[derive(Deserialize)]
+struct Endpoint {
+    #[serde(rename = "EndpointID")]
+    id: String,
+}
+
+const TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,0 +1,150 @@
+//! Finds the endpoints whose packets anti-spoofing drops, from the drop counters of their ports.
+//!
+//! An ARP or neighbour discovery message that claims another address counts at once. Packets with
+//! another source address count only above a rate: a kernel whose IPv6 link-local address does not
+//! follow from its MAC address (RFC 7217) sends router solicitations from it for as long as it runs.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use dataplane::drops::Reason;
+use dataplane::ids::PortId;
+use dataplane::time::Tick;
+use model::{Endpoint, Model};
+use pipelines::drops::{SPOOFED_ARP, SPOOFED_IP, SPOOFED_MAC, SPOOFED_ND};
+
+use crate::plane::{Owner, Port, Ports};
+
+/// The endpoints that have had packets dropped by anti-spoofing.
+#[derive(Debug, Default)]
+pub struct Spoofing {
+    records: BTreeMap<PortId, Record>,
+    /// When the counters were last read.
+    sampled: Option<Tick>,
+}
+
+/// An endpoint that uses an address which is not its own.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Finding {
+    /// The endpoint.
+    pub endpoint: Arc<Endpoint>,
+    /// The name of its container. Clones share it, so that a later look-up can set it.
+    pub container: Arc<OnceLock<String>>,
+    /// The packets that anti-spoofing has dropped at its port.
+    pub packets: u64,
+}
+
+#[derive(Debug)]
+struct Record {
+    endpoint: Arc<Endpoint>,
+    container: Arc<OnceLock<String>>,
+    drops: Drops,
+    /// A leaky bucket of the drops in [`Drops::sources`], in seconds.
+    bucket_secs: u64,
+    /// When drops last counted as the use of another address.
+    detected: Option<Tick>,
+    is_reported: bool,
+}
+
+/// The anti-spoofing counters of a port.
+#[derive(Debug, Clone, Copy, Default)]
+struct Drops {
+    /// ARP and neighbour discovery messages that claim another address.
+    claims: u64,
+    /// Packets from another IP or MAC address.
+    sources: u64,
+}
+
+impl Spoofing {
+    /// The endpoints that have used another address within the last hour.
+    pub fn findings(&self) -> impl Iterator<Item = Finding> {
+        self.records.values().filter_map(Record::finding)
+    }
+
+    /// The findings about endpoints that no earlier call has returned.
+    pub fn take_unreported(&mut self) -> Vec<Finding> {
+        let unreported = self.records.values_mut().filter(|record| !record.is_reported);
+        let take = |record: &mut Record| record.finding().inspect(|_| record.is_reported = true);
+        unreported.filter_map(take).collect()
+    }
+
+    /// Reads the counters. Call it about once per second.
+    pub(crate) fn sample(&mut self, ports: &Ports, model: &Model, now: Tick) {
+        // The first sample has the counts from before a hot restart, whose rate is unknown.
+        let elapsed_secs = self.sampled.replace(now).map_or(u32::MAX, |last| last.age(now));
+        let mut previous = std::mem::take(&mut self.records);
+        for (id, port) in ports.iter() {
+            let (Owner::Endpoint(endpoint), drops) = (&port.owner, Drops::of(port)) else {
+                continue;
+            };
+            if drops.total() == 0 {
+                continue;
+            }
+            let known = previous
+                .remove(id)
+                .filter(|known| known.endpoint.generation == endpoint.generation);
+            let mut record = known.unwrap_or_else(|| Record::new(endpoint));
+            record.endpoint = Arc::clone(endpoint);
+            record.update(drops, elapsed_secs, now);
+            let network = model.networks.get(&endpoint.spec.network);
+            if !network.is_some_and(|network| network.spec.anti_spoof) {
+                record.detected = None;
+            }
+            self.records.insert(*id, record);
+        }
+    }
+}
+
+impl Record {
+    fn new(endpoint: &Arc<Endpoint>) -> Self {
+        Self {
+            endpoint: Arc::clone(endpoint),
+            container: Arc::default(),
+            drops: Drops::default(),
+            bucket_secs: 0,
+            detected: None,
+            is_reported: false,
+        }
+    }
+
+    fn update(&mut self, drops: Drops, elapsed_secs: u32, now: Tick) {
+        let before = std::mem::replace(&mut self.drops, drops);
+        let added = drops.sources.saturating_sub(before.sources).saturating_mul(SOLICITATION_SECS);
+        let level = self.bucket_secs.saturating_add(added).saturating_sub(elapsed_secs.into());
+        self.bucket_secs = level.min(BUCKET_SECS);
+        if drops.claims > before.claims || level > BUCKET_SECS {
+            self.detected = Some(now);
+        }
+        self.detected = self.detected.filter(|last| last.age(now) <= FINDING_TTL_SECS);
+    }
+
+    fn finding(&self) -> Option<Finding> {
+        self.detected.map(|_| Finding {
+            endpoint: Arc::clone(&self.endpoint),
+            container: Arc::clone(&self.container),
+            packets: self.drops.total(),
+        })
+    }
+}
+
+impl Drops {
+    fn of(port: &Port) -> Self {
+        let sum = |reasons: [Reason; 2]| -> u64 {
+            let workers = port.counters.iter();
+            workers.flat_map(|worker| reasons.map(|reason| worker.drops.of(reason).read())).sum()
+        };
+        Self { claims: sum([SPOOFED_ARP, SPOOFED_ND]), sources: sum([SPOOFED_IP, SPOOFED_MAC]) }
+    }
+
+    fn total(self) -> u64 {
+        self.claims + self.sources
+    }
+}
+
+/// The interval between router solicitations (RFC 4861, section 10).
+const SOLICITATION_SECS: u64 = 4;
+/// Two packets: three within two seconds exceed it.
+const BUCKET_SECS: u64 = 2 * SOLICITATION_SECS;
+/// Seconds that a finding is kept after the last drop that counted.
+const FINDING_TTL_SECS: u32 = 3600;
