@@ -1,8 +1,10 @@
-//! What networks need of the host beyond sockets on their parents: a Linux bridge, or the MAC address
-//! translation of ipvlan. Both stay while heddle is down.
+//! What networks need of the host beyond sockets on their parents: a Linux bridge, the MAC address
+//! translation of ipvlan, and the connection to the host's macvlan devices. All stay while heddle is down.
 
 mod bridge;
+mod filters;
 mod ipvlan;
+mod macvlan;
 
 use std::path::Path;
 
@@ -12,17 +14,23 @@ use crate::Switch;
 use bridge::Bridges;
 pub(crate) use bridge::taken_bridges;
 use ipvlan::Translations;
+use macvlan::Macvlans;
 
 /// The bridges and translations that are in place.
 #[derive(Debug)]
 pub(crate) struct Parents {
     bridges: Bridges,
     translations: Translations,
+    macvlans: Macvlans,
 }
 
 impl Parents {
     pub(crate) fn new(instance: &str, state: &Path) -> Self {
-        Self { bridges: Bridges::new(instance), translations: Translations::new(instance, state) }
+        Self {
+            bridges: Bridges::new(instance),
+            translations: Translations::new(instance, state),
+            macvlans: Macvlans::new(instance, state),
+        }
     }
 }
 
@@ -32,5 +40,6 @@ impl Switch {
     pub(crate) fn follow_parents(&mut self, model: &Model, has_link_events: bool) {
         self.parents.bridges.follow(model, &self.host_network, has_link_events);
         self.parents.translations.follow(model);
+        self.parents.macvlans.follow(model, &self.ports);
     }
 }

@@ -1,22 +1,23 @@
 //! MAC address translation on a parent, with the effect of ipvlan's L2 mode: on the wire, endpoints
 //! have the parent's address. Two tc programs do it (`dataplane/xdp/ipvlan.c`), and stay when heddle exits.
 
-use std::collections::HashSet;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, AsRawFd};
 
 use aya::include_bytes_aligned;
-use aya_obj::Object;
-use rustix::io::Errno;
-use thiserror::Error;
 use zerocopy::{Immutable, IntoBytes};
 
-use super::netlink::{self, Link, Netlink};
-use crate::bpf::{self, Instruction, ProgramType};
+use super::netlink::{Link, Netlink};
+pub use super::tc::Error;
+use super::tc::Programs;
+use crate::bpf;
 use crate::ids::MacAddr;
 use crate::wire::vlan::Vid;
 
-static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/ipvlan.o");
+static PROGRAMS: Programs = Programs {
+    object: include_bytes_aligned!("../../xdp/ipvlan.o"),
+    egress: "heddle_to_lan",
+    ingress: "heddle_from_lan",
+};
 
 /// An endpoint or a gateway whose MAC address is translated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -27,20 +28,6 @@ pub struct Station {
     pub mac: MacAddr,
     /// The IP addresses by which incoming frames are recognised as its own.
     pub addresses: Vec<IpAddr>,
-}
-
-/// Why a parent does not translate.
-#[derive(Debug, Error)]
-pub enum Error {
-    /// The embedded object cannot be read.
-    #[error("the ipvlan programs are damaged: {0}")]
-    Object(String),
-    /// The kernel refused a program or its map.
-    #[error("the kernel refuses the ipvlan programs: {0}")]
-    Refused(#[from] Errno),
-    /// The kernel lacks `clsact` or `cls_bpf`, or the device is gone.
-    #[error(transparent)]
-    Netlink(#[from] netlink::Error),
 }
 
 #[derive(IntoBytes, Immutable)]
@@ -55,7 +42,7 @@ struct Key {
 /// the same `handle`. [`Netlink::remove_classifiers`] ends it.
 ///
 /// # Errors
-/// [`enum@Error`].
+/// [`Error`].
 pub fn attach(
     netlink: &mut Netlink,
     parent: &Link,
@@ -63,20 +50,7 @@ pub fn attach(
     stations: &[Station],
 ) -> Result<(), Error> {
     let entries: Vec<_> = stations.iter().flat_map(|own| own.entries(parent.mac)).collect();
-    let map = bpf::hash_map(&entries)?;
-    let mut object = Object::parse(OBJECT).map_err(|error| Error::Object(error.to_string()))?;
-    let maps = std::mem::take(&mut object.maps);
-    let descriptors = maps.iter().map(|(name, own)| (name.as_str(), map.as_raw_fd(), own));
-    let relocated = object.relocate_maps(descriptors, &HashSet::new());
-    relocated.map_err(|error| Error::Object(error.to_string()))?;
-    for (is_ingress, name) in [(false, "heddle_to_lan"), (true, "heddle_from_lan")] {
-        let function = object.functions.values().find(|function| function.name == name);
-        let function = function.ok_or_else(|| Error::Object(name.to_owned()))?;
-        let code: Vec<_> = function.instructions.iter().map(Instruction::from).collect();
-        let program = bpf::load(ProgramType::Classifier, name, &code)?;
-        netlink.set_last_classifier((parent.index, is_ingress), handle, program.as_fd(), name)?;
-    }
-    Ok(())
+    PROGRAMS.attach(netlink, parent.index, handle, &bpf::hash_map(&entries)?)
 }
 
 impl Station {

@@ -35,6 +35,7 @@ mod kinds;
 mod lab;
 mod limits;
 mod loops;
+mod macvlan;
 mod many;
 mod metrics;
 mod multicast;

@@ -2,26 +2,24 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::path::Path;
 
 use base::hash::fnv1a;
 use config::ParentKind;
 use dataplane::device::ipvlan::{self, Station};
-use dataplane::device::netlink::{self, Netlink};
+use dataplane::device::netlink::Netlink;
 use dataplane::ids::MacAddr;
 use dataplane::wire::ipv6::link_local;
 use ipnet::IpNet;
 use model::{Model, Network};
 use pipelines::tables::trunk::Tagging;
 
+use super::filters::{Error, Filters};
+
 /// The translations of one instance.
 #[derive(Debug)]
 pub(super) struct Translations {
-    /// The handle of its tc filters. It is even, and those of offload are odd.
-    handle: u32,
-    /// The directory with an empty file for each parent that has them, named like the device.
-    records: PathBuf,
+    filters: Filters,
     /// By parent; `None` until those of an earlier process have been looked for.
     applied: Option<BTreeMap<String, Translation>>,
 }
@@ -33,27 +31,17 @@ struct Translation {
     stations: Vec<Station>,
 }
 
-#[derive(Debug, thiserror::Error)]
-enum Error {
-    #[error(transparent)]
-    Program(#[from] ipvlan::Error),
-    #[error(transparent)]
-    Netlink(#[from] netlink::Error),
-    #[error(transparent)]
-    Record(#[from] io::Error),
-}
-
 impl Translations {
     pub(super) fn new(instance: &str, state: &Path) -> Self {
         let handle = u32::try_from(fnv1a(instance.bytes()) >> 34).unwrap_or_default() << 2 | 2;
-        Self { handle, records: state.join("ipvlan"), applied: None }
+        Self { filters: Filters { handle, records: state.join("ipvlan") }, applied: None }
     }
 
     pub(super) fn follow(&mut self, model: &Model) {
         let mut wanted = wanted(model);
         let before = self.applied.take();
         if before.as_ref().is_none_or(|before| !before.keys().eq(wanted.keys())) {
-            self.remove_others(&wanted);
+            self.filters.retain(|parent| wanted.contains_key(parent));
         }
         for (parent, translation) in &mut wanted {
             let before = before.as_ref().and_then(|before| before.get(parent));
@@ -74,29 +62,10 @@ impl Translations {
         let Some(link) = netlink.link(parent)? else { return Ok(()) };
         translation.device = Some((link.index, link.mac));
         if before != Some(translation) {
-            fs::create_dir_all(&self.records)?;
-            fs::write(self.records.join(parent), "")?;
-            ipvlan::attach(&mut netlink, &link, self.handle, &translation.stations)?;
+            self.filters.record(parent)?;
+            ipvlan::attach(&mut netlink, &link, self.filters.handle, &translation.stations)?;
         }
         Ok(())
-    }
-
-    fn remove_others(&self, wanted: &BTreeMap<String, Translation>) {
-        for record in fs::read_dir(&self.records).into_iter().flatten().flatten() {
-            let parent = record.file_name().to_string_lossy().into_owned();
-            let remove = || -> Result<(), Error> {
-                let mut netlink = Netlink::open()?;
-                if let Some(link) = netlink.link(&parent)? {
-                    netlink.remove_classifiers(link.index, self.handle)?;
-                }
-                Ok(fs::remove_file(record.path())?)
-            };
-            if !wanted.contains_key(&parent)
-                && let Err(error) = remove()
-            {
-                tracing::warn!(parent, %error, "cannot remove the tc filters of ipvlan");
-            }
-        }
     }
 }
 

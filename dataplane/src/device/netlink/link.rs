@@ -5,8 +5,8 @@ use std::os::fd::{AsFd, AsRawFd};
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{
-    InfoBridge, InfoData, InfoKind, InfoVeth, InfoVlan, LinkAttribute, LinkFlags, LinkInfo,
-    LinkLayerType, LinkMessage, VlanProtocol,
+    InfoBridge, InfoData, InfoKind, InfoMacVlan, InfoVeth, InfoVlan, LinkAttribute, LinkFlags,
+    LinkInfo, LinkLayerType, LinkMessage, MacVlanMode, VlanProtocol,
 };
 use rustix::io::Errno;
 
@@ -103,6 +103,18 @@ impl Netlink {
         let subject = Subject { operation: "list", device: "devices" };
         let found = self.dump(subject, &RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
         Ok(found.into_iter().filter_map(parse).collect())
+    }
+
+    /// The namespace's macvlan devices in bridge mode.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn bridged_macvlans(&mut self) -> Result<Vec<Link>, Error> {
+        let subject = Subject { operation: "list", device: "macvlan devices" };
+        // The kernel leaves out other kinds, unless the macvlan module is not loaded.
+        let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::MacVlan)]);
+        let found = self.dump(subject, &RouteNetlinkMessage::GetLink(message(0, vec![kind])))?;
+        Ok(found.into_iter().filter(is_bridged_macvlan).filter_map(parse).collect())
     }
 
     /// Sets a device up.
@@ -370,6 +382,17 @@ fn parse(message: RouteNetlinkMessage) -> Option<Link> {
         }
     }
     Some(link)
+}
+
+fn is_bridged_macvlan(message: &RouteNetlinkMessage) -> bool {
+    let RouteNetlinkMessage::NewLink(message) = message else { return false };
+    let is_bridged = |info: &LinkInfo| {
+        matches!(info, LinkInfo::Data(InfoData::MacVlan(settings))
+            if settings.contains(&InfoMacVlan::Mode(MacVlanMode::Bridge)))
+    };
+    message.attributes.iter().any(
+        |attribute| matches!(attribute, LinkAttribute::LinkInfo(all) if all.iter().any(is_bridged)),
+    )
 }
 
 fn describe(link: &mut Link, info: &LinkInfo) {

@@ -1,0 +1,50 @@
+//! Bridges between heddle's stations on a parent and the host's macvlan devices there. Two tc programs
+//! do it (`dataplane/xdp/macvlan.c`), and stay when heddle exits.
+
+use aya::include_bytes_aligned;
+use zerocopy::{Immutable, IntoBytes};
+
+use super::netlink::Netlink;
+pub use super::tc::Error;
+use super::tc::Programs;
+use crate::bpf;
+use crate::ids::MacAddr;
+
+/// The most macvlan devices of one parent that receive the stations' multicast.
+pub const MAX_DEVICES: u16 = 64;
+
+static PROGRAMS: Programs = Programs {
+    object: include_bytes_aligned!("../../xdp/macvlan.o"),
+    egress: "heddle_macvlan",
+    ingress: "heddle_no_echo",
+};
+
+/// In the map, in place of a device's index.
+const STATION: u32 = 0;
+
+#[derive(IntoBytes, Immutable)]
+#[repr(C)]
+struct Key {
+    mac: [u8; 6],
+    position: u16,
+}
+
+/// Bridges between `stations` and `devices`, each with its index, on the parent with this index. It
+/// replaces an earlier call with the same `handle`. [`Netlink::remove_classifiers`] ends it.
+///
+/// # Errors
+/// [`Error`].
+pub fn attach(
+    netlink: &mut Netlink,
+    parent: u32,
+    handle: u32,
+    stations: &[MacAddr],
+    devices: &[(u32, MacAddr)],
+) -> Result<(), Error> {
+    let owners = stations.iter().map(|mac| (STATION, *mac)).chain(devices.iter().copied());
+    let owners = owners.map(|(owner, mac)| (Key { mac: mac.0, position: 0 }, owner));
+    let list = (1..=MAX_DEVICES).zip(devices);
+    let list = list.map(|(position, (index, _))| (Key { mac: [0; 6], position }, *index));
+    let entries: Vec<_> = owners.chain(list).collect();
+    PROGRAMS.attach(netlink, parent, handle, &bpf::hash_map(&entries)?)
+}
