@@ -121,12 +121,12 @@ impl Daemon {
 
     /// Logs what can have no effect in the configuration, but does not prevent its use.
     fn warn_of_mistakes(&self) {
-        let unresolved = model::check::unresolved_references(self.switch.inventory.model());
-        self.config
-            .mistakes()
-            .iter()
-            .chain(&unresolved)
-            .for_each(|warning| tracing::warn!("{warning}"));
+        let model = self.switch.inventory.model();
+        let (obsolete, unresolved) =
+            (model::check::obsolete_keys(model), model::check::unresolved_references(model));
+        for warning in [self.config.mistakes(), obsolete, unresolved].concat() {
+            tracing::warn!("{warning}");
+        }
     }
 
     fn warn_of_skipped(&self) {

@@ -252,13 +252,8 @@ impl Device {
 
 /// The traffic that AF_XDP on the underlay takes before the kernel sees it, with the verb.
 fn bypassed(underlay: &Underlay, takes_vxlan: bool) -> String {
-    let spec = &underlay.spec;
-    let kinds = [
-        ("VXLAN", takes_vxlan),
-        ("ESP", true),
-        ("published ports", spec.io == Transport::AfXdp || spec.direct_return),
-        ("egress", spec.masquerade),
-    ];
+    let kinds =
+        [("VXLAN", takes_vxlan), ("ESP", true), ("published ports", underlay.spec.direct_return)];
     let kinds: Vec<_> = kinds.into_iter().filter_map(|(kind, is)| is.then_some(kind)).collect();
     format!("{} {}", kinds.join(", "), if kinds.len() == 1 { "bypasses" } else { "bypass" })
 }
@@ -323,7 +318,7 @@ mod tests {
     #[test]
     fn an_underlay_on_af_xdp_says_what_it_bypasses() {
         for (key, io, expected) in [
-            ("io = \"af_xdp\"", "af_xdp, copy", Some("VXLAN, ESP, published ports bypass")),
+            ("io = \"af_xdp\"\nmasquerade = true", "af_xdp, copy", Some("VXLAN, ESP bypass")),
             ("direct_return = true", "af_xdp, copy", Some("VXLAN, ESP, published ports bypass")),
             ("", "af_xdp, zero-copy for ESP, udp for VXLAN", Some("ESP bypasses")),
             ("", "udp", None),

@@ -18,7 +18,7 @@ use ipnet::IpNet;
 use pipelines::tables::trunk::Tagging;
 
 use crate::{Desired, Endpoint, Inventory, Link, Model, PlanError, Uplink};
-pub use warnings::{rule_warnings, unknown_names, unresolved_references};
+pub use warnings::{obsolete_keys, rule_warnings, unknown_names, unresolved_references};
 
 /// What a configuration comes to on a host that has nothing yet. Its `Display` is for people.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -95,7 +95,8 @@ impl fmt::Display for Summary {
             let mut services = services.filter_map(|service| model.services.get(&service.name));
             services.try_for_each(|service| show_service(f, service))?;
         }
-        unresolved_references(model).iter().try_for_each(|sentence| writeln!(f, "\n{sentence}"))
+        let warnings = [obsolete_keys(model), unresolved_references(model)].concat();
+        warnings.iter().try_for_each(|sentence| writeln!(f, "\n{sentence}"))
     }
 }
 

@@ -113,9 +113,9 @@ impl Model {
             && self.networks.get(OUTSIDE).is_some_and(|link| !link.spec.isolated)
     }
 
-    /// Whether they are to be known there by the underlay's addresses.
+    /// Always false: egress goes through the host's kernel, also with `underlay.masquerade`.
     pub fn masquerades(&self) -> bool {
-        self.leads_out() && self.underlay.as_ref().is_some_and(|underlay| underlay.spec.masquerade)
+        false
     }
 
     /// Adds an endpoint, or changes it in a way that leaves it its station's address.

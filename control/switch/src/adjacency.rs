@@ -28,7 +28,7 @@ pub struct PeerPaths {
     hops: Option<BTreeMap<PortId, PeerRoute>>,
     /// Hosts outside that are reached by the underlay's port, if anybody leaves by it.
     beyond: Option<Arc<NextHops>>,
-    /// Whether endpoints do.
+    /// Has no effect: egress goes through the host's kernel.
     pub masquerades: bool,
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,

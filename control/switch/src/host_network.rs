@@ -16,7 +16,6 @@ use hostnet::{Host, Setup};
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
 use model::{Change, Model};
-use pipelines::tables::conntrack::snat::SNAT_PORTS;
 
 use crate::adjacency::PeerPaths;
 use crate::plane::{Device, Port, PublishedPort};
@@ -172,9 +171,6 @@ impl Switch {
                 let port = |&(protocol, port): &PublishedPort| (protocol, port..=port);
                 setup.bypassed.extend(self.ports.bypassed().iter().map(port));
             }
-            if model.masquerades() {
-                setup.bypassed.extend(setup::PROTOCOLS.map(|protocol| (protocol, SNAT_PORTS)));
-            }
             setup
         });
         self.host_network.seen = seen;
@@ -227,12 +223,7 @@ impl Switch {
     /// Chooses the published ports that AF_XDP takes. The XDP program cannot tell a client from a
     /// reply to a connection that has the same port, so a port waits until conntrack has none.
     fn choose_bypassed(&mut self, model: &Model) {
-        let underlay = model.underlay.as_ref();
-        let port = underlay.and_then(|underlay| self.ports.port(underlay.id));
-        let may_be_raw = underlay.is_some_and(|underlay| underlay.spec.direct_return)
-            || port.is_none_or(Port::is_raw);
-        let wanted =
-            underlay.filter(|_| may_be_raw).map(|underlay| self.ports.bypassable(underlay));
+        let wanted = model.underlay.as_ref().map(|underlay| self.ports.bypassable(underlay));
         let wanted = wanted.unwrap_or_default();
         let new = wanted.difference(self.ports.bypassed());
         let new: Vec<_> = new.map(|&(protocol, port)| (protocol, port..=port)).collect();

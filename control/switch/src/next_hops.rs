@@ -49,7 +49,7 @@ impl NextHopTracker {
         if !port.is_raw() && self.detour(model).is_some() {
             return leave_to_sockets(ways);
         }
-        if let Err(error) = self.look_beyond(underlay, ports, ways) {
+        if let Err(error) = self.look_beyond(underlay, ways) {
             tracing::warn!(%error, "cannot refresh routes to external hosts");
         }
         let anew = begun || ways.are_of_sockets();
@@ -124,16 +124,14 @@ impl NextHopTracker {
         Ok(true)
     }
 
-    /// Takes up who is reached outside, where endpoints or answers leave by the underlay's port.
+    /// Follows the next hops of external clients, for direct server return.
     fn look_beyond(
         &mut self,
         underlay: &Underlay,
-        ports: &Ports,
         ways: &mut PeerPaths,
     ) -> Result<(), netlink::Error> {
         let Some((_, follower)) = &mut self.following else { return Ok(()) };
-        ways.masquerades = ports.port(underlay.id).is_some_and(Port::masquerades);
-        if !ways.masquerades && !underlay.spec.direct_return {
+        if !underlay.spec.direct_return {
             if ways.beyond().is_some() {
                 ways.look_beyond(None);
                 follower.look_away()?;
@@ -146,10 +144,10 @@ impl NextHopTracker {
                 Ok(_) if ways.beyond().is_some() => {}
                 Ok(_) => {
                     let device = &underlay.spec.device;
-                    tracing::info!(device, "traffic to external hosts bypasses the kernel");
+                    tracing::info!(device, "direct server return is active");
                 }
                 Err(reason) => {
-                    tracing::warn!(%reason, "traffic to external hosts falls back to the kernel")
+                    tracing::warn!(%reason, "replies return through the ingress host instead of directly")
                 }
             }
             ways.look_beyond(beyond.ok());

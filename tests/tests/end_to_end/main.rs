@@ -19,7 +19,6 @@ mod docker_killed;
 mod docker_options;
 mod docker_restarts;
 mod doctor;
-mod egress_direct;
 mod egress_nat;
 mod explain;
 mod firewalls;

@@ -57,12 +57,8 @@ fn service(name: &str, ports: &[String], backends: &[String]) -> String {
     )
 }
 
-/// How clients reach the workers: through the kernel, and by AF_XDP.
-const PATHS: [&str; 2] = [
-    "",
-    "io = \"af_xdp\"
-",
-];
+/// How clients reach the workers: through the kernel, also beside AF_XDP, and by AF_XDP.
+const PATHS: [&str; 3] = ["", "io = \"af_xdp\"\n", "io = \"af_xdp\"\ndirect_return = true\n"];
 
 #[test]
 fn a_published_port_answers_on_every_host_and_backends_see_the_client() {
@@ -245,7 +241,7 @@ fn traceroute_ends_at_the_service() {
             for port in [&*published, &*nobody] {
                 let hops = hops(&client, &[by, "-p", port], entry);
                 // The host's kernel forwards, as it does to a Linux bridge.
-                let host = vec![&*text; if path.is_empty() { 2 } else { 1 }];
+                let host = vec![&*text; if path.contains("direct_return") { 1 } else { 2 }];
                 assert_eq!(hops, [&routers[..], &host].concat(), "{by} to port {port}, {path}");
             }
         }

@@ -52,8 +52,7 @@ pub(crate) const UNDERLAY: Schema = Schema::new(
         Key::new(
             "masquerade",
             Shape::Boolean,
-            "Perform egress NAT directly on this device, bypassing the host's kernel. Applies only \
-             with AF_XDP.",
+            "Obsolete, and without effect: egress always goes through the host's kernel.",
         )
         .or("false"),
         Key::new(

@@ -41,7 +41,7 @@ pub struct Underlay {
     /// Whether outer UDP checksums are computed over IPv4 by AF_XDP and flow offload. Over IPv6, and
     /// by sockets, they always are.
     pub udp_checksum: bool,
-    /// Whether endpoints reach hosts outside by it without the host's kernel, where AF_XDP drives it.
+    /// Obsolete: earlier versions bypassed the host's kernel for egress with it.
     pub masquerade: bool,
     /// Whether answers for clients of published ports leave by it whichever host they came to: the network has to let
     /// other hosts' addresses pass.

@@ -85,6 +85,10 @@ fn a_check_says_what_is_done_on_the_host() {
         "{internal}"
     );
     assert!(!said("[outside]\nmasquerade = false\n").contains("nftables"));
+    for (value, warnings) in [(true, 1), (false, 0)] {
+        let summary = said(&format!("[underlay]\ndevice = \"eth0\"\nmasquerade = {value}\n"));
+        assert_eq!(summary.matches("underlay.masquerade").count(), warnings, "{summary}");
+    }
 }
 
 #[test]

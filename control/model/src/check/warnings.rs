@@ -1,4 +1,5 @@
-//! Warnings about references that lead nowhere. The object may be created later, or the name may be misspelt.
+//! Warnings about obsolete keys, and about references that lead nowhere: the object may be created later, or
+//! the name may be misspelt.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,16 @@ use dataplane::ids::SegmentId;
 
 use crate::{Model, Service};
 
-/// One warning for each such reference in an access rule, a mirror or a service of this host.
+/// One warning for each key that is accepted, but has no effect any more.
+pub fn obsolete_keys(model: &Model) -> Vec<String> {
+    let masquerade = model.underlay.iter().filter(|underlay| underlay.spec.masquerade).map(|_| {
+        "underlay.masquerade no longer bypasses the kernel: egress goes through the host's kernel and its \
+         firewall; remove the key"
+    });
+    masquerade.map(str::to_owned).collect()
+}
+
+/// One warning for each unresolved reference in an access rule, a mirror or a service of this host.
 pub fn unresolved_references(model: &Model) -> Vec<String> {
     let mut sentences = Vec::new();
     let networks = model.networks.values().map(|one| (one.id, &one.spec.name, &one.spec.acl));

@@ -1,5 +1,5 @@
-//! Compiles the two egress NAT paths: through the host's kernel, and directly through the underlay
-//! port.
+//! Compiles the paths to external hosts: egress through the host's kernel, and direct server return
+//! through the underlay port.
 
 use std::sync::Arc;
 
@@ -19,38 +19,29 @@ pub(super) fn put(tables: &mut Tables, model: &Model, ways: &PeerPaths) {
         tables.served += u64::from(tables.exit.is_some());
         tables.exit = exit.map(Arc::new);
     }
-    let direct = direct(tables, model, ways);
-    turn(tables, direct);
+    tables.direct = direct(model, ways).map(Arc::new);
 }
 
-/// The tables with the current direct egress routes of the underlay port; `None` if they are
+/// The tables with the current next hops for direct server return; `None` if they are
 /// unchanged.
 pub fn update_direct_egress(tables: &Tables, model: &Model, ways: &PeerPaths) -> Option<Tables> {
-    let direct = direct(tables, model, ways);
+    let direct = direct(model, ways);
     if tables.direct.as_deref() == direct.as_ref() {
         return None;
     }
     let mut tables = tables.clone();
-    turn(&mut tables, direct);
+    tables.direct = direct.map(Arc::new);
     Some(tables)
 }
 
-/// Connections end with the addresses by which they are known.
-fn turn(tables: &mut Tables, direct: Option<DirectEgress>) {
-    let own = |direct: &DirectEgress| direct.masquerades.then(|| direct.addresses.clone());
-    let before = tables.direct.as_deref().and_then(own);
-    tables.served += u64::from(before.is_some() && before != direct.as_ref().and_then(own));
-    tables.direct = direct.map(Arc::new);
-}
-
-fn direct(tables: &Tables, model: &Model, ways: &PeerPaths) -> Option<DirectEgress> {
+fn direct(model: &Model, ways: &PeerPaths) -> Option<DirectEgress> {
     let (underlay, hops) = model.underlay.as_ref().zip(ways.beyond())?;
     Some(DirectEgress {
         underlay: underlay.id,
         station: underlay.mac,
         addresses: underlay.addresses().map(Address::from).collect(),
         hops: Arc::clone(hops),
-        masquerades: ways.masquerades && tables.exit.is_some(),
+        masquerades: false,
         returns: underlay.spec.direct_return,
     })
 }

@@ -35,20 +35,38 @@ pub(super) struct ExpiryScan {
 }
 
 impl Plane {
-    /// Records the numbers of new networks and endpoints in conntrack.
+    /// Records the numbers of new networks and endpoints in conntrack, and the addresses of an underlay
+    /// whose inherited entries may be those of direct egress.
     pub(crate) fn record_owners(&mut self, changes: &[Change]) {
         self.conntrack.record_owners(changes);
+        for change in changes {
+            if let Change::UnderlayAdded(underlay) = change
+                && underlay.spec.masquerade
+            {
+                self.direct_egress = underlay.addresses().collect();
+            }
+        }
     }
 
     /// Makes the conntrack tables that `next` needs outlive the process, with the entries of an earlier one.
     pub(super) fn prepare_conntrack(&mut self, next: &Tables) -> Result<(), PlaneError> {
         let now = self.now().tick();
-        if self.conntrack.has_pinned_source() {
+        let is_pinned = self.conntrack.has_pinned_source();
+        if is_pinned {
             self.adoption_ends =
                 Some(now.after(if next.peers.is_empty() { 0 } else { ADOPTION_SECONDS }));
         }
-        if !self.conntrack.has_unused() || !self.conntrack.prepare(next.uses_conntrack(), now) {
+        if !self.conntrack.has_unused() {
             return Ok(());
+        }
+        let [nat, acl] = next.uses_conntrack();
+        // A handed table is copied only if it is needed.
+        let nat = nat || self.is_heir() && !self.direct_egress.is_empty();
+        if !self.conntrack.prepare([nat, acl], now) {
+            return Ok(());
+        }
+        if is_pinned {
+            self.move_direct_egress(next);
         }
         if !self.is_heir() {
             self.conntrack.pin();

@@ -92,7 +92,6 @@ pub(super) fn underlay_spec(underlay: &Underlay, model: &Model) -> PortSpec {
             sealed,
             vnis,
             published: BTreeSet::new(),
-            masquerades: false,
             direct_return: underlay.spec.direct_return,
         },
         load,

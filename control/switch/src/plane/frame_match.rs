@@ -4,12 +4,10 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, UdpSocket};
-use std::ops::RangeInclusive;
 
 use config::{FIRST_FOREIGN_SPI, Io, Transport};
 use dataplane::device::xdp::{self, PortRange, Rule, SpiPrefix};
 use dataplane::ids::{MacAddr, Vni};
-use pipelines::tables::conntrack::snat::SNAT_PORTS;
 use thiserror::Error;
 
 use super::io_backend::IoBackendError;
@@ -45,10 +43,8 @@ pub(super) struct Tunnels {
     pub(super) sealed: bool,
     /// Whose packets are heddle's; those of other networks may be the kernel's.
     pub(super) vnis: BTreeSet<Vni>,
-    /// The published ports that AF_XDP takes.
+    /// The published ports that AF_XDP takes for direct server return.
     pub(super) published: BTreeSet<(xdp::Transport, u16)>,
-    /// Whether endpoints are known outside by its addresses, at ports of their own.
-    pub(super) masquerades: bool,
     /// Whether published ports use direct server return.
     pub(super) direct_return: bool,
 }
@@ -107,12 +103,12 @@ impl FrameMatch<'_> {
 
     /// Whether published ports need AF_XDP: conntrack cannot follow direct server return.
     pub(super) fn publishes(&self) -> bool {
-        matches!(self, Self::Tunnels(_, tunnels) if tunnels.direct_return && !tunnels.published.is_empty())
+        matches!(self, Self::Tunnels(_, tunnels) if !tunnels.published.is_empty())
     }
 
     /// Whether workers send packets of clients through an underlay, besides tunnels.
     pub(super) fn sends_for_clients(&self) -> bool {
-        matches!(self, Self::Tunnels(_, tunnels) if tunnels.direct_return || tunnels.masquerades)
+        matches!(self, Self::Tunnels(_, tunnels) if tunnels.direct_return)
     }
 
     /// What an XDP program is to take of the device called `name`; `None` is everything.
@@ -129,32 +125,16 @@ impl FrameMatch<'_> {
             }
             Self::Tunnels(
                 _,
-                &Tunnels {
-                    address,
-                    other,
-                    port,
-                    sealed,
-                    ref vnis,
-                    ref published,
-                    masquerades,
-                    direct_return,
-                },
+                &Tunnels { address, other, port, sealed, ref vnis, ref published, .. },
             ) => {
                 let esp = sealed.then_some(Rule::Esp { address, spis: OUR_SPIS });
                 let clear = vnis.iter().map(|&vni| Rule::Vxlan { address, port, vni });
-                let rules = |transport, ports: RangeInclusive<u16>, other: Option<IpAddr>| {
-                    let ports = PortRange::new(*ports.start(), *ports.end());
+                let ports = published.iter().flat_map(|&(transport, port)| {
+                    let ports = PortRange::new(port, port);
                     let rule =
                         move |address| Some(Rule::Ports { address, transport, ports: ports? });
                     [address].into_iter().chain(other).filter_map(rule)
-                };
-                // The other IP version may need the proxy.
-                let second = other.filter(|_| direct_return);
-                let published =
-                    published.iter().flat_map(|&(one, port)| rules(one, port..=port, second));
-                let outward =
-                    [xdp::Transport::Tcp, xdp::Transport::Udp].into_iter().filter(|_| masquerades);
-                let ports = published.chain(outward.flat_map(|one| rules(one, SNAT_PORTS, other)));
+                });
                 Ok(Some(clear.chain(esp).chain(ports).collect()))
             }
         }
@@ -176,7 +156,6 @@ mod tests {
             sealed: true,
             vnis: BTreeSet::new(),
             published: BTreeSet::new(),
-            masquerades: false,
             direct_return: false,
         };
         let bridge =

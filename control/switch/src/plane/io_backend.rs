@@ -289,7 +289,6 @@ mod tests {
             sealed: false,
             vnis,
             published: BTreeSet::new(),
-            masquerades: false,
             direct_return: false,
         };
         for (kind, zero_copy, io, chosen) in [

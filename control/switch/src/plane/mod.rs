@@ -10,7 +10,7 @@
 //! | `conntrack_tables`, `connections` | conntrack's memory and pins; resets of ended connections |
 //! | `published`, `reserved`, `proxy` | published ports |
 //! | `offload`, `offload_programs` | flows that the kernel forwards |
-//! | `handoff`, `pause`, `takeover`, `inherit` | hot restart |
+//! | `handoff`, `pause`, `takeover`, `inherit`, `direct_egress` | hot restart |
 //!
 //! The store records a device before it is created and until it is gone, so a leftover device is
 //! removed at the next start at the latest. A removed port's queues are closed here and not by the
@@ -22,6 +22,7 @@ mod connections;
 mod conntrack_tables;
 mod derive_spec;
 mod device;
+mod direct_egress;
 mod engine_device;
 mod esp;
 mod fill;
@@ -56,6 +57,7 @@ mod xdp_stats;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -164,6 +166,8 @@ pub struct Plane {
     conntrack: ConntrackTables,
     /// When the connections of an earlier process are ended, unless the tables serve them by then.
     adoption_ends: Option<Tick>,
+    /// The addresses from which an earlier version may have had direct egress.
+    direct_egress: Vec<IpAddr>,
     /// Which services the connections are of: see [`Tables::served`].
     served: u64,
     expiry: connections::ExpiryScan,
@@ -277,6 +281,7 @@ impl Plane {
             lost_ports: RefCell::default(),
             conntrack,
             adoption_ends: None,
+            direct_egress: Vec::new(),
             served: 0,
             expiry: connections::ExpiryScan::default(),
             sweeper,

@@ -80,6 +80,9 @@ impl Plane {
     pub fn resume(&self) -> Result<(), WorkerError> {
         let left = if self.is_heir() { Reclaim::Free } else { Reclaim::All };
         self.conntrack.import_handed(self.now().tick());
+        if self.is_heir() {
+            self.move_direct_egress(&self.tables());
+        }
         let ledger = self.backstage.ledger();
         let lent = Arc::new(ledger.lent_by_all());
         self.workers.iter().try_for_each(|worker| worker.resume(ledger, &lent, left))?;

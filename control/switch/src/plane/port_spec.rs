@@ -222,7 +222,6 @@ mod tests {
                 sealed: false,
                 vnis: Vni::new(vni).into_iter().collect(),
                 published: BTreeSet::new(),
-                masquerades: false,
                 direct_return: false,
             },
             load: None,

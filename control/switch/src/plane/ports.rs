@@ -2,30 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Instant;
 
 use base::descriptors::{FdIndex, FdList};
-use base::host_listeners;
-use config::Transport;
 use dataplane::counters::PortCounters;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
 use hostnet::Publication;
 use model::device_location::DeviceLocation;
 use model::{Endpoint, Model, Network, Underlay, Uplink};
-use pipelines::tables::conntrack::snat::SNAT_PORTS;
 
 use super::derive_spec::{endpoint_spec, parent, transport, underlay_spec};
 use super::port::{Owner, Port};
 use super::port_spec::PortSpec;
 use super::reserved::{PortReservations, PublishedPort, Reservation};
 use super::{CountersByWorker, Plane, engine_device};
-
-/// Masquerading by other programs mostly uses ports from here on. AF_XDP would take its replies.
-const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 /// The ports that there are, by number.
 #[derive(Default)]
@@ -36,8 +30,6 @@ pub struct Ports {
     reserved: PortReservations,
     /// The published ports that AF_XDP takes, where it drives the underlay.
     bypassed: BTreeSet<PublishedPort>,
-    /// Whether the host leaves the ports to endpoints by which they are known outside; `None` while they need none.
-    are_free: Option<bool>,
 }
 
 impl Ports {
@@ -108,7 +100,7 @@ impl Ports {
         underlay: &Arc<Underlay>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        let wish = self.reserve(underlay_spec(underlay, model), model);
+        let wish = self.reserve(underlay_spec(underlay, model));
         self.add(plane, Owner::Underlay(Arc::clone(underlay)), wish)
     }
 
@@ -124,20 +116,13 @@ impl Ports {
         underlay: &Arc<Underlay>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        let wish = self.reserve(underlay_spec(underlay, model), model);
+        let wish = self.reserve(underlay_spec(underlay, model));
         self.alter(plane, Owner::Underlay(Arc::clone(underlay)), wish)
     }
 
     /// Adds the ports that AF_XDP takes from the host.
-    fn reserve(&mut self, mut wish: PortSpec, model: &Model) -> PortSpec {
+    fn reserve(&self, mut wish: PortSpec) -> PortSpec {
         if let PortSpec::Underlay { tunnels, .. } = &mut wish {
-            let are_free = || self.are_free.unwrap_or_else(are_free);
-            let is_published = self.reserved.reaches(*SNAT_PORTS.start());
-            if is_published && self.are_free.is_some() {
-                tracing::warn!("direct SNAT is disabled while a port from 61440 up is published");
-            }
-            self.are_free = (model.masquerades() && !is_published).then(are_free);
-            tunnels.masquerades = self.are_free == Some(true);
             let port = |&(protocol, port): &PublishedPort| (transport(protocol), port);
             tunnels.published = self.bypassed.iter().map(port).collect();
         }
@@ -169,17 +154,10 @@ impl Ports {
         self.reserved.redirected()
     }
 
-    /// The published ports that AF_XDP takes at the underlay's address, past the host's firewall. That has to be
-    /// asked for.
+    /// The published ports that AF_XDP takes at the underlay's address, past the host's firewall. Only
+    /// direct server return needs that.
     pub(crate) fn bypassable(&self, underlay: &Underlay) -> BTreeSet<PublishedPort> {
-        let is_possible = |((_, port), targets): &(PublishedPort, &[IpAddr])| {
-            let has_version = targets.iter().any(|to| to.is_ipv4() == underlay.address.is_ipv4());
-            underlay.spec.direct_return
-                || underlay.spec.io == Transport::AfXdp
-                    && has_version
-                    && *port < FIRST_EPHEMERAL_PORT
-        };
-        self.reserved.held_everywhere().filter(is_possible).map(|(port, _)| port).collect()
+        self.reserved.held_everywhere().filter(|_| underlay.spec.direct_return).collect()
     }
 
     /// Those that it takes.
@@ -346,15 +324,6 @@ impl Ports {
         self.ports.values_mut().try_for_each(|port| port.look_after(plane, &heard))?;
         Ok(!heard.host.is_empty())
     }
-}
-
-/// Whether the host needs none of the ports by which endpoints are known outside.
-fn are_free() -> bool {
-    let taken = host_listeners::port_conflict(SNAT_PORTS);
-    if let Some(reason) = &taken {
-        tracing::warn!(reason, "direct SNAT to the underlay address is disabled");
-    }
-    taken.is_none()
 }
 
 /// Sums one counter over all workers.

@@ -156,11 +156,11 @@ impl PortReservations {
         self.conflicts.iter().filter(is_at).find(|one| !one.is_minor).map(|one| &*one.program)
     }
 
-    /// The ports that heddle holds at every address, with their DNAT targets.
-    pub(super) fn held_everywhere(&self) -> impl Iterator<Item = (PublishedPort, &[IpAddr])> {
+    /// The ports that heddle holds at every address.
+    pub(super) fn held_everywhere(&self) -> impl Iterator<Item = PublishedPort> {
         let held = self.held.iter().map(|(reservation, held)| (reservation, &held.purpose));
         held.filter(|(reservation, purpose)| reservation.is_dual_stack && purpose.range.is_none())
-            .map(|(own, purpose)| ((own.protocol, own.at.port()), &*purpose.targets))
+            .map(|(own, _)| (own.protocol, own.at.port()))
     }
 
     /// The long ranges whose first port heddle holds.
@@ -168,11 +168,6 @@ impl PortReservations {
         let is_held =
             |one: &&Publication| self.held.contains_key(&Reservation::of(one, *one.ports.start()));
         self.wanted.iter().filter(|one| is_long(one)).filter(is_held).cloned().collect()
-    }
-
-    /// Whether a port from `first` up is published.
-    pub(super) fn reaches(&self, first: u16) -> bool {
-        self.wanted.iter().any(|one| *one.ports.end() >= first)
     }
 
     /// A copy of each socket, for the new process.

@@ -8,7 +8,6 @@ use dataplane::port::af_xdp::Meter;
 
 use super::io_backend::IoBackend;
 use super::port::{Device, Port};
-use super::port_spec::PortSpec;
 
 /// Statistics of a port's AF_XDP sockets, including closed ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -42,10 +41,9 @@ impl Port {
         self.driven().is_some_and(IoBackend::is_xdp)
     }
 
-    /// Whether what comes for endpoints from outside comes by this port.
+    /// Always false: egress goes through the host's kernel.
     pub fn masquerades(&self) -> bool {
-        self.is_raw()
-            && matches!(&self.wish, PortSpec::Underlay { tunnels, .. } if tunnels.masquerades)
+        false
     }
 
     /// What the XDP program of the device did with frames since it was first attached, which an

@@ -33,11 +33,12 @@ fn a_reply_never_reaches_the_container_that_published_its_port() {
     compare(check_published_source_ports);
 }
 
-/// AF_XDP takes packets for published ports before the kernel's conntrack sees them.
+/// With `direct_return`, AF_XDP takes packets for published ports before the kernel's conntrack sees them.
 #[test]
 fn a_reply_never_reaches_the_container_that_published_its_port_by_af_xdp() {
-    let mut site =
-        Site::start(Plan::pair("").host("[underlay]\ndevice = \"wan\"\nio = \"af_xdp\""));
+    let mut site = Site::start(
+        Plan::pair("").host("[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\ndirect_return = true"),
+    );
     site.publish("a", None, 8080);
     eventually("the underlay uses AF_XDP", PATIENCE, || {
         let shown = site.world.show("ports");
@@ -46,6 +47,17 @@ fn a_reply_never_reaches_the_container_that_published_its_port_by_af_xdp() {
         (is_af_xdp && underlay["state"] == "serving").then_some(())
     });
     check_published_source_ports(&mut site);
+}
+
+#[test]
+fn underlay_masquerade_leaves_egress_to_the_kernel_and_warns() {
+    let underlay = "[underlay]\ndevice = \"wan\"\nio = \"af_xdp\"\nmasquerade = true";
+    let mut site = Site::start(Plan::pair("").host(underlay));
+    let log = site.world.switch().log_tail();
+    assert_eq!(log.matches("underlay.masquerade no longer").count(), 1, "{log}");
+    // Direct egress replaced the first port, and took the replies to the second.
+    let plain = probe("a", OUTSIDE, PORT).reaches("outside", AddressAndPort(HOST));
+    site.check(&[700, 65_000].map(|port| plain.source_port(port)));
 }
 
 /// `b` connects from ports that `a` has published. [`Site::check`] fails if `a` receives a reply.

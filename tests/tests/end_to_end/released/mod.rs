@@ -20,6 +20,7 @@ macro_rules! test_each_release {
     };
 }
 
+mod direct;
 mod interface;
 mod mixed;
 mod release;

@@ -67,9 +67,9 @@ impl<'a> Lan<'a> {
         Self { peer, peer_device: "eth2", ..Self::new(guest) }
     }
 
-    /// The same with `io = "af_xdp"`.
+    /// The same with `io = "af_xdp"`, and with `direct_return` so that AF_XDP takes published ports too.
     pub(crate) fn with_af_xdp(self) -> Self {
-        Self { io: Some("af_xdp"), ..self }
+        Self { io: Some("af_xdp"), direct_return: true, ..self }
     }
 
     /// Assigns the addresses, creates the peer's VXLAN device with its default offloads, and waits

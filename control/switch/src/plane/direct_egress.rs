@@ -1,0 +1,90 @@
+//! Moves the connections of an earlier version's direct egress to the kernel.
+//!
+//! With `underlay.masquerade`, those versions translated egress to the underlay's address in the
+//! pipeline, so only heddle's conntrack table knows these connections. The kernel would give each a
+//! new source port, which the server answers with a reset.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use dataplane::device::netlink::{self, conntrack::Conntrack};
+use dataplane::wire::protocol::{TCP, UDP};
+use pipelines::packet::address::Socket;
+use pipelines::tables::Tables;
+use pipelines::tables::conntrack::snat::{SNAT_PORTS, SnatAddress, SnatLookup};
+use pipelines::tables::conntrack::{Connection, Event, Inserted};
+use pipelines::tables::maps::Neighbor;
+use pipelines::tables::published::Frontend;
+
+use super::Plane;
+
+impl Plane {
+    /// Replaces the inherited entries of direct egress by SNAT entries of the kernel. No worker may
+    /// forward their packets before that.
+    pub(super) fn move_direct_egress(&self, tables: &Tables) {
+        if self.direct_egress.is_empty() {
+            return;
+        }
+        let (table, now) = (self.connections(), self.now().tick());
+        let is_direct = |one: &Connection| is_direct(tables, &self.direct_egress, one);
+        let open = table.iter(now).filter(|(one, phase)| is_direct(one) && !phase.is_over());
+        let open: Vec<_> = open.map(|(one, _)| one).collect();
+        // Unlike an abort, this resets neither end.
+        table.retain(now, |one| !is_direct(one));
+        if open.is_empty() {
+            return;
+        }
+        tracing::info!(connections = open.len(), "moving direct egress to the kernel");
+        if let Err(error) = self.add_to_kernel(tables, &open) {
+            tracing::warn!(%error, "connections of direct egress are lost");
+        }
+    }
+
+    /// Tries every connection, and returns the last error.
+    fn add_to_kernel(&self, tables: &Tables, open: &[Connection]) -> Result<(), netlink::Error> {
+        let (mut kernel, mut result) = (Conntrack::open()?, Ok(()));
+        for one in open {
+            let Some(source) = self.source_for_kernel(tables, one) else { continue };
+            let original = [source, one.client].map(SocketAddr::from);
+            let timeout = Duration::from_secs(one.idle.seconds().into());
+            result =
+                kernel.add_snat(one.protocol, original, one.service.into(), timeout).and(result);
+        }
+        result
+    }
+
+    /// The source with which the kernel will see a connection. If the host has no route to the endpoint,
+    /// this adds the entry for heddle's own SNAT.
+    fn source_for_kernel(&self, tables: &Tables, connection: &Connection) -> Option<Socket> {
+        let Connection { segment, protocol, client: remote, backend: own, .. } = *connection;
+        let station = tables.neighbors.find(Neighbor { segment, address: own.address });
+        if tables.host.routes_to(segment, own.address) && station == Some(connection.station) {
+            return Some(own);
+        }
+        let addresses = &tables.exit.as_ref()?.addresses;
+        let address = addresses.iter().find(|address| address.is_ipv4() == own.address.is_v4())?;
+        let service = Socket { address: (*address).into(), port: 0 };
+        let (table, now) = (self.connections(), self.now().tick());
+        let new = Connection { service, ..*connection };
+        let Inserted::New(new) = table.insert_outward(&new, SnatAddress::Own, now) else {
+            return None;
+        };
+        let lookup = SnatLookup { segment, protocol, own, remote };
+        // These make it an established connection.
+        for event in [Event::Answered, Event::Spoken] {
+            table.outward(&lookup, SnatAddress::Own, now)?.note(event, now);
+        }
+        Some(new.service)
+    }
+}
+
+/// Whether a connection leaves from one of the underlay's `addresses`. Those to a published port have
+/// such an address too.
+fn is_direct(tables: &Tables, addresses: &[IpAddr], connection: &Connection) -> bool {
+    let Connection { segment, protocol, service, .. } = *connection;
+    let services = tables.segment(segment).and_then(|row| row.services.as_ref());
+    matches!(protocol, TCP | UDP)
+        && SNAT_PORTS.contains(&service.port)
+        && addresses.contains(&service.address.into())
+        && services.is_none_or(|all| all.published(Frontend::at(protocol, service)).is_none())
+}
