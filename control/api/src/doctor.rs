@@ -66,7 +66,7 @@ fn setup(daemon: &Daemon) -> Setup {
         sas: sas.clone(),
         ..Config::default()
     };
-    let mut setup = Setup::new(&config, switch.inventory.model(), devices, cluster.host.is_some());
+    let mut setup = Setup::of_switch(&config, switch, devices, cluster.host.is_some());
     setup.note_unrouted(|subnet| switch.host_network.conflict(&subnet.network, subnet.prefix));
     let members: HashMap<_, _> = cluster.members.iter().map(|one| (&one.name, one)).collect();
     let keys = show::keys::View::of(daemon).peers.into_iter();

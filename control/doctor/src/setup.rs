@@ -12,6 +12,7 @@ use ipnet::IpNet;
 use model::{Desired, Inventory, Model, PlanError, Underlay};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use switch::Switch;
 use switch::underlay_link::look_at;
 
 use crate::ports::{self, Port};
@@ -119,7 +120,29 @@ pub struct Peer {
 impl Setup {
     /// The setup of `model`, without the run-time state of peers and without port conflicts.
     /// `is_member` says whether the host is in a cluster.
-    pub fn new(config: &Config, model: &Model, mut devices: Vec<Device>, is_member: bool) -> Self {
+    pub fn new(config: &Config, model: &Model, devices: Vec<Device>, is_member: bool) -> Self {
+        Self::build(config, model, (devices, false), is_member)
+    }
+
+    /// The same for a running switch, whose underlay may use AF_XDP only for ESP.
+    pub fn of_switch(
+        config: &Config,
+        switch: &Switch,
+        devices: Vec<Device>,
+        is_member: bool,
+    ) -> Self {
+        let model = switch.inventory.model();
+        let underlay = model.underlay.as_ref().and_then(|underlay| switch.ports.port(underlay.id));
+        let has_kernel_vxlan = underlay.is_some_and(switch::plane::Port::has_kernel_vxlan);
+        Self::build(config, model, (devices, has_kernel_vxlan), is_member)
+    }
+
+    fn build(
+        config: &Config,
+        model: &Model,
+        (mut devices, has_kernel_vxlan): (Vec<Device>, bool),
+        is_member: bool,
+    ) -> Self {
         let endpoints = || model.endpoints.values().map(|endpoint| &endpoint.spec.device);
         let underlay = model.underlay.as_ref();
         let has_host_device = model.endpoints.contains_key(OUTSIDE);
@@ -138,7 +161,7 @@ impl Setup {
         let raw = devices.iter_mut().find(|device| device.kind == "underlay" && device.uses_xdp());
         let mut is_raw = false;
         if let Some((io, underlay)) = raw.and_then(|device| device.io.as_mut()).zip(underlay) {
-            is_raw = !io.contains("udp for VXLAN");
+            is_raw = !has_kernel_vxlan;
             *io +=
                 &format!("; {} the host's firewall and IPsec policies", bypassed(underlay, is_raw));
         }
@@ -317,17 +340,32 @@ mod tests {
 
     #[test]
     fn an_underlay_on_af_xdp_says_what_it_bypasses() {
-        for (key, io, expected) in [
-            ("io = \"af_xdp\"\nmasquerade = true", "af_xdp, copy", Some("VXLAN, ESP bypass")),
-            ("direct_return = true", "af_xdp, copy", Some("VXLAN, ESP, published ports bypass")),
-            ("", "af_xdp, zero-copy for ESP, udp for VXLAN", Some("ESP bypasses")),
-            ("", "udp", None),
+        for (key, io, has_kernel_vxlan, expected) in [
+            (
+                "io = \"af_xdp\"\nmasquerade = true",
+                "af_xdp, copy",
+                false,
+                Some("VXLAN, ESP bypass"),
+            ),
+            (
+                "direct_return = true",
+                "af_xdp, copy",
+                false,
+                Some("VXLAN, ESP, published ports bypass"),
+            ),
+            ("", "af_xdp, zero-copy", true, Some("ESP bypasses")),
+            ("", "udp", true, None),
         ] {
             let text = format!("[underlay]\ndevice = \"lo\"\naddress = \"192.0.2.11\"\n{key}\n");
             let config = Config::parse(&text, "test").unwrap();
             let (name, kind) = ("lo".to_owned(), "underlay".to_owned());
             let device = Device { name, kind, io: Some(io.to_owned()), problem: None };
-            let setup = Setup::new(&config, &plan(&config).unwrap(), vec![device], false);
+            let setup = Setup::build(
+                &config,
+                &plan(&config).unwrap(),
+                (vec![device], has_kernel_vxlan),
+                false,
+            );
             let note = |what| format!("; {what} the host's firewall and IPsec policies");
             let expected = format!("{io}{}", expected.map(note).unwrap_or_default());
             assert_eq!(setup.devices[0].io, Some(expected));

@@ -48,7 +48,7 @@ dataplane::drop_reasons! { Reason::FIRST_OF_PIPELINE,
     CLEARTEXT = "cleartext", "A packet of an encrypted network arrived unencrypted; such packets are never accepted.";
     NO_SA = "no_sa", "There is no security association with the peer, and packets of an encrypted network are never sent unencrypted.";
     NO_BACKEND = "no_backend", "A packet to or from a published port was dropped without a reply: the service has no backend and rejections are rate-limited, or the connection is no longer tracked.";
-    TUPLE_CLASH = "tuple_clash", "The client already has several connections from this source port to each backend, through other addresses; replies would be ambiguous.";
+    TUPLE_CLASH = "tuple_clash", "The client's source port is in use with each backend, through another address, and no other port could replace it. This mostly affects SCTP, whose ports are never translated.";
     CONNECTIONS_FULL = "connections_full", "The conntrack table was full or busy, so a new service or egress NAT connection could not be added.";
     CLIENT_LIMIT = "client_limit", "The client reached its limit of a quarter of this host's conntrack table.";
     EARLY_FRAGMENT = "early_fragment", "A fragment that needs NAT arrived before the first fragment, which identifies the connection, and that did not follow in time.";

@@ -534,7 +534,7 @@ impl Port {
             self.closed = Some(self.closed.unwrap_or_default().with(drive.meters()));
         }
         // The backend that has replaced it may use the same device.
-        if drive.has_kernel_vxlan() && !self.driven().is_some_and(IoBackend::has_kernel_vxlan) {
+        if drive.has_kernel_vxlan() && !self.has_kernel_vxlan() {
             vxlan::remove(plane.backstage());
             self.offload.reset();
         }

@@ -41,6 +41,11 @@ impl Port {
         self.driven().is_some_and(IoBackend::is_xdp)
     }
 
+    /// Whether an underlay receives unencrypted VXLAN through the kernel, even if AF_XDP takes ESP.
+    pub fn has_kernel_vxlan(&self) -> bool {
+        self.driven().is_some_and(IoBackend::has_kernel_vxlan)
+    }
+
     /// Always false: egress goes through the host's kernel.
     pub fn masquerades(&self) -> bool {
         false
