@@ -11,7 +11,8 @@ use super::Plane;
 use super::device::DeviceError;
 use super::handoff::Queue;
 use super::io_backend::{self, IoBackendError};
-use super::port::{Device, Port, PortError};
+use super::port::{Device, Port};
+use super::port_error::PortError;
 use super::takeover::{Inherited, InheritedState};
 
 impl Port {

@@ -3,7 +3,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `ports`, `port`, `port_spec`, `derive_spec` | the ports, and the desired state of each |
+//! | `ports`, `port`, `port_open`, `port_error`, `port_spec`, `derive_spec` | the ports, and the desired state of each |
 //! | `tap`, `veth`, `engine_device`, `private_netns` | container devices, and heddle's own namespace |
 //! | `reconcile` | devices that disappear, are renamed, or change their queues or MTU |
 //! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
@@ -40,6 +40,8 @@ mod offloads;
 mod packets;
 mod pause;
 mod port;
+mod port_error;
+mod port_open;
 mod port_spec;
 mod ports;
 mod predict;

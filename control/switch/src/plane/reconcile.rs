@@ -11,7 +11,8 @@ use dataplane::worker::WorkerError;
 
 use super::io_backend::IoBackend;
 use super::offloads::TurnedOff;
-use super::port::{Device, Owner, Port, left_on, open_or_own};
+use super::port::{Device, Owner, Port, open_or_own};
+use super::port_open::left_on;
 use super::port_spec::PortSpec;
 use super::private_netns::{PortLinkEvents, PortResourcesError};
 use super::{Plane, engine_device};

@@ -17,7 +17,7 @@ use pipelines::tables::fdb;
 use super::Plane;
 use super::conntrack_tables::ConntrackTables;
 use super::handoff::{PlaneHandoff, PortHandoff, Queue};
-use super::port::PortError;
+use super::port_error::PortError;
 use super::port_spec::PortSpec;
 
 impl Plane {

@@ -6,6 +6,9 @@ use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use dataplane::device::ethtool::Queues;
+use dataplane::device::netlink::Link;
+use dataplane::device::netns::Identity;
 use dataplane::engine::Placement;
 use dataplane::port::af_packet::socket::{Frames, Socket};
 use dataplane::port::af_xdp::{AfXdp, Mode};
@@ -17,7 +20,7 @@ use dataplane::wire::esp::UDP_PORT;
 
 use super::bind::settings;
 use super::program::{load, set_rules};
-use super::receiver::queues;
+use super::receiver::{Receiver, queues};
 use super::spread::{self, Spread};
 use super::xdp_backend::Receivers;
 use super::{
@@ -77,14 +80,11 @@ fn take_over_xdp(
     }
     let mut parts = Vec::new();
     for receiver in devices {
-        let (counted, first) = (queues(task.netns, &receiver.link)?, sockets.queues.len());
-        for number in 0..counted.receive.max(1) {
-            let own = &mut workers[spread.owner(sockets.queues.len())];
-            let Some((files, parameters)) = own.queue() else { return Ok(None) };
-            let settings = settings(task, &receiver.link, number, 0);
-            let queue = AfXdp::take_over(task.backstage.ledger(), settings, files, &parameters)?;
-            sockets.queues.push(queue);
-        }
+        let first = sockets.queues.len();
+        let Some(counted) = take_queues(task, &receiver.link, &mut workers, &mut sockets.queues)?
+        else {
+            return Ok(None);
+        };
         parts.push((receiver, counted, first..sockets.queues.len()));
     }
     sockets.groups = workers[0].packet_socket(task, Frames::Groups);
@@ -95,47 +95,81 @@ fn take_over_xdp(
     let is_complete = sockets.groups.is_some() == matches!(task.claim, FrameMatch::Stations(..))
         && (!is_lower || sockets.senders.len() == task.workers.len())
         && workers.iter().all(Remaining::is_empty);
-    let zero_copy = sockets.queues.iter().all(|queue| queue.mode() == Mode::ZeroCopy);
-    // Earlier versions chose AF_XDP for any parent or device on hardware. Replacing its sockets would lose packets.
-    let is_kept = !matches!(task.claim, FrameMatch::Tunnels(..));
-    let why = match choose(&task.claim, task.link, false, || Ok(zero_copy || is_kept))? {
-        (BackendKind::Xdp, why) if is_complete => why,
-        // If that no longer needs AF_XDP, the underlay switches to sockets later, without a pause.
-        (BackendKind::Sockets, why)
-            if is_complete
-                && why != BackendReason::Asked
-                && matches!(task.claim, FrameMatch::Tunnels(..)) =>
-        {
-            BackendReason::Published
-        }
-        _ => return Ok(None),
+    let Some(why) = reason_to_keep(task, &sockets.queues)?.filter(|_| is_complete) else {
+        return Ok(None);
     };
     let netns = task.netns.identity()?;
     let drives = parts.into_iter().enumerate().map(|(device, (mut receiver, counted, range))| {
-        let queues = &sockets.queues[range];
-        for (number, queue) in (0..).zip(queues) {
-            let at = settings(task, &receiver.link, number, 0).queue;
-            task.backstage.bindings().replace(netns, at, queue);
-        }
         receiver.passes_vxlan = !clear.is_empty();
-        let binding = queues[0].binding();
-        let copies = receiver.link.kind.is_none() && binding.mode == Mode::Copy;
-        receiver.opened(counted, binding, copies.then(|| inherited.refusal(device)));
-        IoBackend::Xdp {
-            program: None,
-            mode: binding.mode,
-            queues: queues.len(),
-            meters: queues.iter().map(|queue| Arc::clone(queue.meter())).collect(),
-            fill: task.backstage.held(counted.receive, queues[0].depth()),
-            off: None,
-            why: why.clone(),
-            receiver: Box::new(receiver),
-        }
+        let queues = (&sockets.queues[range], counted);
+        backend(task, (netns, receiver), queues, why.clone(), inherited.refusal(device))
     });
     let mut devices: Vec<_> = drives.collect();
     let drive = if is_lower { IoBackend::Lower { devices, why } } else { devices.remove(0) };
     let places = clear_vxlan::join(spread.places(sockets, task.workers.len()), clear);
     Ok(Some(Opened { places, drive }))
+}
+
+/// Appends the queues of one device to `taken`. Returns their number, or `None` if a socket is missing.
+fn take_queues(
+    task: &OpenRequest<'_>,
+    link: &Link,
+    workers: &mut [Remaining],
+    taken: &mut Vec<AfXdp>,
+) -> Result<Option<Queues>, IoBackendError> {
+    let (counted, spread) = (queues(task.netns, link)?, Spread { owners: workers.len() });
+    for number in 0..counted.receive.max(1) {
+        let Some((files, parameters)) = workers[spread.owner(taken.len())].queue() else {
+            return Ok(None);
+        };
+        let settings = settings(task, link, number, 0);
+        taken.push(AfXdp::take_over(task.backstage.ledger(), settings, files, &parameters)?);
+    }
+    Ok(Some(counted))
+}
+
+/// Why the port goes on with these queues; `None` if it has to use sockets.
+fn reason_to_keep(
+    task: &OpenRequest<'_>,
+    queues: &[AfXdp],
+) -> Result<Option<BackendReason>, IoBackendError> {
+    let zero_copy = queues.iter().all(|queue| queue.mode() == Mode::ZeroCopy);
+    let is_underlay = matches!(task.claim, FrameMatch::Tunnels(..));
+    // Earlier versions chose AF_XDP for any parent or device on hardware. Replacing its sockets would lose packets.
+    Ok(match choose(&task.claim, task.link, false, || Ok(zero_copy || !is_underlay))? {
+        (BackendKind::Xdp, why) => Some(why),
+        // If that no longer needs AF_XDP, the underlay switches to sockets later, without a pause.
+        (BackendKind::Sockets, why) => {
+            (is_underlay && why != BackendReason::Asked).then_some(BackendReason::Published)
+        }
+    })
+}
+
+/// Records the bindings of one device's queues, and returns its backend, which has no program yet.
+fn backend(
+    task: &OpenRequest<'_>,
+    (netns, mut receiver): (Identity, Receiver),
+    (queues, counted): (&[AfXdp], Queues),
+    why: BackendReason,
+    refusal: String,
+) -> IoBackend {
+    for (number, queue) in (0..).zip(queues) {
+        let at = settings(task, &receiver.link, number, 0).queue;
+        task.backstage.bindings().replace(netns, at, queue);
+    }
+    let binding = queues[0].binding();
+    let copies = receiver.link.kind.is_none() && binding.mode == Mode::Copy;
+    receiver.opened(counted, binding, copies.then_some(refusal));
+    IoBackend::Xdp {
+        program: None,
+        mode: binding.mode,
+        queues: queues.len(),
+        meters: queues.iter().map(|queue| Arc::clone(queue.meter())).collect(),
+        fill: task.backstage.held(counted.receive, queues[0].depth()),
+        off: None,
+        why,
+        receiver: Box::new(receiver),
+    }
 }
 
 /// The sockets of one worker that have not been taken yet.
