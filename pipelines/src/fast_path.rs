@@ -59,6 +59,9 @@ pub(crate) fn decide(
     if from.services.is_some() || from.port.policy.is_some() || from.segment == SegmentId::NONE {
         return 0;
     }
+    if from.port.bars.is_host_port() || state.connections.has_local_return_paths(state.tick) {
+        return 0;
+    }
     let parsed =
         match (&from.port.role, decap::underlay_of(tables, from.entry()), from.outer_mark()) {
             (Role::Endpoint(_), ..) => parse(from, packets, frames, |packet| Some(packet.data())),

@@ -259,6 +259,9 @@ impl Pipeline for Switch {
             }
             None => self.open_and_walk::<T>(port, part, verdicts),
         }
+        if let Some(installer) = &mut self.installer {
+            installer.follow_tracking(&self.state);
+        }
     }
 
     #[inline(always)]

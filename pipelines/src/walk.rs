@@ -16,8 +16,9 @@ use dataplane::pipeline::{Egress, Step, Trace, Untraced, Verdict};
 use crate::bridge::{anti_spoof, neighbor, vlan};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
+use crate::gateway::host_port;
 use crate::icmp::too_big;
-use crate::nat::{published, snat};
+use crate::nat::{published, return_path};
 use crate::packet::parse::MacAddresses;
 use crate::tables::{Role, Tables};
 use crate::{acl, bridge, cache, drops, egress, gateway, nat, overlay};
@@ -69,7 +70,6 @@ fn identify<T: Trace>(
         Role::Tunnel(_) => overlay::enter::<T>(state, tables, from, addresses, packet),
         Role::Underlay(_) => {
             published::enter::<T>(state, tables, from, packet)?;
-            snat::enter::<T>(state, tables, from, packet)?;
             overlay::enter::<T>(state, tables, from, addresses, packet)
         }
         Role::Host(_) => Continue(()),
@@ -85,16 +85,19 @@ fn decide<T: Trace, const RULED: bool>(
     addresses: MacAddresses,
     packet: &mut Packet,
 ) -> Step<Verdict> {
-    // 2. May its sender send it, and where is that?
+    // 2. May its sender send it, and where is that? A host's kernel has steps of its own.
     anti_spoof::admit::<T>(state, tables, from, addresses, packet)?;
+    host_port::enter::<T>(state, tables, from, addresses, packet)?;
     bridge::learn::<T>(state, tables, from, addresses)?;
     if RULED && let Some(policy) = &from.port.policy {
         acl::send::<T>(state, tables, (from, policy), packet)?;
     }
 
-    // 3. Inside the network: a packet for a service goes to a backend; one for the gateway is
-    //    answered or routed; ARP and neighbour discovery are answered; the rest is bridged.
+    // 3. Inside the network: a packet for a service goes to a backend, and a reply to the kernel that has
+    //    translated its request; one for the gateway is answered or routed; ARP and neighbour discovery are
+    //    answered; the rest is bridged.
     let addresses = nat::translate::<T>(state, tables, from, addresses, packet)?;
+    return_path::reply::<T>(state, tables, from, addresses, packet)?;
     gateway::answer::<T>(state, tables, from, addresses, packet)?;
     neighbor::answer::<T>(state, tables, from, addresses, packet)?;
     let (egress, to) = bridge::forward::<T>(state, tables, from, addresses, packet)?;

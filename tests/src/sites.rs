@@ -97,6 +97,12 @@ impl Sites {
         self.topology.launch(&self.lab, &heddle(), host).unwrap();
     }
 
+    /// The same with other settings, which the running heddles do not get.
+    pub fn launch_with(&mut self, host: usize, plan: Plan) {
+        self.topology.set_plan(plan);
+        self.launch(host);
+    }
+
     /// The same with a heddle of the next version.
     pub fn upgrade(&mut self, host: usize) {
         self.topology.launch(&self.lab, &next_heddle(), host).unwrap();

@@ -15,6 +15,7 @@ use crate::host::Host;
 use crate::host::cluster::Cluster;
 use crate::host::outside::Outside;
 use crate::network::Network;
+use crate::network::routing::{Routing, Routings};
 use crate::port::Port;
 use crate::port::remote::Remote;
 use crate::schema;
@@ -68,13 +69,22 @@ impl Config {
     ///
     /// Everything that is wrong with it, or why it can't be read.
     pub fn load(path: &FilePath) -> Result<Self, Report> {
+        Self::load_with_routing(path).map(|(config, _)| config)
+    }
+
+    /// The same, with the keys of its networks that a [`Network`] has no field for.
+    ///
+    /// # Errors
+    ///
+    /// As [`Config::load`].
+    pub fn load_with_routing(path: &FilePath) -> Result<(Self, Routings), Report> {
         let name = path.display().to_string();
         let text = read_text(path, SETTLE_TIME).map_err(|error| {
             let advice = "specify a readable file with --config";
             let found = error.to_string();
             Report::whole(&name, Kind::Unreadable, found, "a TOML file in UTF-8", advice)
         })?;
-        Self::parse(&text, &name)
+        Self::parse_with_routing(&text, &name)
     }
 
     /// Reads a configuration from its text; `file_name` is what messages call it.
@@ -83,6 +93,10 @@ impl Config {
     ///
     /// Everything that is wrong with it.
     pub fn parse(text: &str, file_name: &str) -> Result<Self, Report> {
+        Self::parse_with_routing(text, file_name).map(|(config, _)| config)
+    }
+
+    fn parse_with_routing(text: &str, file_name: &str) -> Result<(Self, Routings), Report> {
         if text.len() > MAX_FILE_BYTES {
             let (found, expected) = (format!("{} bytes", text.len()), "at most 16 MiB");
             return Err(Report::whole(file_name, Kind::BadValue, found, expected, ""));
@@ -98,7 +112,9 @@ impl Config {
         let mut problems = Vec::new();
         let config = read(&root, &mut problems);
         if problems.is_empty() {
-            return Ok(config);
+            let networks = objects(&root, "network", &mut problems).into_iter();
+            let routings = networks.map(|(_, node)| (name_of(node).to_owned(), Routing::of(node)));
+            return Ok((config, routings.filter(|(_, own)| *own != Routing::DEFAULT).collect()));
         }
         Err(Report::new(file_name, text, &root, problems))
     }

@@ -62,6 +62,7 @@ pub use network::driver::Driver;
 pub use network::mac::{default_mac, derive_mac, gateway_mac, mac_seed};
 pub use network::overlay::{Overlay, UnknownNeighbor, overlay_mtu};
 pub use network::parent::{Lan, Parent, ParentKind, Trunk};
+pub use network::routing::{GatewayMode, Routing, Routings};
 pub use network::subnet::{Family, Subnet};
 pub use network::{Network, Reserved};
 pub use port::dscp::Dscp;

@@ -37,6 +37,7 @@ impl Daemon {
         loop {
             let (mut desired, mut skipped) = Desired::new(config, &wished);
             desired.number(&self.numbers());
+            desired.route(&self.routings);
             desired.lead_out(&config.outside, &mut skipped);
             if desired.chooses_ports() {
                 desired.leave_out(host_listeners::ports());

@@ -54,6 +54,7 @@ impl Daemon {
     fn inspect_definition(&self, kind: Kind, name: &str) -> Option<Value> {
         let definition = self.definition(name).filter(|_| kind == Kind::Network)?;
         let mut json = config::Network::from_json(body(definition)).ok()?.to_json();
+        config::Routing::from_json(body(definition)).put_into(&mut json);
         json["origin"] = "cluster".into();
         json["endpoints"] = json!([]);
         Some(json)

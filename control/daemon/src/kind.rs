@@ -210,6 +210,7 @@ pub(crate) fn remote_json(remote: &Remote) -> Value {
 
 fn network_json(model: &Model, network: &Network) -> Value {
     let mut json = network.spec.to_json();
+    model.routing(&network.spec.name).put_into(&mut json);
     json["origin"] = json!(network.origin);
     json["gateway_mac"] = network.gateway_mac.to_string().into();
     json["mtu"] = network.spec.mtu.bytes().into();

@@ -72,6 +72,8 @@ use path_probes::PathProbes;
 pub struct Daemon {
     path: PathBuf,
     config: Config,
+    /// The routing keys of the file's networks.
+    routings: config::Routings,
     /// The settings that were in force at the start: they last as long as the process.
     host: Host,
     store: Store,

@@ -49,7 +49,12 @@ impl Daemon {
     ///
     /// [`enum@Error`]; a file that is wrong changes nothing.
     pub fn reload(&mut self) -> Result<Reloaded, Error> {
-        let config = Config::load(&self.path)?;
+        let (config, routings) = Config::load_with_routing(&self.path)?;
+        let before = std::mem::replace(&mut self.routings, routings);
+        self.apply_file(config).inspect_err(|_| self.routings = before)
+    }
+
+    fn apply_file(&mut self, config: Config) -> Result<Reloaded, Error> {
         let manual = StaticSa::load(&config, self.switch.cores().len())?;
         let stored = self.stored_beside(&config);
         let objects = stored.values().cloned().collect();
@@ -68,7 +73,7 @@ impl Daemon {
             return Err(error);
         }
         self.switch.renew_way_out();
-        let done = self.switch.secure();
+        let done = self.switch.leave_shared_link(true).and_then(|()| self.switch.secure());
         self.followed(done)?;
         (self.config, self.census, self.skipped) = (config, census, skipped);
         self.keep_stored(stored);
@@ -92,7 +97,7 @@ impl Daemon {
 
 fn count_changes(changes: &[Change]) -> Reloaded {
     let mut reloaded = Reloaded::default();
-    for change in changes {
+    for change in changes.iter().filter(|change| !change.is_of_host_port()) {
         match change {
             Change::NetworkAdded(_)
             | Change::EndpointAdded(_)

@@ -48,7 +48,7 @@ impl Daemon {
         associations: &[HandoffSa],
         files: &mut FdList,
     ) -> Result<Self, Error> {
-        let mut config = Config::load(path)?;
+        let (mut config, routings) = Config::load_with_routing(path)?;
         estate.settings.into_iter().for_each(|settings| settings.keep(&mut config.host));
         if config.host.requires_aws_lc {
             Backend::choose_aws_lc();
@@ -82,6 +82,7 @@ impl Daemon {
             path: path.to_owned(),
             host: config.host.clone(),
             config,
+            routings,
             store,
             stored: std::mem::take(&mut kept.objects).into_iter().map(by_name).collect(),
             census: ObjectValidator::default(),

@@ -18,7 +18,7 @@ pub(crate) fn complete(model: &Model, port: Option<PortId>, frame: &mut [u8]) {
         Some(port) => endpoint.id == port,
         None => endpoint.addresses.iter().any(|own| own.addr() == source),
     };
-    let Some(sender) = model.endpoints.values().map(|one| &**one).find(is_sender) else { return };
+    let Some(sender) = model.members().map(|one| &**one).find(is_sender) else { return };
     if header.source.is_zero() {
         header.source = sender.mac;
     }

@@ -3,11 +3,15 @@
 use std::fs;
 use std::net::IpAddr;
 
+use config::Outside;
 use dataplane::wire::protocol;
-use hostnet::firewall::{self, Blocker, Forwarding, Outcome, Report, Traffic, Version};
+use hostnet::firewall::{
+    self, Blocker, Forwarding, Outcome, Report, SharedLinkRule, Traffic, Version,
+};
+use ipnet::IpNet;
 use rustix::thread::{CapabilitySet, capabilities};
 
-use crate::{Check, Daemon, Port, Purpose, Setup};
+use crate::{Check, Daemon, Network, Port, Purpose, Setup};
 
 /// Peers for which the input hook is evaluated. The probes cover all peers.
 const MAX_SOURCES: usize = 16;
@@ -17,15 +21,18 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     if !capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::NET_ADMIN)) {
         return vec![rules.skip("the check needs CAP_NET_ADMIN")];
     }
-    let device = setup.host_device.clone().unwrap_or_else(|| config::Outside::default().device);
-    let report = match firewall::inspect(&device, &setup.forwarded_subnets()) {
+    let device = setup.host_device.clone().unwrap_or_else(|| Outside::default().device);
+    let outside = Outside { device: device.clone(), ..Outside::default() };
+    let by_device = |subnet: IpNet| (device_of(setup, daemon, &outside, subnet), vec![subnet]);
+    let devices: Vec<_> = setup.forwarded_subnets().into_iter().map(by_device).collect();
+    let report = match firewall::inspect_devices(&device, &devices) {
         Ok(report) => report,
         Err(error) => return vec![rules.skip(format!("cannot read the rules: {error}"))],
     };
     let name = firewall::unusable_name(&device).filter(|_| setup.adds_allow_rules);
     let name =
         name.map(|cause| Check::new("firewall", "device").warn(cause, "change outside.device"));
-    let matching = setup.installs_nat.then(|| published_ports(&report, setup));
+    let matching = shared_link(setup, daemon, &outside);
     if report.firewalls.is_empty() {
         let rules =
             rules.ok("no other firewall has IP filter chains for input or forwarded traffic");
@@ -39,19 +46,27 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let will_allow = setup.adds_allow_rules && !daemon.is_running();
     for all in report.forwarding.chunk_by(|one, next| one.subnet == next.subnet) {
         let subnet = all[0].subnet;
-        let is_used =
-            |one: &&Forwarding| one.traffic == Traffic::Published || egress.contains(&subnet);
+        let is_used = |one: &&Forwarding| match one.traffic {
+            Traffic::Published => published.contains(&subnet),
+            _ => egress.contains(&subnet),
+        };
         let used: Vec<_> = all.iter().filter(is_used).cloned().collect();
-        checks.push(forwarding(&used, will_allow, published.contains(&subnet)));
+        checks.push(forwarding(&used, will_allow));
     }
     let members = setup.networks.iter().filter(|one| one.includes_host && one.unrouted.is_empty());
     for &subnet in members.flat_map(|network| &network.subnets) {
-        let outcome = report.to_gateway(&device, subnet, will_allow);
-        let traffic = "connections to the host's servers, except at ports with a rule of their own";
-        checks.extend(warning(format!("gateway {subnet}"), &outcome, traffic));
+        let outcome =
+            report.to_gateway(&device_of(setup, daemon, &outside, subnet), subnet, will_allow);
+        // That is what a host's firewall is for, and a Linux bridge is no different.
+        if let Outcome::Blocked(rule) = outcome {
+            let detail = format!(
+                "{rule} closes the host's ports to endpoints, except those with a rule of their own"
+            );
+            checks.push(Check::new("firewall", format!("gateway {subnet}")).ok(detail));
+        }
     }
     checks.extend(setup.ports.iter().filter_map(|port| inbound(&report, setup, port)));
-    let has_ipv6 = has_global_ipv6(&device);
+    let has_ipv6 = has_global_ipv6(&outside);
     for port in &setup.ports {
         checks.extend(proxied(&report, setup, port, Version::V4));
         checks.extend(has_ipv6.then(|| proxied(&report, setup, port, Version::V6)).flatten());
@@ -59,16 +74,54 @@ pub(crate) fn check(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     checks
 }
 
-/// States which rules do not apply to published ports; a warning if the host may have such rules.
-fn published_ports(report: &Report, setup: &Setup) -> Check {
-    let check = Check::new("firewall", "published ports");
-    let detail = "rules by container address or port do not match traffic to published ports";
-    if report.firewalls.is_empty() || setup.published_subnets().is_empty() {
-        return check.ok(detail);
+/// The device by which the host forwards a subnet's traffic, or will.
+fn device_of(setup: &Setup, daemon: &Daemon, outside: &Outside, subnet: IpNet) -> String {
+    let mut networks = setup.networks.iter().filter(|network| network.subnets.contains(&subnet));
+    let routed = networks.find(|network| network.includes_host && network.unrouted.is_empty());
+    let actual = || firewall::Device::towards(subnet.hosts().nth(2)?).map(|device| device.name);
+    match routed {
+        Some(network) => daemon
+            .is_running()
+            .then(actual)
+            .flatten()
+            .unwrap_or_else(|| outside.network_device(&network.name)),
+        None if setup.is_assumed => outside.network_device("web"),
+        None => outside.device.clone(),
     }
-    let fix =
-        "match the client's address, or the host port with `-m conntrack --ctorigdstport PORT`";
-    check.warn(detail, fix)
+}
+
+/// The rules that were written for the shared link, and the networks that are still on it.
+fn shared_link(setup: &Setup, daemon: &Daemon, outside: &Outside) -> Vec<Check> {
+    let members =
+        || setup.networks.iter().filter(|one| one.includes_host && one.unrouted.is_empty());
+    let is_shared = |network: &&Network| {
+        network
+            .subnets
+            .iter()
+            .any(|subnet| device_of(setup, daemon, outside, *subnet) == outside.device)
+    };
+    let shared: Vec<_> = members().filter(is_shared).map(|network| &*network.name).collect();
+    let rules = firewall::shared_link_rules(&outside.device, &outside.device_prefix(), &[]);
+    let rules = rules.into_iter().flatten().filter(|_| members().next().is_some());
+    let check = || Check::new("firewall", &outside.device);
+    let warn = |rule: SharedLinkRule| {
+        let detail =
+            format!("{}, and so misses networks with a device of their own", rule.description());
+        check().warn(detail, rule.advice())
+    };
+    let mut checks: Vec<_> = rules.map(warn).collect();
+    if !shared.is_empty() {
+        let detail = format!(
+            "rules by container address or port do not match the published ports of {}, which an upgrade has left on \
+             this device",
+            shared.join(", ")
+        );
+        checks.push(
+            check()
+                .warn(detail, "adapt the rules that heddle's log names, then run `heddle reload`"),
+        );
+    }
+    checks
 }
 
 /// A warning if a rule blocks a published port that the proxy serves. Of a range, both ends count.
@@ -86,11 +139,11 @@ fn proxied(report: &Report, setup: &Setup, port: &Port, version: Version) -> Opt
 }
 
 /// Whether a device other than heddle's has an IPv6 address of global scope.
-fn has_global_ipv6(own: &str) -> bool {
+fn has_global_ipv6(own: &Outside) -> bool {
     let addresses = fs::read_to_string("/proc/thread-self/net/if_inet6").unwrap_or_default();
     addresses.lines().any(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
-        matches!(columns[..], [_, _, _, "00", _, device] if device != own)
+        matches!(columns[..], [_, _, _, "00", _, device] if device != own.device && !device.starts_with(&own.device_prefix()))
     })
 }
 
@@ -100,13 +153,16 @@ fn warning(subject: String, outcome: &Outcome, traffic: &str) -> Option<Check> {
 }
 
 /// The worst outcome of one subnet's kinds of traffic.
-fn forwarding(all: &[Forwarding], will_allow: bool, is_published: bool) -> Check {
+fn forwarding(all: &[Forwarding], will_allow: bool) -> Check {
     let check = Check::new("firewall", all[0].subnet);
-    let outcomes = all.iter().map(|one| {
-        let outcome = if will_allow { &one.with_allow_rules } else { &one.now };
-        (outcome, one.traffic, one.traffic != Traffic::Published || is_published)
+    let outcomes = all
+        .iter()
+        .map(|one| (if will_allow { &one.with_allow_rules } else { &one.now }, one.traffic));
+    // A rule for some containers or ports is not a fault of the subnet.
+    let outcomes = outcomes.filter(|(outcome, traffic)| {
+        *traffic != Traffic::Published || !matches!(outcome, Outcome::Unknown(_))
     });
-    let worst = outcomes.rev().max_by_key(|(outcome, _, matters)| (rank(outcome), *matters));
+    let worst = outcomes.rev().max_by_key(|(outcome, _)| rank(outcome));
     let passes = match all.iter().all(|one| one.now == Outcome::Passes) {
         true => "no IP filter chain blocks the evaluated traffic",
         false => {
@@ -114,7 +170,7 @@ fn forwarding(all: &[Forwarding], will_allow: bool, is_published: bool) -> Check
         }
     };
     match worst {
-        Some((outcome, traffic, matters)) => judge(check, outcome, traffic, matters, passes),
+        Some((outcome, traffic)) => judge(check, outcome, traffic, true, passes),
         None => check.ok(passes),
     }
 }

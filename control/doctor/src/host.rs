@@ -69,7 +69,7 @@ pub(crate) fn forwarding(setup: &Setup, daemon: &Daemon) -> Vec<Check> {
     let masquerading = (!setup.installs_nat && !egress.is_empty()).then(|| {
         Check::new("forwarding", "masquerading").warn(
             "not checked: with firewall = \"off\", the administrator has to set it up",
-            "masquerade what comes from outside.device, or set firewall = \"auto\" in [outside]",
+            "masquerade the networks' subnets and what comes from outside.device, or set firewall = \"auto\" in [outside]",
         )
     });
     settings.into_iter().filter_map(check).chain(masquerading).collect()

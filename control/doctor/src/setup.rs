@@ -210,7 +210,11 @@ impl Setup {
         let members = setup.networks.iter().filter(|network| network.includes_host);
         let candidates: Vec<_> = members.flat_map(Network::candidates).collect();
         let peers: Vec<_> = model.peers.values().flat_map(|peer| peer.spec.addresses()).collect();
-        let foreign = routes::foreign(&config.outside.device_name())?;
+        let (link, prefix) = (config.outside.device_name(), config.outside.device_prefix());
+        let is_bridge =
+            |name: &str| config.networks.iter().any(|network| network.bridge() == Some(name));
+        let is_own = |name: &str| name == link || name.starts_with(&prefix) || is_bridge(name);
+        let foreign = routes::conflicting(is_own, Some(&candidates))?;
         let choice = routes::choose(&candidates, &BTreeMap::new(), &foreign, &peers);
         setup.note_unrouted(|candidate| choice.conflicts.get(candidate));
         if is_assumed {

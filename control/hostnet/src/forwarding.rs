@@ -62,6 +62,12 @@ pub(crate) fn route_loopback(device: &str) -> io::Result<()> {
     set(&format!("ipv4/conf/{device}/route_localnet"), "1")
 }
 
+/// Sets a sysctl of a network's device. It is not logged: the device is heddle's own.
+pub(crate) fn set_of_device(is_v4: bool, device: &str, key: &str, to: &str) -> io::Result<()> {
+    let path = format!("{}/conf/{device}/{key}", if is_v4 { "ipv4" } else { "ipv6" });
+    replace(&path, to).map(drop)
+}
+
 /// A table of another program that translates addresses, and so needs forwarding.
 pub(crate) fn other_user(nftables: &mut Nftables, own: &[String], is_v4: bool) -> Option<String> {
     /// `NFPROTO_INET`, `NFPROTO_IPV4` and `NFPROTO_IPV6`.
@@ -90,15 +96,18 @@ fn read(path: &str) -> io::Result<String> {
     Ok(fs::read_to_string(format!("{ROOT}/{path}"))?.trim().to_owned())
 }
 
-/// Sets a value, unless it is set already or its device is gone.
 fn set(path: &str, to: &str) -> io::Result<()> {
+    if let Some(from) = replace(path, to)? {
+        tracing::info!(sysctl = format!("net/{path}"), from, to, "sysctl changed");
+    }
+    Ok(())
+}
+
+/// Sets a value, unless it is set already or its device is gone. Returns the previous one then.
+fn replace(path: &str, to: &str) -> io::Result<Option<String>> {
     match read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Ok(from) if from == to => Ok(()),
-        from => {
-            fs::write(format!("{ROOT}/{path}"), to)?;
-            tracing::info!(sysctl = format!("net/{path}"), from = from?, to, "sysctl changed");
-            Ok(())
-        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Ok(from) if from == to => Ok(None),
+        from => fs::write(format!("{ROOT}/{path}"), to).and(from).map(Some),
     }
 }

@@ -6,17 +6,22 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use config::Firewall;
+use config::{Firewall, Outside};
 use dataplane::device::netlink::conntrack::{Conntrack, Entry};
-use dataplane::device::netlink::nftables::{Nftables, Table};
+use dataplane::device::netlink::nftables::Nftables;
 use dataplane::device::netlink::paths::{Monitor, RouteEvents};
 use dataplane::device::netlink::{self, Netlink};
+use dataplane::ids::MacAddr;
+use dataplane::wire::protocol::TCP;
 use ipnet::IpNet;
 
-use crate::firewall::{Access, Watcher};
+use crate::devices::Devices;
+use crate::firewall::{Access, MappedPort, Watcher};
+use crate::migration::{self, Undecided};
 use crate::record::Record;
 use crate::routes::{self, Candidate, Choice, Conflict};
-use crate::{Setup, forwarding, link, ruleset, stale};
+use crate::ruleset::Rules;
+use crate::{Forward, Networks, Setup, forwarding, link, ruleset, stale};
 
 /// Interval at which the tables and sysctls are checked, and failed steps are repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -27,7 +32,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 const VERSIONS: [bool; 2] = [true, false];
 
 #[derive(Debug, thiserror::Error)]
-enum Error {
+pub(crate) enum Error {
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
     #[error(transparent)]
@@ -42,14 +47,19 @@ pub struct Host {
     directory: Option<PathBuf>,
     record: Record,
     choice: Choice,
-    /// heddle's Linux bridges, whose routes are no conflict.
-    bridges: Vec<String>,
+    undecided: Undecided,
+    /// The networks' devices, whose routes are no conflict.
+    bridges: BTreeSet<String>,
     /// `None` while heddle does not own the device.
     setup: Option<Setup>,
-    /// The index of the device.
+    networks: Networks,
+    devices: Devices,
+    /// The bridges that Docker has rules for.
+    filtered: Vec<String>,
+    /// The index of the shared link.
     index: Option<u32>,
     /// The tables as they were installed, by name.
-    tables: BTreeMap<String, Table>,
+    tables: BTreeMap<String, Rules>,
     /// The ruleset's generation when they were last found complete.
     generation: Option<u32>,
     nftables: Option<Nftables>,
@@ -66,9 +76,14 @@ pub struct Host {
 impl Host {
     /// Continues from the record in a state directory.
     pub fn open(directory: &Path) -> Self {
+        let (record, undecided) = Record::load(directory);
+        let mut devices = Devices::default();
+        devices.own_subnets.extend(record.routed.keys());
         Self {
             directory: Some(directory.into()),
-            record: Record::load(directory),
+            record,
+            undecided,
+            devices,
             firewalls: Watcher::new(directory),
             ..Self::default()
         }
@@ -84,9 +99,60 @@ impl Host {
         self.setup.as_ref()
     }
 
-    /// Names heddle's Linux bridges, for the next [`Host::choose_routes`].
+    /// The networks' devices and the targets of published ports that go with it.
+    pub fn networks(&self) -> &Networks {
+        &self.networks
+    }
+
+    /// Names the networks' devices, for the next [`Host::choose_routes`].
     pub fn set_bridges(&mut self, bridges: Vec<String>) {
-        self.bridges = bridges;
+        self.bridges = bridges.into_iter().collect();
+    }
+
+    /// The networks of an earlier release that are still on the shared link.
+    pub fn shared_networks(&self) -> &BTreeSet<String> {
+        self.record.shared.as_ref().unwrap_or(&self.undecided.networks)
+    }
+
+    /// Moves those networks to their own devices, unless foreign rules depend on the shared link. Once they have stayed,
+    /// only a request does that: rules are missing for a moment while a firewall reloads. Returns whether they moved.
+    pub fn review_shared(
+        &mut self,
+        outside: &Outside,
+        ports: &[MappedPort],
+        is_requested: bool,
+    ) -> bool {
+        let networks = self.shared_networks().clone();
+        let needs_consent = self.record.shared.is_some() || self.undecided.needs_consent(outside);
+        let stay =
+            migration::must_stay(&networks, (outside, ports), needs_consent && !is_requested);
+        let have_moved = !stay && !networks.is_empty();
+        self.set_shared(if stay { networks } else { BTreeSet::new() });
+        have_moved
+    }
+
+    /// Notes that a network is gone, so that another of its name gets a device.
+    pub fn forget_network(&mut self, network: &str) {
+        if let Some(mut shared) = self.record.shared.clone() {
+            shared.remove(network);
+            self.set_shared(shared);
+        }
+    }
+
+    fn set_shared(&mut self, networks: BTreeSet<String>) {
+        if self.record.shared.as_ref() != Some(&networks) {
+            self.record.shared = Some(networks);
+            let saved = self.save();
+            self.report("write host.json", saved);
+        }
+    }
+
+    /// Sets the permanent neighbour entry of an address on a network's device, or removes any entry of it.
+    pub fn set_neighbor(&mut self, device: &str, address: IpAddr, mac: Option<MacAddr>) {
+        if self.devices.set_neighbor(device, address, mac).is_err() {
+            self.devices.invalidate();
+            self.configure_link();
+        }
     }
 
     /// Chooses the subnets that get a route through `device`. Returns whether those have changed.
@@ -98,8 +164,12 @@ impl Host {
     ) -> bool {
         // Opened first, so that no change after the listing is missed.
         self.monitor = self.monitor.take().or_else(|| Monitor::open().ok());
-        let own: Vec<_> = self.bridges.iter().map(String::as_str).chain([device]).collect();
-        let foreign = if candidates.is_empty() { Ok(Vec::new()) } else { routes::except(&own) };
+        let is_own = |name: &str| name == device || self.bridges.contains(name);
+        let foreign = if candidates.is_empty() {
+            Ok(Vec::new())
+        } else {
+            routes::conflicting(is_own, Some(candidates))
+        };
         let foreign = self.report("list the host's routes", foreign).unwrap_or_default();
         let choice = routes::choose(candidates, &self.record.routed, &foreign, peers);
         for (subnet, conflict) in &choice.conflicts {
@@ -116,6 +186,7 @@ impl Host {
 
     fn set_choice(&mut self, choice: Choice) -> bool {
         if self.record.routed != choice.routed {
+            self.devices.own_subnets.extend(choice.routed.keys());
             let before = std::mem::replace(&mut self.record.routed, choice.routed.clone());
             let lost = before
                 .into_iter()
@@ -127,29 +198,69 @@ impl Host {
         std::mem::replace(&mut self.choice, choice).routed != self.choice.routed
     }
 
-    /// Applies a setup, whose device heddle owns.
+    /// Applies a setup, whose device heddle owns, without devices of networks.
     pub fn apply(&mut self, setup: Setup) {
-        if self.setup.as_ref() == Some(&setup) {
+        let networks = Networks::of(&setup);
+        self.apply_with(setup, networks);
+    }
+
+    /// Applies a setup and its networks.
+    pub fn apply_with(&mut self, setup: Setup, networks: Networks) {
+        if self.setup.as_ref() == Some(&setup) && self.networks == networks {
             return;
         }
         let is_same_link = self.setup.as_ref().is_some_and(|old| {
             (&old.device, old.mac, &old.transits, &old.subnets, old.targets())
                 == (&setup.device, setup.mac, &setup.transits, &setup.subnets, setup.targets())
-                && old.bridged == setup.bridged
+                && (&old.bridged, old.firewall) == (&setup.bridged, setup.firewall)
+                && self.networks.devices == networks.devices
         });
+        if self.setup.as_ref().is_some_and(|old| old.firewall != setup.firewall) {
+            self.devices.invalidate();
+        }
         self.setup.iter().chain([&setup]).for_each(|setup| self.stale.note(setup));
-        let access = Access::of(&setup);
+        self.firewalls.follow_with(Access::of(&setup, &networks), &networks);
         self.setup = Some(setup);
-        self.configure_kernel();
-        self.firewalls.follow(Some(access));
+        self.replace_networks(networks);
         if !is_same_link {
             self.configure_link();
         }
     }
 
+    /// Ends the published ports that are not among `kept`, while the routes to their targets are still there.
+    pub fn withdraw(&mut self, kept: &[Forward]) {
+        let (Some(mut setup), mut networks) = (self.setup.clone(), self.networks.clone()) else {
+            return;
+        };
+        networks.forwards.retain(|one| kept.iter().any(|own| own.publication == one.publication));
+        setup.publications = networks.forwards.iter().map(|one| one.publication.clone()).collect();
+        self.apply_with(setup, networks);
+    }
+
+    /// Installs the rules, and ends the connections of ports that are gone. Otherwise their next packets would be
+    /// translated to addresses that lead elsewhere by then.
+    fn replace_networks(&mut self, networks: Networks) {
+        let before = std::mem::replace(&mut self.networks, networks).forwards;
+        let key = |one: &Forward| {
+            (one.publication.protocol, *one.publication.ports.start(), one.publication.address)
+        };
+        let kept: BTreeMap<_, _> =
+            self.networks.forwards.iter().map(|one| (key(one), one)).collect();
+        self.stale
+            .withdrawn
+            .extend(before.into_iter().filter(|old| kept.get(&key(old)) != Some(&old)));
+        self.configure_kernel();
+        if !self.stale.withdrawn.is_empty() {
+            // The next pass repeats it, for packets that were between the old rules and conntrack. TCP waits for that
+            // pass, since the resets for its clients need their entries.
+            self.stale.rules = true;
+            self.delete_stale_of(|entry| entry.protocol != TCP);
+        }
+    }
+
     /// Leaves everything as it is while heddle has no device: another instance may own it.
     pub fn suspend(&mut self) {
-        self.setup = None;
+        (self.setup, self.networks) = Default::default();
         self.tables.clear();
         self.firewalls.suspend();
     }
@@ -157,10 +268,13 @@ impl Host {
     /// Removes the tables, and restores the sysctls unless another program needs forwarding.
     pub fn release(&mut self) {
         self.setup = None;
-        self.firewalls.follow(None);
         if !self.tables.is_empty() || !self.record.previous.is_empty() {
-            self.configure_kernel();
+            self.replace_networks(Networks::default());
         }
+        self.networks = Networks::default();
+        self.configure_link();
+        // The guard needs to know of Docker's bridges for as long as it stays.
+        self.firewalls.follow(self.record.guarded.clone().map(Access::none));
     }
 
     /// Like [`Host::release`], and waits until the allow rules in other firewalls are removed.
@@ -180,7 +294,8 @@ impl Host {
     /// Applies the setup again, whatever is believed to be in place.
     pub fn renew(&mut self) {
         if self.setup.is_some() {
-            self.tables.values_mut().for_each(|table| table.chains.clear());
+            self.tables.values_mut().for_each(|rules| rules.table.chains.clear());
+            self.devices.invalidate();
             self.configure_kernel();
             self.configure_link();
         }
@@ -246,7 +361,10 @@ impl Host {
             self.next_check = Some(now + CHECK_INTERVAL);
         }
         let retry = is_due && !self.failing.is_empty();
-        if self.setup.is_some() && is_due && (!self.is_intact() || retry) {
+        let filtered = self.firewalls.filtered_bridges().filter(|own| *own != self.filtered);
+        let is_guard_outdated =
+            filtered.map(|own| self.filtered = own).is_some() && self.record.guarded.is_some();
+        if is_guard_outdated || self.setup.is_some() && is_due && (!self.is_intact() || retry) {
             self.configure_kernel();
         }
         if link || routes || retry {
@@ -263,7 +381,11 @@ impl Host {
     fn events(&mut self) -> (bool, bool) {
         let changes = match self.monitor.as_mut().map(Monitor::take) {
             Some(RouteEvents::Of(changes)) => changes,
-            lost => return (false, lost.is_some()),
+            None => return (false, false),
+            Some(_) => {
+                self.devices.invalidate();
+                return (true, true);
+            }
         };
         let subnets =
             || self.choice.routed.keys().chain(self.choice.conflicts.keys().map(|one| &one.prefix));
@@ -278,8 +400,9 @@ impl Host {
         // IPv4 routes go with their device's carrier or address, without an event of their own.
         let may_be_free = !changes.links.is_empty()
             && self.choice.conflicts.values().any(|why| matches!(why, Conflict::Route(_)));
+        let routes = changes.any_route || may_be_free || routes.any(concerns);
         let link = self.index.is_some_and(|index| changes.links.contains(&index));
-        (link, changes.any_route || may_be_free || routes.any(concerns))
+        (self.devices.follow_events(&changes.links) || link, routes)
     }
 
     /// Whether the tables are complete and forwarding is on. Marks damaged tables for replacement.
@@ -291,7 +414,7 @@ impl Host {
         if std::mem::replace(&mut self.generation, generation) == generation {
             return is_intact;
         }
-        for (name, table) in &mut self.tables {
+        for (name, Rules { table, .. }) in &mut self.tables {
             if nftables.rules(Some(name)).is_ok_and(|rules| rules.len() != table.rule_count()) {
                 tracing::warn!(table = name, "another program changed heddle's nftables table");
                 table.chains.clear();
@@ -323,7 +446,7 @@ impl Host {
                 guard.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
             // The first release used names that nft cannot parse as they were.
             let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
-            self.tables.extend(names.map(|name| (name, Table::default())));
+            self.tables.extend(names.map(|name| (name, Rules::default())));
         }
         let enabling = VERSIONS.map(|is_v4| self.needs(is_v4) && forwarding::is_off(is_v4));
         for (is_v4, enables) in VERSIONS.into_iter().zip(enabling) {
@@ -344,9 +467,11 @@ impl Host {
         if self.record != before {
             self.save().inspect_err(|_| self.record = before.clone())?;
         }
-        let nat =
-            self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off).map(ruleset::nat);
-        let guard = self.record.guarded.as_ref().map(|device| ruleset::guard(device, &versions));
+        let setup = self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off);
+        let nat = setup.map(|setup| ruleset::nat(setup, &self.networks));
+        let guard =
+            |device: &String| ruleset::guard(device, &versions, &self.networks, &self.filtered);
+        let guard = self.record.guarded.as_ref().map(guard);
         self.install(guard.into_iter().chain(nat).collect())?;
         for (is_v4, _) in VERSIONS.into_iter().zip(enabling).filter(|(_, enables)| *enables) {
             forwarding::enable(is_v4, &self.record.previous)?;
@@ -375,20 +500,20 @@ impl Host {
     }
 
     /// Makes these the only tables of heddle.
-    fn install(&mut self, tables: Vec<Table>) -> Result<(), Error> {
-        let is_wanted = |name: &&String| tables.iter().any(|table| table.name == **name);
+    fn install(&mut self, tables: Vec<Rules>) -> Result<(), Error> {
+        let is_wanted = |name: &&String| tables.iter().any(|rules| rules.table.name == **name);
         let unwanted: Vec<_> =
             self.tables.keys().filter(|name| !is_wanted(name)).cloned().collect();
-        for table in tables {
-            let installed = self.tables.get(&table.name);
-            if installed != Some(&table) {
-                let is_new = installed.is_none_or(|installed| installed.chains.is_empty());
-                self.nftables()?.replace(&table)?;
+        for rules in tables {
+            let (table, installed) = (&rules.table, self.tables.get(&rules.table.name));
+            if installed != Some(&rules) {
+                let is_new = installed.is_none_or(|installed| installed.table.chains.is_empty());
+                self.nftables()?.replace_with(table, &rules.sets)?;
                 if is_new {
                     tracing::info!("nftables table `inet {}` installed", table.name);
                 }
                 self.stale.rules = true;
-                self.tables.insert(table.name.clone(), table);
+                self.tables.insert(table.name.clone(), rules);
             }
         }
         for name in unwanted {
@@ -402,7 +527,11 @@ impl Host {
         Ok(())
     }
 
+    /// The networks' devices come first, so that an address that leaves the shared link is never missing.
     fn configure_link(&mut self) {
+        let has_rules = self.setup.as_ref().is_some_and(|setup| setup.firewall != Firewall::Off);
+        let done = self.devices.configure(&self.networks.devices, has_rules);
+        self.report("configure the networks' devices", done);
         let Some(setup) = &self.setup else { return };
         let configure = |index: &mut Option<u32>| -> Result<(), Error> {
             let mut netlink = Netlink::open()?;
@@ -424,14 +553,19 @@ impl Host {
     }
 
     fn delete_stale(&mut self) {
+        self.delete_stale_of(|_| true);
+    }
+
+    fn delete_stale_of(&mut self, is_selected: impl Fn(&Entry) -> bool) {
         let none = Setup::default();
         let mut filter = stale::Filter::new(
             &self.stale,
-            self.setup.as_ref().unwrap_or(&none),
+            (self.setup.as_ref().unwrap_or(&none), &self.networks),
             stale::local_addresses(),
         );
-        let cleaned = Conntrack::open()
-            .and_then(|mut conntrack| conntrack.retain(|entry| !filter.is_stale(entry)));
+        let cleaned = Conntrack::open().and_then(|mut conntrack| {
+            conntrack.retain(|entry| !(is_selected(entry) && filter.is_stale(entry)))
+        });
         drop(filter);
         self.report("delete outdated conntrack entries", cleaned);
     }

@@ -1,13 +1,14 @@
 //! The host's own network stack: routes, NAT, IP forwarding and firewalls.
 //!
-//! The switch describes what it needs as a [`Setup`]. A [`Host`] applies that to the kernel, and
+//! The switch describes what it needs as a [`Setup`] and its [`Networks`]. A [`Host`] applies that to the kernel, and
 //! restores it when other programs change it. Everything is left in place when heddle exits.
 //!
 //! | module | contents |
 //! |---|---|
-//! | `setup` | the desired state |
+//! | `setup`, `networks` | the desired state |
 //! | [`routes`] | which subnets the host gets a route to |
-//! | `link` | the addresses and routes of heddle's device |
+//! | `devices`, `link` | the addresses of the networks' devices; the addresses and routes of the shared link |
+//! | `migration` | which networks stay on the shared link after an upgrade |
 //! | `ruleset` | heddle's nftables tables |
 //! | `forwarding` | the sysctls for IP forwarding |
 //! | [`firewall`] | allow rules in other firewalls, and the foreign rules that block |
@@ -16,15 +17,20 @@
 //! | `host` | applies and maintains all of these |
 #![forbid(unsafe_code)]
 
+mod devices;
 pub mod firewall;
 mod forwarding;
 mod host;
 mod link;
+mod migration;
+mod networks;
 mod record;
 pub mod routes;
 mod ruleset;
 mod setup;
 mod stale;
 
+pub use devices::prepare_device;
 pub use host::Host;
+pub use networks::{Forward, NetworkDevice, Networks};
 pub use setup::{BridgedSubnet, Publication, RoutedSubnet, Setup, Transit};

@@ -1,4 +1,4 @@
-//! Gives heddle's device its MAC address, IP addresses and routes, and removes any others.
+//! Gives the shared link its MAC address, IP addresses and routes, and removes any others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

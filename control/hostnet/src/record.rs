@@ -1,7 +1,7 @@
 //! What heddle has to know of the host after a restart: `host.json` in the state directory. It
-//! describes one network namespace until the next boot, and is ignored in any other.
+//! describes one network namespace until the next boot, and is ignored in any other, except for `shared`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::forwarding::Previous;
+use crate::migration::Undecided;
 
 const FILE: &str = "host.json";
 
@@ -24,16 +25,25 @@ pub(crate) struct Record {
     pub previous: Previous,
     /// The subnets with a route, and their networks.
     pub routed: BTreeMap<IpNet, String>,
+    /// The networks that stay on the shared link, also after a boot. `None` in the record of an earlier release.
+    pub shared: Option<BTreeSet<String>>,
 }
 
 impl Record {
-    pub(crate) fn load(directory: &Path) -> Self {
+    pub(crate) fn load(directory: &Path) -> (Self, Undecided) {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let netns = fs::read_link("/proc/thread-self/ns/net").unwrap_or_default();
         let scope = format!("{} {}", boot.trim(), netns.display());
         let stored = fs::read(directory.join(FILE)).ok();
         let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
-        stored.filter(|stored| stored.scope == scope).unwrap_or(Self { scope, ..Self::default() })
+        let stored = stored.unwrap_or(Self { shared: Some(BTreeSet::new()), ..Self::default() });
+        let networks =
+            stored.routed.values().filter(|_| stored.shared.is_none()).cloned().collect();
+        let undecided = Undecided { networks, is_of_earlier_boot: stored.scope != scope };
+        if stored.scope == scope {
+            return (stored, undecided);
+        }
+        (Self { scope, shared: stored.shared, ..Self::default() }, undecided)
     }
 
     pub(crate) fn save(&self, directory: &Path) -> io::Result<()> {

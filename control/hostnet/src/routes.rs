@@ -1,7 +1,7 @@
 //! Chooses the subnets that the host gets a route to. A route must be unambiguous, and must not
-//! take traffic from the host's own routes.
+//! cut the host off. Wider, narrower and policy routes are no conflict: the longest prefix decides.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use dataplane::device::netlink::{self, Netlink};
@@ -23,7 +23,7 @@ pub enum Conflict {
     /// A subnet of another network has the route.
     #[error("it overlaps {1} of network `{0}`")]
     Network(String, IpNet),
-    /// The host reaches some of its addresses by another device, or has one of them.
+    /// The host has a route to the same prefix, or an address or a next hop in it.
     #[error("it overlaps the host's route to {0}")]
     Route(IpNet),
     /// It contains the underlay address of another host.
@@ -40,28 +40,45 @@ pub struct Choice {
     pub conflicts: BTreeMap<Candidate, Conflict>,
 }
 
-/// The destinations of the host's routes, except default routes and those through `device`.
+/// The host's addresses, next hops and routes that conflict with subnets, except those of `device`.
 ///
 /// # Errors
 ///
 /// [`netlink::Error`] when the routes cannot be listed.
 pub fn foreign(device: &str) -> Result<Vec<IpNet>, netlink::Error> {
-    except(&[device])
+    conflicting(|name| name == device, None)
 }
 
-/// The same for several devices.
-pub(crate) fn except(devices: &[&str]) -> Result<Vec<IpNet>, netlink::Error> {
-    let (mut netlink, mut own) = (Netlink::open()?, Vec::new());
-    for device in devices {
-        own.extend(netlink.link(device)?.map(|link| link.index));
-    }
-    let routes = netlink.host_routes()?.into_iter();
-    let routes = routes.filter(|route| route.device.is_none_or(|index| !own.contains(&index)));
-    let prefixes = routes.filter_map(|route| IpNet::new(route.prefix.0, route.prefix.1).ok());
+/// The same without the devices that `is_own` accepts. With `candidates`, routes count only if they have the prefix
+/// of one.
+///
+/// # Errors
+///
+/// As [`foreign`].
+pub fn conflicting(
+    is_own: impl Fn(&str) -> bool,
+    candidates: Option<&[Candidate]>,
+) -> Result<Vec<IpNet>, netlink::Error> {
+    let mut netlink = Netlink::open()?;
+    let own = netlink.links()?.into_iter().filter(|link| is_own(&link.name));
+    let own: BTreeSet<_> = own.map(|link| link.index).collect();
+    let prefixes: Option<BTreeSet<_>> =
+        candidates.map(|all| all.iter().map(|one| one.prefix).collect());
     // VPN clients override the default route with two halves, or with 2000::/3.
-    let is_default =
-        |prefix: &IpNet| prefix.prefix_len() <= if prefix.addr().is_ipv4() { 1 } else { 3 };
-    Ok(prefixes.filter(|prefix| !is_default(prefix)).collect())
+    let counts = |route: &IpNet| match &prefixes {
+        Some(prefixes) => prefixes.contains(route),
+        None => route.prefix_len() > if route.addr().is_ipv4() { 1 } else { 3 },
+    };
+    let (mut found, mut next_hops) = (Vec::new(), BTreeSet::new());
+    for (route, next_hop) in netlink.main_routes()? {
+        if route.device.is_none_or(|index| !own.contains(&index)) {
+            found.extend(IpNet::new(route.prefix.0, route.prefix.1).ok().filter(counts));
+            next_hops.extend(next_hop);
+        }
+    }
+    let addresses = netlink.all_addresses()?.into_iter().filter(|(index, _)| !own.contains(index));
+    found.extend(addresses.map(|(_, (address, _))| address).chain(next_hops).map(IpNet::from));
+    Ok(found)
 }
 
 /// Chooses among `candidates`. Of two that overlap, the one in `previous` keeps its route, so that

@@ -1,4 +1,4 @@
-//! The desired state of the host's network stack.
+//! The desired state of the shared link, and of what all networks have in common.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +19,7 @@ pub struct Setup {
     pub heddle_mac: MacAddr,
     /// One for each IP version in use.
     pub transits: Vec<Transit>,
-    /// The subnets that the host has routes to, sorted.
+    /// The subnets whose routes lead to that device, sorted.
     pub subnets: Vec<RoutedSubnet>,
     /// Those of them that have a Linux bridge.
     pub bridged: Vec<BridgedSubnet>,
@@ -83,7 +83,7 @@ pub struct Publication {
     pub ports: RangeInclusive<u16>,
     /// The host address that has them. Unspecified is all of one IP version, and `None` is all.
     pub address: Option<IpAddr>,
-    /// The DNAT target for each IP version that the backends have.
+    /// The placeholder address for each IP version that the backends have.
     pub targets: Vec<IpAddr>,
 }
 
@@ -98,7 +98,7 @@ impl Setup {
             || self.publications.iter().any(is_reachable)
     }
 
-    /// The DNAT targets of all published ports.
+    /// The placeholders of all published ports.
     pub(crate) fn targets(&self) -> BTreeSet<IpAddr> {
         self.publications.iter().flat_map(|one| one.targets.iter().copied()).collect()
     }
@@ -107,7 +107,7 @@ impl Setup {
         self.transits.iter().find(|transit| transit.heddle.is_ipv4() == is_v4)
     }
 
-    /// The DNAT target of a new connection to a local address.
+    /// The placeholder for a new connection to a local address.
     pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
         let publications = self.serving(&self.publications, protocol, to);
         let mut targets = publications.flat_map(Publication::dnat_targets);
@@ -131,22 +131,28 @@ impl Setup {
         protocol: u8,
         to: SocketAddr,
     ) -> impl Iterator<Item = &'a Publication> {
-        let is_exempt = self.exempt.iter().any(|&(own, socket)| {
+        let is_exempt = self.is_exempt(protocol, to);
+        publications.iter().filter(move |one| !is_exempt && one.has(protocol, to))
+    }
+
+    /// Whether a local program keeps what is sent to a local address.
+    pub(crate) fn is_exempt(&self, protocol: u8, to: SocketAddr) -> bool {
+        self.exempt.iter().any(|&(own, socket)| {
             (own, socket.port()) == (protocol, to.port()) && receives(socket.ip(), to.ip())
-        });
-        publications.iter().filter(move |one| {
-            let has_address = |own: IpAddr| {
-                own == to.ip() || own.is_unspecified() && own.is_ipv4() == to.is_ipv4()
-            };
-            !is_exempt
-                && one.protocol == protocol
-                && one.ports.contains(&to.port())
-                && one.address.is_none_or(has_address)
         })
     }
 }
 
 impl Publication {
+    /// Whether it has this port of a local address.
+    pub(crate) fn has(&self, protocol: u8, to: SocketAddr) -> bool {
+        let has_address =
+            |own: IpAddr| own == to.ip() || own.is_unspecified() && own.is_ipv4() == to.is_ipv4();
+        self.protocol == protocol
+            && self.ports.contains(&to.port())
+            && self.address.is_none_or(has_address)
+    }
+
     /// Whether a socket that is bound to `at` would have some of the same traffic.
     pub fn overlaps(&self, protocol: u8, at: SocketAddr) -> bool {
         let is_in = |own: IpAddr| own.is_unspecified() && own.is_ipv4() == at.is_ipv4();

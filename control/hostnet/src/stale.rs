@@ -4,20 +4,23 @@
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
+use config::GatewayMode;
 use dataplane::device::netlink::conntrack::Entry;
 use dataplane::device::netlink::nftables::status;
 use dataplane::wire::protocol;
 use ipnet::IpNet;
 
-use crate::Setup;
+use crate::{Forward, Networks, Setup};
 
 /// What has changed since the table was last cleaned.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     /// The NAT rules were replaced.
     pub rules: bool,
-    /// The DNAT targets of the rules before.
+    /// The placeholders of the rules before.
     pub targets: BTreeSet<IpAddr>,
+    /// The published ports of those rules that are gone, or lead elsewhere now.
+    pub withdrawn: Vec<Forward>,
     /// The ports to which those redirected clients of the proxy.
     pub proxy_ports: BTreeSet<u16>,
     /// Addresses of endpoints that were removed. Their next owners must not get their replies.
@@ -48,20 +51,43 @@ impl Changes {
 pub(crate) struct Filter<'a, F> {
     changes: &'a Changes,
     setup: &'a Setup,
+    networks: &'a Networks,
+    /// The subnets whose connections to external hosts are translated, sorted.
+    translated: Vec<IpNet>,
     /// Tells the host's own addresses.
     is_local: F,
     /// By port number: whether any protocol or address has it published.
     is_published: Vec<bool>,
-    targets: HashMap<(u8, SocketAddr), Option<IpAddr>>,
+    forwards: HashMap<(u8, SocketAddr), Option<&'a Forward>>,
 }
 
 impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
-    pub(crate) fn new(changes: &'a Changes, setup: &'a Setup, is_local: F) -> Self {
+    pub(crate) fn new(
+        changes: &'a Changes,
+        (setup, networks): (&'a Setup, &'a Networks),
+        is_local: F,
+    ) -> Self {
         let mut is_published = vec![false; 1 << u16::BITS];
         for ports in setup.publications.iter().map(|one| &one.ports) {
             is_published[usize::from(*ports.start())..=usize::from(*ports.end())].fill(true);
         }
-        Self { changes, setup, is_local, is_published, targets: HashMap::new() }
+        let own = networks.on_link().flat_map(|device| {
+            let subnets = device.addresses.iter().map(IpNet::trunc);
+            subnets.filter(|subnet| device.routing.translates(subnet.addr().is_ipv4()))
+        });
+        let link = setup.transits.iter().map(|transit| transit.heddle.into());
+        let mut translated: Vec<_> =
+            setup.subnets.iter().map(|one| one.prefix).chain(own).chain(link).collect();
+        translated.sort_unstable();
+        Self {
+            changes,
+            setup,
+            networks,
+            translated,
+            is_local,
+            is_published,
+            forwards: HashMap::new(),
+        }
     }
 
     pub(crate) fn is_stale(&mut self, entry: &Entry) -> bool {
@@ -81,14 +107,15 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
             return self.changes.proxy_ports.contains(&port) && redirection != Some(port);
         }
         if entry.status & status::DNAT != 0 {
-            return self.changes.targets.contains(&responder)
-                && self.target(entry) != Some(responder);
+            return self.has_old_target(entry);
         }
         if entry.status & status::SNAT != 0 {
             return false;
         }
         // It began while the rules were missing.
         if self.is_inside(source.ip())
+            && self.networks.device_of(destination.ip()).is_none()
+            && !self.is_open(source.ip())
             && !(self.is_local)(source.ip())
             && !(self.is_local)(destination.ip())
         {
@@ -97,21 +124,48 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         // The proxy serves `::1`.
         let is_proxied = destination.is_ipv6() && destination.ip().is_loopback();
         entry.protocol == protocol::UDP
-            && (redirection.is_some() || !is_proxied && self.target(entry).is_some())
+            && (redirection.is_some()
+                || !is_proxied
+                    && self.forward(entry).is_some_and(|own| own.target(destination).is_some()))
             && (self.is_local)(destination.ip())
     }
 
-    fn target(&mut self, entry: &Entry) -> Option<IpAddr> {
+    /// Whether heddle's DNAT has created an entry that must not go on. A connection keeps its target while its port is
+    /// published, but a UDP flow follows a container's port to the next container.
+    fn has_old_target(&mut self, entry: &Entry) -> bool {
+        let (destination, responder) = (entry.original[1], entry.reply[0]);
+        let forward = self.forward(entry);
+        if self.changes.targets.contains(&responder.ip()) {
+            return !forward.is_some_and(|own| own.publication.targets.contains(&responder.ip()));
+        }
+        let has_created = |old: &Forward| {
+            old.publication.has(entry.protocol, destination)
+                && old.target(destination) == Some(responder)
+        };
+        self.changes.withdrawn.iter().any(has_created)
+            && (self.is_local)(destination.ip())
+            && forward.is_none_or(|own| {
+                entry.protocol == protocol::UDP && own.target(destination) != Some(responder)
+            })
+    }
+
+    fn forward(&mut self, entry: &Entry) -> Option<&'a Forward> {
         let key @ (protocol, to) = (entry.protocol, entry.original[1]);
         self.is_published[usize::from(to.port())].then_some(())?;
-        *self.targets.entry(key).or_insert_with(|| self.setup.target(protocol, to))
+        let (networks, setup) = (self.networks, self.setup);
+        *self.forwards.entry(key).or_insert_with(|| networks.forward(setup, protocol, to))
     }
 
     fn is_inside(&self, address: IpAddr) -> bool {
-        let Setup { transits, subnets, .. } = self.setup;
-        let before = &subnets[..subnets.partition_point(|subnet| subnet.prefix.addr() <= address)];
-        before.last().is_some_and(|subnet| subnet.prefix.contains(&address))
-            || transits.iter().any(|transit| transit.heddle == address)
+        let before =
+            &self.translated[..self.translated.partition_point(|one| one.addr() <= address)];
+        before.last().is_some_and(|subnet| subnet.contains(&address))
+    }
+
+    /// Whether external hosts reach an address without NAT. Conntrack may then have picked up a reply first.
+    fn is_open(&self, address: IpAddr) -> bool {
+        let device = self.networks.device_of(address);
+        device.is_some_and(|own| own.routing.mode(address.is_ipv4()) != GatewayMode::Nat)
     }
 }
 
@@ -144,7 +198,9 @@ mod tests {
         let [from, to, by] = [from, to, by].map(|socket| socket.parse().unwrap());
         let entry = Entry { protocol, original: [from, to], reply: [by, from], status };
         let local = ["192.0.2.1", "10.0.9.1"].map(|address| address.parse::<IpAddr>().unwrap());
-        Filter::new(changes, &setup, |address| local.contains(&address)).is_stale(&entry)
+        let networks = Networks::of(&setup);
+        Filter::new(changes, (&setup, &networks), |address| local.contains(&address))
+            .is_stale(&entry)
     }
 
     #[test]
@@ -163,6 +219,30 @@ mod tests {
             (0, ["10.0.9.1:9", "10.0.9.5:80", "10.0.9.5:80"], false),
         ] {
             assert_eq!(is_stale(&changes, protocol::UDP, status, sockets), expected, "{sockets:?}");
+        }
+    }
+
+    #[test]
+    fn entries_of_a_withdrawn_port_are_stale_but_not_another_programs() {
+        let (protocol, targets) = (protocol::UDP, vec![TARGET.into()]);
+        let mut old = Forward::to_placeholders(Publication {
+            protocol,
+            ports: 60..=61,
+            address: None,
+            targets,
+        });
+        old.sockets = vec!["10.0.9.5:80".parse().unwrap()];
+        let changes = Changes { rules: true, withdrawn: vec![old], ..Changes::default() };
+        for (sockets, expected) in [
+            (["192.0.2.7:9", "192.0.2.1:61", "10.0.9.5:81"], true),
+            (["192.0.2.7:9", "192.0.2.1:61", "10.0.9.6:81"], false),
+            (["10.0.9.7:9", "10.96.0.1:61", "10.0.9.5:81"], false),
+        ] {
+            assert_eq!(
+                is_stale(&changes, protocol, status::DNAT, sockets),
+                expected,
+                "{sockets:?}"
+            );
         }
     }
 

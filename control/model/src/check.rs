@@ -40,8 +40,9 @@ pub struct Summary {
 /// more addresses than there are.
 pub fn check(path: &Path) -> Result<Summary, Report> {
     let file = path.display().to_string();
-    let config = Config::load(path)?;
+    let (config, routings) = Config::load_with_routing(path)?;
     let (mut desired, mut skipped) = Desired::new(&config, &[]);
+    desired.route(&routings);
     desired.lead_out(&config.outside, &mut skipped);
     let plan = Inventory::default().plan_over(&desired, &unseen(), Duration::ZERO);
     let plan = plan.map_err(|errors| {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use config::{Config, OUTSIDE, ObjectValidator, Outside, Problem};
+use config::{Config, OUTSIDE, ObjectValidator, Outside, Problem, Routing, Routings};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
 use thiserror::Error;
@@ -106,6 +106,7 @@ pub struct Desired {
     pub(crate) occupied: BTreeSet<(u8, u16)>,
     /// Whether a static SA sends in tunnel mode.
     pub(crate) has_tunnel_sa: bool,
+    pub(crate) routings: Routings,
     census: ObjectValidator,
 }
 
@@ -143,11 +144,21 @@ impl Desired {
         (desired, skipped)
     }
 
-    /// Adds the link to the host's kernel, if the host is in a network or a port is published.
+    /// Adds the routing keys of the file's networks.
+    pub fn route(&mut self, of_file: &Routings) {
+        self.routings.extend(of_file.clone());
+    }
+
+    /// Adds the networks' host ports, and the shared link if the host is in a network or a port is published.
     pub fn lead_out(&mut self, outside: &Outside, skipped: &mut Vec<Skipped>) {
+        let ports = self.networks.iter().filter_map(|(_, network)| outside.host_port(network));
+        for port in ports.collect::<Vec<_>>() {
+            note(skipped, &port.name.clone(), self.port(Origin::File, port));
+        }
         let has_host = self.networks.iter().any(|(_, network)| Outside::includes_host(network));
         let is_published = self.services.iter().any(|(_, service)| service.is_published());
-        if outside.masquerade && has_host || is_published {
+        let has_bridge = self.networks.iter().any(|(_, network)| network.bridge().is_some());
+        if outside.masquerade && has_host || is_published || has_bridge {
             let added = self.network(Origin::File, outside.network());
             note(skipped, OUTSIDE, added.and_then(|()| self.port(Origin::File, outside.port())));
         }
@@ -185,7 +196,12 @@ impl Desired {
         let body = object.body().clone();
         match object {
             Stored::Peer(_) => self.add_peer(Origin::Api, config::Peer::from_json(body)?),
-            Stored::Network(_) => self.add_network(config::Network::from_json(body)?),
+            Stored::Network(_) => {
+                self.add_network(config::Network::from_json(body.clone())?)?;
+                let routing = Some(Routing::from_json(body)).filter(|own| *own != Routing::DEFAULT);
+                self.routings.extend(routing.map(|own| (object.name().to_owned(), own)));
+                Ok(())
+            }
             Stored::Endpoint(_) => self.add_port(config::Port::from_json(body)?),
             Stored::Remote(_) => {
                 self.add_remote(Origin::Api, Arc::new(config::Remote::from_json(body)?))

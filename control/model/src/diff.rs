@@ -115,6 +115,11 @@ impl Change {
             )
     }
 
+    /// Whether it is about a host port, which follows its network.
+    pub fn is_of_host_port(&self) -> bool {
+        matches!(self, Self::EndpointAdded(own) | Self::EndpointRemoved(own) | Self::EndpointChanged { new: own, .. } if own.is_host_port())
+    }
+
     /// Whether it is about an endpoint of another host alone.
     pub fn is_of_remote(&self) -> bool {
         matches!(self, Self::RemoteAdded(_) | Self::RemoteRemoved(_) | Self::RemoteChanged { .. })
@@ -152,7 +157,7 @@ impl Model {
         changes.extend(underlay(old.underlay.as_ref(), new.underlay.as_ref()));
         changes.extend(new.uplinks.values().filter_map(|u| uplink(old, u)));
         changes.extend(new.peers.values().filter_map(|p| peer(old, p)));
-        changes.extend(new.networks.values().filter_map(|n| network(old, n)));
+        changes.extend(new.networks.values().filter_map(|n| network([old, new], n)));
         changes.extend(new.endpoints.values().filter_map(|e| endpoint(old, e)));
         remotes(old, new, &mut changes);
         changes.extend(new.services.values().filter_map(|s| service(old, s)));
@@ -210,10 +215,11 @@ fn uplink(old: &Model, new: &Arc<Uplink>) -> Option<Change> {
     }
 }
 
-fn network(old: &Model, new: &Arc<Network>) -> Option<Change> {
+fn network([old, next]: [&Model; 2], new: &Arc<Network>) -> Option<Change> {
+    let has_same_routing = old.routing(&new.spec.name) == next.routing(&new.spec.name);
     match old.networks.get(&new.spec.name).filter(|old| old.id == new.id) {
         None => Some(Change::NetworkAdded(new.clone())),
-        Some(old) if old == new => None,
+        Some(old) if old == new && has_same_routing => None,
         Some(old) => Some(Change::NetworkChanged { old: old.clone(), new: new.clone() }),
     }
 }

@@ -27,8 +27,15 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// What it is known by in its segment; an endpoint of a trunk network is in several.
+    /// What it is known by in its segment; an endpoint of a trunk network is in several, and a host port has the
+    /// gateway's address.
     pub fn station(&self) -> Option<MacKey> {
-        (self.segment != SegmentId::NONE).then_some((self.segment, self.mac))
+        (self.segment != SegmentId::NONE && !self.is_host_port())
+            .then_some((self.segment, self.mac))
+    }
+
+    /// Whether it is the TAP by which the host's kernel is in its network. It comes and goes with the network.
+    pub fn is_host_port(&self) -> bool {
+        config::Outside::is_host_port(&self.spec.name)
     }
 }

@@ -57,3 +57,11 @@ impl fmt::Display for Owner<'_> {
         }
     }
 }
+
+impl<'a> Owner<'a> {
+    /// That of the segment of a network without an uplink. The releases have one for a Linux bridge.
+    pub(crate) fn of_segment(network: &'a config::Network) -> Self {
+        let of_bridge = |bridge| Self::Vlan(bridge, Tagging::Native(None));
+        network.bridge().map_or(Self::Network(&network.name), of_bridge)
+    }
+}

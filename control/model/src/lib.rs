@@ -46,7 +46,7 @@ use std::sync::Arc;
 
 use base::cow_map::Map;
 use config::service::BackendTarget;
-use config::{OUTSIDE, Outside};
+use config::{OUTSIDE, Outside, Routing, Routings};
 use dataplane::ids::{PortId, SegmentId};
 
 pub use address_index::{AddressIndex, EndpointRef};
@@ -91,13 +91,31 @@ pub struct Model {
     namings: Map<(String, String), ()>,
     /// Places in segments, without ports, each with a service that has a backend there.
     backings: Map<(SegmentId, BackendTarget, String), ()>,
+    /// By network, unless it has the defaults.
+    routings: Arc<Routings>,
 }
 
 impl Model {
-    /// The endpoints of one network, by name. It looks at all endpoints; for every network in
+    /// The endpoints of one network, by name, without its host port. It looks at all endpoints; for every network in
     /// turn, go through [`Model::endpoints`] once.
     pub fn endpoints_of(&self, network: &str) -> impl Iterator<Item = &Arc<Endpoint>> {
-        self.endpoints.values().filter(move |endpoint| endpoint.spec.network == network)
+        self.members().filter(move |endpoint| endpoint.spec.network == network)
+    }
+
+    /// All endpoints but the host ports.
+    pub fn members(&self) -> impl Iterator<Item = &Arc<Endpoint>> {
+        self.endpoints.values().filter(|endpoint| !endpoint.is_host_port())
+    }
+
+    /// The port by which the host's kernel is in a network.
+    pub fn host_port(&self, network: &str) -> Option<&Arc<Endpoint>> {
+        self.endpoints.get(&Outside::host_port_name(network))
+    }
+
+    /// How the host routes for a network.
+    pub fn routing(&self, network: &str) -> &Routing {
+        static DEFAULT: Routing = Routing::DEFAULT;
+        self.routings.get(network).unwrap_or(&DEFAULT)
     }
 
     /// Whether endpoints reach hosts outside as this host.
@@ -157,7 +175,20 @@ impl Model {
         let uplink = || self.uplinks.values().find(|own| own.name == name).map(|own| own.id);
         let peer = || self.peers.get(name).map(|peer| peer.id);
         let underlay = || self.underlay.as_ref().filter(|u| u.spec.device == name).map(|u| u.id);
-        endpoint.or_else(uplink).or_else(peer).or_else(underlay)
+        let bridge = || self.bridge_port(name).map(|port| port.id);
+        endpoint.or_else(uplink).or_else(peer).or_else(underlay).or_else(bridge)
+    }
+
+    /// The host port that connects the Linux bridge of this name.
+    pub fn bridge_port(&self, bridge: &str) -> Option<&Arc<Endpoint>> {
+        let network = self.networks.values().find(|one| one.spec.bridge() == Some(bridge))?;
+        self.host_port(&network.spec.name)
+    }
+
+    /// The name of an endpoint's port in reports. That of a Linux bridge's host port is the bridge's.
+    pub fn port_name<'a>(&'a self, endpoint: &'a Endpoint) -> &'a str {
+        let network = endpoint.is_host_port().then(|| self.networks.get(&endpoint.spec.network));
+        network.flatten().and_then(|own| own.spec.bridge()).unwrap_or(&endpoint.spec.name)
     }
 
     /// What each segment is called: by its network, or as the VLAN of its parent that only trunks
@@ -177,7 +208,7 @@ impl Model {
 
     /// The port numbers of everything that a frame comes in by, with its name.
     pub fn ports(&self) -> impl Iterator<Item = (PortId, &str)> {
-        let endpoints = self.endpoints.iter().map(|(name, endpoint)| (endpoint.id, &**name));
+        let endpoints = self.endpoints.values().map(|one| (one.id, self.port_name(one)));
         let uplinks = self.uplinks.values().map(|uplink| (uplink.id, &*uplink.name));
         let underlay = self.underlay.iter().map(|underlay| (underlay.id, &*underlay.spec.device));
         let peers = self.peers.iter().map(|(name, peer)| (peer.id, &**name));

@@ -102,7 +102,9 @@ enum Ageing {
 pub(crate) fn uplink_specs(desired: &Desired) -> BTreeMap<&str, UplinkSpec<'_>> {
     let mut wishes = BTreeMap::new();
     for (_, network) in &desired.networks {
-        let Some(parent) = &network.parent else { continue };
+        let Some(parent) = network.parent.as_ref().filter(|_| network.is_on_lan()) else {
+            continue;
+        };
         let wish = wishes.entry(&*parent.device).or_insert_with(|| UplinkSpec::new(network));
         wish.add(network, parent);
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use client::objects::{BackendSpec, HostPort, ServiceSpec};
+use client::objects::{BackendSpec, HostPort, Network, ServiceSpec};
 use config::service::{HostPorts, PortRange, PortSyntaxError, host_address};
 
 /// A container's fixed port mappings. Runtimes send a range as one mapping per port, in any order.
@@ -71,6 +71,14 @@ pub(crate) fn service(network: &str, endpoint: &str, index: usize, port: HostPor
         backends: vec![BackendSpec::Endpoint { endpoint: endpoint.to_owned() }],
         ..ServiceSpec::default()
     }
+}
+
+/// Whether an endpoint's port mappings have no effect in its network, as with macvlan. Logs a warning then.
+pub(crate) fn is_ignored(network: Option<Network>, endpoint: &str) -> bool {
+    let on_lan = network.filter(|network| network.parent.is_some());
+    on_lan.inspect(|Network { name: network, .. }| {
+        tracing::warn!(endpoint, network, "ports are not published on a network with a parent: the LAN reaches the container's own address");
+    }).is_some()
 }
 
 /// Whether `service` publishes a port of `endpoint`.

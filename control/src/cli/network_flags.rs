@@ -66,6 +66,18 @@ pub(super) struct NetworkKeys {
     /// Endpoints can reach the gateway but not each other.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     isolated: Option<bool>,
+    /// How external hosts reach endpoints over IPv4: nat (default), nat-unprotected, routed or isolated.
+    #[arg(long, value_name = "MODE")]
+    gateway_mode: Option<String>,
+    /// The same over IPv6.
+    #[arg(long, value_name = "MODE")]
+    gateway_mode6: Option<String>,
+    /// The host translates the source address of outgoing connections. Default: true.
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    masquerade: Option<bool>,
+    /// The address that it translates to; once for each IP version. Default: the output device's.
+    #[arg(long, value_name = "ADDRESS")]
+    snat: Vec<String>,
     /// Allow endpoints to send only from their own addresses. Default: true.
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     anti_spoof: Option<bool>,
@@ -162,6 +174,10 @@ impl Keys for NetworkKeys {
             ("reserved", (!reserved.is_empty()).then_some(Value::Object(reserved))),
             ("internal", self.internal.map(Value::Bool)),
             ("isolated", self.isolated.map(Value::Bool)),
+            ("gateway_mode", self.gateway_mode.as_ref().map(|mode| json!(mode))),
+            ("gateway_mode6", self.gateway_mode6.as_ref().map(|mode| json!(mode))),
+            ("masquerade", self.masquerade.map(Value::Bool)),
+            ("snat", some_list(&self.snat)),
             ("anti_spoof", self.anti_spoof.map(Value::Bool)),
             ("mtu", self.mtu.map(|mtu| json!(mtu))),
             ("ageing", self.ageing.as_ref().map(|ageing| json!(ageing))),

@@ -32,6 +32,8 @@ pub struct PeerPaths {
     pub masquerades: bool,
     /// The subnets that the host has routes to, with their networks' names.
     pub host_routes: Arc<BTreeMap<IpNet, String>>,
+    /// The networks whose routes lead to the shared link although they have a host port.
+    pub(crate) shared_networks: Arc<BTreeSet<String>>,
     /// What the path to a peer was found to carry, in bytes with the outer IP header.
     mtus: BTreeMap<PortId, u16>,
     /// What encrypts and decrypts its packets, by keys that are given.
@@ -101,11 +103,16 @@ impl PeerPaths {
             beyond: self.beyond.clone(),
             masquerades: self.masquerades,
             host_routes: Arc::clone(&self.host_routes),
+            shared_networks: Arc::clone(&self.shared_networks),
             mtus: self.mtus.clone(),
             associations: BTreeMap::new(),
             agreed: agreed.collect(),
             vectors: BTreeMap::new(),
         }
+    }
+
+    pub(crate) fn routes_of_host(&self) -> crate::host_network::HostRoutes<'_> {
+        crate::host_network::HostRoutes { routed: &self.host_routes, shared: &self.shared_networks }
     }
 
     /// Whether sockets find the ways.

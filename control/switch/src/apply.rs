@@ -40,6 +40,9 @@ impl Switch {
             self.plane.prepare_tunnels(&mut self.ports, next.model())?;
         }
         self.add(&coming, next.model())?;
+        if coming.iter().any(Change::is_of_host_port) {
+            self.follow_parents(next.model(), true);
+        }
         self.inventory = next;
         if concerns_ports {
             self.plane.follow_ports(&mut self.ports, false)?;
@@ -146,7 +149,9 @@ impl Switch {
             Change::NetworkAdded(network) => self.plane.join(network)?,
             Change::NetworkChanged { new, .. } => {
                 self.plane.rejoin(new);
-                for endpoint in model.endpoints_of(&new.spec.name) {
+                for endpoint in
+                    model.endpoints_of(&new.spec.name).chain(model.host_port(&new.spec.name))
+                {
                     self.ports.change(&self.plane, &self.instance, endpoint, new)?;
                 }
             }

@@ -112,7 +112,7 @@ pub fn apply(tables: &Tables, changes: &[Change], model: &Model, ways: &PeerPath
     services::apply(&mut tables, changes, model, ways);
     policy::follow(&mut tables, changes, model);
     egress_nat::put(&mut tables, model, ways);
-    if changes.iter().any(Change::is_of_sharing) {
+    if changes.iter().any(|change| change.is_of_sharing() || change.is_of_host_port()) {
         host::put(&mut tables, model, ways);
     }
     tables
@@ -194,7 +194,7 @@ fn put_network(tables: &mut Tables, network: &Network) {
     let led_out = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
     tables.served += u64::from(led_out && !Outside::serves(&network.spec));
     row.routes = routes;
-    if network.spec.parent.is_none() {
+    if !network.spec.is_on_lan() {
         row.ageing = seconds(network.spec.ageing);
     }
     snooping::put(row, network);
@@ -221,7 +221,7 @@ fn remove_network(tables: &mut Tables, network: &Network) {
     let row = tables.segments.row_mut(network.id.index());
     let led_out = row.routes.as_ref().is_some_and(|routes| routes.lead_out);
     tables.served += u64::from(row.services.is_some() || led_out && tables.exit.is_some());
-    if network.spec.parent.is_some() {
+    if network.spec.is_on_lan() {
         (row.gateway, row.host, row.routes) = (None, None, None);
     } else {
         *row = Segment::default();
@@ -304,10 +304,21 @@ fn port_row(network: &Network, endpoint: &Endpoint) -> Port {
     }
 }
 
+/// The row of a host port. The stations behind a Linux bridge are learned, as those of a LAN are.
+fn host_port_row(network: &Network, endpoint: &Endpoint) -> Port {
+    Port {
+        identity: None,
+        learns: network.spec.bridge().is_some(),
+        bars: Bars::HOST_PORT,
+        mac_limit: u32::MAX,
+        ..port_row(network, endpoint)
+    }
+}
+
 fn add_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
     let Some(network) = model.networks.get(&endpoint.spec.network) else { return };
     put_endpoint(tables, model, network, endpoint);
-    if let Some(key) = Key::new(endpoint.segment, endpoint.mac) {
+    if let Some(key) = endpoint.station().and_then(|(segment, mac)| Key::new(segment, mac)) {
         tables.stations.insert(key, endpoint.id);
         overlay::add_neighbors(tables, &overlay::NeighborOwner::of(endpoint));
     }
@@ -315,8 +326,13 @@ fn add_endpoint(tables: &mut Tables, model: &Model, endpoint: &Endpoint) {
 
 /// Puts an endpoint's row in the place of the one that it has, and itself into its segments.
 fn put_endpoint(tables: &mut Tables, model: &Model, network: &Network, endpoint: &Endpoint) {
-    let policy = policy::of(tables, model, network, endpoint);
-    let row = Port { policy, ..port_row(network, endpoint) };
+    let row = match endpoint.is_host_port() {
+        true => host_port_row(network, endpoint),
+        false => Port {
+            policy: policy::of(tables, model, network, endpoint),
+            ..port_row(network, endpoint)
+        },
+    };
     relocate(tables, endpoint.id, &row.role);
     *tables.ports.row_mut(endpoint.id.index()) = row;
 }
@@ -356,7 +372,9 @@ fn change_network(
             overlay::put_peer(tables, model, ways, peer);
         }
     }
-    for endpoint in model.endpoints_of(&network.spec.name) {
+    for endpoint in
+        model.endpoints_of(&network.spec.name).chain(model.host_port(&network.spec.name))
+    {
         // One that is still to be added gets its row then.
         if tables.port(endpoint.id).role != Role::Vacant {
             put_endpoint(tables, model, network, endpoint);

@@ -45,7 +45,9 @@ impl Switch {
     /// [`SwitchError`] when a worker is gone or stuck.
     pub fn settle_in(&mut self) -> Result<(), SwitchError> {
         self.ports.settle_in(&mut self.plane)?;
+        self.follow_parents(&self.inventory.model().clone(), true);
         self.plane.follow_ports(&mut self.ports, false)?;
+        self.leave_shared_link(false)?;
         self.ports.open();
         Ok(())
     }

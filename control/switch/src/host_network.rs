@@ -1,6 +1,8 @@
 //! Keeps the host's own network stack in step with the model: its routes into networks, NAT, and
 //! published ports. The `hostnet` crate applies it to the kernel.
 
+mod neighbors;
+mod networks;
 mod setup;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,14 +14,15 @@ use std::time::{Duration, Instant};
 use config::{OUTSIDE, Outside};
 use dataplane::device::netlink::Netlink;
 use hostnet::routes::{self, Candidate, Conflict};
-use hostnet::{Host, Setup};
+use hostnet::{Host, Networks, Setup};
 use ipnet::IpNet;
 use model::device_location::DeviceLocation;
-use model::{Change, Model};
+use model::{Change, Endpoint, Model};
 
 use crate::adjacency::PeerPaths;
 use crate::plane::{Device, Port, PublishedPort};
 use crate::{Switch, SwitchError, compile};
+pub(crate) use networks::HostRoutes;
 
 /// Interval at which ports that are kept from AF_XDP are checked again.
 const BYPASS_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,10 +33,22 @@ pub struct HostNetwork {
     /// The `[outside]` table. It counts from the next change on.
     pub settings: Outside,
     host: Host,
-    /// Whether the device was heddle's at the last update, and whether AF_XDP drove the underlay.
-    seen: (bool, bool),
+    /// The devices at the last update.
+    seen: HostDevices,
+    /// Whether this process has decided which networks stay on the shared link.
+    is_reviewed: bool,
     /// When to look again for published ports that AF_XDP can take.
     next_bypass: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+struct HostDevices {
+    /// Whether the shared link is heddle's.
+    has_link: bool,
+    /// How many host ports have their device.
+    host_ports: usize,
+    /// Whether AF_XDP drives the underlay.
+    is_raw: bool,
 }
 
 impl HostNetwork {
@@ -56,9 +71,19 @@ impl HostNetwork {
         self.host.setup()
     }
 
-    /// Applies what the model needs, if heddle's device `is_there`.
+    /// The devices of networks and the targets of published ports that go with it.
+    pub fn networks(&self) -> &Networks {
+        self.host.networks()
+    }
+
+    /// The networks of an earlier release that are still on the shared link.
+    pub fn shared_networks(&self) -> &BTreeSet<String> {
+        self.host.shared_networks()
+    }
+
+    /// Applies what the model needs, if heddle's devices are there.
     pub fn follow(&mut self, model: &Model, is_there: bool) {
-        self.apply(self.setup(model), is_there);
+        self.apply(self.desired(model, |_| true), is_there);
     }
 
     /// Applies it again.
@@ -104,13 +129,21 @@ impl HostNetwork {
         gained.for_each(|net| self.host.reuse_address(net.addr()));
     }
 
-    fn setup(&self, model: &Model) -> Option<Setup> {
-        setup::of(model, &self.settings, &self.host.choice().routed)
+    fn routes(&self) -> HostRoutes<'_> {
+        HostRoutes { routed: &self.host.choice().routed, shared: self.host.shared_networks() }
     }
 
-    fn apply(&mut self, setup: Option<Setup>, is_there: bool) {
-        match setup {
-            Some(setup) if is_there => self.host.apply(setup),
+    fn desired(
+        &self,
+        model: &Model,
+        is_served: impl Fn(&Endpoint) -> bool,
+    ) -> Option<(Setup, Networks)> {
+        desired(model, &self.settings, self.routes(), is_served)
+    }
+
+    fn apply(&mut self, desired: Option<(Setup, Networks)>, is_there: bool) {
+        match desired {
+            Some((setup, networks)) if is_there => self.host.apply_with(setup, networks),
             Some(_) => self.host.suspend(),
             None => self.host.release(),
         }
@@ -123,12 +156,26 @@ impl Switch {
     pub(crate) fn prepare_host(&mut self, changes: &[Change], model: &Model) {
         // Before the routes change: an address counts only if its network had the route.
         self.host_network.note_addresses(changes);
-        if changes.iter().any(concerns_routes) {
+        for change in changes {
+            if let Change::NetworkRemoved(old) = change
+                && !model.networks.contains_key(&old.spec.name)
+            {
+                self.host_network.host.forget_network(&old.spec.name);
+            }
+        }
+        // The old process of a hot restart goes on with the shared link until it ends.
+        let has_moved = !self.plane.is_heir() && self.review_shared(model, false);
+        if has_moved || changes.iter().any(concerns_routes) {
             self.choose_routes(model);
         }
+        self.host_network.follow_neighbors(changes, [self.inventory.model(), model]);
         if concerns_host(changes, model) {
             self.ports.share_with_swarm(setup::swarm_ports(model).collect());
-            self.ports.publish(setup::publications(model));
+            let forwards = networks::forwards(model, self.host_network.routes());
+            if changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_))) {
+                self.host_network.host.withdraw(&forwards);
+            }
+            self.ports.publish(forwards);
             self.choose_bypassed(model);
         }
     }
@@ -163,15 +210,16 @@ impl Switch {
     /// Applies the current model to the host's kernel.
     pub(crate) fn update_host(&mut self) {
         let model = self.inventory.model();
-        let seen @ (is_there, is_raw) = self.host_devices();
-        let setup = self.host_network.setup(model).map(|mut setup| {
+        let seen @ HostDevices { has_link: is_there, is_raw, .. } = self.host_devices();
+        let desired = self.host_network.desired(model, |port| self.has_device(port));
+        let setup = desired.map(|(mut setup, networks)| {
             setup.exempt = self.ports.exempt();
             setup.redirected = self.ports.redirected();
             if is_raw {
                 let port = |&(protocol, port): &PublishedPort| (protocol, port..=port);
                 setup.bypassed.extend(self.ports.bypassed().iter().map(port));
             }
-            setup
+            (setup, networks)
         });
         self.host_network.seen = seen;
         self.host_network.apply(setup, is_there);
@@ -182,11 +230,7 @@ impl Switch {
         let (now, model) = (Instant::now(), self.inventory.model().clone());
         let is_rerouted = self.host_network.host.maintain(now) && self.choose_routes(&model);
         if is_rerouted {
-            let tables = compile::update_host_routes(&self.plane.tables(), &model, &self.ways);
-            self.host_network.host.begin_handover();
-            self.plane.publish(tables)?;
-            self.end_handover();
-            self.follow_parents(&model, false);
+            self.publish_host_routes(&model)?;
         }
         let is_due = self.host_network.next_bypass.is_some_and(|next| now >= next);
         let has_changed =
@@ -203,6 +247,40 @@ impl Switch {
         Ok(())
     }
 
+    /// Updates the tables and the proxy after the host's routes have changed.
+    fn publish_host_routes(&mut self, model: &Model) -> Result<(), SwitchError> {
+        let tables = compile::update_host_routes(&self.plane.tables(), model, &self.ways);
+        self.host_network.host.begin_handover();
+        self.plane.publish(tables)?;
+        self.end_handover();
+        self.ports.publish(networks::forwards(model, self.host_network.routes()));
+        Ok(())
+    }
+
+    /// Moves the networks of an earlier release to their own devices, if no foreign rule depends on the shared link.
+    /// Without a request, a process decides that once.
+    ///
+    /// # Errors
+    ///
+    /// [`SwitchError`] when a worker is gone or stuck.
+    pub fn leave_shared_link(&mut self, is_requested: bool) -> Result<(), SwitchError> {
+        let model = self.inventory.model().clone();
+        if self.review_shared(&model, is_requested) {
+            self.choose_routes(&model);
+            // The rules for the new devices come before their first packet.
+            self.update_host();
+            self.publish_host_routes(&model)?;
+            self.update_host();
+        }
+        Ok(())
+    }
+
+    fn review_shared(&mut self, model: &Model, is_requested: bool) -> bool {
+        let HostNetwork { host, settings, is_reviewed, .. } = &mut self.host_network;
+        (!std::mem::replace(is_reviewed, true) || is_requested)
+            && host.review_shared(settings, &networks::mapped_ports(model), is_requested)
+    }
+
     /// Has the host do again what it does for egress and published ports.
     pub fn renew_way_out(&mut self) {
         self.update_host();
@@ -212,11 +290,15 @@ impl Switch {
     /// Returns whether other subnets are routed than before.
     fn choose_routes(&mut self, model: &Model) -> bool {
         let HostNetwork { host, settings, .. } = &mut self.host_network;
-        let bridges = model.networks.values().filter_map(|network| network.spec.bridge());
-        host.set_bridges(bridges.map(str::to_owned).collect());
+        // The devices of networks that go are still there.
+        let all = self.inventory.model().networks.values().chain(model.networks.values());
+        host.set_bridges(
+            all.map(|network| networks::device_name(settings, &network.spec)).collect(),
+        );
         let has_changed =
             host.choose_routes(&settings.device_name(), &setup::candidates(model), &peers(model));
         self.ways.host_routes = Arc::new(host.choice().routed.clone());
+        self.ways.shared_networks = Arc::new(host.shared_networks().clone());
         has_changed
     }
 
@@ -234,24 +316,46 @@ impl Switch {
         self.ports.bypass(&wanted - &in_use);
     }
 
-    /// Whether heddle has its device, and whether AF_XDP drives the underlay.
-    fn host_devices(&self) -> (bool, bool) {
+    fn host_devices(&self) -> HostDevices {
         let model = self.inventory.model();
-        let own = model.endpoints.get(OUTSIDE).and_then(|own| self.ports.port(own.id));
         let underlay = model.underlay.as_ref().and_then(|underlay| self.ports.port(underlay.id));
-        (
-            own.is_some_and(|port| !matches!(port.device, Device::Waiting { .. })),
-            underlay.is_some_and(Port::is_raw),
-        )
+        let host_ports = model.networks.keys().filter_map(|network| model.host_port(network));
+        HostDevices {
+            has_link: model.endpoints.get(OUTSIDE).is_some_and(|port| self.has_device(port)),
+            host_ports: host_ports.filter(|port| self.has_device(port)).count(),
+            is_raw: underlay.is_some_and(Port::is_raw),
+        }
     }
+
+    fn has_device(&self, endpoint: &Endpoint) -> bool {
+        self.ports
+            .port(endpoint.id)
+            .is_some_and(|port| !matches!(port.device, Device::Waiting { .. }))
+    }
+}
+
+fn desired(
+    model: &Model,
+    settings: &Outside,
+    routes: HostRoutes<'_>,
+    is_served: impl Fn(&Endpoint) -> bool,
+) -> Option<(Setup, Networks)> {
+    let networks = networks::of(model, settings, routes, is_served);
+    let publications = networks.forwards.iter().map(|one| one.publication.clone()).collect();
+    Some((setup::of(model, settings, routes, publications)?, networks))
 }
 
 /// The setup that a model would get on a host without routes of its own. Its routes are added to `ways`.
 pub fn planned(model: &Model, ways: &mut PeerPaths) -> Option<Setup> {
+    planned_with_networks(model, ways).map(|(setup, _)| setup)
+}
+
+/// The same with its networks.
+pub fn planned_with_networks(model: &Model, ways: &mut PeerPaths) -> Option<(Setup, Networks)> {
     let routed =
         routes::choose(&setup::candidates(model), &BTreeMap::new(), &[], &peers(model)).routed;
     ways.host_routes = Arc::new(routed);
-    setup::of(model, &Outside::default(), &ways.host_routes)
+    desired(model, &Outside::default(), ways.routes_of_host(), |_| true)
 }
 
 fn peers(model: &Model) -> Vec<IpAddr> {
@@ -270,6 +374,7 @@ fn concerns_routes(change: &Change) -> bool {
 pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
     let follows_backends = |service: &Arc<model::Service>| {
         service.spec.ports.iter().any(|port| port.published.is_some_and(|one| one.is_local))
+            || service.spec.is_container_port()
     };
     let is_published = |service: &Arc<model::Service>| service.spec.is_published();
     changes.is_empty()
@@ -279,6 +384,7 @@ pub(crate) fn concerns_host(changes: &[Change], model: &Model) -> bool {
             | Change::EndpointChanged { new: one, .. } => {
                 let network = model.networks.get(&one.spec.network);
                 one.spec.name == OUTSIDE
+                    || one.is_host_port()
                     || network.is_some_and(|network| network.spec.bridge().is_some())
                     || model.services_of(one.segment).any(follows_backends)
             }

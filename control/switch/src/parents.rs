@@ -38,7 +38,10 @@ impl Switch {
     /// Applies a model to the host's devices. With `has_link_events`, it also repairs what other
     /// programs have changed there.
     pub(crate) fn follow_parents(&mut self, model: &Model, has_link_events: bool) {
-        self.parents.bridges.follow(model, &self.host_network, has_link_events);
+        // The old process of a hot restart may be a release, which has sockets on the bridge itself.
+        if !self.plane.is_heir() {
+            self.parents.bridges.follow(model, has_link_events);
+        }
         self.parents.translations.follow(model);
         self.parents.macvlans.follow(model, &self.ports);
     }

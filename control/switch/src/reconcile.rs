@@ -19,6 +19,7 @@ impl Switch {
             self.carry_out(plan)?;
         }
         self.plane.end_adoption();
+        self.plane.follow_return_paths()?;
         if !self.inventory.model().services.is_empty() {
             self.plane.expire_connections(self.begun());
         }

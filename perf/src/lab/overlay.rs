@@ -173,6 +173,11 @@ impl Topology {
         Ok(())
     }
 
+    /// Replaces the plan for the heddles that start later.
+    pub fn set_plan(&mut self, plan: Plan) {
+        self.plan = plan;
+    }
+
     /// Takes a host's heddle out, for example to kill it.
     pub fn take(&mut self, host: usize) -> Option<Switch> {
         self.sites[host].switch.take()

@@ -17,6 +17,7 @@ use dataplane::time::Tick;
 use crate::context::origin::Origin;
 use crate::context::state::{Learning, WorkerState};
 use crate::drops;
+use crate::gateway::host_port;
 use crate::observe::trace::TraceEvent;
 use crate::packet::parse::MacAddresses;
 use crate::tables::duplicates::{DuplicateEvent, Outcome};
@@ -81,7 +82,8 @@ pub fn owner(tables: &Tables, from: &Origin<'_>, source: u64) -> Option<(Key, Po
         (Role::Endpoint(_), Some(host)) if source == from.gateway_mac => Some(host.port),
         _ => None,
     };
-    let owner = tables.stations.find(key).or_else(gateway)?;
+    let station = || tables.stations.find(key).filter(|_| source != from.gateway_mac);
+    let owner = gateway().or_else(station)?;
     (owner != from.id).then_some((key, owner))
 }
 
@@ -153,8 +155,10 @@ pub fn pass<T: Trace>(
 /// Whether a flooded packet leaves by `port` as well.
 #[inline]
 pub fn reaches(tables: &Tables, port: PortId, packet: &Packet) -> bool {
-    let bar = tables.port(port).bars.between(tables.port(packet.in_port).bars);
-    port != packet.in_port && bar.is_none()
+    let [to, from] = [port, packet.in_port].map(|port| tables.port(port).bars);
+    port != packet.in_port
+        && to.between(from).is_none()
+        && (!to.is_host_port() && !from.is_host_port() || host_port::floods(tables, port, packet))
 }
 
 /// Where a MAC address is: its port in the upper half of a word. The lower half has the port's generation

@@ -73,7 +73,7 @@ fn resolve<T: Trace>(
 }
 
 /// The address that the packet asks for, if it asks for one. Behind a tag there is another link.
-fn target(packet: &Packet) -> Option<Address> {
+pub(crate) fn target(packet: &Packet) -> Option<Address> {
     match packet.layers.kind {
         _ if !packet.layers.are_plain() => None,
         Kind::Arp => {
@@ -90,7 +90,7 @@ fn target(packet: &Packet) -> Option<Address> {
     }
 }
 
-fn reply(mac: MacAddr, packet: &mut Packet) -> Option<()> {
+pub(crate) fn reply(mac: MacAddr, packet: &mut Packet) -> Option<()> {
     match packet.layers.kind {
         Kind::Arp => reply_arp(mac, packet),
         _ => reply_solicitation(mac, 0, packet),

@@ -1,7 +1,8 @@
-//! Routing between endpoints and the host's kernel, without NAT.
+//! Which packets of endpoints go to the host's kernel, and the shared link to it.
 //!
-//! The host has a route to each subnet in [`HostLink::routes`], and the gateway's address there.
-//! The kernel and the gateway act as one router, so only the kernel decrements the TTL.
+//! The host has a route to each subnet in [`HostLink::routes`], and the gateway's address there. That route leads to
+//! the network's own [host port](super::host_port), or to the shared link for a network from before an upgrade. The
+//! kernel and the gateway act as one router, so only the kernel decrements the TTL.
 //!
 //! [`HostLink::routes`]: crate::tables::host::HostLink::routes
 
@@ -13,6 +14,7 @@ use dataplane::memory::{Kind, Packet};
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{icmp, icmpv6, protocol};
 
+use super::host_port;
 use crate::bridge::mss;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
@@ -20,19 +22,20 @@ use crate::drops;
 use crate::icmp::{error, too_big};
 use crate::nat::published::{address, locate};
 use crate::observe::trace::TraceEvent;
-use crate::packet::address::Address;
+use crate::packet::address::{Address, Socket};
 use crate::packet::fragment::Fragment;
 use crate::packet::headers::layer4;
 use crate::packet::icmp_error::{IcmpCause, IcmpError};
 use crate::packet::rewrite::{Ends, Headers};
 use crate::tables::conntrack::snat::SNAT_PORTS;
 use crate::tables::maps::Neighbor;
+use crate::tables::routes::Subnet;
 use crate::tables::snat::KernelEgress;
 use crate::tables::{Role, Tables};
 
 const DNS: u16 = 53;
 
-/// Delivers a packet from the host to a local endpoint of a routed subnet. Other destinations go on.
+/// Delivers a packet from the shared link to a local endpoint of a routed subnet. Other destinations go on.
 #[inline(never)]
 pub fn enter<T: Trace>(
     state: &mut WorkerState,
@@ -81,6 +84,9 @@ pub fn leave<T: Trace>(
     exit: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
+    if is_on_link(tables, from, packet) {
+        return Break(host_port::leave::<T>(state, tables, from, packet));
+    }
     let way = Egress { port: exit.port, segment: exit.segment };
     forward::<T>(state, tables, from, (way, [exit.station, exit.next_hop]), packet)
 }
@@ -103,15 +109,31 @@ fn forward<T: Trace>(
     Break(Verdict::Forward(way))
 }
 
-/// Whether the host's replies to a packet would reach its sender: a configured endpoint of a
-/// routed subnet, with its own MAC address.
+/// Whether a packet's sender is behind the network's host port, as the kernel sees it. That includes addresses
+/// outside the network's subnets: the host may have a route to them through an endpoint.
+fn is_on_link(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
+    let Some(Ends { source: Socket { address, .. }, .. }) = addresses(packet) else { return false };
+    let routes = tables.segment(from.segment).and_then(|row| row.routes.as_deref());
+    let is_routed = |subnet: &Subnet| tables.host.is_on_link(from.segment, subnet.first());
+    routes.is_some_and(|routes| match routes.subnet(address.into()) {
+        Some(subnet) => is_routed(subnet),
+        None => routes
+            .subnets
+            .iter()
+            .any(|own| own.first().is_v4() == address.is_v4() && is_routed(own)),
+    })
+}
+
+/// Whether the host's replies to a packet would reach its sender. By the shared link, that has to be a configured
+/// endpoint of a routed subnet, with its own MAC address.
 pub fn is_routed_back(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
     let Some(Ends { source, .. }) = addresses(packet) else { return false };
     let neighbor = Neighbor { segment: from.segment, address: source.address };
     let is_sender = |station: MacAddr| packet.data().get(6..12) == Some(&station.0);
     !matches!(from.port.role, Role::Tunnel(_))
-        && tables.host.routes_to(from.segment, source.address)
-        && tables.neighbors.find(neighbor).is_some_and(is_sender)
+        && (is_on_link(tables, from, packet)
+            || tables.host.routes_to(from.segment, source.address)
+                && tables.neighbors.find(neighbor).is_some_and(is_sender))
 }
 
 /// Whether a packet for one of the gateway's addresses goes to the host, rather than to heddle's
@@ -122,9 +144,13 @@ pub fn takes(tables: &Tables, from: &Origin<'_>, packet: &Packet) -> bool {
             *segment == from.segment && subnet.gateway == Some(destination.address.into())
         })
     };
-    addresses(packet).is_some_and(is_gateway)
+    let is_link_local = |Ends { destination, .. }| {
+        matches!(destination.address.into(), IpAddr::V6(own) if own.is_unicast_link_local())
+            && is_on_link(tables, from, packet)
+    };
+    !is_for_own_stack(from, packet)
+        && addresses(packet).is_some_and(|ends| is_gateway(ends) || is_link_local(ends))
         && is_routed_back(tables, from, packet)
-        && !is_for_own_stack(from, packet)
 }
 
 /// heddle keeps DNS, the source ports of health checks, echo requests and neighbour discovery.
@@ -152,7 +178,7 @@ fn is_for_own_stack(from: &Origin<'_>, packet: &Packet) -> bool {
 }
 
 /// The addresses of an untagged IP packet.
-fn addresses(packet: &Packet) -> Option<Ends> {
+pub(crate) fn addresses(packet: &Packet) -> Option<Ends> {
     let layers = packet.layers;
     let headers =
         Headers { kind: layers.kind, l3: layers.l3.into(), l4: None, protocol: layers.protocol };

@@ -3,6 +3,7 @@
 //! the rest to routing.
 
 pub mod host;
+pub(crate) mod host_port;
 pub mod route;
 
 use std::net::IpAddr;
@@ -45,6 +46,10 @@ pub fn answer<T: Trace>(
         return Continue(());
     }
     let Some(gateway) = from.gateway else { return Continue(()) };
+    // The kernel answers for the stations of a Linux bridge.
+    if !mine && from.port.bars.is_host_port() {
+        return Continue(());
+    }
     if mine && has_bad_checksum(gateway, packet) {
         return Break(Verdict::Drop(drops::BAD_CHECKSUM));
     }
@@ -103,6 +108,9 @@ fn receive<T: Trace>(
     let Some(address) = destination else { return Break(Verdict::Drop(drops::NO_ROUTE)) };
     let (is_ip, exit) = (packet.layers.kind != Kind::Arp, tables.exit.as_deref());
     let is_from_host = exit.is_some_and(|exit| exit.segment == from.segment);
+    if is_neighbor_reply(packet) && tables.host_port(from.segment).is_some() {
+        return Break(host_port::leave::<T>(state, tables, from, packet));
+    }
     if gateway.owns(address) {
         if is_from_host {
             snat::arrive::<T>(state, tables, (from, SnatAddress::Own), packet)?;
@@ -123,6 +131,21 @@ fn receive<T: Trace>(
         via_kernel::enter::<T>(state, tables, from, packet)?;
     }
     route::pass::<T>(state, tables, from, address, packet)
+}
+
+/// Whether it answers a request of the host's kernel. heddle's own stack resolves no addresses.
+fn is_neighbor_reply(packet: &Packet) -> bool {
+    let is_advertisement =
+        |(icmp, _): (&icmpv6::Header, _)| icmp.kind == icmpv6::NEIGHBOR_ADVERTISEMENT;
+    match packet.layers.kind {
+        Kind::Arp => {
+            layer3::<arp::Packet>(packet).is_some_and(|(arp, _)| arp.operation == arp::REPLY)
+        }
+        _ => {
+            packet.layers.protocol == protocol::ICMPV6
+                && layer4(packet).is_some_and(is_advertisement)
+        }
+    }
 }
 
 /// Gives the packet to the host stack, within the limits of the network and the sender.

@@ -95,7 +95,9 @@ fn report_v6(
 /// heddle itself, where the answer is its own to give: to a peer it is the station's that the packet
 /// was for, since nobody else may send from here.
 fn gateway<'t>(from: &Origin<'t>) -> Option<&'t Identity> {
-    from.gateway.filter(|_| !matches!(from.port.role, Role::Tunnel(_)))
+    // A kernel discards a packet from its own address.
+    let has_address = matches!(from.port.role, Role::Tunnel(_)) || from.port.bars.is_host_port();
+    from.gateway.filter(|_| !has_address)
 }
 
 /// RFC 1122, 3.2.2: no error is sent about an error, about a later fragment, about what is for

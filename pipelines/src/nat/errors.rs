@@ -10,10 +10,11 @@ use dataplane::wire::ethernet;
 
 use super::client_snat;
 use super::published::{self, RELAY_MAC};
-use super::translate::is_elsewhere;
+use super::translate::{is_elsewhere, is_of_host_port};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
+use crate::gateway::host_port;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
 use crate::packet::headers::at;
@@ -50,6 +51,9 @@ pub(crate) fn translate<T: Trace>(
             let client = Neighbor { segment: from.segment, address: connection.client.address };
             let is_himself = ends.destination == error.ends.destination;
             let Some(station) = tables.neighbors.find(client).filter(|_| is_himself) else {
+                if is_of_host_port(from, &connection) {
+                    return Break(host_port::leave::<T>(state, tables, from, packet));
+                }
                 return published::send_back(tables, from, &connection, packet);
             };
             // He is in another subnet.
@@ -125,7 +129,7 @@ fn depart(
 ) -> Step<MacAddresses> {
     let Ends { source: client, destination: service } = error.quoted;
     match find(state, from, error, client, Target::ToService(service)) {
-        Some(connection) => published::outside(tables, connection.station, packet),
+        Some(connection) => published::outside(tables, (from, connection.station), packet),
         None => Break(Verdict::Drop(drops::NO_BACKEND)),
     }
 }

@@ -110,6 +110,7 @@ pub(crate) fn lead<T: Trace>(
     let Some((connection, gateway, (station, port))) = place else {
         return Break(refuse::<T>(state, tables, (from, segment), &flow, packet));
     };
+    state.connections.track(&connection, state.tick);
     let (egress, to) = (Egress { port, segment }, tables.port(port));
     too_big::answer::<T>(state, from, (egress, to), packet)?;
     let mut ends = flow.ends;
@@ -181,12 +182,12 @@ pub(crate) fn arrive<T: Trace>(
             // Both hosts may end a connection at once. Its client answers only the first of their probes.
             let ended = state.connections.find_ended(&question, state.tick);
             return match ended.filter(|_| flow.flags & tcp::RST != 0) {
-                Some((connection, _)) => outside(tables, connection.station, packet),
+                Some((connection, _)) => outside(tables, (from, connection.station), packet),
                 None => Break(Verdict::Drop(drops::NO_BACKEND)),
             };
         };
         found.note(Event::of(flow.flags, false), state.tick);
-        return outside(tables, found.connection.station, packet);
+        return outside(tables, (from, found.connection.station), packet);
     }
     let entrance = Frontend::at(flow.protocol(), destination);
     let question = flow.question(from.segment, source, Target::ToService(destination));
@@ -203,6 +204,7 @@ pub(crate) fn arrive<T: Trace>(
     let Some(connection) = connection else {
         return Break(refuse::<T>(state, tables, (from, from.segment), &flow, packet));
     };
+    state.connections.track(&connection, state.tick);
     let client = client_snat::client(state, tables, &connection, turn)?;
     let ends = Ends { source: client, destination: connection.backend };
     exchange::<T>(state, &connection, (flow, ends), packet);
@@ -219,6 +221,7 @@ pub(crate) fn leave<T: Trace>(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     let ends = Ends { source: connection.service, destination: connection.client };
+    state.connections.track(connection, state.tick);
     let way = way_back(tables, from, connection);
     if let Some((egress, _)) = way {
         too_big::answer::<T>(state, from, (egress, tables.port(egress.port)), packet)?;
@@ -249,6 +252,10 @@ fn way_back(
     let (entry, client) = (connection.service.address, connection.client.address);
     let outside = |port, next_hop| Some((Egress { port, segment: SegmentId::NONE }, next_hop));
     if tables.is_entry(entry) {
+        if connection.station.to_u64() == from.gateway_mac {
+            let port = tables.host_port(from.segment)?;
+            return Some((Egress { port, segment: from.segment }, connection.station));
+        }
         return match exit(tables, connection.station) {
             Some(KernelEgress { port, segment, next_hop, .. }) => {
                 Some((Egress { port: *port, segment: *segment }, *next_hop))
@@ -286,8 +293,8 @@ fn send(
 ) -> Step<MacAddresses> {
     match way {
         None => Break(Verdict::Drop(drops::UNKNOWN_PEER)),
-        Some((egress, next_hop)) if egress.segment != from.segment => {
-            outside(tables, next_hop, packet)
+        Some((egress, next_hop)) if egress.segment != from.segment || next_hop != RELAY_MAC => {
+            outside(tables, (from, next_hop), packet)
         }
         Some((egress, _)) => {
             address(packet, [RELAY_MAC; 2]);
@@ -304,9 +311,12 @@ fn exit(tables: &Tables, station: MacAddr) -> Option<&KernelEgress> {
 /// Sends a reply to the host's kernel, or out by the underlay.
 pub(crate) fn outside(
     tables: &Tables,
-    next_hop: MacAddr,
+    (from, next_hop): (&Origin<'_>, MacAddr),
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
+    if next_hop.to_u64() == from.gateway_mac {
+        return Break(via_kernel::leave_at_vip(tables, from.segment, packet));
+    }
     if let Some(exit) = exit(tables, next_hop) {
         return Break(via_kernel::leave(tables, exit, packet));
     }

@@ -1,9 +1,11 @@
 //! Rejects an external client for which there is no backend, as a host with a closed port does (RFC
 //! 9293, 3.10.7.1; RFC 1122, 4.1.3.1; RFC 4443, 3.1).
 
+use std::ops::ControlFlow::{Break, Continue};
+
 use dataplane::ids::SegmentId;
 use dataplane::memory::Packet;
-use dataplane::pipeline::{Egress, Trace, Verdict};
+use dataplane::pipeline::{Egress, Step, Trace, Verdict};
 use dataplane::wire::{protocol, tcp};
 
 use super::published::{RELAY_MAC, address};
@@ -47,4 +49,17 @@ pub(crate) fn refuse<T: Trace>(
     }
     state.tell::<T>(|| told);
     Verdict::Reply(Egress { port: from.id, segment: from.segment })
+}
+
+/// The same for a packet of the host's kernel that no service has taken, if it has ports.
+pub(crate) fn refuse_flow<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    packet: &mut Packet,
+) -> Step {
+    match Flow::of(packet) {
+        Some(flow) => Break(refuse::<T>(state, tables, (from, from.segment), &flow, packet)),
+        None => Continue(()),
+    }
 }

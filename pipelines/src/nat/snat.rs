@@ -1,11 +1,6 @@
-//! Egress NAT (SNAT, masquerading): packets from endpoints to external hosts leave by one port of
-//! this host, from heddle's address there (RFC 3022, 2.2; RFC 4787; RFC 5508 for ICMP). Endpoints
-//! that the host has a route to need it only for direct egress: the kernel masquerades them.
-//!
-//! That port is an endpoint in a network of its own, whose other end is the host's kernel
-//! ([`KernelEgress`]), so endpoints reach what the host reaches, the host's own addresses included.
-//! Where heddle drives the underlay device and knows the next hop, TCP and UDP bypass the kernel
-//! and use the host's address ([`DirectEgress`]). A connection keeps the path on which it began.
+//! SNAT for endpoints that the host has no route to (RFC 3022, 2.2; RFC 4787; RFC 5508 for ICMP). Their packets for
+//! external hosts go to the kernel by the shared link ([`KernelEgress`]), from heddle's address there. The kernel then
+//! masquerades them as it does those of other endpoints.
 
 use std::ops::ControlFlow::{Break, Continue};
 
@@ -26,12 +21,12 @@ use crate::packet::fragment::Fragment;
 use crate::packet::headers::{at, count_hop};
 use crate::packet::icmp_error::IcmpError;
 use crate::packet::rewrite::{Ends, Headers, has_ports, rewrite};
-use crate::tables::conntrack::snat::{SNAT_PORTS, SnatAddress, SnatLookup};
+use crate::tables::conntrack::snat::{SnatAddress, SnatLookup};
 use crate::tables::conntrack::{Connection, Event, Found, IdleTimeout, Inserted, probe};
 use crate::tables::fdb::Key;
 use crate::tables::fragments::{self, FragmentState};
 use crate::tables::maps::Neighbor;
-use crate::tables::snat::{DirectEgress, KernelEgress};
+use crate::tables::snat::KernelEgress;
 use crate::tables::{Role, Tables};
 
 impl KernelEgress {
@@ -42,32 +37,12 @@ impl KernelEgress {
     }
 }
 
-impl DirectEgress {
-    /// The way to a host outside, if there still is one.
-    fn way(&self, remote: Socket) -> Step<Adjacency> {
-        let Some(next_hop) = self.next_hop(remote.address) else {
-            return Break(Verdict::Drop(drops::NO_NEXT_HOP));
-        };
-        // It is in no network any more.
-        let egress = Egress { port: self.underlay, segment: SegmentId::NONE };
-        Continue(Adjacency { stations: [self.station, next_hop], egress, floods: false })
-    }
-}
-
-/// By which way a connection has begun.
-fn way_out(tables: &Tables, exit: &KernelEgress, connection: &Connection) -> Step<Adjacency> {
-    match tables.direct.as_deref().filter(|direct| direct.has(connection)) {
-        Some(direct) => direct.way(connection.client),
-        None => Continue(exit.way()),
-    }
-}
-
 /// What a packet says of the connection that it belongs to: an echo's identifier is the port of who has asked.
 #[derive(Clone, Copy)]
-struct Flow {
-    headers: Headers,
-    ends: Ends,
-    flags: u8,
+pub(super) struct Flow {
+    pub(super) headers: Headers,
+    pub(super) ends: Ends,
+    pub(super) flags: u8,
 }
 
 impl Flow {
@@ -89,7 +64,7 @@ impl Flow {
 }
 
 /// What a packet for or from outside is.
-enum Part {
+pub(super) enum Part {
     /// All of it, or the first piece.
     Flow(Flow, Option<Fragment>),
     /// A later piece.
@@ -99,7 +74,7 @@ enum Part {
 }
 
 impl Part {
-    fn of(packet: &Packet) -> Self {
+    pub(super) fn of(packet: &Packet) -> Self {
         let piece = Fragment::any(packet);
         let headers = match &piece {
             Some(piece) if piece.headers.l4.is_none() => return Self::Piece(*piece),
@@ -115,12 +90,12 @@ impl Part {
 }
 
 /// The port and MAC addresses with which a packet is forwarded.
-struct Adjacency {
+pub(super) struct Adjacency {
     /// From which, and to which.
-    stations: [MacAddr; 2],
-    egress: Egress,
+    pub(super) stations: [MacAddr; 2],
+    pub(super) egress: Egress,
     /// Whether the station may be behind other ports of the segment as well as behind that one.
-    floods: bool,
+    pub(super) floods: bool,
 }
 
 impl Adjacency {
@@ -145,33 +120,27 @@ pub fn leave<T: Trace>(
     match Part::of(packet) {
         Part::Flow(flow, piece) => {
             let connection = begin(state, tables, from, (exit, flow), packet)?;
-            let way = match way_out(tables, exit, &connection) {
-                Break(verdict) => {
-                    give_up(state, tables, &connection);
-                    return Break(verdict);
-                }
-                Continue(way) => way,
-            };
+            state.connections.track(&connection, state.tick);
+            let way = exit.way();
             fit::<T>(state, tables, from, &way, packet)?;
             let ends = Ends { source: connection.service, ..flow.ends };
             exchange::<T>(state, from, (flow, piece), (ends, &way), packet)
         }
         Part::Piece(piece) => follow(state, from, &piece, packet),
         Part::Other => {
-            let Some((error, connection)) = complaint(state, tables, from, packet) else {
+            let Some((error, connection)) = complaint(state, from, packet) else {
                 return Break(Verdict::Drop(drops::NO_ROUTE));
             };
-            let way = way_out(tables, exit, &connection)?;
             let outside = connection.service;
             let ends = Ends { source: Socket { port: 0, ..outside }, ..error.ends };
             error.rewrite(packet, &ends, &Ends { destination: outside, ..error.quoted });
-            hand_over(&way, packet)
+            hand_over(&exit.way(), packet)
         }
     }
 }
 
-/// The same for an endpoint that the host has a route to, if the packet may leave directly or its
-/// connection began without that route. Everything else goes on.
+/// The same for an endpoint that the host has a route to, if the packet's connection began without that
+/// route. Everything else goes on.
 #[inline(never)]
 pub(crate) fn leave_if_needed<T: Trace>(
     state: &mut WorkerState,
@@ -180,27 +149,18 @@ pub(crate) fn leave_if_needed<T: Trace>(
     exit: &KernelEgress,
     packet: &mut Packet,
 ) -> Step {
-    let is_direct = |protocol| {
-        matches!(protocol, protocol::TCP | protocol::UDP)
-            && tables.direct.as_ref().is_some_and(|direct| direct.masquerades)
-    };
     let is_needed = match Part::of(packet) {
         Part::Flow(Flow { headers: Headers { protocol, .. }, ends, .. }, _) => {
             let Ends { source: own, destination: remote } = ends;
             let asked = SnatLookup { segment: from.segment, protocol, own, remote };
             // `leave` refuses what a peer would take for a tunnel's packet.
-            is_direct(protocol)
-                || is_tunnel(tables, protocol, remote)
-                || find(state, tables, &asked).is_some()
+            is_tunnel(tables, protocol, remote) || find(state, &asked).is_some()
         }
-        Part::Piece(piece) => {
-            let known = state.fragments.follow(beyond(from.segment), &piece, None, state.now);
-            is_direct(piece.headers.protocol) || known.is_some()
-        }
+        Part::Piece(piece) => is_followed(state, from, &piece),
         // A first fragment may hide that port behind extension headers.
         Part::Other => match Fragment::any(packet) {
             Some(first) => tables.peers.find(first.ends.destination.address).is_some(),
-            None => complaint(state, tables, from, packet).is_some(),
+            None => complaint(state, from, packet).is_some(),
         },
     };
     if is_needed { leave::<T>(state, tables, from, exit, packet) } else { Continue(()) }
@@ -219,19 +179,14 @@ fn begin(
     let (segment, protocol) = (from.segment, flow.headers.protocol);
     let asked = SnatLookup { segment, protocol, own, remote };
     let station = stations(packet).map_or(MacAddr([0; 6]), |l2| l2.source);
-    if let Some(found) = find(state, tables, &asked) {
+    if let Some(found) = find(state, &asked) {
         found.note(Event::of(flow.flags, true), state.tick);
         found.move_to(station);
         return Continue(found.connection);
     }
     probe::refuse_new_entry()?;
-    let direct = tables.direct.as_ref().and_then(|direct| direct.address(protocol, remote));
-    // The other way has more ports.
-    let direct =
-        direct.filter(|_| state.connections.has_port(&asked, SnatAddress::Shared, state.tick));
-    let outside = direct.map(|own| (own, SnatAddress::Shared));
-    let outside = outside.or_else(|| Some((exit.address(packet.layers.kind)?, SnatAddress::Own)));
-    let Some((service, outside)) = outside.filter(|_| !is_tunnel(tables, protocol, remote)) else {
+    let service = exit.address(packet.layers.kind);
+    let Some(service) = service.filter(|_| !is_tunnel(tables, protocol, remote)) else {
         return Break(Verdict::Drop(drops::NO_ROUTE));
     };
     if !tables.admits(Neighbor { segment, address: own.address }) {
@@ -247,7 +202,7 @@ fn begin(
         station,
         idle: IdleTimeout::of(protocol),
     };
-    match state.count(state.connections.insert_outward(&connection, outside, state.tick)) {
+    match state.count(state.connections.insert_outward(&connection, SnatAddress::Own, state.tick)) {
         Inserted::New(connection) | Inserted::Known(connection) => Continue(connection),
         Inserted::Clash | Inserted::Full | Inserted::Busy => {
             Break(Verdict::Drop(drops::CONNECTIONS_FULL))
@@ -255,25 +210,15 @@ fn begin(
     }
 }
 
-/// Ends a connection whose way is gone: its next packet begins another, by the way that there is then. One of TCP waits,
-/// since its server knows it by its port.
-#[cold]
-fn give_up(state: &WorkerState, tables: &Tables, connection: &Connection) {
-    let Connection { segment, protocol, client: remote, backend: own, .. } = *connection;
-    if protocol != protocol::TCP
-        && let Some(found) = find(state, tables, &SnatLookup { segment, protocol, own, remote })
-    {
-        // If not, it has just been used, and its next packet comes here.
-        found.end();
-    }
+/// The connection that an endpoint's packet belongs to.
+#[inline(always)]
+fn find<'s>(state: &'s WorkerState, asked: &SnatLookup) -> Option<Found<'s>> {
+    state.connections.outward(asked, SnatAddress::Own, state.tick)
 }
 
-/// The connection that an endpoint's packet belongs to, whichever way it has begun by.
-#[inline(always)]
-fn find<'s>(state: &'s WorkerState, tables: &Tables, asked: &SnatLookup) -> Option<Found<'s>> {
-    let find = |outside| state.connections.outward(asked, outside, state.tick);
-    let direct = tables.direct.as_ref().filter(|direct| direct.masquerades);
-    direct.and_then(|_| find(SnatAddress::Shared)).or_else(|| find(SnatAddress::Own))
+/// Whether the first fragment of a packet has been translated.
+pub(super) fn is_followed(state: &mut WorkerState, from: &Origin<'_>, piece: &Fragment) -> bool {
+    state.fragments.follow(beyond(from.segment), piece, None, state.now).is_some()
 }
 
 /// Whether a peer would take it for a packet of this host's tunnels, which have this host's address as well.
@@ -288,39 +233,19 @@ fn is_tunnel(tables: &Tables, protocol: u8, remote: Socket) -> bool {
 /// An endpoint's error about what came from outside, and the connection by which that did.
 fn complaint(
     state: &WorkerState,
-    tables: &Tables,
     from: &Origin<'_>,
     packet: &Packet,
 ) -> Option<(IcmpError, Connection)> {
     let error = IcmpError::of(packet)?;
     let Ends { source: remote, destination: own } = error.quoted;
     let asked = SnatLookup { segment: from.segment, protocol: error.inner.protocol, own, remote };
-    Some((error, find(state, tables, &asked)?.connection))
+    Some((error, find(state, &asked)?.connection))
 }
 
-/// Brings what comes from outside by the underlay to the endpoint that has asked for it. Everything else goes on.
-#[inline(always)]
-pub fn enter<T: Trace>(
-    state: &mut WorkerState,
-    tables: &Tables,
-    from: &Origin<'_>,
-    packet: &mut Packet,
-) -> Step {
-    match &tables.direct {
-        Some(direct)
-            if direct.masquerades && direct.underlay == from.id && may_be_answer(packet) =>
-        {
-            arrive::<T>(state, tables, (from, SnatAddress::Shared), packet)
-        }
-        _ => Continue(()),
-    }
-}
-
-/// Whether a packet is for a port that endpoints may have outside, or doesn't say for which: tunnels' have others.
-#[inline(always)]
-fn may_be_answer(packet: &Packet) -> bool {
-    let port = Headers::of(packet).and_then(|headers| Ends::read(packet.data(), &headers));
-    port.is_none_or(|ends| SNAT_PORTS.contains(&ends.destination.port))
+/// Passes every packet: no reply to an endpoint's connection comes by the underlay.
+#[doc(hidden)]
+pub fn enter<T: Trace>(_: &mut WorkerState, _: &Tables, _: &Origin<'_>, _: &mut Packet) -> Step {
+    Continue(())
 }
 
 /// Brings what comes from outside to the endpoint that has asked for it. What nobody has asked for goes on, to heddle
@@ -398,7 +323,7 @@ fn way_in<T: Trace>(
 
 /// Ends the walk of what does not fit the way, and sees to it that TCP sends nothing that would not.
 #[inline(always)]
-fn fit<T: Trace>(
+pub(super) fn fit<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -415,7 +340,7 @@ fn fit<T: Trace>(
 
 /// Gives a packet its new ends and sends it on. Later pieces will follow it.
 #[inline(always)]
-fn exchange<T: Trace>(
+pub(super) fn exchange<T: Trace>(
     state: &mut WorkerState,
     from: &Origin<'_>,
     (flow, piece): (Flow, Option<Fragment>),
@@ -435,7 +360,7 @@ fn exchange<T: Trace>(
 
 /// Has a later piece go the way of the first. One that comes early waits for it by coming in again.
 #[inline(never)]
-fn follow(
+pub(super) fn follow(
     state: &mut WorkerState,
     from: &Origin<'_>,
     piece: &Fragment,
@@ -462,7 +387,7 @@ fn follow(
 }
 
 #[inline(always)]
-fn hand_over(way: &Adjacency, packet: &mut Packet) -> Step {
+pub(super) fn hand_over(way: &Adjacency, packet: &mut Packet) -> Step {
     count_hop(packet);
     if let Some(l2) = at::<ethernet::Header>(packet, 0) {
         [l2.source, l2.destination] = way.stations;

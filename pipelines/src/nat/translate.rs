@@ -10,10 +10,12 @@ use dataplane::wire::{ethernet, protocol, tcp};
 use zerocopy::FromBytes;
 
 use super::connect::{Request, connect};
+use super::published::RELAY_MAC;
 use super::{abort, client_snat, errors, published};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::context::undo::Translated;
+use crate::gateway::host_port;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
 use crate::packet::fragment::Fragment;
@@ -27,7 +29,7 @@ use crate::tables::fdb::Key;
 use crate::tables::fragments::{self, FragmentState};
 use crate::tables::maps::Neighbor;
 use crate::tables::services::{Listener, Services};
-use crate::tables::{Role, Tables};
+use crate::tables::{Identity, Role, Tables};
 use crate::{drops, gateway};
 
 /// Translates what is for a service, and what comes back from its backends. Answers where the packet goes now.
@@ -246,11 +248,15 @@ fn back<T: Trace>(
             None if matches!(from.port.role, Role::Host(_)) => {}
             None => return Break(abort::answer::<T>(state, from, &flow, packet)),
         }
-        let Some(station) = station else {
+        if station.is_none() && !is_of_host_port(from, &connection) {
             return published::leave::<T>(state, tables, from, (&connection, flow), packet);
-        };
+        }
         let ends = Ends { source: connection.service, destination: connection.client };
         exchange::<T>(state, &connection, (flow, ends), packet);
+        let Some(station) = station else {
+            published::address(packet, [RELAY_MAC, MacAddr::from_u64(from.gateway_mac)]);
+            return Break(host_port::leave::<T>(state, tables, from, packet));
+        };
         published::address(packet, [MacAddr::from_u64(from.gateway_mac), station]);
         return Continue(MacAddresses { destination: station.to_u64(), ..addresses });
     }
@@ -260,6 +266,13 @@ fn back<T: Trace>(
     let ends = Ends { source: connection.service, destination: connection.client };
     exchange::<T>(state, &connection, (flow, ends), packet);
     turn_around(from, packet)
+}
+
+/// Whether a connection whose client is no endpoint has come by the host port: it leads to an address of the network,
+/// and not to a published port.
+pub(super) fn is_of_host_port(from: &Origin<'_>, connection: &Connection) -> bool {
+    let is_to_vip = |gateway: &Identity| gateway.owns(connection.service.address.into());
+    connection.is_direct() || from.gateway.is_some_and(is_to_vip)
 }
 
 /// The connection of a backend to itself through a VIP, if the packet is its reply.

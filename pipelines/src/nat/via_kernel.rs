@@ -1,31 +1,38 @@
-//! Published ports through the host's kernel, which DNATs them to a target address behind the
-//! egress port.
+//! Balanced published ports through the host's kernel. It DNATs them to the service's VIP and port, behind the
+//! network's host port. Without these, it keeps the port and uses a placeholder address behind the shared link.
 //!
-//! The target of a port with a [slot](Frontend::slot) is used as it is: its backends are on this
-//! host. The default target is the same on every host, so a remote backend could not reply to it.
-//! This host's [entry address](Entry::address) replaces it:
+//! A remote backend could not reply to either, since every host has them. This host's [entry address](Entry::address)
+//! and the published port replace them. Only the placeholder of a port with a [slot](Frontend::slot) stays: its
+//! backends are on this host.
 //!
-//! | | behind the port | from there on |
+//! | | in the kernel | from there on |
 //! |---|---|---|
 //! | request | client → target | client → entry |
 //! | reply | target → client | entry → client |
 
 use std::ops::ControlFlow::{Break, Continue};
 
+use dataplane::ids::SegmentId;
 use dataplane::memory::Packet;
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
+use dataplane::wire::ethernet;
 
-use super::published::{self, address};
+use super::published::{self, RELAY_MAC, address};
+use super::translate::Flow;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
 use crate::packet::address::{Address, Socket};
 use crate::packet::fragment::Fragment;
+use crate::packet::headers::at;
 use crate::packet::icmp_error::IcmpError;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
 use crate::tables::Tables;
+use crate::tables::conntrack::{Target, probe};
+use crate::tables::fragments::Translation;
 use crate::tables::host::Entry;
 use crate::tables::published::Frontend;
+use crate::tables::services::Listener;
 use crate::tables::snat::KernelEgress;
 
 /// Sends a packet for a DNAT target to its backend. Everything else goes on.
@@ -55,10 +62,86 @@ pub fn enter<T: Trace>(
     }
 }
 
-/// Hands a reply from a published port to the kernel, which undoes its DNAT.
+/// Sends a packet for the VIP and port of a published service to its backend. Everything else goes on.
+#[inline(never)]
+pub(crate) fn enter_at_vip<T: Trace>(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    packet: &mut Packet,
+) -> Step {
+    let locate = |subject: Subject| {
+        let (protocol, vip) = subject.request();
+        let frontend = from.services?.frontend_of(Listener { protocol, socket: vip })?;
+        let address = tables.host.entry(vip.address)?.address_of(frontend.slot);
+        Some((subject, Socket { address, port: frontend.port }, tables.published.as_deref()?))
+    };
+    let Some((subject, entry, published)) = Subject::of(packet).and_then(locate) else {
+        return Continue(());
+    };
+    let first = Fragment::of(packet);
+    subject.change(|ends| Ends { destination: like(ends.destination, entry), ..ends }, packet);
+    let verdict = match published::lead::<T>(state, (tables, published), from, packet) {
+        Continue(()) => Verdict::Drop(drops::NO_BACKEND),
+        Break(Verdict::Reply(_)) => leave_at_vip(tables, from.segment, packet),
+        Break(verdict) => verdict,
+    };
+    // Later fragments have no ports, and follow as those for any VIP do.
+    if let (Some(first), Some(now), Verdict::Forward(_)) = (first, Fragment::of(packet), verdict)
+        && let Some(l2) = at::<ethernet::Header>(packet, 0).map(|l2| *l2)
+    {
+        let (ends, leaves) = (now.ends, Some(verdict));
+        let way = Translation { ends, l2, returned: false, reached: 0, leaves };
+        state.fragments.lead(from.segment, &first, way, state.now);
+    }
+    Break(verdict)
+}
+
+/// Hands a reply from a published port to the kernel as one from its VIP.
+pub(crate) fn leave_at_vip(tables: &Tables, segment: SegmentId, packet: &mut Packet) -> Verdict {
+    let locate = |subject: Subject| {
+        let row = tables.segment(segment)?;
+        let (protocol, entry) = subject.reply();
+        let vip = row.services.as_ref()?.vip_of(Frontend::at(protocol, entry))?;
+        Some((subject, vip, row.gateway.as_ref()?.mac, tables.host_port(segment)?))
+    };
+    let Some((subject, vip, gateway, port)) = Subject::of(packet).and_then(locate) else {
+        return Verdict::Drop(drops::STALE_EGRESS);
+    };
+    subject.change(|ends| Ends { source: like(ends.source, vip), ..ends }, packet);
+    address(packet, [RELAY_MAC, gateway]);
+    Verdict::Forward(Egress { port, segment })
+}
+
+/// Ends the entry of a container's published port whose client the kernel now translates to the container itself. It
+/// would take the replies.
+pub(crate) fn end_replaced(
+    state: &WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    packet: &Packet,
+) -> Option<bool> {
+    let (flow, services) = Flow::of(packet).zip(from.services).filter(|_| !probe::is_running())?;
+    let Ends { source: client, destination: socket } = flow.ends;
+    let is_balanced = services.has_backend(Listener { protocol: flow.protocol(), socket });
+    if is_balanced || !state.connections.is_tracked(socket.address, state.tick) {
+        return None;
+    }
+    let reply = flow.question(from.segment, client, Target::FromBackend(socket));
+    state.connections.forget_ended(&reply, state.tick);
+    let found = state.connections.find(&reply, state.tick)?;
+    tables.is_entry(found.connection.service.address).then(|| found.end())
+}
+
+/// `new`, without its port if `old` has none.
+const fn like(old: Socket, new: Socket) -> Socket {
+    Socket { port: if old.port == 0 { 0 } else { new.port }, ..new }
+}
+
+/// Hands a reply from a published port to the kernel by the shared link. The kernel undoes its DNAT.
 pub(crate) fn leave(tables: &Tables, exit: &KernelEgress, packet: &mut Packet) -> Verdict {
     if let Some(subject) = Subject::of(packet) {
-        let service = subject.service();
+        let service = subject.reply().1.address;
         let default = tables.host.entry(service).map(|Entry { target, .. }| target);
         let target = default.filter(|_| Frontend::slot_of(service).is_none());
         subject.set_source(target.unwrap_or(service), packet);
@@ -88,11 +171,19 @@ impl Subject {
         }
     }
 
-    /// The address that a reply's request was for.
-    fn service(&self) -> Address {
+    /// The protocol and the destination of a request, or of the connection that a client's error is about.
+    fn request(&self) -> (u8, Socket) {
         match self {
-            Self::Packet(_, ends) => ends.source.address,
-            Self::Error(error) => error.quoted.destination.address,
+            Self::Packet(headers, ends) => (headers.protocol, ends.destination),
+            Self::Error(error) => (error.inner.protocol, error.quoted.source),
+        }
+    }
+
+    /// Those of a reply's request.
+    fn reply(&self) -> (u8, Socket) {
+        match self {
+            Self::Packet(headers, ends) => (headers.protocol, ends.source),
+            Self::Error(error) => (error.inner.protocol, error.quoted.destination),
         }
     }
 

@@ -111,7 +111,9 @@ impl Devices {
         match own.filter(|own| own.generation == row.generation) {
             None => Err(Obstacle::NoProgram(port)),
             Some(own) if !own.is_open => Err(Obstacle::Closed(port)),
-            Some(own) if row.learns && !own.id.is_parent() => Err(Obstacle::Learns(port)),
+            Some(own) if row.learns && !own.id.is_parent() && !row.bars.is_host_port() => {
+                Err(Obstacle::Learns(port))
+            }
             Some(own) => Ok(own),
         }
     }
@@ -127,8 +129,10 @@ impl Devices {
             return Err(Obstacle::Encrypted);
         }
         let devices = [self.open(tables, from)?.id, self.open(tables, way.port)?.id];
-        let [is_from_outside, is_to_outside] =
-            [0, 1].map(|end| !matches!(roles[end], Role::Endpoint(_)) || Some(ports[end]) == exit);
+        let [is_from_outside, is_to_outside] = ports.map(|port| {
+            let row = tables.port(port);
+            !matches!(row.role, Role::Endpoint(_)) || row.bars.is_host_port() || Some(port) == exit
+        });
         if devices[0] == devices[1] {
             Err(Obstacle::Hairpin)
         } else if is_from_outside && is_to_outside {

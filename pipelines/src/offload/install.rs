@@ -1,5 +1,6 @@
 //! A worker's part of flow offload: installs the flows of the packets that the kernel has missed.
 
+use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,6 +31,8 @@ pub struct Installer {
     unsent: Vec<FlowHash>,
     /// Whether the packet that is being walked has no decision so far, as when it needs a new conntrack entry.
     is_undecided: bool,
+    /// The [generation](crate::tables::conntrack::Table::tracking_generation) for which flows were last revoked.
+    tracking_generation: u64,
 }
 
 impl Installer {
@@ -41,6 +44,7 @@ impl Installer {
             prober,
             unsent: Vec::with_capacity(BATCH),
             is_undecided: false,
+            tracking_generation: 0,
         }
     }
 
@@ -136,6 +140,28 @@ impl Installer {
     #[inline(never)]
     pub(crate) fn flushed(&mut self) {
         self.unsent.drain(..).for_each(|hash| self.table.settle(hash));
+    }
+
+    /// Revokes the flows for any ports that would take the replies of a newly tracked connection. Call it before
+    /// that connection's first packet is sent.
+    #[inline(always)]
+    pub(crate) fn follow_tracking(&mut self, state: &WorkerState) {
+        let generation = state.connections.tracking_generation();
+        if std::mem::replace(&mut self.tracking_generation, generation) != generation {
+            self.revoke_tracked(state);
+        }
+    }
+
+    #[cold]
+    fn revoke_tracked(&self, state: &WorkerState) {
+        let is_tracked =
+            |socket: &SocketAddr| state.connections.is_tracked(socket.ip().into(), state.tick);
+        for entry in self.table.entries().filter(Entry::is_live) {
+            let matched = entry.decision().matched;
+            if !matched.has_ports() && matched.sockets().iter().any(is_tracked) {
+                entry.retire();
+            }
+        }
     }
 
     /// Returns the flows that the worker's observers select to the workers.

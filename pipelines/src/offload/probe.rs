@@ -12,6 +12,7 @@ use super::devices::Devices;
 use crate::context::classify::{classify, classify_inside};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
+use crate::packet::address::Address;
 use crate::packet::headers::HOP_LIMIT;
 use crate::packet::outer::{Ends, PerPacket, Template};
 use crate::tables::conntrack::Hint;
@@ -142,7 +143,7 @@ fn observe(
 }
 
 /// Whether a stage on the way reads the ports or tracks the connection: NAT, ACLs, and the gateway
-/// in front of the host.
+/// in front of the host, which keeps some ports of its own address and of peers.
 fn depends_on_ports(
     state: &WorkerState,
     (tables, devices): (&Tables, &Devices),
@@ -157,7 +158,13 @@ fn depends_on_ports(
         let had_one = |address| state.connections.has_aborted(address, state.tick);
         addresses.into_iter().any(|one| all.has_backend_at(protocol, one) || had_one(one))
     };
+    let destination: Address = addresses[1];
+    let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
+    let has_reserved_ports = gateway.is_some_and(|own| own.owns(destination.into()))
+        || tables.peers.find(destination).is_some();
     decision.translates()
+        || addresses.iter().any(|one| state.connections.is_tracked(*one, state.tick))
+        || tables.port(to).bars.is_host_port() && has_reserved_ports
         || services.is_some_and(has_backend)
         || [from, to].iter().any(|port| tables.port(*port).policy.is_some())
         || tables.exit.as_ref().is_some_and(|exit| exit.port == to)

@@ -164,8 +164,9 @@ impl Sweeper {
             };
             holds && idle_ns < if entry.ending() == 0 { CONNECTION_IDLE_NS } else { LINGER_NS }
         } else {
-            // A probe from a parent keeps its source in the FDB.
-            let is_probed = pass.has_changed || is_used && decision.matched.device.is_parent();
+            // A probe from a port that learns keeps its source in the FDB.
+            let is_probed =
+                pass.has_changed || is_used && self.learns(pass.tables, &decision.matched);
             idle_ns < PAIR_IDLE_NS && (!is_probed || self.holds(pass, decision))
         };
         if is_valid && entry.is_live() {
@@ -179,7 +180,13 @@ impl Sweeper {
         is_newly_retired || idle_ns < LINGER_NS
     }
 
-    /// Whether the FDB still has the station at a flow's parent there, if it has such an end.
+    /// Whether the end of a flow is a parent, or the host port of a Linux bridge.
+    fn learns(&self, tables: &Tables, end: &Fields) -> bool {
+        end.device.is_parent()
+            || self.devices.find(end.device).is_some_and(|own| tables.port(own.port).learns)
+    }
+
+    /// Whether the FDB still has the station at such an end there.
     fn has_same_stations(
         &self,
         tables: &Tables,
@@ -188,10 +195,12 @@ impl Sweeper {
         let stays = |end: &Fields, station| {
             let (port, segment) = self.devices.end(tables, end)?;
             let (key, ageing) = (Key::new(segment, station)?, tables.segment(segment)?.ageing);
-            Some(self.state.fdb.lookup(key, self.state.tick, ageing)?.port == port)
+            let learned = || Some(self.state.fdb.lookup(key, self.state.tick, ageing)?.port);
+            Some(tables.stations.find(key).or_else(learned)? == port)
         };
         let ends = [(matched, matched.stations()[0]), (result, result.stations()[1])];
-        ends.into_iter().all(|(end, mac)| !end.device.is_parent() || stays(end, mac) == Some(true))
+        ends.into_iter()
+            .all(|(end, mac)| !self.learns(tables, end) || stays(end, mac) == Some(true))
     }
 
     /// Replays a flow's events. If sweeps have been missed since `previous_ns`, as without a daemon, the packets

@@ -14,6 +14,7 @@ use dataplane::wire::{arp, ipv4, ipv6, partial};
 use crate::bridge::multicast;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
+use crate::gateway::host_port;
 use crate::nat::published;
 use crate::observe::trace::TraceEvent;
 use crate::overlay::drop;
@@ -176,7 +177,7 @@ pub(crate) fn has_station(
     owner.is_some_and(|mac| mac.to_u64() == station.mac_word()) || is_unspecified(address)
 }
 
-/// What is not of the peer's stations may be of another heddle or a bridge, or say something of listeners.
+/// What is not of the peer's stations may be of its kernel, of another heddle or a bridge, or say something of listeners.
 /// That goes no further than to heddle, and neither do greetings.
 #[cold]
 #[inline(never)]
@@ -195,11 +196,14 @@ fn excuse(
         let Some(host) = from.host else { return drop(NO_HOST_STACK) };
         return Break(multicast::punt(state, from, host.port));
     }
-    let owner = tables.stations.find(station);
+    let owner = tables.stations.find(station).filter(|_| addresses.source != from.gateway_mac);
     let is_station = owner == Some(from.id);
     let excused = if is_station { multicast::is_heard } else { multicast::is_of_switch };
     let from_outside = addresses.source == published::RELAY_MAC.to_u64() && from.services.is_some();
-    if from_outside || excused(tables, from.segment, addresses, packet) {
+    let is_from_kernel = addresses.source == from.gateway_mac
+        && matches!(packet.layers.kind, Kind::Ipv4 | Kind::Ipv6)
+        && host_port::spans_hosts(tables, from);
+    if from_outside || is_from_kernel || excused(tables, from.segment, addresses, packet) {
         return Continue(());
     }
     if !is_station {

@@ -1,5 +1,5 @@
-//! The routed link to the host's kernel: which subnets the host has routes to, and the addresses
-//! by which published ports are known on that link and between hosts.
+//! The subnets that the host has routes to, and the addresses by which published ports are known on the
+//! shared link and between hosts.
 
 use std::sync::Arc;
 
@@ -31,6 +31,14 @@ pub struct Entry {
     pub address: Address,
 }
 
+impl Entry {
+    /// The address by which the published ports of a [slot](super::published::Frontend::slot) are known.
+    pub(crate) fn address_of(self, slot: u32) -> Address {
+        let [high, low] = self.target.to_words();
+        if slot == 0 { self.address } else { Address::from_words([high, low | u64::from(slot)]) }
+    }
+}
+
 impl HostLink {
     /// The routed subnet that contains an address, and its network.
     pub fn route(&self, address: Address) -> Option<&(Subnet, SegmentId)> {
@@ -41,6 +49,11 @@ impl HostLink {
     /// Whether the host's route to an address leads into this network.
     pub fn routes_to(&self, segment: SegmentId, address: Address) -> bool {
         self.route(address).is_some_and(|(_, own)| *own == segment)
+    }
+
+    /// Whether that route leads to the network's host port.
+    pub(crate) fn is_on_link(&self, segment: SegmentId, address: Address) -> bool {
+        self.route(address).is_some_and(|(subnet, own)| *own == segment && subnet.is_on_link)
     }
 
     /// The entry of an address's IP version.

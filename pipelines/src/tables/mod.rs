@@ -37,6 +37,7 @@ use dataplane::time::Tick;
 use dataplane::wire::vlan::Vid;
 
 use crate::drops;
+use crate::nat::return_path;
 use crate::packet::address::Address;
 use crate::tables::policy::Rules;
 use conntrack::Connection;
@@ -208,6 +209,15 @@ impl Bars {
     /// A peer: it reaches no other one (split horizon), and no isolated endpoint.
     pub const PEER: Self = Self(3);
 
+    /// A network's host port: it exchanges frames with all others.
+    pub const HOST_PORT: Self = Self(4);
+
+    /// Whether they are those of a host port.
+    #[inline(always)]
+    pub const fn is_host_port(self) -> bool {
+        self.0 == Self::HOST_PORT.0
+    }
+
     /// Whether one of two ports has a bar.
     #[inline(always)]
     pub const fn any(self, other: Self) -> bool {
@@ -217,7 +227,7 @@ impl Bars {
     /// Why no frame passes between two ports; `None` if it does.
     #[inline(always)]
     pub const fn between(self, other: Self) -> Option<Reason> {
-        match self.0 & other.0 {
+        match self.0 & other.0 & Self::PEER.0 {
             0 => None,
             1 => Some(drops::ISOLATED),
             _ => Some(drops::SPLIT_HORIZON),
@@ -361,6 +371,12 @@ impl Tables {
         self.segments.row(segment.index())
     }
 
+    /// A network's host port, while the host has addresses there. It is the station with the gateway's MAC address.
+    pub fn host_port(&self, segment: SegmentId) -> Option<PortId> {
+        let gateway = self.segment(segment)?.gateway.as_ref()?;
+        self.stations.find(fdb::Key::new(segment, gateway.mac)?)
+    }
+
     /// Whether packets that come in by a port may have to be opened.
     #[inline(always)]
     pub fn opens(&self, port: PortId) -> bool {
@@ -372,6 +388,9 @@ impl Tables {
     pub fn serves(&self, connection: &Connection) -> bool {
         let Connection { segment, protocol, service, backend, station, .. } = *connection;
         let services = self.segment(segment).and_then(|row| row.services.as_ref());
+        if return_path::Entry::of(connection).is_some() {
+            return self.segment(segment).is_some_and(|row| row.routes.is_some());
+        }
         if connection.is_direct() {
             return services
                 .is_some_and(|all| all.has_backend(Listener { protocol, socket: backend }));
@@ -406,9 +425,9 @@ impl Tables {
                 || row.routes.as_ref().is_some_and(|own| has_unrouted_subnet(id, own))
         };
         let nat = (0..=u16::MAX).map(SegmentId).zip(self.segments.iter()).any(translates)
-            || self.direct.as_ref().is_some_and(|direct| direct.masquerades)
-            || self.exit.as_ref().is_some_and(|exit| {
-                self.ports.iter().any(|port| port.learns && port.role.segment() != exit.segment)
+            || self.ports.iter().any(|port| {
+                let segment = port.role.segment();
+                port.learns && self.exit.is_some() && self.host_port(segment).is_none()
             });
         let acl = self.rules.iter().any(Option::is_some)
             || self
@@ -454,13 +473,14 @@ impl Tables {
 
     fn leads_out(&self, connection: &Connection) -> bool {
         self.exit.as_ref().is_some_and(|exit| exit.has(connection))
-            || self.direct.as_ref().is_some_and(|direct| direct.has(connection))
     }
 
     /// Whether who has begun a connection is in the place of its backend: one that leads outside, or to somebody who sees
     /// another one.
     pub fn is_turned(&self, connection: &Connection) -> bool {
-        self.leads_out(connection) || self.disguises(connection)
+        self.leads_out(connection)
+            || self.disguises(connection)
+            || return_path::Entry::of(connection).is_some()
     }
 
     /// Who has begun a connection.

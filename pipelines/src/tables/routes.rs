@@ -25,13 +25,21 @@ pub struct Subnet {
     network: u128,
     mask: u128,
     pub(crate) gateway: Option<IpAddr>,
+    /// In a route of the host: whether it leads to the network's host port, and not to the shared link.
+    pub(crate) is_on_link: bool,
 }
 
 impl Subnet {
     /// That of an address and the length of its prefix.
     pub fn new(subnet: (IpAddr, u8), gateway: Option<IpAddr>) -> Self {
         let (network, mask) = prefix(subnet);
-        Self { network, mask, gateway }
+        Self { network, mask, gateway, is_on_link: false }
+    }
+
+    /// The same as a route of the host that leads to the network's host port.
+    #[must_use]
+    pub const fn on_link(self) -> Self {
+        Self { is_on_link: true, ..self }
     }
 
     /// Its lowest address.

@@ -26,6 +26,10 @@ pub struct Services {
     ranges: Vec<(Listener, u16)>,
     /// Whether backends of any see the gateway in place of clients from outside.
     pub(crate) masquerade: bool,
+    /// The listeners that are published, in order, each with the first of its published ports.
+    frontends: Vec<(Listener, Frontend)>,
+    /// The same in the order of those.
+    vips: Vec<(Frontend, Listener)>,
 }
 
 /// Where a service is reached.
@@ -131,7 +135,40 @@ impl Services {
         });
         let ranges = ranges.collect();
         let masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
-        Self { listeners, published, backends, ports, ranges, masquerade }
+        let (frontends, vips) = Default::default();
+        Self { listeners, published, backends, ports, ranges, masquerade, frontends, vips }
+    }
+
+    /// The same, where the kernel translates each of these published ports, or ranges, to its listener.
+    #[must_use]
+    pub fn with_frontends(self, pairs: impl IntoIterator<Item = (Listener, Frontend)>) -> Self {
+        let mut frontends: Vec<_> = pairs.into_iter().collect();
+        let mut vips: Vec<_> = frontends.iter().map(|&(vip, frontend)| (frontend, vip)).collect();
+        // A service can have several VIPs of one IP version. The kernel translates to the first.
+        vips.sort_by_key(|(frontend, _)| *frontend);
+        vips.dedup_by_key(|(frontend, _)| *frontend);
+        frontends.clear();
+        frontends.extend(vips.iter().map(|&(frontend, vip)| (vip, frontend)));
+        frontends.sort_unstable();
+        Self { frontends, vips, ..self }
+    }
+
+    /// The published port that the kernel translates to a listener, if that has a backend.
+    pub(crate) fn frontend_of(&self, listener: Listener) -> Option<Frontend> {
+        let after = self.frontends.partition_point(|(own, _)| *own <= listener);
+        let &(own, first) = self.frontends[..after].last()?;
+        let service = self.published(first).filter(|service| !service.backends.is_empty())?;
+        let port = || first.port + (listener.socket.port - own.socket.port);
+        own.spans(service.more, listener).then(|| Frontend { port: port(), ..first })
+    }
+
+    /// The VIP and the port that the kernel translates a published port to.
+    pub(crate) fn vip_of(&self, frontend: Frontend) -> Option<Socket> {
+        let after = self.vips.partition_point(|(own, _)| *own <= frontend);
+        let &(first, Listener { socket, .. }) = self.vips[..after].last()?;
+        let is_in_range = Frontend { port: first.port, ..frontend } == first
+            && frontend.port - first.port <= self.published(first)?.more;
+        is_in_range.then(|| Socket { port: socket.port + (frontend.port - first.port), ..socket })
     }
 
     /// What listens there.
@@ -172,6 +209,7 @@ impl Services {
             |(entrance, service): &(Frontend, Arc<Service>)| (*entrance, Arc::as_ptr(service));
         self.listeners.iter().map(listener).eq(other.listeners.iter().map(listener))
             && self.published.iter().map(entrance).eq(other.published.iter().map(entrance))
+            && self.frontends == other.frontends
     }
 
     /// Whether it has a listener or a published port that `other` lacks.

@@ -1,4 +1,4 @@
-//! The two paths of egress NAT: through the host's kernel, or directly by the underlay device.
+//! The shared link to the host's kernel, and the underlay as the way out for direct server return.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -7,9 +7,7 @@ use dataplane::ids::{MacAddr, PortId, SegmentId};
 use dataplane::memory::Kind;
 
 use crate::packet::address::{Address, Socket};
-use crate::packet::rewrite::has_ports;
 use crate::tables::conntrack::Connection;
-use crate::tables::conntrack::snat::SNAT_PORTS;
 use crate::tables::prefixes::NextHops;
 
 /// The port by which packets for external hosts go to the host's kernel.
@@ -47,42 +45,26 @@ impl KernelEgress {
     }
 }
 
-/// The underlay's port, by which packets for external hosts bypass the host's kernel.
+/// The underlay's port, by which replies of published ports bypass the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectEgress {
     /// The port.
     pub underlay: PortId,
     /// The station of its device.
     pub station: MacAddr,
-    /// The host's own addresses there, as which endpoints are known: one, or one of each IP version.
+    /// The host's own addresses there: one, or one of each IP version.
     pub addresses: Vec<Address>,
     /// Who is reached by it.
     pub hops: Arc<NextHops>,
-    /// Whether endpoints leave by it.
+    /// Has no effect: endpoints leave through the kernel.
     pub masquerades: bool,
     /// Whether answers for clients of published ports do that have come to another host: direct server return.
     pub returns: bool,
 }
 
 impl DirectEgress {
-    /// As whom a host outside knows those who reach it this way; `None` if they don't. The identifiers of echoes are
-    /// the kernel's to give.
-    pub(crate) fn address(&self, protocol: u8, remote: Socket) -> Option<Socket> {
-        let is_v4 = remote.address.is_v4();
-        let own = self.addresses.iter().find(|own| own.is_v4() == is_v4)?;
-        let leaves = self.masquerades && has_ports(protocol);
-        self.next_hop(remote.address).filter(|_| leaves)?;
-        Some(Socket { address: *own, port: 0 })
-    }
-
     /// The station by which a host outside is reached.
     pub(crate) fn next_hop(&self, remote: Address) -> Option<MacAddr> {
         self.hops.find(remote)?
-    }
-
-    /// Whether a connection leads outside this way.
-    pub(crate) fn has(&self, connection: &Connection) -> bool {
-        let Socket { address, port } = connection.service;
-        self.masquerades && SNAT_PORTS.contains(&port) && self.addresses.contains(&address)
     }
 }

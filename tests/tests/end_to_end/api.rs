@@ -90,7 +90,7 @@ fn ports_show_what_they_carried() {
     let ports = world.show("ports");
     for port in ports["ports"].as_array().unwrap() {
         assert_eq!(port["state"], "serving");
-        if port["name"] == "_outside" {
+        if port["name"] == "_outside" || port["name"] == "_host.web" {
             continue;
         }
         assert!(port["rx_packets"].as_u64().unwrap() >= 3, "{port}");

@@ -459,7 +459,8 @@ fn containerd_has_networks_of_heddle() {
     let containerd = Containerd::start(&sites, &list);
     containerd.run(&["--detach"], "server", "httpd -f -p 80 -h /bin");
     let shown = sites.show(0, "ports");
-    let server = shown["ports"].as_array().unwrap().iter().find(|port| port["network"] == "pods");
+    let is_pod = |port: &&Value| port["network"] == "pods" && port["name"] != "_host.pods";
+    let server = shown["ports"].as_array().unwrap().iter().find(is_pod);
     let address = server.unwrap()["addresses"][0].as_str().unwrap().split('/').next().unwrap();
     let script = format!(
         "cat /proc/sys/net/core/somaxconn; wget -q -O - http://{address}/busybox | sha256sum; sha256sum /bin/busybox"

@@ -193,9 +193,10 @@ fn is_forgotten(world: &mut World) {
     let mut devices: Vec<&str> = state.sites.iter().map(|site| &*site.alias).collect();
     devices.sort_unstable();
     let ports: Vec<&str> = devices.iter().filter_map(|alias| alias.rsplit(':').next()).collect();
-    let ours = std::iter::once("_outside").chain(world.plan().ports());
-    assert_eq!(ports, ours.collect::<Vec<_>>(), "with the way out");
+    let ours = ["_host.web", "_outside"].into_iter().chain(world.plan().ports());
+    assert_eq!(ports, ours.collect::<Vec<_>>(), "with the host's ports");
+    // The network's host port has no address of its own.
     let held = state.leases.iter().filter_map(|record| record.lease.as_ref());
     let held = held.filter(|lease| lease.rests_until.is_none()).count();
-    assert_eq!(held, Family::BOTH.len() * ports.len(), "{:?}", state.leases);
+    assert_eq!(held, Family::BOTH.len() * (ports.len() - 1), "{:?}", state.leases);
 }

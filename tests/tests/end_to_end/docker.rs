@@ -491,7 +491,10 @@ fn fifty_containers_start_at_once_and_go_again() {
     engine.run(&["rm", "--force", "late"]);
     let endpoints = || {
         let ports = sites.show(0, "ports")["ports"].as_array().unwrap().clone();
-        ports.into_iter().filter(|port| port["network"].as_str().unwrap().starts_with("docker-"))
+        let begins = |port: &Value, key: &str, text| port[key].as_str().unwrap().starts_with(text);
+        ports.into_iter().filter(move |port| {
+            begins(port, "network", "docker-") && !begins(port, "name", "_host.")
+        })
     };
     let addresses: BTreeSet<String> = endpoints()
         .flat_map(|port| port["addresses"].as_array().unwrap().clone())

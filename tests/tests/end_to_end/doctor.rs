@@ -284,18 +284,39 @@ fn a_peer_that_is_not_heddle_is_reported_as_unconfirmed() {
 }
 
 #[test]
-fn firewall_advice_preserves_drop_rules_and_names_those_that_cannot_match() {
+fn firewall_advice_preserves_drop_rules_and_names_those_for_the_shared_link() {
     let mut plan = pair();
     plan.settings.more = OWN_FIREWALL_AND_SERVICE.to_owned();
     let hosts = Hosts::start(plan);
     hosts.sites.run(0, "iptables -A FORWARD -m conntrack --ctstate NEW -j DROP");
+    hosts.sites.run(0, "iptables -A FORWARD -o heddle-out -p tcp --dport 22 -j DROP");
     let checks = hosts.doctor().checks;
-    let [blocked, published] = ["10.200.1.0/24", "published ports"]
-        .map(|subject| checks.iter().find(|check| check.subject == subject).unwrap());
+    let [blocked, shared] = ["10.200.1.0/24", "heddle-out"].map(|subject| {
+        checks.iter().find(|check| check.check == "firewall" && check.subject == subject).unwrap()
+    });
     assert!(blocked.detail.starts_with("rule 1 of chain FORWARD"), "{blocked:?}");
     assert_eq!(blocked.fix.as_deref(), Some("if that is not intended, change that rule"));
-    assert!(published.detail.contains("container address or port do not match"), "{published:?}");
-    assert_eq!(published.status, Warning);
+    assert!(shared.detail.starts_with("rule 2 of chain FORWARD"), "{shared:?}");
+    assert_eq!(shared.status, Warning);
+}
+
+#[test]
+fn the_rules_of_a_kubelet_and_of_an_administrator_cause_no_alarm() {
+    let mut plan = pair();
+    plan.settings.more = OWN_FIREWALL_AND_SERVICE.replace("own", "auto");
+    let hosts = Hosts::start(plan);
+    for rule in [
+        "INPUT ! -s 127.0.0.0/8 -d 127.0.0.0/8 -m conntrack ! --ctstate RELATED,ESTABLISHED,DNAT",
+        "FORWARD -d 10.200.1.2 -p tcp --dport 5432",
+        "FORWARD -s 10.200.1.3 -d 192.168.0.0/16",
+        "FORWARD -m conntrack --ctstate INVALID",
+    ] {
+        hosts.sites.run(0, &format!("iptables -A {rule} -j DROP"));
+    }
+    let checks = hosts.doctor().checks;
+    let firewall: Vec<_> = checks.iter().filter(|check| check.check == "firewall").collect();
+    let is_quiet = |check: &&Check| check.status == Passed && check.fix.is_none();
+    assert!(firewall.len() > 2 && firewall.iter().all(is_quiet), "{firewall:#?}");
 }
 
 #[test]
@@ -306,7 +327,7 @@ fn faults_of_the_host_fail_with_and_without_a_daemon() {
     hosts.sites.end(0, End::Stopped);
     let listen = || TcpListener::bind("127.0.0.1:8080").unwrap();
     let _occupied = hosts.sites.topology().host(0).netns().run(listen).unwrap();
-    hosts.sites.run(0, "ip route add 10.200.1.192/26 dev underlay");
+    hosts.sites.run(0, "ip address add 10.200.1.193/32 dev underlay");
     hosts.sites.run(0, "iptables -P FORWARD DROP");
     hosts.write("resolv.conf", &format!("nameserver nonsense\nnameserver 127.0.0.54\n{RESOLVER}"));
     let expected = [
@@ -328,7 +349,7 @@ fn faults_of_the_host_fail_with_and_without_a_daemon() {
     // Further faults, with the daemon stopped so that only the file counts.
     hosts.sites.end(0, End::Stopped);
     hosts.write("resolv.conf", &format!("{RESOLVER}nameserver 127.0.0.54\n"));
-    hosts.sites.run(0, "ip route del 10.200.1.192/26 dev underlay");
+    hosts.sites.run(0, "ip address del 10.200.1.193/32 dev underlay");
     hosts.drop_input(0, "tcp dport { 8080 , 49151 }");
     let file = hosts.sites.topology().configuration(0);
     let with = |settings| hosts.write("heddle.toml", &file.replace("firewall = \"own\"", settings));
@@ -340,10 +361,6 @@ fn faults_of_the_host_fail_with_and_without_a_daemon() {
     with("firewall = \"own\"\nmasquerade = false");
     hosts.expect(&[&common[..], &[("forwarding ipv4", Passed)]].concat());
     with("firewall = \"off\"");
-    let unmanaged = [
-        ("forwarding masquerading", Warning),
-        ("firewall gateway 10.200.1.0/24", Warning),
-        ("firewall tcp/8080 ipv4", Warning),
-    ];
+    let unmanaged = [("forwarding masquerading", Warning), ("firewall tcp/8080 ipv4", Warning)];
     hosts.expect(&[&common[..], &unmanaged].concat());
 }

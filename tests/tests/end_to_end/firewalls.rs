@@ -14,6 +14,8 @@ use tests::{End, Engine, Firewalld, PATIENCE, Plan, Sites, World, eventually, gr
 
 const HOST: &str = "198.51.100.1";
 const THERE: [&str; 2] = ["198.51.100.2", "2001:db8:67::2"];
+/// The names that heddle's allow rules and zones have for its devices.
+const DEVICES: [&str; 2] = ["br-hd-+", "heddle-out"];
 const PORT: u16 = 6767;
 const PUBLISHED: u16 = 8067;
 
@@ -137,12 +139,12 @@ fn drop_policy(backend: &str) {
     assert!(passes && text.contains("the host's kernel routes and filters it"), "{text}");
 
     on_host(&world, &format!("iptables-{backend} -w -F; ip6tables-{backend} -w -F"));
-    wait_for_rules(&world, backend, 2);
+    wait_for_rules(&world, backend, 4);
     wait_for_traffic(&world, &there);
 
     world.upgrade(&[]).unwrap();
     world.end(End::Stopped);
-    assert_eq!(allow_rules(&world, backend), [2, 2]);
+    assert_eq!(allow_rules(&world, backend), [4, 4]);
     assert_eq!(logged(&world, "allow rule removed"), [""; 0]);
     world.launch();
     world.call(&["stop", "--detach"]).unwrap();
@@ -155,7 +157,7 @@ fn the_setting_and_the_last_network_remove_the_allow_rules() {
     let (mut world, there) = prepare();
     set_drop_policy(&world, "nft");
     world.launch();
-    wait_for_rules(&world, "nft", 2);
+    wait_for_rules(&world, "nft", 4);
 
     world.reload(plan("own"));
     wait_for_rules(&world, "nft", 0);
@@ -164,7 +166,7 @@ fn the_setting_and_the_last_network_remove_the_allow_rules() {
     assert!(warning.contains("set `firewall = \"auto\"`"), "{warning}");
     let (passes, text) = explain(&world, THERE[0]);
     assert!(!passes && text.contains(policy), "{text}");
-    let fix = "`iptables-nft -A FORWARD -i heddle-out -j ACCEPT`";
+    let fix = "`iptables-nft -A FORWARD -i br-hd-web -j ACCEPT`";
     assert!(warning.contains(fix) && text.contains(fix), "{warning} {text}");
     assert!(!reaches(world.netns("a"), THERE[0], PORT));
     let text = world.call(&["explain", "tcp", THERE[0], &format!("{HOST}:{PUBLISHED}")]).unwrap();
@@ -179,7 +181,7 @@ fn the_setting_and_the_last_network_remove_the_allow_rules() {
         world.launch_with(next);
         wait_for_rules(&world, "nft", 0);
         world.reload(plan("auto"));
-        wait_for_rules(&world, "nft", 2);
+        wait_for_rules(&world, "nft", 4);
     }
     world.reload(Plan::new());
     wait_for_rules(&world, "nft", 0);
@@ -216,21 +218,16 @@ fn a_foreign_rule_that_blocks_is_named_and_not_overridden() {
     assert_eq!(logged(&world, "change that rule").len(), 1);
 }
 
-/// The table in `docs/firewalls.md`.
+/// `docker_bridge::firewall` covers the ports of single containers.
 #[test]
-fn rules_match_a_published_port_by_client_and_host_port_only() {
+fn rules_match_a_balanced_service_by_its_vip_and_target_port() {
     let (mut world, there) = prepare();
     world.launch();
-    for unmatched in ["-d 10.200.1.0/24", &format!("-p tcp --dport {PORT}")] {
-        on_host(
-            &world,
-            &format!(
-                "iptables -w -A FORWARD -m conntrack --ctstate NEW -i wan {unmatched} -j DROP"
-            ),
-        );
-    }
-    let host_port = format!("-p tcp -m conntrack --ctorigdstport {PUBLISHED}");
-    for matched in [format!("-s {}", THERE[0]), format!("-p tcp --dport {PUBLISHED}"), host_port] {
+    for matched in [
+        format!("-s {}", THERE[0]),
+        format!("-o br-hd-web -d 10.200.1.200 -p tcp --dport {PORT}"),
+        format!("-p tcp -m conntrack --ctorigdstport {PUBLISHED}"),
+    ] {
         wait_for_traffic(&world, &there);
         on_host(&world, &format!("iptables -w -I FORWARD -i wan {matched} -j DROP"));
         assert!(!reaches(there.netns(), HOST, PUBLISHED), "{matched}");
@@ -273,7 +270,8 @@ fn firewalld_admits_heddle_unless_the_device_has_a_zone() {
     let firewalld = Firewalld::start(world.host().netns());
     world.launch_program(&firewalld.heddle());
     let wait_for_zone = |zone: Option<&str>| {
-        let is_bound = || (firewalld.zone("heddle-out").as_deref() == zone).then_some(());
+        let is_bound =
+            || DEVICES.iter().all(|one| firewalld.zone(one).as_deref() == zone).then_some(());
         eventually(&format!("the zone is {zone:?}"), PATIENCE * 2, is_bound);
     };
     wait_for_zone(Some("trusted"));
@@ -288,13 +286,13 @@ fn firewalld_admits_heddle_unless_the_device_has_a_zone() {
 
     world.reload(plan("own"));
     wait_for_zone(None);
-    firewalld.run("--zone=block --add-interface=heddle-out");
+    firewalld.run("--zone=block --add-interface=br-hd-+");
     world.reload(plan("auto"));
     let warning = wait_for_log(&world, "chain filter_FWD_block in nftables table inet firewalld");
     assert!(warning.contains("change that rule") && !warning.contains("trusted"), "{warning}");
     assert!(!reaches(world.netns("a"), THERE[0], PORT) && !explain(&world, THERE[0]).0);
     world.call(&["stop", "--detach"]).unwrap();
-    assert_eq!(firewalld.zone("heddle-out").as_deref(), Some("block"));
+    assert_eq!(firewalld.zone("br-hd-+").as_deref(), Some("block"));
 }
 
 #[test]
@@ -341,6 +339,17 @@ fn beside_docker(docker_is_first: bool) {
     greeter::serve(host, PORT, 0);
     assert!(greeter::connect(neighbour.netns(), (HOST, PORT)).is_ok());
     assert!(!reaches(neighbour.netns(), THERE[0], PORT), "the host routes for its neighbour");
+
+    // A routed network has no NAT by which the guard could know it. Engines before 27 ignore the option.
+    if engine.run(&["version", "--format", "{{.Server.Version}}"]).as_str() >= "27" {
+        let mode = "com.docker.network.bridge.gateway_mode_ipv4=routed";
+        engine.run(&["network", "create", "--subnet", "172.28.0.0/24", "--opt", mode, "routed"]);
+        engine.server("routed", "routed", &["--ip", "172.28.0.2", "--publish", "80"]);
+        eventually("the neighbour reaches Docker's routed network", PATIENCE, || {
+            reaches(neighbour.netns(), "172.28.0.2", 80).then_some(())
+        });
+        assert!(!reaches(neighbour.netns(), THERE[0], PORT));
+    }
 }
 
 #[test]

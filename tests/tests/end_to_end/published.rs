@@ -25,6 +25,8 @@ const LOCAL: u16 = 9090;
 const OTHER: u16 = 9091;
 /// The host that is only a client.
 const OUTSIDE: usize = 2;
+/// The source that backends see of a host's own programs.
+const GATEWAY: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 200, 1, 1));
 /// From one datagram between hosts to the next.
 const PACE: Duration = Duration::from_micros(200);
 
@@ -303,7 +305,7 @@ fn programs_of_a_host_reach_what_it_has_published() {
             let mut served = BTreeSet::new();
             eventually("both backends answer", PATIENCE, || {
                 let (member, seen) = greeted(&mut connect(program, server).ok()?);
-                assert_eq!(seen, own, "backends see the host");
+                assert_eq!(seen, GATEWAY);
                 served.insert(member);
                 (served.len() == 2).then_some(())
             });
@@ -315,7 +317,7 @@ fn programs_of_a_host_reach_what_it_has_published() {
             socket.send_to(b"who?", entry).unwrap();
             let mut answer = [0; 67];
             let (length, from) = socket.recv_from(&mut answer).unwrap();
-            assert_eq!((from, read(&answer[..length]).1), (entry, own));
+            assert_eq!((from, read(&answer[..length]).1), (entry, GATEWAY));
         }
     }
     // A program that was there first.
@@ -406,11 +408,11 @@ fn backends_without_a_default_route_answer_clients_outside() {
     for host in [0, 1] {
         let entry = &*plan.host_address(host).to_string();
         let program = sites.topology().host(host).netns();
-        for (netns, own) in [(&client, OUTSIDE), (program, host)] {
+        for (netns, own) in [(&client, plan.host_address(OUTSIDE)), (program, GATEWAY)] {
             let mut served = BTreeSet::new();
             eventually("both backends answer", PATIENCE, || {
                 let (member, seen) = greeted(&mut connect(netns, (entry, PORTS[0])).ok()?);
-                assert_eq!(seen, plan.host_address(own));
+                assert_eq!(seen, own);
                 served.insert(member);
                 (served.len() == 2).then_some(())
             });

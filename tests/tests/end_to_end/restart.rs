@@ -49,7 +49,11 @@ fn a_crash_leaves_nothing_but_state() {
     world.end(End::Killed);
     let host = world.host().netlink(Netlink::links).unwrap();
     let left: Vec<&str> = host.iter().map(|link| &*link.name).collect();
-    assert_eq!(left, ["lo", "heddle-out"], "and the way out, like every container's device");
+    assert_eq!(
+        left,
+        ["lo", "br-hd-web", "heddle-out"],
+        "the host's devices stay, as the containers' do"
+    );
 }
 
 #[test]

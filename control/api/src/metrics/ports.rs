@@ -45,7 +45,7 @@ pub(super) fn read<'p>(
 ) -> Vec<Row> {
     if sums.is_none() && ports.clone().nth(MAX_OBJECTS_PER_KIND).is_none() {
         let row = |port: &Port| Row {
-            port: port.name().to_owned(),
+            port: port.label(model),
             network: networks(&port.owner, model),
             served: is_served(port).into(),
             counts: series(port),

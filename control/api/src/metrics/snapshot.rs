@@ -117,7 +117,7 @@ impl MetricsSnapshot {
         let switch = daemon.switch();
         let model = switch.inventory.model();
         let mut endpoints: HashMap<&str, usize> = HashMap::new();
-        for endpoint in model.endpoints.values() {
+        for endpoint in model.members() {
             *endpoints.entry(&endpoint.spec.network).or_default() += 1;
         }
         let count = |name: &str| endpoints.get(name).copied().unwrap_or_default();

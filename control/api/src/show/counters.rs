@@ -126,7 +126,10 @@ pub struct Balanced {
 impl View {
     /// The counters as they are now.
     pub fn of(switch: &Switch) -> Self {
-        let ports = switch.ports.iter().map(|(_, port)| (port.name().to_owned(), of_port(port)));
+        let ports = switch
+            .ports
+            .iter()
+            .map(|(_, port)| (port.label(switch.inventory.model()), of_port(port)));
         let peers = switch.inventory.model().peers.values().map(|peer| {
             let counters = switch.plane.tunnel_counters(peer.id).map_or(&[][..], Vec::as_slice);
             (peer.spec.name.clone(), counts(counters))

@@ -82,7 +82,7 @@ impl View {
 fn at_ports(switch: &Switch, reason: Reason) -> (u64, Vec<AtPort>) {
     let counted = switch.ports.iter().map(|(_, port)| {
         let count = sum(&port.counters, |c| c.drops.of(reason).read());
-        (count, port.name().to_owned())
+        (count, port.label(switch.inventory.model()))
     });
     let gateways = switch.inventory.model().networks.values().map(|network| {
         (switch.plane.gateway_drops(network, reason), format!("gateway of {}", network.spec.name))

@@ -108,7 +108,7 @@ fn elsewhere(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
 }
 
 fn here(switch: &Switch) -> impl Iterator<Item = Station> + '_ {
-    let endpoints = switch.inventory.model().endpoints.values();
+    let endpoints = switch.inventory.model().members();
     let located = endpoints.filter(|endpoint| endpoint.segment != SegmentId::NONE);
     located.map(|endpoint| Station {
         network: endpoint.spec.network.clone(),

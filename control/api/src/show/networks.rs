@@ -82,7 +82,7 @@ impl View {
     pub fn of(daemon: &Daemon) -> Self {
         let model = daemon.switch().inventory.model();
         let mut endpoints: HashMap<&str, usize> = HashMap::new();
-        for endpoint in model.endpoints.values() {
+        for endpoint in model.members() {
             *endpoints.entry(&endpoint.spec.network).or_default() += 1;
         }
         let count = |name: &str| endpoints.get(name).copied().unwrap_or(0);

@@ -156,7 +156,7 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
         _ => None,
     };
     let row = Port {
-        name: port.name().to_owned(),
+        name: port.label(switch.inventory.model()),
         network: networks(&port.owner, switch.inventory.model()),
         device: port.device_name(),
         state,
@@ -170,6 +170,10 @@ fn row(switch: &Switch, port: &switch::plane::Port) -> Port {
         ..Port::default()
     };
     match &port.owner {
+        // The port of a Linux bridge.
+        Owner::Endpoint(endpoint) if row.name != endpoint.spec.name => {
+            Port { mac: endpoint.mac.to_string(), ..of_uplink(row, &port.device) }
+        }
         Owner::Endpoint(endpoint) => of_endpoint(row, endpoint),
         Owner::Uplink(_) => of_uplink(row, &port.device),
         Owner::Underlay(underlay) => of_underlay(row, underlay, &port.device),

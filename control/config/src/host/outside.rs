@@ -1,9 +1,10 @@
-//! The `[outside]` table: egress NAT through the host's kernel, and the internal network and port
-//! that carry it.
+//! The `[outside]` table: how the host's kernel is connected. Each network has a host port. The shared link, an
+//! internal network with one port, serves subnets that the host cannot have a route to.
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use base::hash::fnv1a;
 use dataplane::ids::Mtu;
 use ipnet::IpNet;
 
@@ -23,6 +24,12 @@ use crate::units::Interval;
 
 /// The network that leads outside, and its only port: a name that no other object can have.
 pub const OUTSIDE: &str = "_outside";
+
+/// Begins the name of a network's host port.
+const HOST_PORT: &str = "_host.";
+const OWN_NETNS: &str = "/proc/self/ns/net";
+/// `IFNAMSIZ`, without the terminator.
+const MAX_DEVICE_NAME: usize = 15;
 
 /// How endpoints of networks that are not internal reach what is outside.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -101,7 +108,51 @@ impl Outside {
         self.device.replace('"', "_")
     }
 
-    /// The network that leads outside.
+    /// Begins the names of the networks' devices on the host. Rules for Docker's bridges as `br-+` match them.
+    pub fn device_prefix(&self) -> String {
+        match self.device == Self::default().device {
+            true => "br-hd-".to_owned(),
+            false => format!("br-h{:02x}-", fnv1a(self.device.bytes()) % 256),
+        }
+    }
+
+    /// The name of a network's TAP on the host: the prefix, and the network's name, the start of its Docker ID, or a
+    /// hash.
+    pub fn network_device(&self, network: &str) -> String {
+        let prefix = self.device_prefix();
+        let room = MAX_DEVICE_NAME - prefix.len();
+        let is_id = |id: &&str| id.len() == 12 && id.bytes().all(|one| one.is_ascii_hexdigit());
+        match network.strip_prefix("docker-").filter(is_id) {
+            Some(id) => prefix + &id[..room],
+            None if network.len() <= room => prefix + network,
+            None => prefix + &format!("{:016x}", fnv1a(network.bytes()))[16 - room..],
+        }
+    }
+
+    /// The name of the port by which the host's kernel is in a network.
+    pub fn host_port_name(network: &str) -> String {
+        format!("{HOST_PORT}{network}")
+    }
+
+    /// Whether a port has such a name, which no other object can have.
+    pub fn is_host_port(name: &str) -> bool {
+        name.starts_with(HOST_PORT)
+    }
+
+    /// That port, if the network has one: the host is a member, or it has a Linux bridge.
+    pub fn host_port(&self, network: &Network) -> Option<Port> {
+        let netns = Netns::Path(PathBuf::from(OWN_NETNS));
+        let is_member = self.masquerade && Self::includes_host(network);
+        (is_member || network.bridge().is_some()).then(|| Port {
+            network: network.name.clone(),
+            name: Self::host_port_name(&network.name),
+            device: Device::Tap { netns, name: self.network_device(&network.name) },
+            allocate: false,
+            ..self.port()
+        })
+    }
+
+    /// The network of the shared link.
     pub fn network(&self) -> Network {
         Network {
             name: OUTSIDE.to_owned(),
@@ -128,7 +179,7 @@ impl Outside {
 
     /// The port behind which the host is.
     pub fn port(&self) -> Port {
-        let netns = Netns::Path(PathBuf::from("/proc/self/ns/net"));
+        let netns = Netns::Path(PathBuf::from(OWN_NETNS));
         Port {
             network: OUTSIDE.to_owned(),
             name: OUTSIDE.to_owned(),

@@ -6,6 +6,7 @@ pub(crate) mod driver;
 pub(crate) mod mac;
 pub(crate) mod overlay;
 pub(crate) mod parent;
+pub(crate) mod routing;
 pub(crate) mod subnet;
 
 use std::collections::HashSet;
@@ -116,6 +117,7 @@ impl Network {
         };
         check_mtu(&mut fields, &network);
         check_trunk(&mut fields, &network);
+        routing::Routing::read(&mut fields, &network);
         (fields.problems() == before).then_some(network)
     }
 

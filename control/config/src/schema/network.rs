@@ -4,6 +4,8 @@ use super::shape::{
     ADDRESS, AUTO, DEVICE, IO, Key, NAME, PREFIX, RULE, SOCKET, Schema, Shape, TIME,
 };
 
+const GATEWAY_MODE: Shape = Shape::Words(&["nat", "nat-unprotected", "routed", "isolated"]);
+
 /// The keys of `[[network]]`.
 pub const NETWORK: Schema = Schema::new(
     "[[network]]",
@@ -68,6 +70,26 @@ pub const NETWORK: Schema = Schema::new(
              to none if the network has a parent.",
         ),
         Key::new("gateway6", Shape::Several(&ADDRESS), "Like `gateway`, for IPv6 subnets."),
+        Key::new(
+            "gateway_mode",
+            GATEWAY_MODE,
+            "How external hosts reach endpoints over IPv4. nat: at published ports; \
+             nat-unprotected: also at their own addresses; routed: without NAT, at the target \
+             ports of what is published; isolated: the host has no address in an internal network.",
+        )
+        .or("\"nat\""),
+        Key::new("gateway_mode6", GATEWAY_MODE, "Like `gateway_mode`, for IPv6.").or("\"nat\""),
+        Key::new(
+            "masquerade",
+            Shape::Boolean,
+            "Translate the source address of connections to external hosts.",
+        )
+        .or("true"),
+        Key::new(
+            "snat",
+            Shape::Several(&ADDRESS),
+            "Address to translate to, one per IP version. Defaults to that of the output device.",
+        ),
         Key::new(
             "ip_range",
             Shape::Several(&PREFIX),

@@ -187,6 +187,15 @@ impl Service {
         self.ports.iter().any(|port| port.published.is_some())
     }
 
+    /// Whether it only publishes ports of one container, as a runtime's `-p` does. There is nothing to balance then.
+    pub fn is_container_port(&self) -> bool {
+        self.mode == Mode::Dnsrr
+            && self.backends.len() == 1
+            && self.health.is_none()
+            && self.sharing == BalancingPolicy::default()
+            && self.ports.iter().all(|port| port.published.is_some())
+    }
+
     /// Whether heddle chooses its virtual IP addresses.
     pub fn is_allocated(&self) -> bool {
         self.mode == Mode::Vip && self.vips.is_empty()

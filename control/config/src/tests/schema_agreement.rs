@@ -85,6 +85,10 @@ bridge = "brnet"
 name    = "far"
 driver  = "overlay"
 subnets = ["10.0.20.0/24"]
+gateway_mode  = "routed"
+gateway_mode6 = "nat-unprotected"
+masquerade    = false
+snat          = ["192.0.2.7"]
 
 [[remote]]
 network = "far"

@@ -32,7 +32,7 @@ impl Service {
             problems.push(conflict("backends", backend.place.to_string(), expected));
         }
         let named = || format!("`{}`", network.name);
-        if network.is_on_lan() || network.isolated {
+        if network.is_on_lan() || network.isolated && !self.is_container_port() {
             let expected = "a network without `parent` that is not `isolated`";
             problems.push(conflict("network", named(), expected));
         } else if self.mode == Mode::Vip && network.subnets.iter().all(|s| s.gateway.is_none()) {

@@ -252,7 +252,7 @@ impl Daemon {
                 asks.extend(missing);
                 idle.extend(more);
             } else if self.definition(&network.spec.name).is_none() {
-                asks.push(creation(&network.spec, true));
+                asks.push(creation(&network.spec, model.routing(&network.spec.name), true));
             } else {
                 others.push(network.spec.name.clone());
                 idle.extend(own);

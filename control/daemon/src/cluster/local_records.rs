@@ -67,6 +67,7 @@ fn vni(model: &Model, network: &str) -> Option<u32> {
 }
 
 fn endpoint(model: &Model, endpoint: &Endpoint) -> Option<Item> {
+    endpoint.station()?;
     Some(Item::Endpoint(EndpointRecord {
         vni: vni(model, &endpoint.spec.network)?,
         name: endpoint.spec.name.clone(),

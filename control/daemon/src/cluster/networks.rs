@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use cluster::AddressBlock;
 use cluster::ipam::allocator::{AllocRequest, NetworkDefinition, SubnetRequest};
 use cluster::raft::view::View;
-use config::Driver;
+use config::{Driver, Routing};
 use dataplane::ids::Vni;
 use ipnet::IpNet;
 use model::{Model, Network, Origin, Stored};
@@ -26,7 +26,7 @@ impl Daemon {
         let spec = config::Network::from_json(body.clone()).ok()?;
         let is_shared = spec.driver == Driver::Overlay && !self.cluster.known.members.is_empty();
         let subnets = body.get("subnets").is_some_and(|subnets| !subnets.is_null());
-        is_shared.then(|| creation(&spec, subnets))
+        is_shared.then(|| creation(&spec, &Routing::from_json(body.clone()), subnets))
     }
 
     /// Has this host do without a network of the cluster. Answers which of its addresses are to be given back; `None` if it
@@ -202,7 +202,13 @@ pub(super) fn is_used(model: &Model, network: &Network) -> bool {
 }
 
 /// How managers are asked for a network, which has those subnets that it names, or those that they choose.
-pub(super) fn creation(spec: &config::Network, has_subnets: bool) -> AllocRequest {
+pub(super) fn creation(
+    spec: &config::Network,
+    routing: &Routing,
+    has_subnets: bool,
+) -> AllocRequest {
+    let mut settings = spec.to_json();
+    routing.put_into(&mut settings);
     let wanted = |subnet: &config::Subnet| {
         let reserved = spec.reserved.iter().map(|reserved| reserved.address);
         let kept = reserved.filter(|address| subnet.prefix.contains(address)).chain(subnet.gateway);
@@ -216,7 +222,7 @@ pub(super) fn creation(spec: &config::Network, has_subnets: bool) -> AllocReques
         name: spec.name.clone(),
         subnets: has_subnets.then(|| spec.subnets.iter().map(wanted).collect()),
         vni: spec.overlay.and_then(|overlay| overlay.vni).map(|vni| vni.to_u32()),
-        settings: spec.to_json().to_string(),
+        settings: settings.to_string(),
     }
 }
 

@@ -280,7 +280,7 @@ fn find(switch: &Switch, name: &str) -> Option<(PortId, PortGeneration)> {
 /// The ports that have names of their own, and what they are.
 fn described(model: &Model) -> impl Iterator<Item = (PortId, &str, String)> {
     let endpoints = model.endpoints.values().map(|endpoint| {
-        (endpoint.id, &*endpoint.spec.name, format!("network {}", endpoint.spec.network))
+        (endpoint.id, model.port_name(endpoint), format!("network {}", endpoint.spec.network))
     });
     let uplinks = model.uplinks.values();
     let uplinks = uplinks.map(|uplink| (uplink.id, &*uplink.name, "parent of networks".into()));

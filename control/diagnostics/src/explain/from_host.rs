@@ -2,13 +2,15 @@
 //! host's own programs.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::sync::Arc;
 
 use config::OUTSIDE;
 use config::service::BackendTarget;
+use dataplane::ids::MacAddr;
 use dataplane::wire::protocol;
-use hostnet::Setup;
-use hostnet::firewall;
-use model::Model;
+use hostnet::{Networks, Setup, firewall};
+use model::{Endpoint, Model};
+use pipelines::nat::published::RELAY_MAC;
 
 use super::host_kernel::KernelStep;
 use super::ingress::{Arrival, RequestError, made, sockets};
@@ -19,6 +21,7 @@ use super::request::{Host, Packet, Protocol, Question};
 pub(super) struct HostView<'a> {
     pub(super) model: &'a Model,
     pub(super) setup: &'a Setup,
+    pub(super) networks: &'a Networks,
     /// Whether it is this host's, so that its addresses and its firewall can be consulted.
     pub(super) is_live: bool,
 }
@@ -37,44 +40,60 @@ impl HostView<'_> {
         else {
             return Ok(None);
         };
-        let link = self.model.networks.get(OUTSIDE).zip(self.model.endpoints.get(OUTSIDE));
-        let Some((network, port)) = link.filter(|_| !self.is_endpoint(*source)) else {
+        if self.is_endpoint(*source) {
             return Ok(None);
-        };
+        }
         let [client, service] = sockets(flow, [*source, *destination])?;
         let number = match flow.protocol {
             Protocol::Tcp => protocol::TCP,
             Protocol::Udp => protocol::UDP,
             Protocol::Sctp | Protocol::Icmp => 0,
         };
-        let (to, note, step) = if let Some(target) = self.target(number, service) {
-            let note =
-                format!("the host's kernel DNATs {service} to {target} on {}", self.setup.device);
-            let ports = Some((client.port(), service.port()));
+        let target = self.target(number, service);
+        let to = target.unwrap_or(service);
+        let Some((port, macs, device)) = self.way_to(to.ip()) else { return Ok(None) };
+        let is_gateway = |network: &Arc<model::Network>| {
+            network.spec.subnet_of(to.ip()).is_some_and(|subnet| subnet.gateway == Some(*source))
+        };
+        if target.is_none() && !self.model.networks.values().any(is_gateway) {
+            return Ok(None);
+        }
+        let note =
+            target.map(|to| format!("the host's kernel DNATs {service} to {to} on {device}"));
+        let is_forwarded =
+            target.is_some() && self.is_live && self.setup.firewall != config::Firewall::Off;
+        let step = is_forwarded.then(|| {
+            let ports = Some((client.port(), to.port()));
             let flow = firewall::Flow {
                 source: *source,
-                destination: target,
+                destination: to.ip(),
                 protocol: number,
                 ports,
                 is_new: true,
             };
-            let is_forwarded = self.is_live && self.setup.firewall != config::Firewall::Off;
-            let step =
-                is_forwarded.then(|| KernelStep::inbound(&flow, &self.setup.device, service.ip()));
-            (SocketAddr::new(target, service.port()), Some(note), step)
-        } else if self
-            .setup
-            .subnets
-            .iter()
-            .any(|one| one.gateway == *source && one.prefix.contains(destination))
-        {
-            (service, None, None)
-        } else {
-            return Ok(None);
+            KernelStep::inbound(&flow, [&self.setup.device, device], service.ip())
+        });
+        let frame = frame(macs, None, &made(flow, [client, to], begins)?);
+        Ok(Some((Arrival { port: port.id, frame, ends: Some([client, to]), note }, step)))
+    }
+
+    /// The port by which the kernel sends to an address, the frame's source and destination, and the device's name.
+    fn way_to(&self, address: IpAddr) -> Option<(&Endpoint, [MacAddr; 2], &str)> {
+        let model = self.model;
+        let Some(device) = self.networks.device_of(address) else {
+            let is_behind = self.setup.subnets.iter().any(|one| one.prefix.contains(&address))
+                || self.setup.publications.iter().any(|one| one.targets.contains(&address));
+            let (network, port) = model.networks.get(OUTSIDE).zip(model.endpoints.get(OUTSIDE))?;
+            return is_behind.then_some((
+                &**port,
+                [port.mac, network.gateway_mac],
+                &*self.setup.device,
+            ));
         };
-        let frame =
-            frame([port.mac, network.gateway_mac], None, &made(flow, [client, to], begins)?);
-        Ok(Some((Arrival { port: port.id, frame, ends: Some([client, service]), note }, step)))
+        let mut ports = model.endpoints.values().filter(|port| port.is_host_port());
+        let port = ports.find(|port| device_of(model, port) == Some(&device.name))?;
+        let station = model.resident(port.segment, &BackendTarget::Address(address, None));
+        Some((port, [port.mac, station.map_or(RELAY_MAC, |own| own.mac)], &device.name))
     }
 
     fn is_endpoint(&self, address: IpAddr) -> bool {
@@ -86,15 +105,21 @@ impl HostView<'_> {
     }
 
     /// The DNAT target of a published port, unless AF_XDP takes it first.
-    fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
+    fn target(&self, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
         let underlay = self.model.underlay.as_deref();
         let is_underlay = underlay.is_some_and(|own| own.address == to.ip());
         let mut bypassed = self.setup.bypassed.iter();
         let is_bypassed = is_underlay
             && bypassed.any(|(own, ports)| *own == protocol && ports.contains(&to.port()));
         let is_local = is_underlay || !self.is_live || UdpSocket::bind((to.ip(), 0)).is_ok();
-        self.setup
-            .target(protocol, to)
+        self.networks
+            .target(self.setup, protocol, to)
             .filter(|_| is_local && !is_bypassed && !to.ip().is_loopback())
     }
+}
+
+/// The name of the device that has the host's addresses behind a port.
+pub(super) fn device_of<'m>(model: &'m Model, port: &'m Endpoint) -> Option<&'m str> {
+    let config::Device::Tap { name, .. } = &port.spec.device else { return None };
+    Some(model.networks.get(&port.spec.network)?.spec.bridge().unwrap_or(name))
 }

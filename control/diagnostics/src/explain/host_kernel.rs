@@ -4,6 +4,7 @@ use std::io::{self, Write};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use dataplane::ids::MacAddr;
 use dataplane::port::pcap::Reader;
 use etherparse::{NetSlice, SlicedPacket, TransportSlice};
 use hostnet::firewall::{Blocker, Flow, Onward, Outcome, shell_word};
@@ -19,17 +20,23 @@ pub(super) struct KernelStep {
     pub(super) drop: Option<Dropped>,
 }
 
-/// The capture of the frames that leave by heddle's device on the host.
+/// The capture of the frames that leave by one of heddle's devices on the host.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Handed(Arc<Mutex<Vec<u8>>>);
 
 impl Handed {
-    /// The step for the first captured frame, if there is one. The kernel is consulted only if
+    /// The step for the first captured frame, if it is for `mac`. The kernel is consulted only if
     /// `is_live`: a configuration file may be meant for another host.
-    pub(super) fn step(&self, device: &str, is_live: bool) -> Option<KernelStep> {
+    pub(super) fn step(
+        &self,
+        [link, device]: [&str; 2],
+        mac: MacAddr,
+        is_live: bool,
+    ) -> Option<KernelStep> {
         let capture = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let flow = flow(&Reader::new(capture.as_slice()).ok()?.record().ok()??.bytes)?;
-        Some(match is_live.then(|| flow.onward(device)) {
+        let frame = Reader::new(capture.as_slice()).ok()?.record().ok()??.bytes;
+        let flow = flow(&frame).filter(|_| frame.starts_with(&mac.0))?;
+        Some(match is_live.then(|| flow.onward_by(link, device)) {
             Some(Ok(onward)) => KernelStep::of(&onward, flow.is_new),
             Some(Err(error)) => KernelStep::passing(&format!("its rules cannot be read: {error}")),
             None => KernelStep::passing("its rules are not checked with --config"),
@@ -49,8 +56,8 @@ impl Write for Handed {
 
 impl KernelStep {
     /// The step of a client's packet for a published port, after DNAT.
-    pub(super) fn inbound(flow: &Flow, device: &str, original: IpAddr) -> Self {
-        match flow.inbound(device, original) {
+    pub(super) fn inbound(flow: &Flow, [link, device]: [&str; 2], original: IpAddr) -> Self {
+        match flow.inbound_by(link, device, original) {
             Ok(Some(onward)) => Self::of(&onward, flow.is_new),
             Ok(None) => Self::passing("its rules are not checked for the host's own packets"),
             Err(error) => Self::passing(&format!("its rules cannot be read: {error}")),

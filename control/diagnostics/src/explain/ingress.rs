@@ -72,7 +72,8 @@ enum IngressPort<'m> {
 
 impl<'m> IngressPort<'m> {
     fn named(model: &'m Model, name: &str) -> Option<Self> {
-        let endpoint = model.endpoints.get(name).map(|one| Self::Endpoint(one));
+        let endpoint = model.endpoints.get(name).or_else(|| model.bridge_port(name));
+        let endpoint = endpoint.map(|one| Self::Endpoint(one));
         let uplink =
             || model.uplinks.values().find(|one| one.name == name).map(|one| Self::Uplink(one));
         let peer = || model.peers.get(name).map(|one| Self::Peer(one));
@@ -148,7 +149,7 @@ fn bytes(hex: &str) -> Option<Vec<u8>> {
 /// The port of the endpoint that sends a frame.
 fn station(model: &Model, frame: &[u8]) -> Result<PortId, RequestError> {
     let source = frame.get(6..12).and_then(|bytes| Some(MacAddr(*bytes.first_chunk()?)));
-    let of = |mac: MacAddr| model.endpoints.values().find(|endpoint| endpoint.mac == mac);
+    let of = |mac: MacAddr| model.members().find(|endpoint| endpoint.mac == mac);
     let found = source.and_then(of).map(|endpoint| endpoint.id);
     found.ok_or_else(|| RequestError::NoSender(source.unwrap_or_default().to_string()))
 }
@@ -190,10 +191,9 @@ fn find_outside<'m>(model: &'m Model, source: IpAddr, to: &Host) -> Option<Ingre
     let network = networks.find(|network| {
         network.spec.parent.is_some() && network.spec.subnet_of(source).is_some()
     })?;
-    model
-        .uplinks
-        .get(&network.spec.parent.as_ref()?.device)
-        .map(|uplink| IngressPort::Uplink(uplink))
+    let uplink = model.uplinks.get(&network.spec.parent.as_ref()?.device);
+    let of_bridge = || model.host_port(&network.spec.name).map(|port| IngressPort::Endpoint(port));
+    uplink.map(|uplink| IngressPort::Uplink(uplink)).or_else(of_bridge)
 }
 
 /// A client outside, at this host's own address.

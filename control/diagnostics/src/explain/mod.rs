@@ -15,19 +15,19 @@ mod offload;
 mod packet;
 mod request;
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 
 use config::{MEMORY_FLOOR, OUTSIDE, Report};
-use dataplane::ids::PortId;
+use dataplane::ids::{MacAddr, PortId};
 use dataplane::port::pcap::{Capture, ReplayClock};
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::Nanos;
 use dataplane::wire::protocol;
-use hostnet::Setup;
+use hostnet::{Networks, Setup};
 use model::Model;
 use pipelines::context::state::WorkerState;
 use pipelines::packet::address::Socket;
@@ -79,7 +79,7 @@ pub struct Simulator {
     model: Model,
     ways: PeerPaths,
     /// What the host's kernel does for heddle, if anything.
-    host: Option<Setup>,
+    host: Option<(Setup, Networks)>,
     /// Ports that have a device.
     served: Vec<PortId>,
     now: Nanos,
@@ -122,7 +122,11 @@ impl Simulator {
         Self {
             model: model.clone(),
             ways: switch.ways().rehearsal(model),
-            host: switch.host_network.applied().cloned(),
+            host: switch
+                .host_network
+                .applied()
+                .cloned()
+                .zip(Some(switch.host_network.networks().clone())),
             served: served.map(|(id, _)| *id).collect(),
             now: plane.now(),
             live: Some(live),
@@ -139,7 +143,7 @@ impl Simulator {
         let peers: Vec<PortId> = model.peers.values().map(|peer| peer.id).collect();
         let served = model.ports().map(|(id, _)| id).filter(|id| !peers.contains(id)).collect();
         let mut ways = PeerPaths::planned(&model);
-        let host = host_network::planned(&model, &mut ways);
+        let host = host_network::planned_with_networks(&model, &mut ways);
         Ok(Self { model, ways, host, served, now: Nanos::SECOND, live: None })
     }
 
@@ -163,11 +167,14 @@ impl Simulator {
         }
         let mut stage = self.stage(&arrival, known)?;
         let tape = Arc::new(ReplayClock::default());
-        let (host_device, handed) = (self.host_device(), Handed::default());
+        let host_devices = self.host_devices();
+        let handed: BTreeMap<_, _> =
+            host_devices.keys().map(|port| (*port, Handed::default())).collect();
         for &port in &self.served {
-            let is_host = host_device.is_some_and(|(own, _)| own == port);
-            let frames: Box<dyn io::Write + Send> =
-                if is_host { Box::new(handed.clone()) } else { Box::new(io::sink()) };
+            let frames: Box<dyn io::Write + Send> = match handed.get(&port) {
+                Some(handed) => Box::new(handed.clone()),
+                None => Box::new(io::sink()),
+            };
             stage.attach(port, Box::new(Capture::new(port, frames, Arc::clone(&tape))?));
         }
         let mut story = stage.walk((self.now, arrival.port), &arrival.frame);
@@ -176,9 +183,13 @@ impl Simulator {
         if arrival.ends.is_some_and(|[_, destination]| destination.port() == DNS_PORT) {
             story.answers.clear();
         }
-        let kernel = host_device
-            .filter(|(port, _)| left_by(&story.told).contains(port) && *port != arrival.port)
-            .and_then(|(_, device)| handed.step(device, live.is_some()));
+        let left = left_by(&story.told);
+        let kernel =
+            host_devices.iter().find(|(port, _)| left.contains(port) && **port != arrival.port);
+        let link = self.host.as_ref().map_or("", |(setup, _)| &setup.device);
+        let kernel = kernel.and_then(|(port, device)| {
+            handed.get(port)?.step([link, device], self.gateway_mac(*port)?, live.is_some())
+        });
         let names = Names::of(&self.model);
         let offload =
             |way| Some(live?.offload.check((&live?.tables, &names), (&arrival, &story), way));
@@ -191,8 +202,9 @@ impl Simulator {
         question: &Question,
         begins: bool,
     ) -> Result<(Arrival, Option<KernelStep>), RequestError> {
-        if let Some(setup) = &self.host {
-            let host = HostView { model: &self.model, setup, is_live: self.live.is_some() };
+        if let Some((setup, networks)) = &self.host {
+            let host =
+                HostView { model: &self.model, setup, networks, is_live: self.live.is_some() };
             if let Some(arrival) = host.arrive(question, begins)? {
                 return Ok(arrival);
             }
@@ -200,11 +212,19 @@ impl Simulator {
         Ok((arrive(&self.model, question, begins)?, None))
     }
 
-    /// The port that leads to the host's kernel, and the name of its device.
-    fn host_device(&self) -> Option<(PortId, &str)> {
-        let port = self.model.endpoints.get(OUTSIDE)?;
-        let config::Device::Tap { name, .. } = &port.spec.device else { return None };
-        Some((port.id, name))
+    /// The ports that lead to the host's kernel, and the names of their devices there.
+    fn host_devices(&self) -> BTreeMap<PortId, &str> {
+        let all = self
+            .model
+            .endpoints
+            .values()
+            .filter(|port| port.is_host_port() || port.spec.name == OUTSIDE);
+        all.filter_map(|port| Some((port.id, from_host::device_of(&self.model, port)?))).collect()
+    }
+
+    /// The MAC address that the kernel has behind such a port.
+    fn gateway_mac(&self, port: PortId) -> Option<MacAddr> {
+        self.model.endpoints.values().find(|own| own.id == port).map(|own| own.mac)
     }
 
     /// An engine with copies of what the packet has to do with.

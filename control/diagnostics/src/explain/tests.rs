@@ -102,7 +102,11 @@ fn packets_are_followed_to_their_end() {
             "web-2",
             "  service  192.0.2.11:8080 to backend 10.0.9.66:80",
         ),
-        ("tcp 198.51.100.7 203.0.113.1:8080", "web-2", "kernel DNATs 203.0.113.1:8080 to 2"),
+        (
+            "tcp 198.51.100.7 203.0.113.1:8080",
+            "web-2",
+            "kernel DNATs 203.0.113.1:8080 to 10.0.9.2:80",
+        ),
         ("tcp 10.0.9.1 10.0.9.66:80", "web-2", "  route    to "),
         ("icmp web-1 10.0.9.1", "web-1", "  answer   gateway replies (ip)"),
         ("udp web-1 10.0.9.255:67", "web-2", "  verdict  flood web"),
@@ -136,7 +140,7 @@ fn what_is_for_heddle_itself_is_answered_or_not() {
     let scene = scene(FILE);
     let end = |words| ask(&scene, words).text.lines().last().unwrap().to_owned();
     assert_eq!(end("udp web-1 10.0.9.1:53"), "result: delivered to the host stack");
-    assert_eq!(end("tcp web-1 10.0.9.1:22"), "result: forwarded to _outside");
+    assert_eq!(end("tcp web-1 10.0.9.1:22"), "result: forwarded to _host.web");
     assert_eq!(end("tcp web-1 10.0.9.2:22"), "result: answered by the host stack via web-1");
     assert_eq!(end("icmp web-1 10.0.9.1"), "result: answered by heddle");
 }

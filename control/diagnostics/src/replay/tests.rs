@@ -336,7 +336,9 @@ fn mistakes_are_named() {
     scene.options.inputs[0].port = "w9".to_owned();
     let error = fails(&scene.options);
     assert!(
-        error.starts_with("the configuration has no port `w9`; it has _outside, a, alone"),
+        error.starts_with(
+            "the configuration has no port `w9`; it has _host.alone, _host.web, _outside, a,"
+        ),
         "{error}"
     );
 

@@ -1,15 +1,20 @@
 //! What heddle needs of other firewalls.
 
-use config::Firewall;
+use std::collections::BTreeMap;
+
+use config::{Firewall, GatewayMode};
 use ipnet::IpNet;
 
+use super::iptables::Allow;
+use super::names::is_plain;
+use super::packet::Version;
 use super::report::Traffic;
-use crate::{Setup, Transit};
+use crate::{Networks, Setup, Transit};
 
 /// The traffic that other firewalls have to forward.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Access {
-    /// The name of heddle's device on the host.
+    /// The name of the shared link.
     pub device: String,
     /// The subnets behind it. They determine the IP versions that get allow rules.
     pub subnets: Vec<IpNet>,
@@ -20,7 +25,40 @@ pub struct Access {
 }
 
 impl Access {
-    pub(crate) fn of(setup: &Setup) -> Self {
+    /// Nothing is to be forwarded.
+    pub(crate) fn none(device: String) -> Self {
+        Self { device, subnets: Vec::new(), traffic: Vec::new(), adds_rules: false }
+    }
+
+    /// The allow rules for one IP version.
+    pub(super) fn rules(&self, networks: &Networks, version: Version) -> Vec<Allow> {
+        let is_v4 = version == Version::V4;
+        let is_used = self.subnets.iter().any(|subnet| subnet.addr().is_ipv4() == is_v4);
+        let mut open = BTreeMap::from_iter(is_used.then(|| (self.device.clone(), false)));
+        let mut rules = Vec::new();
+        for device in networks.devices.iter().filter(|device| is_plain(&device.name)) {
+            if is_used && device.is_on_link {
+                let name = if device.is_bridge {
+                    device.name.clone()
+                } else {
+                    format!("{}+", networks.prefix)
+                };
+                let mode = device.routing.mode(is_v4);
+                *open.entry(name).or_default() |=
+                    matches!(mode, GatewayMode::Routed | GatewayMode::NatUnprotected);
+            } else if device.is_bridge {
+                rules.push(Allow::Within(device.name.clone()));
+            }
+        }
+        for (name, is_open) in open {
+            let inward = if is_open { Allow::AllTo(name.clone()) } else { Allow::To(name.clone()) };
+            rules.extend([Allow::From(name), inward]);
+        }
+        rules.retain(|_| self.adds_rules && is_plain(&self.device));
+        rules
+    }
+
+    pub(crate) fn of(setup: &Setup, networks: &Networks) -> Self {
         let transits =
             setup.transits.iter().filter(|transit| setup.forwards(transit.heddle.is_ipv4()));
         let subnets = transits.flat_map(|transit| sources(setup, transit)).collect();
@@ -28,7 +66,8 @@ impl Access {
         if setup.transits.iter().any(|transit| transit.has_egress) {
             traffic.extend([Traffic::Egress, Traffic::Replies]);
         }
-        if setup.publications.iter().any(|one| !one.address.is_some_and(|own| own.is_loopback())) {
+        let mut published = networks.forwards.iter().map(|one| one.publication.address);
+        if published.any(|address| !address.is_some_and(|own| own.is_loopback())) {
             traffic.push(Traffic::Published);
         }
         let adds_rules = setup.firewall == Firewall::Auto;

@@ -6,7 +6,7 @@ use dataplane::device::netlink::nftables::Hook;
 use dataplane::wire::protocol;
 
 use super::names::{iptables_device, nft_device, nft_word, shell_word};
-use super::packet::{Connection, Original, Packet};
+use super::packet::{Connection, Original, Packet, Version};
 use super::ruleset::Table;
 use super::stage::Stage;
 
@@ -39,6 +39,14 @@ impl Blocker {
     /// [`Blocker::fix`], if there is such a command.
     pub fn command(&self) -> Option<&str> {
         Some(self.fix.as_str()).filter(|fix| !fix.is_empty())
+    }
+
+    /// A rule with its chain and its table.
+    pub(super) fn name(table: &Table, chain: &str, rule: u64) -> String {
+        let packet =
+            Packet { version: table.version.unwrap_or(Version::V4), ..Packet::from_device("") };
+        let stage = Stage::new(&packet, Hook::Output, 0, false);
+        Self::new(table, chain, Some(rule), &packet, &stage).to_string()
     }
 
     pub(super) fn new(

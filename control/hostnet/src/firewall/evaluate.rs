@@ -16,6 +16,11 @@ impl Ruleset {
             Some(_) => &[Hook::Prerouting, Hook::Forward, Hook::Postrouting],
             None => &[Hook::Prerouting, Hook::Input],
         };
+        self.evaluate_at(hooks, packet)
+    }
+
+    /// The same for some hooks.
+    pub(super) fn evaluate_at(&self, hooks: &[Hook], packet: &Packet) -> Outcome {
         let applies = |table: &&Table| table.version.is_none_or(|own| own == packet.version);
         let mut outcome = Outcome::Passes;
         for &hook in hooks {

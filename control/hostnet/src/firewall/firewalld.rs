@@ -1,9 +1,10 @@
-//! The run-time binding of heddle's device to firewalld's zone `trusted`.
+//! The run-time bindings of heddle's devices to firewalld's zone `trusted`.
 //!
 //! firewalld does not record which program made a binding, so a marker file in the state directory
 //! does. `firewall-cmd` runs only if firewalld's rules are in this network namespace: the system
 //! bus may lead to the firewalld of another one.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
@@ -11,17 +12,32 @@ use super::Error;
 use super::program::{Program, ProgramError};
 use super::ruleset::Ruleset;
 
-/// Binds the device if it has no zone, or removes heddle's own binding. Returns whether that was
-/// necessary.
+/// Binds the `wanted` devices that have no zone, and removes heddle's own bindings of `link` and of other devices. A
+/// final `+` matches any suffix. Returns whether that was necessary.
 pub(super) fn reconcile(
+    ruleset: &Ruleset,
+    link: &str,
+    wanted: &BTreeSet<String>,
+    state: Option<&Path>,
+) -> Result<bool, Error> {
+    let files = state.and_then(|state| fs::read_dir(state).ok()).into_iter().flatten().flatten();
+    let marked =
+        files.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix(MARKER)?.to_owned()));
+    let devices: BTreeSet<_> =
+        marked.chain(wanted.iter().cloned()).chain([link.to_owned()]).collect();
+    let each = |device: &String| reconcile_one(ruleset, device, wanted.contains(device), state);
+    devices.iter().map(each).try_fold(false, |any, result| Ok(any | result?))
+}
+
+fn reconcile_one(
     ruleset: &Ruleset,
     device: &str,
     is_needed: bool,
     state: Option<&Path>,
 ) -> Result<bool, Error> {
     let tables: Vec<_> = ruleset.tables.iter().filter(|table| table.is_firewalld()).collect();
-    let has_zone = tables.iter().any(|table| table.has_zone(device));
-    let marker = state.map(|state| state.join(format!("firewalld-{device}")));
+    let has_zone = tables.iter().any(|table| table.has_zone(&device.replace('+', "~")));
+    let marker = state.map(|state| state.join(format!("{MARKER}{device}")));
     let mark = |is_own: bool| {
         let Some(path) = &marker else { return Ok(()) };
         let done = if is_own { fs::write(path, "") } else { fs::remove_file(path) };
@@ -74,6 +90,8 @@ fn unbind(device: &str) -> Result<(), ProgramError> {
     Ok(())
 }
 
+/// Begins the name of a marker file.
+const MARKER: &str = "firewalld-";
 /// Exit codes of `firewall-cmd`.
 const NO_ZONE: i32 = 2;
 const ZONE_CONFLICT: i32 = 18;

@@ -1,34 +1,48 @@
-//! heddle's two allow rules in the iptables chain `FORWARD`.
+//! heddle's allow rules in the iptables chain `FORWARD`.
 //!
 //! They exist only while the chain's policy is `DROP`, and are kept at its end, so they override
 //! the policy but no rule of the administrator.
 
-use super::packet::{Field, Version};
+use super::packet::{ESTABLISHED, Field, Version, XT_DNAT};
 use super::program::{Program, ProgramError};
-use super::ruleset::{Backend, Chain, FORWARD, Rule, Table};
+use super::ruleset::{Action, Backend, Chain, Condition, FORWARD, Rule, Table};
+use super::shared_link::device_names;
 
-/// Adds, moves or removes the rules of `device` in one table. Returns whether that was necessary.
+/// An allow rule, with the name of its device. A final `+` matches any suffix.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Allow {
+    /// Everything from the device.
+    From(String),
+    /// Replies and published ports.
+    To(String),
+    /// Everything to the device. heddle's own table filters it by the networks' gateway modes.
+    AllTo(String),
+    /// The frames between the ports of a bridge, which `br_netfilter` shows to iptables.
+    Within(String),
+}
+
+/// Adds, moves or removes the rules of the instance with the shared link `device` in one table. Returns whether that was
+/// necessary.
 pub(super) fn reconcile(
     table: &Table,
     device: &str,
-    versions: &[Version],
+    wanted: impl Fn(Version) -> Vec<Allow>,
 ) -> Result<bool, ProgramError> {
     let (Some(chain), Some(backend), Some(version)) =
         (table.iptables_forward(), table.iptables, table.version)
     else {
         return Ok(false);
     };
-    let edits = plan(chain, device, chain.drops && versions.contains(&version));
-    for (edit, direction) in &edits {
-        apply(*edit, &direction.specification(device), backend, version)?;
+    let edits = plan(chain, device, if chain.drops { wanted(version) } else { Vec::new() });
+    for (edit, rule) in &edits {
+        apply(*edit, &rule.specification(device), backend, version)?;
     }
     Ok(!edits.is_empty())
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Direction {
-    FromDevice,
-    ToDevice,
+/// Whether it is an allow rule of any instance.
+pub(super) fn is_of_heddle(rule: &Rule) -> bool {
+    rule.comment.as_ref().is_some_and(|text| text.starts_with(COMMENT_PREFIX))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,24 +55,21 @@ enum Edit {
     Delete,
 }
 
-fn plan(chain: &Chain, device: &str, is_needed: bool) -> Vec<(Edit, Direction)> {
+fn plan(chain: &Chain, device: &str, wanted: Vec<Allow>) -> Vec<(Edit, Allow)> {
     let comment = format!("{COMMENT_PREFIX}{device}");
+    let own = |rule: &Rule| Allow::of(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
+    let mut surplus: Vec<_> = chain.rules.iter().filter_map(own).collect();
     // Rules of another heddle may follow; otherwise the two would move their rules forever.
-    let is_of_heddle =
-        |rule: &&Rule| rule.comment.as_ref().is_some_and(|text| text.starts_with(COMMENT_PREFIX));
-    let mut edits = Vec::new();
-    for direction in [Direction::FromDevice, Direction::ToDevice] {
-        let is_copy = |rule: &Rule| {
-            rule.comment.as_ref() == Some(&comment) && Direction::of(rule) == direction
-        };
-        let copies = chain.rules.iter().filter(|rule| is_copy(rule)).count();
-        let is_last = chain.rules.iter().rev().take_while(is_of_heddle).any(is_copy);
-        if is_needed && !is_last {
-            edits.push((if copies == 0 { Edit::Add } else { Edit::Copy }, direction));
+    let last = chain.rules.iter().rev().take_while(|rule| is_of_heddle(rule));
+    let (last, mut edits): (Vec<_>, _) = (last.filter_map(own).collect(), Vec::new());
+    for rule in wanted {
+        match surplus.iter().position(|other| *other == rule) {
+            Some(copy) if last.contains(&rule) => _ = surplus.remove(copy),
+            Some(_) => edits.push((Edit::Copy, rule)),
+            None => edits.push((Edit::Add, rule)),
         }
-        let surplus = copies - usize::from(is_needed && is_last);
-        edits.extend(std::iter::repeat_n((Edit::Delete, direction), surplus));
     }
+    edits.extend(surplus.into_iter().map(|rule| (Edit::Delete, rule)));
     edits
 }
 
@@ -80,18 +91,48 @@ fn apply(edit: Edit, rule: &str, backend: Backend, version: Version) -> Result<(
     Ok(())
 }
 
-impl Direction {
-    fn of(rule: &Rule) -> Self {
-        let tests_input = rule.conditions.iter().any(|one| one.tests(Field::InputName));
-        if tests_input { Self::FromDevice } else { Self::ToDevice }
+impl Allow {
+    fn of(rule: &Rule) -> Option<Self> {
+        let name = |field| {
+            let bytes =
+                device_names(rule.conditions.iter().find(|one| one.tests(field))?).next()?;
+            let text = String::from_utf8_lossy(bytes);
+            Some(
+                text.split_once('\0')
+                    .map_or_else(|| format!("{text}+"), |(name, _)| name.to_owned()),
+            )
+        };
+        Some(match (name(Field::InputName), name(Field::OutputName)) {
+            (Some(name), None) => Self::From(name),
+            (Some(name), Some(_)) => Self::Within(name),
+            (None, name) if rule.conditions.len() == 1 => Self::AllTo(name?),
+            (None, name) => Self::To(name?),
+        })
     }
 
-    fn specification(self, device: &str) -> String {
+    /// The rule as it is read.
+    pub(super) fn rule(&self) -> Rule {
+        let [input, output] = [Field::InputName, Field::OutputName];
         let conditions = match self {
-            Self::FromDevice => format!("-i {device}"),
-            Self::ToDevice => {
-                format!("-o {device} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT")
+            Self::From(name) => vec![Condition::device(input, name)],
+            Self::To(name) => vec![
+                Condition::device(output, name),
+                Condition::any_bit(Field::XtState, ESTABLISHED | XT_DNAT),
+            ],
+            Self::AllTo(name) => vec![Condition::device(output, name)],
+            Self::Within(name) => {
+                vec![Condition::device(input, name), Condition::device(output, name)]
             }
+        };
+        Rule { conditions, action: Action::Accept, ..Rule::default() }
+    }
+
+    fn specification(&self, device: &str) -> String {
+        let conditions = match self {
+            Self::From(name) => format!("-i {name}"),
+            Self::To(name) => format!("-o {name} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT"),
+            Self::AllTo(name) => format!("-o {name}"),
+            Self::Within(name) => format!("-i {name} -o {name}"),
         };
         format!("{conditions} -m comment --comment {COMMENT_PREFIX}{device} -j ACCEPT")
     }

@@ -17,6 +17,7 @@ mod program;
 mod read;
 mod report;
 mod ruleset;
+mod shared_link;
 mod stage;
 mod warnings;
 mod watcher;
@@ -32,8 +33,9 @@ pub use names::{shell_word, unusable_name};
 pub use onward::{Flow, Onward, disabled_ipv4_forwarding};
 pub use packet::{Connection, Device, Original, Packet, Version};
 pub use program::ProgramError;
-pub use report::{Forwarding, Kind, Report, Traffic, inspect};
+pub use report::{Forwarding, Kind, Report, Traffic, inspect, inspect_devices};
 pub use ruleset::Ruleset;
+pub use shared_link::{MappedPort, SharedLinkRule, shared_link_rules};
 pub use watcher::Watcher;
 
 /// Why a firewall cannot be read or changed.

@@ -51,10 +51,18 @@ impl Flow {
     /// # Errors
     /// As [`Ruleset::load`].
     pub fn onward(&self, device: &str) -> Result<Onward, Error> {
+        self.onward_by(device, device)
+    }
+
+    /// The same for a network's device. `link` is the shared link, after which heddle's tables are named.
+    ///
+    /// # Errors
+    /// As [`Ruleset::load`].
+    pub fn onward_by(&self, link: &str, device: &str) -> Result<Onward, Error> {
         let version = Version::of(self.destination);
         let mut packet = self.packet(device);
         if is_local(self.destination)? {
-            return Ok(Onward::Local(Ruleset::load(device)?.evaluate(&packet)));
+            return Ok(Onward::Local(Ruleset::load(link)?.evaluate(&packet)));
         }
         if let Some(sysctl) = disabled_forwarding(version, device) {
             return Ok(Onward::NotForwarding(sysctl));
@@ -64,7 +72,7 @@ impl Flow {
             return Ok(Onward::NotForwarding(sysctl));
         }
         packet.output = Some(output.clone());
-        let ruleset = Ruleset::load(device)?;
+        let ruleset = Ruleset::load(link)?;
         Ok(Onward::Forwarded {
             device: output.name,
             request: ruleset.evaluate(&packet),
@@ -78,6 +86,19 @@ impl Flow {
     /// # Errors
     /// As [`Ruleset::load`].
     pub fn inbound(&self, device: &str, original: IpAddr) -> Result<Option<Onward>, Error> {
+        self.inbound_by(device, device, original)
+    }
+
+    /// The same for a network's device, as with [`Flow::onward_by`].
+    ///
+    /// # Errors
+    /// As [`Ruleset::load`].
+    pub fn inbound_by(
+        &self,
+        link: &str,
+        device: &str,
+        original: IpAddr,
+    ) -> Result<Option<Onward>, Error> {
         if is_local(self.source)? {
             return Ok(None);
         }
@@ -93,7 +114,7 @@ impl Flow {
             original: Original::Known(original),
             ..self.packet(device)
         };
-        let ruleset = Ruleset::load(device)?;
+        let ruleset = Ruleset::load(link)?;
         Ok(Some(Onward::Forwarded {
             device: device.to_owned(),
             request: ruleset.evaluate(&packet),

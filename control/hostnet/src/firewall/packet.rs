@@ -48,16 +48,19 @@ pub enum Original {
 }
 
 impl Original {
-    /// Probably the address from which the host reaches `remote`. Nothing is sent.
+    /// Probably the address from which the host reaches `remote`.
     pub(super) fn facing(remote: IpAddr) -> Self {
-        let any: IpAddr =
-            Version::of(remote).select(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
-        let own = UdpSocket::bind((any, 0)).and_then(|socket| {
-            socket.connect((remote, 9))?;
-            socket.local_addr()
-        });
-        Self::Probably(own.ok().map(|own| own.ip()))
+        Self::Probably(address_towards(remote))
     }
+}
+
+/// The address from which the host reaches `remote`. Nothing is sent.
+pub(super) fn address_towards(remote: IpAddr) -> Option<IpAddr> {
+    let any: IpAddr =
+        Version::of(remote).select(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect((remote, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// An IP version.

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::Error;
 use super::blocker::Outcome;
-use super::packet::{Connection, Device, Original, Packet, Version};
+use super::packet::{Connection, Device, Original, Packet, Version, address_towards};
 use super::ruleset::{Backend, Ruleset, Table};
 
 /// Reads the host's firewalls, and evaluates them for endpoints in `subnets` behind `device`. It
@@ -18,15 +18,25 @@ use super::ruleset::{Backend, Ruleset, Table};
 /// # Errors
 /// As [`Ruleset::load`].
 pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
-    let ruleset = Ruleset::load(device)?;
-    let allowed = ruleset.with_allow_rules(device);
+    inspect_devices(device, &[(device.to_owned(), subnets.to_vec())])
+}
+
+/// The same for several devices with their subnets. `link` is the shared link.
+///
+/// # Errors
+/// As [`Ruleset::load`].
+pub fn inspect_devices(link: &str, devices: &[(String, Vec<IpNet>)]) -> Result<Report, Error> {
+    let ruleset = Ruleset::load(link)?;
+    let mut allowed = ruleset.clone();
+    devices.iter().for_each(|(device, _)| allowed.add_allow_rules(device));
     let evaluate = |(subnet, traffic, packet)| Forwarding {
         subnet,
         traffic,
         now: ruleset.evaluate(&packet),
         with_allow_rules: allowed.evaluate(&packet),
     };
-    let forwarding = probes(device, subnets).into_iter().map(evaluate).collect();
+    let probes = devices.iter().flat_map(|(device, subnets)| probes(device, subnets));
+    let forwarding = probes.map(evaluate).collect();
     let firewalls: BTreeSet<Kind> = ruleset.tables.iter().flat_map(Kind::of).collect();
     Ok(Report { firewalls: firewalls.into_iter().collect(), forwarding, ruleset, allowed })
 }
@@ -94,12 +104,14 @@ impl Report {
         port: Option<u16>,
     ) -> Outcome {
         let source = peer.unwrap_or(version.remote());
+        // With an unknown address, rules for others would count, such as the kubelet's for 127.0.0.0/8.
+        let destination = address_towards(source);
         self.ruleset.evaluate(&Packet {
             version,
             input: Device::towards(source).unwrap_or_default(),
             output: None,
             source: Some(source),
-            destination: None,
+            destination,
             protocol,
             source_port: port.map(|_| CLIENT_PORT),
             destination_port: port,
@@ -116,6 +128,7 @@ impl Report {
         ruleset.evaluate(&Packet {
             version: Version::of(subnet.addr()),
             source: Some(endpoint(&subnet)),
+            destination: subnet.hosts().find(|one| *one != subnet.network()),
             source_port: Some(CLIENT_PORT),
             destination_port: Some(UNASSIGNED_PORT),
             input: Device::named(device),
@@ -149,7 +162,6 @@ pub(super) fn probes(device: &str, subnets: &[IpNet]) -> Vec<(IpNet, Traffic, Pa
         };
         let reply = egress.reply();
         let published = Packet {
-            destination: None,
             source_port: Some(CLIENT_PORT),
             destination_port: None,
             connection: Connection::Dnat,

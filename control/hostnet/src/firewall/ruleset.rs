@@ -1,12 +1,14 @@
 //! Foreign filter rules, in one form for nftables and legacy iptables.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use dataplane::device::netlink::nftables::Hook;
 
+use super::iptables::Allow;
 use super::names::is_plain;
-use super::packet::{ESTABLISHED, Field, Packet, Version, XT_DNAT};
+use super::packet::{Field, Packet, Version};
+use super::shared_link::device_names;
 use super::stage::Stage;
 
 /// A snapshot of the foreign tables that filter received or forwarded packets.
@@ -87,18 +89,19 @@ pub(super) const FORWARD: &str = "FORWARD";
 impl Ruleset {
     /// The ruleset as it is with `firewall = "auto"`.
     pub(super) fn with_allow_rules(&self, device: &str) -> Self {
-        let accept = |conditions| Rule { conditions, action: Action::Accept, ..Rule::default() };
-        let egress = accept(vec![Condition::device(Field::InputName, device)]);
-        let ingress = accept(vec![
-            Condition::device(Field::OutputName, device),
-            Condition::any_bit(Field::XtState, ESTABLISHED | XT_DNAT),
-        ]);
         let mut allowed = self.clone();
+        allowed.add_allow_rules(device);
+        allowed
+    }
+
+    pub(super) fn add_allow_rules(&mut self, device: &str) {
+        let (egress, ingress) =
+            (Allow::From(device.to_owned()).rule(), Allow::To(device.to_owned()).rule());
         if !is_plain(device) {
-            return allowed;
+            return;
         }
         let zoned = [Hook::Input, Hook::Forward].map(|hook| Some(hook as u32));
-        for table in &mut allowed.tables {
+        for table in &mut self.tables {
             let joins_zone = table.is_firewalld() && !table.has_zone(device);
             let is_filter = table.iptables_forward().is_some();
             for (name, chain) in &mut table.chains {
@@ -110,7 +113,23 @@ impl Ruleset {
                 }
             }
         }
-        allowed
+    }
+
+    /// The devices that Docker's chains for forwarded traffic name, sorted: its bridges.
+    pub(super) fn docker_bridges(&self) -> Vec<String> {
+        let chains = self.tables.iter().flat_map(|table| {
+            let is_dockers = |name: &str| match table.iptables {
+                Some(_) => {
+                    table.name == "filter" && name.starts_with("DOCKER") && name != "DOCKER-USER"
+                }
+                None => table.name == "docker-bridges",
+            };
+            table.chains.iter().filter(move |(name, _)| is_dockers(name)).map(|(_, chain)| chain)
+        });
+        let conditions = chains.flat_map(|chain| &chain.rules).flat_map(|rule| &rule.conditions);
+        let outputs = conditions.filter(|one| one.tests(Field::OutputName)).flat_map(device_names);
+        let name = |bytes| Some(String::from_utf8_lossy(bytes).split_once('\0')?.0.to_owned());
+        BTreeSet::from_iter(outputs.filter_map(name)).into_iter().collect()
     }
 }
 

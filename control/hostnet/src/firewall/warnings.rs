@@ -2,10 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
+
 use super::access::Access;
 use super::blocker::Outcome;
 use super::report::{Traffic, probes};
 use super::ruleset::Ruleset;
+use crate::Networks;
 
 /// The blocking rules that are known, each with its message.
 #[derive(Debug, Default)]
@@ -22,8 +25,8 @@ impl Warnings {
 
     /// Evaluates the rules. A result is logged when it is seen for the second time, because
     /// firewalls block all traffic for a moment while they reload.
-    pub(super) fn update(&mut self, ruleset: &Ruleset, access: &Access) {
-        let found = messages(ruleset, access);
+    pub(super) fn update(&mut self, ruleset: &Ruleset, access: &Access, networks: &Networks) {
+        let found = messages(ruleset, access, networks);
         if found == self.seen {
             for (rule, message) in &found {
                 if self.logged.get(rule) != Some(message) {
@@ -31,7 +34,7 @@ impl Warnings {
                 }
             }
             for rule in self.logged.keys().filter(|rule| !found.contains_key(*rule)) {
-                tracing::info!("firewall: {rule} no longer blocks traffic of {}", access.device);
+                tracing::info!("firewall: {rule} no longer blocks or misses heddle's traffic");
             }
             self.logged.clone_from(&found);
         }
@@ -41,33 +44,59 @@ impl Warnings {
 
 #[derive(Default)]
 struct Blocked {
+    devices: BTreeSet<String>,
     traffic: BTreeSet<Traffic>,
     fixes: BTreeSet<String>,
     needs_allow_rules: bool,
 }
 
-fn messages(ruleset: &Ruleset, access: &Access) -> BTreeMap<String, String> {
+/// Of more devices, the first ones stand for the rest.
+const MAX_DEVICES: usize = 32;
+
+fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap<String, String> {
     if ruleset.tables.is_empty() {
         return BTreeMap::new();
     }
-    let allowed = (!access.adds_rules).then(|| ruleset.with_allow_rules(&access.device));
+    let own = networks.on_link().filter(|device| !device.is_internal).take(MAX_DEVICES);
+    let mut devices: Vec<_> =
+        own.map(|one| (&one.name, one.addresses.iter().map(IpNet::trunc).collect())).collect();
+    // Without a subnet of its own, the shared link has only heddle's address.
+    let is_used =
+        |subnet: &IpNet| devices.is_empty() || subnet.prefix_len() < subnet.max_prefix_len();
+    devices
+        .push((&access.device, access.subnets.iter().copied().filter(is_used).collect::<Vec<_>>()));
     let mut rules = BTreeMap::<String, Blocked>::new();
-    for (_, traffic, packet) in probes(&access.device, &access.subnets) {
-        if !access.traffic.contains(&traffic) {
-            continue;
+    for (device, subnets) in devices {
+        let allowed = (!access.adds_rules).then(|| ruleset.with_allow_rules(device));
+        let probes = probes(device, &subnets).into_iter();
+        for (_, traffic, packet) in
+            probes.filter(|(_, traffic, _)| access.traffic.contains(traffic))
+        {
+            let Outcome::Blocked(blocker) = ruleset.evaluate(&packet) else { continue };
+            let blocked = rules.entry(blocker.to_string()).or_default();
+            blocked.devices.insert(device.clone());
+            blocked.traffic.insert(traffic);
+            blocked.fixes.extend(blocker.command().map(|command| format!("`{command}`")));
+            blocked.needs_allow_rules |= allowed
+                .as_ref()
+                .is_some_and(|allowed| allowed.evaluate(&packet) == Outcome::Passes);
         }
-        let Outcome::Blocked(blocker) = ruleset.evaluate(&packet) else { continue };
-        let blocked = rules.entry(blocker.to_string()).or_default();
-        blocked.traffic.insert(traffic);
-        blocked.fixes.extend(blocker.command().map(|command| format!("`{command}`")));
-        blocked.needs_allow_rules |=
-            allowed.as_ref().is_some_and(|allowed| allowed.evaluate(&packet) == Outcome::Passes);
     }
-    rules.into_iter().map(|(rule, blocked)| (rule, blocked.message(&access.device))).collect()
+    let mut messages: BTreeMap<_, _> =
+        rules.into_iter().map(|(rule, blocked)| (rule, blocked.message())).collect();
+    if networks.on_link().next().is_some() {
+        let missing = ruleset.shared_link_rules(&access.device, &networks.prefix).into_iter();
+        let message = |advice: &str| {
+            format!("and so misses the networks with a device of their own; {advice}")
+        };
+        messages.extend(missing.map(|rule| (rule.description(), message(rule.advice()))));
+    }
+    messages
 }
 
 impl Blocked {
-    fn message(self, device: &str) -> String {
+    fn message(self) -> String {
+        let device = Vec::from_iter(self.devices).join(", ");
         let traffic: Vec<_> = self.traffic.iter().map(Traffic::to_string).collect();
         let fixes = Vec::from_iter(self.fixes).join(" and ");
         let advice = match fixes.is_empty() {

@@ -5,26 +5,35 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use dataplane::device::netlink::nftables::Nftables;
 
 use super::access::Access;
-use super::names::{is_plain, unusable_name};
+use super::iptables::Allow;
+use super::names::unusable_name;
 use super::packet::Version;
 use super::ruleset::{Backend, Ruleset, Table};
 use super::warnings::Warnings;
 use super::{Error, firewalld, iptables, read};
+use crate::Networks;
 
 /// The handle of the thread, which starts on first use. Dropping it leaves the rules in place.
 #[derive(Debug, Default)]
 pub struct Watcher {
     /// The directory for marker files. Without one, a firewalld binding is never removed.
     state: Option<PathBuf>,
-    access: Option<Access>,
-    thread: Option<(Sender<Option<Access>>, JoinHandle<()>)>,
+    needs: Option<Needs>,
+    thread: Option<(Sender<Option<Needs>>, JoinHandle<()>)>,
+    docker_bridges: DockerBridges,
 }
+
+/// The traffic to allow, and the devices of its networks.
+type Needs = (Access, Networks);
+/// What the thread has found when it last read the rules, until that is taken.
+type DockerBridges = Arc<Mutex<Option<Vec<String>>>>;
 
 impl Watcher {
     /// A watcher that keeps its marker files in the directory `state`.
@@ -34,29 +43,44 @@ impl Watcher {
 
     /// Sets the traffic to allow; `None` removes the rules. It does not block.
     pub fn follow(&mut self, access: Option<Access>) {
-        if access == self.access {
+        self.set_needs(access.map(|access| (access, Networks::default())));
+    }
+
+    /// The same with the devices of networks.
+    pub(crate) fn follow_with(&mut self, access: Access, networks: &Networks) {
+        let (prefix, devices) = (networks.prefix.clone(), networks.devices.clone());
+        self.set_needs(Some((access, Networks { prefix, devices, forwards: Vec::new() })));
+    }
+
+    /// The bridges that Docker has rules for, if the rules have been read since the last call.
+    pub(crate) fn filtered_bridges(&self) -> Option<Vec<String>> {
+        self.docker_bridges.lock().ok()?.take()
+    }
+
+    fn set_needs(&mut self, needs: Option<Needs>) {
+        if needs == self.needs {
             return;
         }
-        let obstacle = |access: &Option<Access>| {
-            unusable_name(&access.as_ref().filter(|access| access.adds_rules)?.device)
+        let obstacle = |needs: &Option<Needs>| {
+            unusable_name(&needs.as_ref().filter(|(access, _)| access.adds_rules)?.0.device)
         };
-        if let Some(cause) =
-            obstacle(&access).filter(|_| obstacle(&access) != obstacle(&self.access))
+        if let Some(cause) = obstacle(&needs).filter(|_| obstacle(&needs) != obstacle(&self.needs))
         {
             tracing::warn!("firewall: {cause}; change outside.device");
         }
         if self.thread.is_none() {
             let ((sender, changes), state) = (channel(), self.state.clone());
             let builder = thread::Builder::new().name("firewall".to_owned());
-            match builder.spawn(move || run(&changes, state.as_deref())) {
+            let found = Arc::clone(&self.docker_bridges);
+            match builder.spawn(move || run(&changes, state.as_deref(), &found)) {
                 Ok(thread) => self.thread = Some((sender, thread)),
                 Err(error) => return tracing::warn!(%error, "firewall: cannot start the thread"),
             }
         }
         if let Some((sender, _)) = &self.thread {
-            _ = sender.send(access.clone());
+            _ = sender.send(needs.clone());
         }
-        self.access = access;
+        self.needs = needs;
     }
 
     /// Removes the rules, and waits until that is done.
@@ -70,7 +94,7 @@ impl Watcher {
 
     /// Ends the thread, and leaves the rules as they are.
     pub fn suspend(&mut self) {
-        (self.access, self.thread) = (None, None);
+        (self.needs, self.thread) = (None, None);
     }
 
     /// Removes the rules that an earlier process has left for a device, on the calling thread.
@@ -80,18 +104,19 @@ impl Watcher {
 }
 
 fn clear(device: &str, state: Option<&Path>) {
-    let device = device.to_owned();
-    let nothing = Access { device, subnets: Vec::new(), traffic: Vec::new(), adds_rules: false };
-    Reconciler::new(nothing, state).step(Instant::now());
+    Reconciler::new(Access::none(device.to_owned()), state).step(Instant::now());
 }
 
-fn run(changes: &Receiver<Option<Access>>, state: Option<&Path>) {
+fn run(changes: &Receiver<Option<Needs>>, state: Option<&Path>, found: &DockerBridges) {
     base::privileges::confine_to_firewall();
     let mut current: Option<Reconciler> = None;
     loop {
         let change = match &mut current {
             Some(reconciler) => {
                 reconciler.step(Instant::now());
+                if let Ok(mut found) = found.lock() {
+                    *found = reconciler.docker_bridges.take().or(found.take());
+                }
                 changes.recv_timeout(POLL)
             }
             None => changes.recv().map_err(RecvTimeoutError::from),
@@ -110,16 +135,18 @@ fn run(changes: &Receiver<Option<Access>>, state: Option<&Path>) {
 /// The reconciler for `access`. The rules of a device that is no longer used are removed.
 fn switch(
     old: Option<Reconciler>,
-    access: Option<Access>,
+    needs: Option<Needs>,
     state: Option<&Path>,
 ) -> Option<Reconciler> {
-    match (old, access) {
-        (Some(old), Some(new)) if old.access.device == new.device => Some(old.with_access(new)),
+    match (old, needs) {
+        (Some(old), Some((new, networks))) if old.access.device == new.device => {
+            Some(Reconciler { networks, ..old.with_access(new) })
+        }
         (old, new) => {
             if let Some(old) = old {
                 clear(&old.access.device, state);
             }
-            new.map(|access| Reconciler::new(access, state))
+            new.map(|(access, networks)| Reconciler { networks, ..Reconciler::new(access, state) })
         }
     }
 }
@@ -127,6 +154,9 @@ fn switch(
 /// The thread's state for one device.
 pub(super) struct Reconciler {
     access: Access,
+    networks: Networks,
+    /// Docker's bridges, after each change of the rules.
+    docker_bridges: Option<Vec<String>>,
     state: Option<PathBuf>,
     ruleset: Ruleset,
     nftables: Option<Nftables>,
@@ -147,6 +177,8 @@ impl Reconciler {
     pub(super) fn new(access: Access, state: Option<&Path>) -> Self {
         Self {
             access,
+            networks: Networks::default(),
+            docker_bridges: None,
             state: state.map(Path::to_owned),
             ruleset: Ruleset::default(),
             nftables: None,
@@ -181,7 +213,7 @@ impl Reconciler {
             }
         }
         if attempts.is_some() || !self.warnings.is_settled() {
-            self.warnings.update(&self.ruleset, &self.access);
+            self.warnings.update(&self.ruleset, &self.access, &self.networks);
         }
     }
 
@@ -189,21 +221,25 @@ impl Reconciler {
     fn after_edit(&mut self, now: Instant) {
         self.read(now);
         if !self.has_changed {
-            self.warnings.update(&self.ruleset, &self.access);
+            self.warnings.update(&self.ruleset, &self.access, &self.networks);
         }
     }
 
     /// Brings heddle's rules into line with `access`. Returns whether any edit was attempted.
     fn edit(&mut self) -> bool {
-        let Access { device, subnets, adds_rules, .. } = &self.access;
-        let in_use = subnets.iter().filter(|_| *adds_rules && is_plain(device));
-        let versions: Vec<_> = in_use.map(|subnet| Version::of(subnet.addr())).collect();
-        let edit = |table| Ok(iptables::reconcile(table, device, &versions)?);
+        let (device, wanted) =
+            (&self.access.device, |version| self.access.rules(&self.networks, version));
+        let edit = |table| Ok(iptables::reconcile(table, device, wanted)?);
         let mut results: Vec<_> = self.ruleset.tables.iter().map(edit).collect();
+        let zoned =
+            [Version::V4, Version::V6].into_iter().flat_map(wanted).filter_map(|rule| match rule {
+                Allow::From(device) => Some(device),
+                _ => None,
+            });
         results.push(firewalld::reconcile(
             &self.ruleset,
             device,
-            !versions.is_empty(),
+            &zoned.collect(),
             self.state.as_deref(),
         ));
         let was_attempted = results.iter().any(|result| !matches!(result, Ok(false)));
@@ -253,6 +289,7 @@ impl Reconciler {
         if all[range.clone()] != tables {
             all.splice(range, tables);
             self.has_changed = true;
+            self.docker_bridges = Some(self.ruleset.docker_bridges());
             self.failures.clear();
         }
     }

@@ -23,8 +23,8 @@ impl Inventory {
 }
 
 fn segments(model: &Model) -> Owners {
-    let alone = model.networks.values().filter(|network| network.spec.parent.is_none());
-    let alone = alone.map(|network| (Owner::Network(&network.spec.name).to_string(), network.id.0));
+    let alone = model.networks.values().filter(|network| !network.spec.is_on_lan());
+    let alone = alone.map(|network| (Owner::of_segment(&network.spec).to_string(), network.id.0));
     let plugged = model.uplinks.values().flat_map(|uplink| {
         let owner = |tagging| Owner::Vlan(&uplink.device, tagging).to_string();
         uplink.trunk.segments().map(move |(segment, tagging)| (owner(tagging), segment.0))

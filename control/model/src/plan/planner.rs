@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use config::{Family, Io};
+use config::{Family, Io, Outside};
 use dataplane::ids::{PortId, SegmentId};
 use ipnet::IpNet;
 use pipelines::tables::trunk::{Trunk, TrunkError};
@@ -94,6 +94,7 @@ impl<'a> Planner<'a> {
         for (origin, spec) in &desired.networks {
             self.place_network(desired, (*origin, spec), publishing.contains(&*spec.name));
         }
+        self.next.model.routings = Arc::new(desired.routings.clone());
         let models = &self.next.model.networks;
         let gone = self.next.ipam.networks().filter(|name| !models.contains_key(*name));
         for name in gone.map(str::to_owned).collect::<Vec<_>>() {
@@ -109,7 +110,7 @@ impl<'a> Planner<'a> {
     ) {
         let old = self.old.networks.get(&spec.name);
         let (mut vlan, mut trunk) = (None, None);
-        let id = if let Some(parent) = &spec.parent {
+        let id = if let Some(parent) = spec.parent.as_ref().filter(|_| spec.is_on_lan()) {
             let Some(uplink) = self.next.model.uplinks.get(&parent.device) else { return };
             let id = uplink.segment(&parent.lan);
             vlan = uplink.vlan(id);
@@ -118,8 +119,8 @@ impl<'a> Planner<'a> {
             trunk = segments;
             id
         } else {
-            let same = old.filter(|old| old.spec.parent.is_none());
-            let owner = Owner::Network(&spec.name);
+            let same = old.filter(|old| !old.spec.is_on_lan());
+            let owner = Owner::of_segment(spec);
             let id = same.map_or_else(|| self.next.ids.segment_of(owner), |old| Ok(old.id));
             let Some(id) = self.number(&spec.name, id) else { return };
             id
@@ -298,7 +299,9 @@ impl<'a> Planner<'a> {
         let addresses = in_order(port, self.addresses.remove(&port.name).unwrap_or_default());
         let remotes = &self.next.model.remotes;
         let is_remote = |mac| remotes.contains_key(&(segment, mac));
-        let Some(mac) = macs.choose(port, &network, &addresses, is_remote) else {
+        let of_host = Outside::is_host_port(&port.name).then_some(network.gateway_mac);
+        let Some(mac) = of_host.or_else(|| macs.choose(port, &network, &addresses, is_remote))
+        else {
             let (endpoint, network) = (port.name.clone(), port.network.clone());
             let mac = port.mac.unwrap_or_default();
             return self.errors.push(PlanError::GatewayMac { endpoint, network, mac });
@@ -315,7 +318,7 @@ impl<'a> Planner<'a> {
         let generation = self.next.ids.generation(id);
         let spec = port.clone();
         self.next.is_evaded |=
-            port.mac.is_none() && mac != default_mac(port, &network.spec, &addresses);
+            port.mac.or(of_host).is_none() && mac != default_mac(port, &network.spec, &addresses);
         let endpoint = Endpoint { id, generation, segment, origin, spec, addresses, mac };
         self.next.model.put_endpoint(Arc::new(endpoint));
     }

@@ -102,6 +102,14 @@ impl Attachments {
         name: &str,
         ports: Vec<HostPort>,
     ) -> Result<(), CniError> {
+        if !ports.is_empty()
+            && publish::is_ignored(
+                self.client.block_on(self.client.heddle().network(network))?,
+                name,
+            )
+        {
+            return Ok(());
+        }
         for (index, port) in ports.into_iter().enumerate() {
             let service = publish::service(network, name, index, port);
             self.client.block_on(self.client.heddle().create_service(&service))?;

@@ -32,18 +32,17 @@ pub(super) fn translate<'o>(
         "ipvlan_flag" if text == "private" => Ok(Some(isolated)),
         "ipvlan_flag" => only(text == "bridge", "the flags are bridge and private"),
         "bridge.name" => Ok(Some(("bridge", text))),
-        "bridge.trusted_host_interfaces" => only(false, "other hosts have no route to containers"),
+        "bridge.trusted_host_interfaces" => {
+            only(false, "use the gateway mode nat-unprotected or routed")
+        }
         "bridge.default_bridge" => only(!flag(key, text)?, "the default network is Docker's"),
         "bridge.inhibit_ipv4" => {
             only(!flag(key, text)?, "only a network with a parent has no gateway")
         }
-        "bridge.enable_ip_masquerade" => {
-            only(flag(key, text)?, "`masquerade` in `[outside]` applies to all networks")
-        }
-        "bridge.gateway_mode_ipv4" | "bridge.gateway_mode_ipv6" => {
-            only(text == "nat", "the only mode is nat")
-        }
-        "host_ipv4" | "host_ipv6" => only(false, "the host's routes choose the source address"),
+        "bridge.enable_ip_masquerade" => Ok((!flag(key, text)?).then_some(("masquerade", "false"))),
+        "bridge.gateway_mode_ipv4" => Ok((text != "nat").then_some(("gateway_mode", text))),
+        "bridge.gateway_mode_ipv6" => Ok((text != "nat").then_some(("gateway_mode6", text))),
+        "host_ipv4" | "host_ipv6" => Ok(Some(("snat", text))),
         _ => Ok(Some((key, text))),
     }
 }

@@ -131,6 +131,11 @@ impl Driver {
         let bindings = request.options.as_ref().and_then(|options| options.published.as_deref());
         let (entry, endpoint) = (self.entry(request)?, object_name(&request.endpoint));
         let publications = publications(bindings.unwrap_or_default(), entry.host_address)?;
+        if !publications.is_empty()
+            && publish::is_ignored(self.api().await.network(&entry.name).await?, &endpoint)
+        {
+            return Ok(());
+        }
         for (index, wanted) in publications.iter().enumerate() {
             if let Err(error) = self.publish_port(&entry.name, &endpoint, index, wanted).await {
                 // The first error is the one to report; deleting the endpoint repeats the removal.

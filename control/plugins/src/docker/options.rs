@@ -77,7 +77,7 @@ enum Kind {
 }
 
 /// The network options, named as in `[[network]]`.
-const OPTIONS: [(&str, Kind); 21] = [
+const OPTIONS: [(&str, Kind); 25] = [
     ("name", Kind::Text),
     ("driver", Kind::Text),
     ("parent", Kind::Text),
@@ -91,6 +91,10 @@ const OPTIONS: [(&str, Kind); 21] = [
     ("internal", Kind::Flag),
     ("anti_spoof", Kind::Flag),
     ("multicast_snooping", Kind::Flag),
+    ("gateway_mode", Kind::Text),
+    ("gateway_mode6", Kind::Text),
+    ("masquerade", Kind::Flag),
+    ("snat", Kind::List),
     ("io", Kind::Text),
     ("prefer_offload", Kind::Flag),
     ("subnets", Kind::List),
@@ -225,7 +229,14 @@ pub(super) fn read_all<'o>(
             continue;
         }
         let Some((key, text)) = translate(option, text)? else { continue };
-        let value = read(key, text)?;
+        let mut value = read(key, text)?;
+        // Docker has one option for each IP version.
+        if let (Some((_, Value::Array(other))), Value::Array(own)) =
+            (found.get_mut("snat").filter(|_| key == "snat"), &mut value)
+        {
+            other.append(own);
+            continue;
+        }
         if let Some((other, before)) = found.insert(key, (option, value.clone()))
             && before != value
         {
@@ -350,11 +361,20 @@ mod tests {
         let vnis = docker("driver.overlay.vxlanid_list");
         let body = asked(&json!({ &vnis: "67", "vni": "67", MTU: "0" })).unwrap();
         assert_eq!(json!([body["driver"], body["vni"], body["mtu"]]), json!(["overlay", 67, null]));
+        let routed = json!({
+            docker("bridge.enable_ip_masquerade"): "False",
+            docker("bridge.gateway_mode_ipv6"): "routed",
+            docker("host_ipv4"): "192.0.2.7",
+            docker("host_ipv6"): "2001:db8::7",
+        });
+        let body = asked(&routed).unwrap();
+        let keys = json!([body["masquerade"], body["gateway_mode6"], body["snat"]]);
+        assert_eq!(keys, json!([false, "routed", ["192.0.2.7", "2001:db8::7"]]));
         assert_eq!(asked(&json!({ "macvlan_mode": "private" })).unwrap()["isolated"], true);
         for (options, why) in [
             (json!({ &vnis: "67", "vni": "68" }), "contradict"),
             (json!({ &vnis: "67,68" }), "one VNI"),
-            (json!({ docker("bridge.enable_ip_masquerade"): "False" }), "`[outside]`"),
+            (json!({ docker("bridge.trusted_host_interfaces"): "eth0" }), "gateway mode"),
             (json!({ docker("bridge.enable_icc"): "no" }), "true or false"),
             (json!({ "ipvlan_mode": "l3" }), "`ipvlan_mode=l3`"),
         ] {

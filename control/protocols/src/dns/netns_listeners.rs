@@ -44,6 +44,7 @@ impl NetnsListeners {
     /// Takes up which endpoints there are.
     pub(super) fn follow(&mut self, change: &Change) {
         match change {
+            _ if change.is_of_host_port() => return,
             Change::EndpointAdded(endpoint) => self.add(endpoint),
             Change::EndpointRemoved(endpoint) => self.remove(endpoint),
             Change::EndpointChanged { old, new } => {

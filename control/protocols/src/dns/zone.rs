@@ -173,6 +173,7 @@ impl Zones {
                 }
                 self.tidy(network.id);
             }
+            _ if change.is_of_host_port() => {}
             Change::EndpointAdded(endpoint) => self.add(NameOwner::Endpoint(endpoint)),
             Change::EndpointRemoved(endpoint) => self.remove(&NameOwner::Endpoint(endpoint)),
             Change::EndpointChanged { old, new } => {
@@ -296,7 +297,7 @@ impl NameMatch<'_> {
 /// are there several times.
 pub fn list(model: &Model) -> impl Iterator<Item = (String, String, Vec<IpAddr>)> {
     let services = model.services.values().cloned().map(NameOwner::Service);
-    let endpoints = model.endpoints.values().cloned().map(NameOwner::Endpoint);
+    let endpoints = model.members().cloned().map(NameOwner::Endpoint);
     let remotes = model.remotes.values().cloned().map(NameOwner::Remote);
     let named = services.chain(endpoints).chain(remotes);
     named.filter(|holder| holder.segment() != SegmentId::NONE).flat_map(move |holder| {

@@ -1,4 +1,4 @@
-//! Compiles the routed link to the host's kernel.
+//! Compiles the host's routes: to the networks' host ports, and to the shared link.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -6,21 +6,29 @@ use std::sync::Arc;
 use config::OUTSIDE;
 use config::service::Published;
 use ipnet::IpNet;
-use model::Model;
+use model::{Model, Network};
 use pipelines::packet::address::Address;
 use pipelines::tables::Tables;
+use pipelines::tables::fdb::Key;
 use pipelines::tables::host::{Entry, HostLink, alias};
 use pipelines::tables::published::Frontend;
 use pipelines::tables::routes::Subnet;
 
 use crate::adjacency::PeerPaths;
+use crate::host_network::HostRoutes;
 
 pub(super) fn put(tables: &mut Tables, model: &Model, ways: &PeerPaths) {
+    let host_routes = ways.routes_of_host();
     let route = |(prefix, network): (&IpNet, &String)| {
         let network = model.networks.get(network)?;
         let subnet = network.spec.subnets.iter().find(|subnet| subnet.prefix == *prefix)?;
-        Some((Subnet::new((prefix.network(), prefix.prefix_len()), subnet.gateway), network.id))
+        let subnet = Subnet::new((prefix.network(), prefix.prefix_len()), subnet.gateway);
+        let is_on_link = host_routes.uses_host_port(model, &network.spec.name);
+        Some((if is_on_link { subnet.on_link() } else { subnet }, network.id))
     };
+    for network in model.networks.values() {
+        put_station(tables, model, network, host_routes);
+    }
     let mut routes: Vec<_> = ways.host_routes.iter().filter_map(route).collect();
     routes.sort_by_key(|(subnet, _)| subnet.first());
     let entries = [true, false].into_iter().filter_map(|is_v4| entry(model, is_v4)).collect();
@@ -28,6 +36,20 @@ pub(super) fn put(tables: &mut Tables, model: &Model, ways: &PeerPaths) {
         HostLink { routes: Arc::new(routes), entries, takes_all_replies: ways.are_of_sockets() };
     if *tables.host != link {
         tables.host = Arc::new(link);
+    }
+}
+
+/// Makes the host port the station with the gateway's MAC address, while the host has addresses there.
+fn put_station(tables: &mut Tables, model: &Model, network: &Network, routes: HostRoutes<'_>) {
+    let Some(key) = Key::new(network.id, network.gateway_mac) else { return };
+    let Some(port) = model.host_port(&network.spec.name) else { return };
+    let is_on_link = routes.uses_host_port(model, &network.spec.name)
+        && routes.addresses(&network.spec).next().is_some();
+    // One that is still to be added has no row yet.
+    match (is_on_link && tables.port(port.id).bars.is_host_port(), tables.stations.find(key)) {
+        (true, found) if found != Some(port.id) => _ = tables.stations.insert(key, port.id),
+        (false, Some(found)) if found == port.id => _ = tables.stations.remove(key),
+        _ => {}
     }
 }
 

@@ -164,7 +164,14 @@ pub(super) fn put<'m>(
             (entrance, make(service, port, (entrance.is_v4, entrance.port, is_local), same))
         })
     });
-    let services = Services::new(listeners, published);
+    let frontends = ports().flat_map(|(service, port)| {
+        entrances(port).filter_map(|entrance| {
+            let vip = service.vips.iter().find(|vip| vip.is_ipv4() == entrance.is_v4)?;
+            let socket = Socket { address: (*vip).into(), port: port.port };
+            Some((Listener { protocol: port.protocol, socket }, entrance))
+        })
+    });
+    let services = Services::new(listeners, published).with_frontends(frontends);
     let has = all().next().is_some();
     if had == has && before.is_same(&services) {
         return;

@@ -1,26 +1,20 @@
-//! Derives what the host's kernel has to do from the model.
+//! Derives the setup of the shared link from the model.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
-
-use config::service::BackendTarget;
-use config::{Device, OUTSIDE, Outside};
-use dataplane::wire::protocol;
+use config::{Device, GatewayMode, OUTSIDE, Outside};
 use hostnet::routes::Candidate;
 use hostnet::{BridgedSubnet, Publication, RoutedSubnet, Setup, Transit};
 use ipnet::IpNet;
-use model::{Model, Service};
+use model::Model;
 
-use crate::compile::{dnat_target, slot};
-
-/// The protocols that can be published.
-pub(super) const PROTOCOLS: [u8; 2] = [protocol::TCP, protocol::UDP];
+use super::HostRoutes;
+use crate::compile::dnat_target;
 
 /// The setup, apart from what depends on local programs and on AF_XDP; `None` if the model needs none.
 pub(super) fn of(
     model: &Model,
     settings: &Outside,
-    routed: &BTreeMap<IpNet, String>,
+    routes: HostRoutes<'_>,
+    publications: Vec<Publication>,
 ) -> Option<Setup> {
     let (link, port) = (model.networks.get(OUTSIDE)?, model.endpoints.get(OUTSIDE)?);
     let Device::Tap { name, .. } = &port.spec.device else { return None };
@@ -29,8 +23,9 @@ pub(super) fn of(
         let gateway = network.subnets.iter().find(|subnet| subnet.prefix == *prefix)?.gateway?;
         Some(RoutedSubnet { prefix: *prefix, gateway, is_internal: network.internal })
     };
-    let subnets: Vec<_> = routed.iter().filter_map(subnet).collect();
-    let publications = publications(model);
+    let routed =
+        || routes.routed.iter().filter(|(_, network)| !routes.uses_host_port(model, network));
+    let subnets: Vec<_> = routed().filter_map(subnet).collect();
     let transit = |host: &IpNet| {
         let is_v4 = host.addr().is_ipv4();
         let has_version = |network: &config::Network| {
@@ -54,7 +49,7 @@ pub(super) fn of(
         heddle_mac: link.gateway_mac,
         transits: port.addresses.iter().filter_map(transit).collect(),
         subnets,
-        bridged: routed.iter().filter_map(|(prefix, name)| bridged(model, *prefix, name)).collect(),
+        bridged: routed().filter_map(|(prefix, name)| bridged(model, *prefix, name)).collect(),
         publications,
         firewall: settings.firewall,
         forward_other: settings.forward_other,
@@ -77,33 +72,13 @@ pub(super) fn candidates(model: &Model) -> Vec<Candidate> {
     let subnets =
         members.flat_map(|network| network.subnets.iter().map(move |subnet| (network, subnet)));
     subnets
-        .filter(|(_, subnet)| {
-            subnet.gateway.is_some() && dnat_target(model, 0, subnet.is_v4()).is_some()
+        .filter(|(network, subnet)| {
+            model.routing(&network.name).mode(subnet.is_v4()) != GatewayMode::Isolated
+                && subnet.gateway.is_some()
+                && dnat_target(model, 0, subnet.is_v4()).is_some()
         })
         .map(|(network, subnet)| Candidate { network: network.name.clone(), prefix: subnet.prefix })
         .collect()
-}
-
-/// The ports that this host publishes.
-pub(super) fn publications(model: &Model) -> Vec<Publication> {
-    let mut publications = Vec::new();
-    for service in model.services.values().filter(|service| service.spec.is_published()) {
-        let versions =
-            [true, false].into_iter().filter(|is_v4| has_version(model, service, *is_v4));
-        for listener in &service.ports {
-            let Some((published, ports)) = listener.published.zip(listener.published_ports())
-            else {
-                continue;
-            };
-            if !published.is_local || service.has_backend_here(model) {
-                let target = |is_v4| dnat_target(model, slot(published), is_v4);
-                let targets: Vec<IpAddr> = versions.clone().filter_map(target).collect();
-                let (protocol, address) = (listener.protocol, published.address);
-                publications.push(Publication { protocol, ports, address, targets });
-            }
-        }
-    }
-    publications
 }
 
 /// The protocols and numbers of the ports with `mode = "swarm"`.
@@ -112,16 +87,4 @@ pub(super) fn swarm_ports(model: &Model) -> impl Iterator<Item = (u8, u16)> {
     listeners.filter(|one| one.published.is_some_and(|published| published.is_swarm)).flat_map(
         |one| one.published_ports().into_iter().flatten().map(|port| (one.protocol, port)),
     )
-}
-
-/// Whether a service's backends can have an address of this IP version.
-fn has_version(model: &Model, service: &Service, is_v4: bool) -> bool {
-    let network = model.networks.get(&service.spec.network);
-    let may_have = |backend: &config::service::Backend| match backend.place {
-        BackendTarget::Endpoint(_) => true,
-        BackendTarget::Address(address, _) => address.is_ipv4() == is_v4,
-    };
-    let backends = &service.spec.backends;
-    network.is_some_and(|network| network.spec.subnets.iter().any(|subnet| subnet.is_v4() == is_v4))
-        && (backends.is_empty() || backends.iter().any(may_have))
 }

@@ -1,16 +1,13 @@
 //! The Linux bridges of networks with the key `bridge`.
 //!
-//! Such a bridge is its network's parent, and has the gateway's MAC and IP addresses. The host answers
-//! at these for the devices in the bridge, and heddle for the endpoints.
+//! Such a bridge has the network's host port as one of its ports, and the gateway's MAC address. `hostnet` gives it
+//! the gateway's IP addresses.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use dataplane::device::netlink::address::Prefix;
 use dataplane::device::netlink::{self, Link, Netlink};
 use dataplane::ids::{MacAddr, Mtu};
 use model::{Desired, Model, Network, PlanError};
-
-use crate::host_network::HostNetwork;
 
 /// The bridges of one instance.
 #[derive(Debug)]
@@ -25,7 +22,8 @@ pub(super) struct Bridges {
 struct Bridge {
     mac: MacAddr,
     mtu: Mtu,
-    addresses: BTreeSet<Prefix>,
+    /// The name of the host port's TAP.
+    port: Option<String>,
 }
 
 impl Bridges {
@@ -33,9 +31,9 @@ impl Bridges {
         Self { alias: alias(instance), applied: None }
     }
 
-    pub(super) fn follow(&mut self, model: &Model, host: &HostNetwork, has_link_events: bool) {
+    pub(super) fn follow(&mut self, model: &Model, has_link_events: bool) {
         let bridges = model.networks.values().filter_map(|network| {
-            Some((network.spec.bridge()?.to_owned(), Bridge::of(network, host)))
+            Some((network.spec.bridge()?.to_owned(), Bridge::of(network, model)))
         });
         let wanted: BTreeMap<_, _> = bridges.collect();
         if self.applied.as_ref() == Some(&wanted) && (wanted.is_empty() || !has_link_events) {
@@ -58,8 +56,7 @@ impl Bridges {
             let found = own.iter().find(|link| link.name == *name).cloned();
             let link =
                 found.map_or_else(|| self.create(&mut netlink, name), |own| Ok(Some(own)))?;
-            let before = self.applied.as_ref().and_then(|applied| applied.get(name));
-            link.map_or(Ok(()), |link| bridge.configure(&mut netlink, &link, before))
+            link.map_or(Ok(()), |link| bridge.configure(&mut netlink, &link))
         });
         // One failure does not hold up the others.
         configured.fold(Ok(()), Result::and)
@@ -74,20 +71,15 @@ impl Bridges {
 }
 
 impl Bridge {
-    fn of(network: &Network, host: &HostNetwork) -> Self {
-        let subnets = network.spec.subnets.iter();
-        let routed = subnets.filter(|subnet| host.has_route(&network.spec.name, subnet.prefix));
-        let addresses = routed.filter_map(|own| Some((own.gateway?, own.prefix.prefix_len())));
-        Self { mac: network.gateway_mac, mtu: network.spec.mtu, addresses: addresses.collect() }
+    fn of(network: &Network, model: &Model) -> Self {
+        let port = model.host_port(&network.spec.name).and_then(|port| match &port.spec.device {
+            config::Device::Tap { name, .. } => Some(name.clone()),
+            _ => None,
+        });
+        Self { mac: network.gateway_mac, mtu: network.spec.mtu, port }
     }
 
-    /// Addresses that the administrator has added stay.
-    fn configure(
-        &self,
-        netlink: &mut Netlink,
-        link: &Link,
-        before: Option<&Self>,
-    ) -> Result<(), netlink::Error> {
+    fn configure(&self, netlink: &mut Netlink, link: &Link) -> Result<(), netlink::Error> {
         if link.mac != self.mac {
             netlink.set_mac(link.index, self.mac)?;
         }
@@ -97,10 +89,9 @@ impl Bridge {
         if !link.up {
             netlink.set_up(link.index)?;
         }
-        for address in before.iter().flat_map(|old| old.addresses.difference(&self.addresses)) {
-            netlink.remove_address(link.index, *address)?;
-        }
-        self.addresses.iter().try_for_each(|address| netlink.add_address(link.index, *address))
+        let port = self.port.as_ref().map(|name| netlink.link(name)).transpose()?.flatten();
+        let port = port.filter(|port| port.master != Some(link.index));
+        port.map_or(Ok(()), |port| netlink.set_master(port.index, Some(link.index)))
     }
 }
 

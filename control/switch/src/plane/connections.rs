@@ -80,6 +80,15 @@ impl Plane {
         Ok(())
     }
 
+    /// Makes the first return paths outlive the process.
+    pub(crate) fn follow_return_paths(&mut self) -> Result<(), PlaneError> {
+        match self.connections().tracking_generation() {
+            0 => Ok(()),
+            _ if self.connections().memory().is_array() => Ok(()),
+            _ => self.prepare_conntrack(&self.tables()),
+        }
+    }
+
     /// Ends the inherited connections that the tables still do not serve, once their time is over.
     pub(crate) fn end_adoption(&mut self) {
         let now = self.now().tick();

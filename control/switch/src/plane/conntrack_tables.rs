@@ -1,7 +1,8 @@
 //! The two conntrack tables, and how they outlive the process.
 //!
 //! A table starts as an untouched memfd. Before the first tables that can create entries in it are published,
-//! a pinned BPF array replaces it. A start copies the pinned table into a new one, since numbers and the size
+//! a pinned BPF array replaces it. For return paths, which few hosts have, that happens after the first entry.
+//! A start copies the pinned table into a new one, since numbers and the size
 //! may differ. A hot restart maps the same array.
 
 use std::collections::{BTreeMap, HashMap};
@@ -189,9 +190,14 @@ impl ConntrackTables {
         let mut has_changed = false;
         for (table, is_needed) in self.both.iter_mut().zip(needed) {
             let is_pinned = matches!(table.source, Some(Source::Pinned(_)));
-            if table.is_unused && (is_needed || is_pinned) {
+            let has_entries = table.current.tracking_generation() > 0;
+            if table.is_unused && (is_needed || is_pinned || has_entries) {
                 has_changed = true;
+                let previous = Arc::clone(&table.current);
                 table.move_to_array(self.origin);
+                if has_entries && !Arc::ptr_eq(&previous, &table.current) {
+                    table.current.import(&previous, &Some, now);
+                }
                 if is_pinned { table.import(now) } else { table.touch_source() }
             }
         }
@@ -201,6 +207,9 @@ impl ConntrackTables {
     /// Copies the entries of a hot restart's old process, whose workers are paused.
     pub(super) fn import_handed(&self, now: Tick) {
         self.both.iter().filter(|table| !table.is_unused).for_each(|table| table.copy_entries(now));
+        if self.both[0].source.is_none() && self.both[0].is_inherited {
+            self.nat().recall_tracked(now);
+        }
     }
 
     /// Pins the arrays in place of those of an earlier process, which must have ended.

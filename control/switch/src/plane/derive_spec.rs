@@ -62,7 +62,7 @@ pub(super) fn parent(uplink: &Uplink, model: &Model) -> PortSpec {
 }
 
 /// Whether an endpoint has a veth with packet sockets, the one kind of device that has a tc program.
-pub(super) fn can_offload(endpoint: &Endpoint) -> bool {
+pub(crate) fn can_offload(endpoint: &Endpoint) -> bool {
     use config::Device::{Handover, Veth};
     matches!(endpoint.spec.device, Veth { io, .. } | Handover { io: Some(io), .. } if io != Io::AfXdp)
 }

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use config::{OUTSIDE, Outside};
 use dataplane::device::ethtool;
 use dataplane::device::netlink::{self, Link, NO_QUEUE, Netlink};
 use dataplane::device::netns::{self, Netns};
@@ -211,8 +212,12 @@ pub(super) fn prepare(
         netlink.remove_queue(link.index)?;
     }
     netlink.set_queue_length(link.index, QUEUE_LENGTH)?;
-    // `hostnet` manages the addresses of the host's own device.
-    if wanted.alias.strip_prefix(&wanted.instance) == Some(config::OUTSIDE) {
+    // `hostnet` manages the addresses of the host's own devices.
+    let port = wanted.alias.strip_prefix(&wanted.instance).unwrap_or_default();
+    if Outside::is_host_port(port) && !link.up {
+        hostnet::prepare_device(&wanted.name);
+    }
+    if Outside::is_host_port(port) || port == OUTSIDE {
         return Ok(());
     }
     for stale in netlink.addresses(link.index)? {

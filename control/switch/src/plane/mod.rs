@@ -92,6 +92,7 @@ pub use private_netns::{PortResources, PortResourcesError};
 pub(crate) use saved_counters::SavedCounters;
 pub use xdp_stats::XskStats;
 
+pub(crate) use derive_spec::can_offload;
 pub use derive_spec::site;
 pub use mtu_mismatch::MtuMismatch;
 pub use port::{Device, Owner, Port};

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use config::OUTSIDE;
+use config::{OUTSIDE, Outside};
 use dataplane::counters::PortCounters;
 use dataplane::device::netlink::{Link, Netlink};
 use dataplane::flows::{self, DeviceId, Hook, Programs};
@@ -291,7 +291,11 @@ impl Port {
                 Some(Hook::Parent)
             }
             (Device::Driven { drive, .. }, _) if drive.has_kernel_vxlan() => Some(Hook::Tunnel),
-            (Device::Tap { .. }, _) if self.name() == OUTSIDE => Some(Hook::HostLink),
+            (Device::Tap { .. }, _)
+                if self.name() == OUTSIDE || Outside::is_host_port(self.name()) =>
+            {
+                Some(Hook::HostLink)
+            }
             _ => None,
         }
     }

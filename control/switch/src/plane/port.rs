@@ -151,6 +151,14 @@ impl Port {
         self.owner.name()
     }
 
+    /// Its name in reports.
+    pub fn label(&self, model: &model::Model) -> String {
+        match &self.owner {
+            Owner::Endpoint(endpoint) => model.port_name(endpoint).to_owned(),
+            owner => owner.name().to_owned(),
+        }
+    }
+
     /// How often it has been served, if it is now: each time somebody else may be behind it.
     pub fn served(&self) -> Option<u32> {
         (!matches!(self.device, Device::Waiting { .. })).then_some(self.times_served)

@@ -135,8 +135,8 @@ impl Ports {
     }
 
     /// Reserves the published ports.
-    pub(crate) fn publish(&mut self, publications: Vec<Publication>) {
-        self.reserved.hold(publications);
+    pub(crate) fn publish(&mut self, forwards: Vec<hostnet::Forward>) {
+        self.reserved.hold(forwards);
     }
 
     /// Tries again to reserve those that programs had. Returns whether anything has changed.

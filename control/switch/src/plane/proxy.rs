@@ -19,7 +19,7 @@ use rustix::net::sockopt::{set_socket_keepalive, set_socket_linger, set_tcp_keep
 use tokio::io::{Interest, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 
@@ -58,6 +58,7 @@ pub(super) struct Proxy {
 #[derive(Debug)]
 pub(super) struct Served {
     task: AbortHandle,
+    targets: watch::Sender<Vec<SocketAddr>>,
     /// Is closed after the socket.
     closed: blocking::Receiver<()>,
 }
@@ -101,6 +102,7 @@ impl Proxy {
         if redirected.is_some() && self.original_ports.is_none() {
             self.original_ports = Some(OriginalPorts::start()?);
         }
+        let (sender, targets) = watch::channel(targets);
         let to = Backends { protocol, targets, range: redirected.zip(self.original_ports.clone()) };
         let (open, closed) = blocking::channel();
         let room = Arc::clone(&self.room);
@@ -114,10 +116,17 @@ impl Proxy {
                 _ => pass_datagrams(socket, &to, room).await,
             };
             if let Err(error) = prepared.and(served) {
-                tracing::error!(%error, to = ?to.targets, "the proxy cannot serve a published port");
+                tracing::error!(%error, to = ?*to.targets.borrow(), "the proxy cannot serve a published port");
             }
         });
-        Ok(Served { task: task.abort_handle(), closed })
+        Ok(Served { task: task.abort_handle(), targets: sender, closed })
+    }
+}
+
+impl Served {
+    /// Sends further clients to other targets.
+    pub(super) fn redirect(&self, targets: Vec<SocketAddr>) {
+        self.targets.send_replace(targets);
     }
 }
 

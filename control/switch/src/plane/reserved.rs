@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use base::host_listeners::{self, Listener};
 use dataplane::sockopt;
 use dataplane::wire::protocol;
-use hostnet::Publication;
+use hostnet::{Forward, Publication};
 use rustix::io::Errno;
 use rustix::net::sockopt::{set_ip_freebind, set_ipv6_v6only, set_socket_reuseaddr};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with};
@@ -33,7 +33,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// The sockets held at published ports, and those of local programs there.
 #[derive(Debug, Default)]
 pub(super) struct PortReservations {
-    wanted: Vec<Publication>,
+    wanted: Vec<Forward>,
     /// The ports that Docker's swarm publishes too: a socket there is no conflict.
     pub(super) shared_with_swarm: BTreeSet<PublishedPort>,
     held: BTreeMap<Reservation, ReservedSocket>,
@@ -64,7 +64,8 @@ pub(super) struct Reservation {
 /// What the proxy does at a socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Purpose {
-    targets: Vec<IpAddr>,
+    /// The DNAT targets of its port.
+    targets: Vec<SocketAddr>,
     /// The long range whose first port it has.
     range: Option<RangeInclusive<u16>>,
 }
@@ -76,7 +77,7 @@ struct ReservedSocket {
     /// Whether it still has the filter that drops everything.
     is_closed: bool,
     socket: Arc<OwnedFd>,
-    _served: Served,
+    served: Served,
 }
 
 /// A local program's socket at a published port.
@@ -91,17 +92,35 @@ struct Conflict {
 impl PortReservations {
     /// Reserves these ports, and releases all others. New sockets accept nothing until
     /// [`PortReservations::open`].
-    pub(super) fn hold(&mut self, wanted: Vec<Publication>) {
+    pub(super) fn hold(&mut self, wanted: Vec<Forward>) {
         if wanted == self.wanted {
             return;
         }
-        let sockets = wanted.iter().filter(|one| !one.targets.is_empty()).flat_map(|one| {
-            let range = is_long(one).then(|| one.ports.clone());
+        let sockets = wanted.iter().filter(|one| !one.sockets.is_empty()).flat_map(|forward| {
+            let one = &forward.publication;
             let ports = one.ports.clone().take(if is_long(one) { 1 } else { MAX_RESERVED_RANGE });
-            let purpose = Purpose { targets: one.targets.clone(), range };
-            ports.map(move |port| (Reservation::of(one, port), purpose.clone()))
+            ports.zip(0..).map(move |(port, offset)| {
+                let target = |first: &SocketAddr| {
+                    SocketAddr::new(first.ip(), first.port().saturating_add(offset))
+                };
+                let (targets, range) = (
+                    forward.sockets.iter().map(target).collect(),
+                    is_long(one).then(|| one.ports.clone()),
+                );
+                (Reservation::of(one, port), Purpose { targets, range })
+            })
         });
         self.missing = sockets.collect();
+        self.held.retain(|reservation, _| self.missing.contains_key(reservation));
+        for (reservation, held) in &mut self.held {
+            // Its connections go on.
+            if let Some(purpose) =
+                self.missing.get(reservation).filter(|own| own.range == held.purpose.range)
+            {
+                held.served.redirect(ordered(*reservation, purpose));
+                held.purpose = purpose.clone();
+            }
+        }
         self.held.retain(|reservation, held| self.missing.get(reservation) == Some(&held.purpose));
         self.missing.retain(|reservation, _| !self.held.contains_key(reservation));
         let before = std::mem::replace(&mut self.wanted, wanted);
@@ -112,7 +131,7 @@ impl PortReservations {
         let same =
             before.iter().rev().zip(rest.iter().rev()).take_while(|(old, new)| old == new).count();
         let new = rest[..rest.len() - same].iter().filter(|one| !before.contains(one));
-        let new: Vec<_> = new.cloned().collect();
+        let new: Vec<_> = new.map(|one| one.publication.clone()).collect();
         for Publication { ports, .. } in new.iter().filter(|one| one.targets.is_empty()) {
             tracing::warn!(
                 ?ports,
@@ -167,7 +186,7 @@ impl PortReservations {
     pub(super) fn redirected(&self) -> Vec<Publication> {
         let is_held =
             |one: &&Publication| self.held.contains_key(&Reservation::of(one, *one.ports.start()));
-        self.wanted.iter().filter(|one| is_long(one)).filter(is_held).cloned().collect()
+        self.publications().filter(|one| is_long(one)).filter(is_held).cloned().collect()
     }
 
     /// A copy of each socket, for the new process.
@@ -184,6 +203,10 @@ impl PortReservations {
     pub(super) fn settle_in(&mut self) {
         self.inherited.clear();
         self.has_settled = self.bind_missing();
+    }
+
+    fn publications(&self) -> impl Iterator<Item = &Publication> {
+        self.wanted.iter().map(|one| &one.publication)
     }
 
     /// Returns whether any could be bound.
@@ -213,8 +236,11 @@ impl PortReservations {
                     == (listener.protocol, listener.address)
             };
             let known = self.conflicts.iter().find(is_same);
-            let publication =
-                if known.is_some() { &self.wanted } else { new }.iter().find(overlaps)?;
+            let publication = if known.is_some() {
+                self.publications().find(overlaps)
+            } else {
+                new.iter().find(overlaps)
+            }?;
             let at = listener.address.ip();
             let is_minor = at.is_loopback() && publication.address != Some(at);
             let known = known.filter(|known| known.listener == listener);
@@ -238,15 +264,11 @@ impl PortReservations {
         let inherited = inherited.map(|at| self.inherited.swap_remove(at).1);
         let is_closed = inherited.is_none();
         let socket = Arc::new(inherited.map_or_else(|| reservation.bind(), Ok)?);
-        let Reservation { protocol, at, .. } = reservation;
-        // The same IP version comes first.
-        let mut to: Vec<_> =
-            purpose.targets.iter().map(|to| SocketAddr::new(*to, at.port())).collect();
-        to.sort_by_key(|to| to.is_ipv4() != at.is_ipv4());
+        let (protocol, to) = (reservation.protocol, ordered(reservation, purpose));
         let proxy = self.proxy.take().map_or_else(Proxy::start, Ok)?;
         let (proxy, range) = (self.proxy.insert(proxy), purpose.range.clone());
         let served = proxy.serve(protocol, Arc::clone(&socket), to, range)?;
-        Ok(ReservedSocket { purpose: purpose.clone(), is_closed, socket, _served: served })
+        Ok(ReservedSocket { purpose: purpose.clone(), is_closed, socket, served })
     }
 }
 
@@ -287,6 +309,13 @@ impl Reservation {
     }
 }
 
+/// The proxy's targets. The socket's own IP version comes first.
+fn ordered(reservation: Reservation, purpose: &Purpose) -> Vec<SocketAddr> {
+    let mut targets = purpose.targets.clone();
+    targets.sort_by_key(|to| to.is_ipv4() != reservation.at.is_ipv4());
+    targets
+}
+
 fn is_long(publication: &Publication) -> bool {
     publication.ports.len() > MAX_RESERVED_RANGE
 }
@@ -301,7 +330,7 @@ fn report(listener: &Listener) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{TcpListener, TcpStream};
+    use std::net::{IpAddr, TcpListener, TcpStream};
 
     use super::*;
 
@@ -312,14 +341,14 @@ mod tests {
         ports: RangeInclusive<u16>,
         address: Option<IpAddr>,
         targets: &[IpAddr],
-    ) -> Vec<Publication> {
+    ) -> Vec<Forward> {
         let publication = |protocol| Publication {
             protocol,
             ports: ports.clone(),
             address,
             targets: targets.to_vec(),
         };
-        [protocol::TCP, protocol::UDP].map(publication).into()
+        [protocol::TCP, protocol::UDP].map(publication).map(Forward::to_placeholders).into()
     }
 
     #[test]
@@ -380,7 +409,7 @@ mod tests {
         let mut reserved = PortReservations::default();
         reserved.hold(published(1024..=u16::MAX, Some(OWN), &[TARGET]));
         assert_eq!(reserved.copies().count(), 2);
-        assert_eq!(reserved.redirected(), reserved.wanted);
+        assert!(reserved.redirected().iter().eq(reserved.publications()));
         assert!(reserved.exempt().contains(&(protocol::TCP, at)));
     }
 }

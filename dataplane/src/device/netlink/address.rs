@@ -3,7 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
-use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
+use netlink_packet_route::address::{
+    AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage,
+};
 use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
@@ -21,11 +23,18 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, Error> {
-        let device = format!("device {index}");
-        let subject = Subject { operation: "list the addresses of", device: &device };
+        let all = self.all_addresses()?.into_iter();
+        Ok(all.filter(|(own, _)| *own == index).map(|(_, address)| address).collect())
+    }
+
+    /// Those of all devices, each with the device's index.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn all_addresses(&mut self) -> Result<Vec<(u32, Prefix)>, Error> {
+        let subject = Subject { operation: "list the addresses of", device: "all devices" };
         let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
-        let found = self.dump(subject, &request)?;
-        Ok(found.into_iter().filter_map(|message| parse(index, message)).collect())
+        Ok(self.dump(subject, &request)?.into_iter().filter_map(parse).collect())
     }
 
     /// Gives a device an address; if it has it already, nothing changes. An IPv6 address is
@@ -38,6 +47,19 @@ impl Netlink {
         let request = RouteNetlinkMessage::NewAddress(message(index, address));
         let flags = NLM_F_CREATE | NLM_F_EXCL;
         let added = self.change_at("add an address to", index, request, flags);
+        unless(Errno::EXIST, added)
+    }
+
+    /// The same without the route to its subnet.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn add_address_without_route(&mut self, index: u32, address: Prefix) -> Result<(), Error> {
+        let mut message = message(index, address);
+        let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
+        message.attributes.push(AddressAttribute::Flags(flags));
+        let request = RouteNetlinkMessage::NewAddress(message);
+        let added = self.change_at("add an address to", index, request, NLM_F_CREATE | NLM_F_EXCL);
         unless(Errno::EXIST, added)
     }
 
@@ -166,11 +188,8 @@ fn message(index: u32, (address, prefix_len): Prefix) -> AddressMessage {
 
 /// The device's own address in a message. IPv4 has it in `IFA_LOCAL`, and in `IFA_ADDRESS` the
 /// peer of a point-to-point link; IPv6 gives only `IFA_ADDRESS` unless there is a peer.
-fn parse(index: u32, message: RouteNetlinkMessage) -> Option<Prefix> {
+fn parse(message: RouteNetlinkMessage) -> Option<(u32, Prefix)> {
     let RouteNetlinkMessage::NewAddress(message) = message else { return None };
-    if message.header.index != index {
-        return None;
-    }
     let local = message.attributes.iter().find_map(|attribute| match attribute {
         AddressAttribute::Local(address) => Some(*address),
         _ => None,
@@ -181,7 +200,7 @@ fn parse(index: u32, message: RouteNetlinkMessage) -> Option<Prefix> {
             _ => None,
         })
     };
-    Some((local.or_else(only)?, message.header.prefix_len))
+    Some((message.header.index, (local.or_else(only)?, message.header.prefix_len)))
 }
 
 #[cfg(test)]

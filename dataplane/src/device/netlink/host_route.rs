@@ -4,7 +4,9 @@ use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::RouteNetlinkMessage;
-use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType,
+};
 use rustix::io::Errno;
 
 use super::address::{Prefix, route, unless};
@@ -34,6 +36,26 @@ impl Netlink {
         Ok(found.into_iter().filter_map(summary).collect())
     }
 
+    /// The unicast routes of the main table, each with its next hop if it has exactly one.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn main_routes(&mut self) -> Result<Vec<(HostRoute, Option<IpAddr>)>, Error> {
+        let subject = Subject { operation: "list the routes of", device: "this host" };
+        let found = self.dump(subject, &RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
+        let with_next_hop = |message: RouteNetlinkMessage| {
+            let RouteNetlinkMessage::NewRoute(route) = &message else { return None };
+            let next_hop = route.attributes.iter().find_map(|attribute| match attribute {
+                RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some((*address).into()),
+                RouteAttribute::Gateway(RouteAddress::Inet6(address)) => Some((*address).into()),
+                _ => None,
+            });
+            (route.header.table == RouteHeader::RT_TABLE_MAIN).then_some(())?;
+            Some((summary(message)?, next_hop))
+        };
+        Ok(found.into_iter().filter_map(with_next_hop).collect())
+    }
+
     /// Adds a route via a next hop, on which this host's own packets have the address `source`.
     ///
     /// # Errors
@@ -50,6 +72,38 @@ impl Netlink {
         self.change_at("add a route through", index, request, NLM_F_CREATE | NLM_F_EXCL)
     }
 
+    /// Routes an IPv4 subnet to a device's link, with global scope in the main table. The kernel resolves the next hops
+    /// of other routes only by routes with link scope, so the table `default` gets one of those.
+    ///
+    /// # Errors
+    /// As [`Netlink::add_route`].
+    pub fn add_subnet_routes(
+        &mut self,
+        subnet: Prefix,
+        index: u32,
+        source: IpAddr,
+    ) -> Result<(), Error> {
+        subnet_routes(subnet, index).into_iter().try_for_each(|mut route| {
+            route.attributes.push(RouteAttribute::PrefSource(source.into()));
+            let request = RouteNetlinkMessage::NewRoute(route);
+            unless(
+                Errno::EXIST,
+                self.change_at("add a route through", index, request, NLM_F_CREATE),
+            )
+        })
+    }
+
+    /// Removes those routes, if they exist.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn remove_subnet_routes(&mut self, subnet: Prefix, index: u32) -> Result<(), Error> {
+        subnet_routes(subnet, index).into_iter().try_for_each(|route| {
+            let request = RouteNetlinkMessage::DelRoute(route);
+            unless(Errno::SRCH, self.change_at("remove a route through", index, request, 0))
+        })
+    }
+
     /// Removes a route that [`Netlink::add_route_from`] added, if it exists.
     ///
     /// # Errors
@@ -61,6 +115,14 @@ impl Netlink {
         let request = RouteNetlinkMessage::DelRoute(route);
         unless(Errno::SRCH, self.change_at("remove a route through", index, request, 0))
     }
+}
+
+fn subnet_routes(subnet: Prefix, index: u32) -> [RouteMessage; 2] {
+    /// `RT_TABLE_DEFAULT`.
+    const DEFAULT_TABLE: u8 = 253;
+    let [mut main, mut fallback] = [(); 2].map(|()| route(subnet, None, index));
+    (main.header.scope, fallback.header.table) = (RouteScope::Universe, DEFAULT_TABLE);
+    [main, fallback]
 }
 
 fn summary(message: RouteNetlinkMessage) -> Option<HostRoute> {

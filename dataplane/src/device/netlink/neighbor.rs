@@ -178,6 +178,17 @@ impl Netlink {
         self.change(subject, RouteNetlinkMessage::NewNeighbour(entry), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
+    /// Removes an entry, if there is one.
+    ///
+    /// # Errors
+    /// As [`Netlink::links`].
+    pub fn remove_neighbor(&mut self, index: u32, address: IpAddr) -> Result<(), Error> {
+        let name = format!("{address} on device {index}");
+        let subject = Subject { operation: "remove neighbour", device: &name };
+        let request = RouteNetlinkMessage::DelNeighbour(message(index, address));
+        super::address::unless(Errno::NOENT, self.change(subject, request, 0))
+    }
+
     fn neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {
         let device = format!("device {index}");
         let subject = Subject { operation: "list the neighbours of", device: &device };

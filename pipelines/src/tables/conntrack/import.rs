@@ -86,6 +86,9 @@ impl Table {
     ) -> usize {
         let is_lost = |(kind, connection, state): &(Kind, Connection, State)| {
             self.aborts.record(connection, *state);
+            if state.is_alive(now) && !connection.is_direct() {
+                self.track(connection, now);
+            }
             let [forward, reverse] = self.key.both(*kind, connection);
             let new = |filling: State| filling.like(forward.tag(), *state);
             let added = self

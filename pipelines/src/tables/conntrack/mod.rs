@@ -54,6 +54,7 @@ pub mod snat;
 mod state;
 #[cfg(all(test, not(loom)))]
 mod tests;
+mod tracked;
 mod witness;
 
 use connection::MAC_MASK;
@@ -177,6 +178,7 @@ pub struct Table {
     locks: Locks,
     index_locks: Locks,
     aborts: ended::Aborts,
+    tracked: tracked::Tracked,
 }
 
 impl Table {
@@ -194,7 +196,15 @@ impl Table {
         let buckets = lines.len().saturating_sub(owner_lines) / LINES;
         let (locks, index_locks) = (Locks::new(buckets), Locks::new(buckets * INDEX_LINES));
         let (key, aborts) = (Key::new(note(notes::SEED)), ended::Aborts::default());
-        Self { lines, buckets, key, locks, index_locks, aborts }
+        Self {
+            lines,
+            buckets,
+            key,
+            locks,
+            index_locks,
+            aborts,
+            tracked: tracked::Tracked::default(),
+        }
     }
 
     /// See [`SharedLines::collapse`].

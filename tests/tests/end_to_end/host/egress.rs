@@ -8,7 +8,7 @@ use super::probe::Source::{Address, AddressAndPort};
 use super::probe::Transport::{Raw, Tcp, Tftp, Udp};
 use super::probe::probe;
 use super::server::{self, TFTP_PORT};
-use super::site::{HOST, OUTSIDE, PORT, Site, compare};
+use super::site::{HOST, OUTSIDE, PORT, Site, address, compare};
 
 #[test]
 fn egress_keeps_source_ports_and_carries_other_protocols_and_related_flows() {
@@ -58,6 +58,15 @@ fn underlay_masquerade_leaves_egress_to_the_kernel_and_warns() {
     // Direct egress replaced the first port, and took the replies to the second.
     let plain = probe("a", OUTSIDE, PORT).reaches("outside", AddressAndPort(HOST));
     site.check(&[700, 65_000].map(|port| plain.source_port(port)));
+}
+
+#[test]
+fn a_network_without_masquerading_keeps_its_addresses_and_stays_closed() {
+    let mut site = Site::start(Plan::pair("masquerade = false"));
+    site.check(&[
+        probe("a", OUTSIDE, PORT).reaches("outside", Address(address(1, 2))),
+        probe("outside", address(1, 2), PORT).is_blocked(),
+    ]);
 }
 
 /// `b` connects from ports that `a` has published. [`Site::check`] fails if `a` receives a reply.

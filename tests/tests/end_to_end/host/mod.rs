@@ -6,7 +6,9 @@
 mod bridges;
 mod conntrack;
 mod egress;
+mod foreign_nat;
 mod forwarding;
+mod link;
 mod networks;
 mod offload;
 mod probe;

@@ -109,9 +109,9 @@ fn the_older_of_two_overlapping_networks_keeps_the_hosts_route() {
 }
 
 #[test]
-fn a_network_leaves_an_overlapping_route_of_the_host_alone() {
+fn a_network_leaves_a_route_of_the_host_with_its_prefix_alone() {
     let mut site = Site::prepare(Plan::new());
-    let (shared, routes) = (address(7, 2), ["10.200.0.0/16", "fd00:200::/32"]);
+    let (shared, routes) = (address(7, 2), ["10.200.7.0/24", "fd00:200:7::/64"]);
     for ((route, next_hop), address) in routes.iter().zip(OUTSIDE).zip(shared) {
         site.run("host", &format!("ip route add {route} via {next_hop}"));
         site.run("outside", &format!("ip address add {address} dev lo"));

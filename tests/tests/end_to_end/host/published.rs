@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -188,6 +189,48 @@ fn a_busy_udp_client_keeps_its_address_when_its_port_is_published() {
     site.publish("a", None, 5060);
     let reply = first_reply.join().unwrap();
     assert_eq!(server::parse_reply(&reply).map(|(_, seen, _)| seen), Some(OUTSIDE[0]));
+}
+
+#[test]
+fn a_removed_udp_port_fails_no_sender_and_sends_nothing_on() {
+    let mut site = Site::start(Plan::pair(""));
+    // Whatever leaves by the default route for another address than the neighbour's.
+    site.nft(&format!(
+        "table inet watch {{
+            chain postrouting {{
+                type filter hook postrouting priority 200
+                oifname wan meta nfproto ipv4 meta l4proto udp ip daddr != {} counter
+            }}
+        }}",
+        OUTSIDE[0]
+    ));
+    for round in 1..=3 {
+        site.publish("a", None, 5060);
+        site.check(&[probe("outside", HOST, 5060).by(Udp).over(V4).reaches("a", Address(OUTSIDE))]);
+        let is_done = AtomicBool::new(false);
+        thread::scope(|scope| {
+            for (client, to) in [("host", LOOPBACK), ("host", HOST), ("outside", HOST), ("b", HOST)]
+            {
+                let socket =
+                    site.netns(client).run(|| UdpSocket::bind("0.0.0.0:0")).unwrap().unwrap();
+                let is_done = &is_done;
+                scope.spawn(move || {
+                    while !is_done.load(Ordering::Relaxed) {
+                        socket.send_to(server::request(0).as_bytes(), (to[0], 5060)).unwrap();
+                        thread::sleep(Duration::from_millis(1));
+                    }
+                });
+            }
+            thread::sleep(Duration::from_millis(100));
+            let removed = site.world.api().remove("services", &format!("service-{round}"));
+            thread::sleep(Duration::from_millis(400));
+            is_done.store(true, Ordering::Relaxed);
+            removed.unwrap();
+        });
+        site.check(&[probe("outside", HOST, 5060).by(Udp).is_blocked()]);
+    }
+    let counter = site.run("host", "nft list table inet watch");
+    assert!(counter.contains("counter packets 0 "), "{counter}");
 }
 
 #[test]

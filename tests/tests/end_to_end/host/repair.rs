@@ -20,9 +20,11 @@ fn an_egress_connection_survives_a_crash() {
 fn changes_to_the_hosts_device_are_repaired() {
     let mut site = start();
     for change in ["address 02:00:00:00:67:67", "down"] {
-        println!("after `ip link set heddle-out {change}`");
-        site.run("host", &format!("ip link set heddle-out {change}"));
-        site.check(&every_path());
+        for device in ["heddle-out", "br-hd-web"] {
+            println!("after `ip link set {device} {change}`");
+            site.run("host", &format!("ip link set {device} {change}"));
+            site.check(&every_path());
+        }
     }
 }
 

@@ -59,6 +59,11 @@ pub(super) struct Publication {
 /// Runs a situation on Linux bridges, on heddle's workers and with flow offload, and compares the
 /// outcomes of its probes.
 pub(super) fn compare(situation: fn(&mut Site)) {
+    compare_with(&plan, situation);
+}
+
+/// The same with other settings of the networks.
+pub(super) fn compare_with(plan: &dyn Fn() -> Plan, situation: fn(&mut Site)) {
     let runs = [
         (Driver::Bridges, Kind::Tap),
         (Driver::Heddle, Kind::Tap),
@@ -77,7 +82,13 @@ pub(super) fn compare(situation: fn(&mut Site)) {
 
 /// The networks of the diagram above.
 pub(super) fn plan() -> Plan {
-    Plan::pair("").network("other", "").port("c", "").network("db", "internal = true").port("d", "")
+    plan_with("")
+}
+
+/// The same with settings of `web`.
+pub(super) fn plan_with(web: &str) -> Plan {
+    let plan = Plan::new().network("web", web).port("a", "").port("b", "");
+    plan.network("other", "").port("c", "").network("db", "internal = true").port("d", "")
 }
 
 /// The addresses of a member of a network. The first container is member 2.
@@ -235,6 +246,12 @@ impl Site {
     pub(super) fn set_forwarding(&self, namespace: &str, is_on: bool) {
         let value = u8::from(is_on);
         self.run(namespace, &format!("for file in {FORWARDING}; do echo {value} >$file; done"));
+    }
+
+    /// The host's device in a network.
+    pub(super) fn device(&self, network: u8) -> String {
+        let line = self.run("host", &format!("ip -brief address show to {}", gateway(network)[0]));
+        line.split(' ').next().unwrap().to_owned()
     }
 
     /// Whether the host forwards IPv4 and IPv6.

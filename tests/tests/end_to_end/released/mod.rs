@@ -24,6 +24,7 @@ mod direct;
 mod interface;
 mod mixed;
 mod release;
+mod shared_link;
 mod site;
 mod state;
 

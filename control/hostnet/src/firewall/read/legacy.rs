@@ -12,13 +12,19 @@ use super::super::program::{Program, ProgramError};
 use super::super::ruleset::{Action, Backend, Chain, Condition, FORWARD, Rule, Table};
 use super::xtables;
 
-/// The tables that exist. Listing an absent one would create it and load its module.
+/// The tables that can drop.
 pub(in super::super) fn tables() -> Result<Vec<Table>, ProgramError> {
+    tables_among(&TABLES[1..])
+}
+
+/// Those of `known` that exist. Listing an absent one would create it and load its module.
+pub(super) fn tables_among(known: &[(&str, i32)]) -> Result<Vec<Table>, ProgramError> {
     let mut tables = Vec::new();
     for version in [Version::V4, Version::V6] {
         let file = format!("/proc/thread-self/net/{}_tables_names", version.select("ip", "ip6"));
         let names = fs::read_to_string(file).unwrap_or_default();
-        for table in TABLES.into_iter().filter(|(name, _)| names.lines().any(|one| one == *name)) {
+        for table in known.iter().copied().filter(|(name, _)| names.lines().any(|one| one == *name))
+        {
             // Unlike `iptables -S`, this takes no xtables lock, so it never fails another program.
             let save = Program::iptables(Backend::Legacy, version, "-save")?;
             tables.push(parse(&save.run(&["-t", table.0])?, version, table));
@@ -27,8 +33,9 @@ pub(in super::super) fn tables() -> Result<Vec<Table>, ProgramError> {
     Ok(tables)
 }
 
-/// The tables that can drop, with the priority of their chains.
-const TABLES: [(&str, i32); 4] = [("filter", 0), ("raw", -300), ("mangle", -150), ("security", 50)];
+/// The tables with the priority of their chains. The first cannot drop.
+pub(super) const TABLES: [(&str, i32); 5] =
+    [("nat", 100), ("filter", 0), ("raw", -300), ("mangle", -150), ("security", 50)];
 
 fn parse(text: &str, version: Version, (table, priority): (&str, i32)) -> Table {
     let mut chains = BTreeMap::new();
@@ -205,7 +212,7 @@ mod tests {
     fn a_comment_is_not_read_as_options() {
         let text =
             ":FORWARD DROP [0:0]\n-A FORWARD -m comment --comment \"-j \\\"DROP\\\"\" -j ACCEPT";
-        let table = parse(text, Version::V4, TABLES[0]);
+        let table = parse(text, Version::V4, ("filter", 0));
         let comment = Some("-j \"DROP\"".to_owned());
         let rule = Rule { number: 1, conditions: vec![], action: Action::Accept, comment };
         assert_eq!(table.iptables_forward().unwrap().rules, [rule]);

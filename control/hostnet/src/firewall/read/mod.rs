@@ -13,6 +13,13 @@ use super::ruleset::Ruleset;
 pub(super) use legacy::tables as legacy_tables;
 pub(super) use nft::tables as nft_tables;
 
+/// Also the tables that cannot drop what is received or forwarded, such as `nat`.
+pub(super) fn all_tables(device: &str) -> Result<Ruleset, Error> {
+    let mut tables = nft::tables_that(&mut Nftables::open()?, device, |_| true)?;
+    tables.extend(legacy::tables_among(&legacy::TABLES)?);
+    Ok(Ruleset { tables })
+}
+
 impl Ruleset {
     /// Reads all nftables tables except those that heddle names after `device`, and the tables of
     /// legacy iptables that can drop. `iptables-legacy-save` runs only for a table that exists.

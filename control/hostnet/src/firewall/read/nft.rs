@@ -13,6 +13,21 @@ use super::{sets, xtables};
 
 /// The tables with a chain for received or forwarded packets, except heddle's own.
 pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<Vec<Table>, Error> {
+    let hooks = [Hook::Prerouting, Hook::Input, Hook::Forward, Hook::Postrouting]
+        .map(|hook| Some(hook as u32));
+    tables_that(nftables, device, |table| {
+        // The `nat` table of iptables cannot drop.
+        let is_nat = table.iptables.is_some() && table.name == "nat";
+        !is_nat && table.chains.values().any(|chain| hooks.contains(&chain.hook))
+    })
+}
+
+/// The foreign tables that `is_wanted` accepts by their names and chains.
+pub(super) fn tables_that(
+    nftables: &mut Nftables,
+    device: &str,
+    is_wanted: impl Fn(&Table) -> bool,
+) -> Result<Vec<Table>, Error> {
     let own = [config::nft_identifier(device), crate::ruleset::guard_name(device)];
     let mut tables = BTreeMap::new();
     for ListedChain { id, hook, drops } in nftables.chains()? {
@@ -35,13 +50,7 @@ pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<
         let hook = hook.map(|(hook, _)| hook);
         table.chains.insert(id.name, Chain { hook, priority, drops, rules: Vec::new() });
     }
-    let hooks = [Hook::Prerouting, Hook::Input, Hook::Forward, Hook::Postrouting]
-        .map(|hook| Some(hook as u32));
-    tables.retain(|(_, name), table| {
-        // The `nat` table of iptables cannot drop.
-        let is_nat = name == "nat" && BUILT_IN.iter().any(|one| table.chains.contains_key(*one));
-        !is_nat && table.chains.values().any(|chain| hooks.contains(&chain.hook))
-    });
+    tables.retain(|_, table| is_wanted(table));
     if tables.is_empty() {
         return Ok(Vec::new());
     }
@@ -56,11 +65,12 @@ pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<
 }
 
 fn is_of_iptables(table: &str, base_chain: &str) -> bool {
-    ["filter", "mangle", "raw", "security"].contains(&table) && BUILT_IN.contains(&base_chain)
+    ["filter", "nat", "mangle", "raw", "security"].contains(&table)
+        && BUILT_IN.contains(&base_chain)
 }
 
-/// The chains of iptables in the hooks that are evaluated.
-const BUILT_IN: [&str; 4] = ["PREROUTING", "INPUT", "FORWARD", "POSTROUTING"];
+/// The base chains of iptables.
+const BUILT_IN: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];
 
 /// The register that was written last. Comparisons of other registers, as in concatenations, are
 /// unknown.

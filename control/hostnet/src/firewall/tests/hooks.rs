@@ -37,7 +37,7 @@ fn native_rules_see_the_packet_of_their_priority() {
         ("prerouting priority -300", "drop", "bbbbbb"),
         ("prerouting priority 0", "drop", "bbbbbb"),
         ("prerouting priority 0", "oifname out drop", "pppppp"),
-        ("prerouting priority 0", "ip daddr 10.0.9.0/24 drop", "pb?ppp"),
+        ("prerouting priority 0", "ip daddr 10.0.9.0/24 drop", "pbbppp"),
         ("postrouting priority 0", "ip saddr 10.0.9.0/24 drop", "bppppp"),
         ("postrouting priority 200", "oif uplink ip saddr 10.0.9.0/24 drop", "?ppppp"),
     ];

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 
 use base::privileges::confine_to_firewall;
 use dataplane::device::netlink::conntrack::Conntrack;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// Look-ups that wait for the thread. Further clients wait for room.
 const QUEUE_LEN: usize = 64;
@@ -16,8 +16,8 @@ const QUEUE_LEN: usize = 64;
 #[derive(Debug, Clone)]
 pub(super) struct Backends {
     pub protocol: u8,
-    /// In order of preference, at the socket's own port.
-    pub targets: Vec<SocketAddr>,
+    /// Those of the socket's own port, in order of preference.
+    pub targets: watch::Receiver<Vec<SocketAddr>>,
     /// The ports that are redirected to the socket.
     pub range: Option<(RangeInclusive<u16>, OriginalPorts)>,
 }
@@ -33,12 +33,15 @@ type Query = (u8, [SocketAddr; 2], oneshot::Sender<Option<u16>>);
 impl Backends {
     /// The targets for a client, at the port that it has asked for.
     pub(super) async fn of(&self, local: SocketAddr, remote: SocketAddr) -> Vec<SocketAddr> {
-        let mut targets = self.targets.clone();
+        let mut targets = self.targets.borrow().clone();
         if let Some((ports, original)) = &self.range
             && let Some(port) = original.find(self.protocol, [local, remote]).await
             && ports.contains(&port)
         {
-            targets.iter_mut().for_each(|target| target.set_port(port));
+            let offset = port - ports.start();
+            targets
+                .iter_mut()
+                .for_each(|target| target.set_port(target.port().saturating_add(offset)));
         }
         targets
     }

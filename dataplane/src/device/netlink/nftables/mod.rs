@@ -3,6 +3,7 @@
 
 mod listing;
 mod rule;
+mod set;
 mod table;
 
 use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkHeader};
@@ -14,7 +15,8 @@ pub use super::netfilter::Attributes;
 use super::netfilter::{ANY_FAMILY, INET, Message, text};
 use super::{Error, Netlink, Subject};
 pub use listing::{ChainId, Expression, ListedChain, ListedRule};
-pub use rule::{Action, Match, Rule, state, status};
+pub use rule::{Action, Key, Match, Rule, state, status};
+pub use set::Set;
 pub use table::{Chain, ChainKind, Hook, Table};
 
 const BATCH_BEGIN: u16 = 16;
@@ -45,9 +47,17 @@ impl Nftables {
     /// # Errors
     /// [`enum@Error`]; the table is unchanged then.
     pub fn replace(&mut self, table: &Table) -> Result<(), Error> {
+        self.replace_with(table, &[])
+    }
+
+    /// The same for a table that also has these named sets.
+    ///
+    /// # Errors
+    /// As [`Nftables::replace`].
+    pub fn replace_with(&mut self, table: &Table, sets: &[(String, Set)]) -> Result<(), Error> {
         let mut messages = removal(&table.name);
         messages.push(Message::new(NEW_TABLE, INET, text(1, &table.name)));
-        messages.extend(table.messages());
+        messages.extend(table.messages(sets));
         self.commit(Subject { operation: "create nftables table", device: &table.name }, messages)
     }
 

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 
 use super::super::address::Prefix;
 use super::super::netfilter::{INET, IPV4, IPV6, attribute, nested, number, text};
+use super::set::lookup;
 
 /// The bits of [`Match::State`].
 pub mod state {
@@ -83,11 +84,30 @@ pub enum Action {
     DestinationPort(u16),
 }
 
+/// What a rule looks up in a [`Set`](super::Set).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Key {
+    /// The name of the input device.
+    Input,
+    /// The name of the output device.
+    Output,
+    /// Both of these.
+    InputAndOutput,
+    /// The source address, of IPv4 if true. Packets of the other IP version never match.
+    Source(bool),
+    /// The destination address, likewise.
+    Destination(bool),
+    /// The destination port before DNAT. It needs a [`Match::Protocol`].
+    OriginalPort,
+}
+
 /// Conditions, each possibly negated, and an action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    conditions: Vec<(Match, bool)>,
-    action: Action,
+    /// Encoded expressions.
+    conditions: Vec<Vec<u8>>,
+    action: Vec<Vec<u8>>,
 }
 
 /// `NFT_REG_1` and `NFT_REG_2`.
@@ -103,20 +123,73 @@ const LOCAL: u32 = 2;
 impl Rule {
     /// A rule that applies `action` to packets that meet all `conditions`.
     pub fn new(conditions: impl IntoIterator<Item = Match>, action: Action) -> Self {
-        Self { conditions: conditions.into_iter().map(|one| (one, true)).collect(), action }
+        let conditions = conditions.into_iter().flat_map(|one| one.encode(true)).collect();
+        Self { conditions, action: action.encode() }
+    }
+
+    /// A rule that DNATs to the socket that a [map](super::Set::Sockets) has for the destination port, if it has one.
+    pub fn dnat_by_port(
+        conditions: impl IntoIterator<Item = Match>,
+        map: &str,
+        is_v4: bool,
+    ) -> Self {
+        // The port follows the address: in `NFT_REG32_01`, or in the next register of 16 bytes.
+        let port = if is_v4 { 9 } else { SECOND };
+        let nat =
+            [number(1, 1), number(2, family(is_v4).into()), number(3, FIRST), number(5, port)];
+        let action = vec![
+            payload(TRANSPORT_HEADER, 2, 2),
+            expression("lookup", &lookup(map, FIRST, number(3, FIRST))),
+            expression("nat", &nat),
+        ];
+        Self { action, ..Self::new(conditions, Action::Accept) }
+    }
+
+    /// The same, only for packets whose `key` is in a set of the table.
+    #[must_use]
+    pub fn if_in(self, key: Key, set: &str) -> Self {
+        self.with_lookup(key, set, true)
+    }
+
+    /// The same, except for those.
+    #[must_use]
+    pub fn unless_in(self, key: Key, set: &str) -> Self {
+        self.with_lookup(key, set, false)
+    }
+
+    fn with_lookup(mut self, key: Key, set: &str, holds: bool) -> Self {
+        let meta = |register, key| expression("meta", &[number(1, register), number(2, key)]);
+        let address = |is_v4, [v4, v6]: [u32; 2]| {
+            let (offset, size) = if is_v4 { (v4, 4) } else { (v6, 16) };
+            [Match::IsIpv4(is_v4).encode(true), vec![payload(NETWORK_HEADER, offset, size)]]
+                .concat()
+        };
+        self.conditions.extend(match key {
+            Key::Input => vec![meta(FIRST, 6)],
+            Key::Output => vec![meta(FIRST, 7)],
+            Key::InputAndOutput => vec![meta(FIRST, 6), meta(SECOND, 7)],
+            Key::Source(is_v4) => address(is_v4, [12, 8]),
+            Key::Destination(is_v4) => address(is_v4, [16, 24]),
+            // `NFT_CT_PROTO_DST` of the original direction.
+            Key::OriginalPort => {
+                vec![expression("ct", &[number(1, FIRST), number(2, 12), attribute(3, &[0])])]
+            }
+        });
+        let lookup = lookup(set, FIRST, number(5, u32::from(!holds)));
+        self.conditions.push(expression("lookup", &lookup));
+        self
     }
 
     /// The same, except for packets that meet `condition`.
     #[must_use]
     pub fn unless(mut self, condition: Match) -> Self {
-        self.conditions.push((condition, false));
+        self.conditions.extend(condition.encode(false));
         self
     }
 
     /// The attribute `NFTA_RULE_EXPRESSIONS`.
     pub(super) fn encode(&self) -> Vec<u8> {
-        let conditions = self.conditions.iter().flat_map(|(one, holds)| one.encode(*holds));
-        nested(4, &conditions.chain(self.action.encode()).collect::<Vec<_>>())
+        nested(4, &[&self.conditions[..], &self.action].concat())
     }
 }
 
@@ -144,7 +217,7 @@ impl Match {
                 vec![payload(TRANSPORT_HEADER, 2, 2), ports(range, holds)]
             }
             Self::DestinationPortIn(set) => {
-                let lookup = [text(1, set), number(2, FIRST), number(5, u32::from(!holds))];
+                let lookup = lookup(set, FIRST, number(5, u32::from(!holds)));
                 vec![payload(TRANSPORT_HEADER, 2, 2), expression("lookup", &lookup)]
             }
             Self::State(states) => bits(0, *states),
@@ -244,7 +317,7 @@ fn data(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 /// A device's name or kind as the kernel loads it: 16 bytes.
-fn device(name: &str) -> Vec<u8> {
+pub(super) fn device(name: &str) -> Vec<u8> {
     name.bytes().chain([0; 16]).take(16).collect()
 }
 
@@ -252,7 +325,7 @@ const fn family(is_v4: bool) -> u8 {
     if is_v4 { IPV4 } else { IPV6 }
 }
 
-fn octets(address: IpAddr) -> Vec<u8> {
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(address) => address.octets().into(),
         IpAddr::V6(address) => address.octets().into(),

@@ -2,21 +2,15 @@
 
 use std::ops::RangeInclusive;
 
-use super::super::netfilter::{INET, Message, attribute, nested, number, text};
-use super::{NFTABLES, Rule};
+use super::super::netfilter::{INET, Message, nested, number, text};
+use super::{NFTABLES, Rule, Set};
 
 const NEW_CHAIN: u16 = NFTABLES << 8 | 3;
 const NEW_RULE: u16 = NFTABLES << 8 | 6;
 const NEW_SET: u16 = NFTABLES << 8 | 9;
 const NEW_ELEMENTS: u16 = NFTABLES << 8 | 12;
-/// `NFT_SET_INTERVAL`.
-const INTERVALS: u32 = 4;
-/// `NFT_SET_ELEM_INTERVAL_END`.
-const INTERVAL_END: u32 = 1;
-/// The type `inet_service`, by which `nft` prints the elements as ports.
-const PORT_TYPE: u32 = 13;
 /// Elements per message, whose attributes are limited to 64 KiB.
-const ELEMENTS_PER_MESSAGE: usize = 1024;
+const ELEMENTS_PER_MESSAGE: usize = 512;
 
 /// A table of the `inet` family, which sees IPv4 and IPv6.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -74,18 +68,17 @@ impl Table {
         self.chains.iter().map(|chain| chain.rules.len()).sum()
     }
 
-    pub(super) fn messages(&self) -> Vec<Message> {
+    pub(super) fn messages(&self, sets: &[(String, Set)]) -> Vec<Message> {
         let message = |kind, attributes: &[Vec<u8>]| {
             Message::new(kind, INET, [text(1, &self.name), attributes.concat()].concat())
         };
         let mut messages = Vec::new();
-        for (id, (name, ranges)) in (1..).zip(&self.port_sets) {
-            let key = [number(4, PORT_TYPE), number(5, 2)].concat();
-            messages.push(message(
-                NEW_SET,
-                &[text(2, name), number(3, INTERVALS), key, number(10, id)],
-            ));
-            for elements in elements(ranges).chunks(ELEMENTS_PER_MESSAGE) {
+        let ports =
+            self.port_sets.iter().map(|(name, all)| (name.clone(), Set::Ports(all.clone())));
+        let ports: Vec<_> = ports.collect();
+        for (id, (name, set)) in (1..).zip(ports.iter().chain(sets)) {
+            messages.push(message(NEW_SET, &[text(2, name), set.header(), number(10, id)]));
+            for elements in set.elements().chunks(ELEMENTS_PER_MESSAGE) {
                 messages.push(message(NEW_ELEMENTS, &[text(2, name), nested(3, elements)]));
             }
         }
@@ -98,25 +91,4 @@ impl Table {
         }
         messages
     }
-}
-
-/// The elements of an interval set: each start, and the port after each end. The kernel rejects
-/// overlapping intervals, so they are merged.
-fn elements(ranges: &[RangeInclusive<u16>]) -> Vec<Vec<u8>> {
-    let mut sorted: Vec<_> = ranges.iter().map(|range| (*range.start(), *range.end())).collect();
-    sorted.sort_unstable();
-    sorted.dedup_by(|next, merged| {
-        let touches = next.0 <= merged.1.saturating_add(1);
-        if touches {
-            merged.1 = merged.1.max(next.1);
-        }
-        touches
-    });
-    let element = |port: u16, flags| {
-        nested(1, &[nested(1, &[attribute(1, &port.to_be_bytes())]), number(3, flags)])
-    };
-    let bounds = |(first, last): (u16, u16)| {
-        [Some(element(first, 0)), last.checked_add(1).map(|end| element(end, INTERVAL_END))]
-    };
-    sorted.into_iter().flat_map(bounds).flatten().collect()
 }

@@ -1,0 +1,186 @@
+//! Gives the networks' devices their addresses, routes, sysctls and neighbour entries.
+//!
+//! IPv4 subnets do not get the kernel's own route, which has link scope: Docker refuses the pool of an IPAM driver if
+//! it overlaps such a route, and heddle's driver offers the subnets of existing networks.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
+use std::net::IpAddr;
+
+use dataplane::device::netlink::{Link, Netlink};
+use dataplane::ids::MacAddr;
+use dataplane::wire::ipv6::link_local;
+use ipnet::IpNet;
+
+use crate::host::Error;
+use crate::ruleset::prefix;
+use crate::{NetworkDevice, forwarding};
+
+/// What has been applied to the devices.
+#[derive(Debug, Default)]
+pub(crate) struct Devices {
+    /// By name: the index, and the state that its sysctls and neighbour entries were set for.
+    applied: BTreeMap<String, (u32, Option<NetworkDevice>)>,
+    /// The permanent neighbour entries, by device. Offloaded flows go on while heddle is down, and nothing answers ARP
+    /// then.
+    neighbors: BTreeMap<String, BTreeMap<IpAddr, MacAddr>>,
+    /// The subnets that heddle has had a route to. Addresses in others are the administrator's.
+    pub(crate) own_subnets: BTreeSet<IpNet>,
+}
+
+/// Keeps a new TAP silent until its network has IPv6. Call it before the device is up.
+pub fn prepare_device(name: &str) {
+    // A kernel without IPv6 lacks the files.
+    let _ = forwarding::set_of_device(false, name, "disable_ipv6", "1");
+    let _ = forwarding::set_of_device(false, name, "accept_ra", "0");
+}
+
+impl Devices {
+    /// Applies the devices that exist. One that fails does not hold up the others.
+    pub(crate) fn configure(
+        &mut self,
+        wanted: &[NetworkDevice],
+        has_rules: bool,
+    ) -> Result<(), Error> {
+        if wanted.is_empty() && self.applied.is_empty() {
+            return Ok(());
+        }
+        let mut netlink = Netlink::open()?;
+        let links: HashMap<_, _> =
+            netlink.links()?.into_iter().map(|link| (link.name.clone(), link)).collect();
+        let mut addresses = HashMap::<u32, BTreeSet<IpNet>>::new();
+        for (index, (address, length)) in netlink.all_addresses()? {
+            addresses.entry(index).or_default().extend(IpNet::new(address, length));
+        }
+        let mut routes = HashMap::<_, usize>::new();
+        for route in netlink.host_routes()? {
+            *routes.entry((route.device, route.prefix)).or_default() += 1;
+        }
+        let (mut before, mut result) = (std::mem::take(&mut self.applied), Ok(()));
+        for (device, link) in wanted.iter().filter_map(|one| Some((one, links.get(&one.name)?))) {
+            let known = before.remove(&device.name).filter(|(index, _)| *index == link.index);
+            let is_new = known.is_none_or(|(_, state)| state.as_ref() != Some(device));
+            let found = addresses.remove(&link.index).unwrap_or_default();
+            let done =
+                self.configure_one(&mut netlink, (device, link), &found, [is_new, has_rules]);
+            let done = done.and_then(|()| {
+                let count = |own: &IpNet| routes.get(&(Some(link.index), prefix(own.trunc())));
+                let own = device.addresses.iter().filter(|own| own.addr().is_ipv4());
+                own.filter(|own| count(own) < Some(&2)).try_for_each(|own| {
+                    Ok(netlink.add_subnet_routes(prefix(own.trunc()), link.index, own.addr())?)
+                })
+            });
+            self.applied
+                .insert(device.name.clone(), (link.index, done.is_ok().then(|| device.clone())));
+            result = result.and(done);
+        }
+        for (index, _) in before.into_values() {
+            let found = addresses.remove(&index).unwrap_or_default();
+            result = result.and(self.remove_addresses(&mut netlink, index, found.iter()));
+        }
+        result
+    }
+
+    fn configure_one(
+        &self,
+        netlink: &mut Netlink,
+        (device, link): (&NetworkDevice, &Link),
+        found: &BTreeSet<IpNet>,
+        [is_new, has_rules]: [bool; 2],
+    ) -> Result<(), Error> {
+        // udev replaces the address of a new device, and network managers set unknown ones down.
+        if link.mac != device.mac {
+            netlink.set_mac(link.index, device.mac)?;
+        }
+        if !link.up {
+            netlink.set_up(link.index)?;
+        }
+        let has_ipv6 = device.subnets(false).next().is_some();
+        if is_new {
+            set_sysctls(device, has_ipv6, has_rules)?;
+        }
+        let unwanted = found.iter().filter(|address| !device.addresses.contains(address));
+        self.remove_addresses(netlink, link.index, unwanted)?;
+        // Without it, the kernel cannot solicit neighbours for what it forwards.
+        let own = has_ipv6.then(|| IpNet::new_assert(link_local(device.mac).into(), 64));
+        for address in device.addresses.iter().chain(&own).filter(|one| !found.contains(one)) {
+            match address {
+                IpNet::V4(_) => netlink.add_address_without_route(link.index, prefix(*address))?,
+                IpNet::V6(_) => netlink.add_address(link.index, prefix(*address))?,
+            }
+        }
+        let neighbors = self.neighbors.get(&device.name).filter(|_| is_new && device.is_on_link);
+        for (address, mac) in
+            neighbors.into_iter().flatten().filter(|(own, _)| device.contains(**own))
+        {
+            netlink.set_neighbor(link.index, *address, *mac)?;
+        }
+        Ok(())
+    }
+
+    fn remove_addresses<'a>(
+        &self,
+        netlink: &mut Netlink,
+        index: u32,
+        addresses: impl Iterator<Item = &'a IpNet>,
+    ) -> Result<(), Error> {
+        for address in addresses.filter(|address| self.own_subnets.contains(&address.trunc())) {
+            if address.addr().is_ipv4() {
+                netlink.remove_subnet_routes(prefix(address.trunc()), index)?;
+            }
+            netlink.remove_address(index, prefix(*address))?;
+        }
+        Ok(())
+    }
+
+    /// Notes link events. Returns whether one concerns a device, which is then configured again in full.
+    pub(crate) fn follow_events(&mut self, links: &BTreeSet<u32>) -> bool {
+        let changed = self.applied.values_mut().filter(|(index, _)| links.contains(index));
+        changed.map(|(_, state)| *state = None).count() > 0
+    }
+
+    /// Has all devices configured again in full.
+    pub(crate) fn invalidate(&mut self) {
+        self.applied.values_mut().for_each(|(_, state)| *state = None);
+    }
+
+    /// Sets the permanent entry of an address, or removes any entry of it.
+    pub(crate) fn set_neighbor(
+        &mut self,
+        device: &str,
+        address: IpAddr,
+        mac: Option<MacAddr>,
+    ) -> Result<(), Error> {
+        let entries = self.neighbors.entry(device.to_owned()).or_default();
+        match mac {
+            Some(mac) => entries.insert(address, mac),
+            None => entries.remove(&address),
+        };
+        if entries.is_empty() {
+            self.neighbors.remove(device);
+        }
+        let Some((index, Some(state))) = self.applied.get(device) else { return Ok(()) };
+        if state.is_on_link && state.contains(address) {
+            let mut netlink = Netlink::open()?;
+            match mac {
+                Some(mac) => netlink.set_neighbor(*index, address, mac)?,
+                None => netlink.remove_neighbor(*index, address)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::Result<()> {
+    let set = |is_v4, key, value| forwarding::set_of_device(is_v4, &device.name, key, value);
+    set(false, "accept_ra", "0")?;
+    // Published ports at 127.0.0.1 need it, and heddle's rules keep endpoints from that network.
+    set(true, "route_localnet", if has_rules && device.is_on_link { "1" } else { "0" })?;
+    if !device.is_bridge {
+        // An endpoint can have the address of another device of the host.
+        set(true, "arp_ignore", "1")?;
+        set(false, "accept_dad", "0")?;
+        set(false, "disable_ipv6", if has_ipv6 { "0" } else { "1" })?;
+    }
+    Ok(())
+}

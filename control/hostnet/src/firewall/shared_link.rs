@@ -1,0 +1,206 @@
+//! Foreign rules that were written for the shared link, `heddle-out`. Releases 147231e and 713f164 pass all networks
+//! through it, and translate published ports to placeholder addresses. Such a rule stops matching when a network gets
+//! a device of its own.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use dataplane::device::netlink::nftables::Hook;
+
+use super::Error;
+use super::blocker::{Blocker, Outcome};
+use super::iptables::is_of_heddle;
+use super::packet::{Connection, Device, Field, Original, Packet, Version, octets};
+use super::read;
+use super::ruleset::{Action, Chain, Condition, Ruleset, Table};
+
+/// One such rule. `Display` names it, and says what to write instead.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SharedLinkRule {
+    /// The rule, its chain and its table.
+    rule: String,
+    matches: String,
+    advice: String,
+}
+
+/// A published port that the kernel translates to another number: its protocol, and its number before and after.
+pub type MappedPort = (u8, [u16; 2]);
+
+/// A sample of them is evaluated, so that thousands of ports do not delay a start.
+const MAX_PORTS: usize = 256;
+
+/// The start of each range of placeholders and of the link's default subnets, with the bytes that identify it.
+const LINK_ADDRESSES: [(IpAddr, usize); 4] = [
+    (IpAddr::V4(Ipv4Addr::new(240, 0, 0, 0)), 1),
+    (IpAddr::V4(Ipv4Addr::new(169, 254, 104, 0)), 3),
+    (IpAddr::V6(Ipv6Addr::new(0xfd68, 0x6564, 0x646c, 0x66, 0, 0, 0, 0)), 8),
+    (IpAddr::V6(Ipv6Addr::new(0xfd68, 0x6564, 0x646c, 0x65, 0, 0, 0, 0)), 8),
+];
+
+/// Reads all tables, and finds the rules for `device` in chains that have none for the devices with `prefix`. For `ports`,
+/// it also finds those that block the host port's number but not the target's.
+///
+/// # Errors
+/// As [`Ruleset::load`].
+pub fn shared_link_rules(
+    device: &str,
+    prefix: &str,
+    ports: &[MappedPort],
+) -> Result<Vec<SharedLinkRule>, Error> {
+    let mut found = read::all_tables(device)?.shared_link_rules(device, prefix);
+    if !ports.is_empty() {
+        let ruleset = Ruleset::load(device)?.with_allow_rules(device);
+        let each = |port| {
+            [Version::V4, Version::V6].map(|version| ruleset.by_host_port(device, version, port))
+        };
+        found.extend(ports.iter().take(MAX_PORTS).copied().flat_map(each).flatten());
+    }
+    found.sort();
+    found.dedup();
+    Ok(found)
+}
+
+impl SharedLinkRule {
+    /// The rule, and what it matches.
+    pub fn description(&self) -> String {
+        format!("{} matches {}", self.rule, self.matches)
+    }
+
+    /// What to write instead.
+    pub fn advice(&self) -> &str {
+        &self.advice
+    }
+}
+
+impl fmt::Display for SharedLinkRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}; {}", self.description(), self.advice)
+    }
+}
+
+impl Ruleset {
+    pub(super) fn shared_link_rules(&self, device: &str, prefix: &str) -> Vec<SharedLinkRule> {
+        let mut found = Vec::new();
+        for table in &self.tables {
+            if table.is_firewalld() {
+                found.extend(zone_of(table, device, prefix));
+                continue;
+            }
+            for (name, chain) in &table.chains {
+                found.extend(in_chain(table, (name, chain), device, prefix));
+            }
+        }
+        found
+    }
+
+    fn by_host_port(
+        &self,
+        device: &str,
+        version: Version,
+        (protocol, [host, target]): MappedPort,
+    ) -> Option<SharedLinkRule> {
+        let blocker = |port| {
+            let packet = Packet {
+                version,
+                input: Device::towards(version.remote()).unwrap_or_default(),
+                output: Some(Device::named(device)),
+                protocol,
+                destination_port: Some(port),
+                connection: Connection::Dnat,
+                original: Original::Probably(None),
+                ..Packet::from_device(device)
+            };
+            match self.evaluate_at(&[Hook::Forward, Hook::Postrouting], &packet) {
+                Outcome::Passes => None,
+                Outcome::Blocked(blocker) | Outcome::Unknown(blocker) => Some(blocker),
+            }
+        };
+        let rule = blocker(host).filter(|rule| Some(rule) != blocker(target).as_ref())?;
+        Some(SharedLinkRule {
+            rule: rule.to_string(),
+            matches: format!("the published port {host}, which is now {target} after DNAT"),
+            advice: format!("match port {target}, or the original port (`--ctorigdstport {host}`)"),
+        })
+    }
+}
+
+fn in_chain(
+    table: &Table,
+    (name, chain): (&str, &Chain),
+    device: &str,
+    prefix: &str,
+) -> Vec<SharedLinkRule> {
+    let rules = || chain.rules.iter().filter(|rule| !is_of_heddle(rule));
+    let is_of_networks = |own: &[u8]| own.starts_with(prefix.as_bytes());
+    if rules().flat_map(|rule| &rule.conditions).flat_map(device_names).any(is_of_networks) {
+        return Vec::new();
+    }
+    let terminated = format!("{device}\0").into_bytes();
+    let is_link = |own: &[u8]| {
+        let own = own.split_inclusive(|byte| *byte == 0).next().unwrap_or_default();
+        !own.is_empty() && terminated.starts_with(own) && !prefix.as_bytes().starts_with(own)
+    };
+    let index = Device::named(device).index.to_ne_bytes();
+    let describe = |condition: &Condition| {
+        if device_names(condition).any(is_link) || has_index(condition, index) {
+            let advice =
+                format!("add the same rule for the networks' devices, `{prefix}+` or `{prefix}*`");
+            return Some((format!("the device {device}"), advice));
+        }
+        let advice = "match the containers' own addresses, or the services' VIPs".to_owned();
+        link_address(condition).map(|address| (format!("addresses from {address} on"), advice))
+    };
+    let found = rules().filter_map(|rule| {
+        let (matches, advice) = rule.conditions.iter().find_map(describe)?;
+        Some(SharedLinkRule { rule: Blocker::name(table, name, rule.number), matches, advice })
+    });
+    found.collect()
+}
+
+/// The zone that the administrator has given the device, unless the networks' devices have one.
+fn zone_of(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
+    let trusts = |chain: &Chain| {
+        chain.rules.iter().any(|rule| {
+            matches!(&rule.action, Action::Jump(to) | Action::Goto(to) if to.ends_with("_trusted"))
+                && rule
+                    .conditions
+                    .iter()
+                    .flat_map(device_names)
+                    .any(|own| own.starts_with(device.as_bytes()))
+        })
+    };
+    let is_restricted = table.has_zone(device) && !table.chains.values().any(trusts);
+    (is_restricted && !table.has_zone(&format!("{prefix}0"))).then(|| SharedLinkRule {
+        rule: "a zone of firewalld".to_owned(),
+        matches: format!("the device {device}"),
+        advice: format!("add the interface `{prefix}+` to that zone"),
+    })
+}
+
+/// The names that a condition compares a device with. One without a terminator is a prefix.
+pub(super) fn device_names(condition: &Condition) -> impl Iterator<Item = &[u8]> {
+    let ranges = match condition {
+        Condition::Test { field: Field::InputName | Field::OutputName, ranges, .. } => &ranges[..],
+        _ => &[],
+    };
+    ranges.iter().map(|range| range.start().as_slice())
+}
+
+fn has_index(condition: &Condition, index: [u8; 4]) -> bool {
+    matches!(condition, Condition::Test { field: Field::InputIndex | Field::OutputIndex, ranges, .. }
+        if index != [0; 4] && ranges.iter().any(|range| *range.start() == index))
+}
+
+/// The range of the shared link that a condition compares the destination with, and nothing else. Filters of unroutable
+/// addresses name 240.0.0.0/4 too, but in a set or as the source.
+fn link_address(condition: &Condition) -> Option<IpAddr> {
+    let Condition::Test { field: Field::Network(offset, _), ranges, .. } = condition else {
+        return None;
+    };
+    let [range] = &ranges[..] else { return None };
+    let is_named = |(address, length): &(IpAddr, usize)| {
+        *offset == Version::of(*address).select(16, 24)
+            && range.start().starts_with(&octets(*address)[..*length])
+    };
+    LINK_ADDRESSES.into_iter().find(is_named).map(|(address, _)| address)
+}

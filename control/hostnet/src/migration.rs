@@ -1,0 +1,61 @@
+//! Which networks stay on the shared link after an upgrade from 147231e or 713f164, so that the rules which an
+//! administrator has written for that link keep protecting them.
+
+use std::collections::BTreeSet;
+
+use config::{Firewall, Outside};
+
+use crate::firewall::{MappedPort, shared_link_rules};
+
+/// The networks of an earlier release, until a decision about them is stored.
+#[derive(Debug, Default)]
+pub(crate) struct Undecided {
+    pub networks: BTreeSet<String>,
+    /// Whether that release ran before the last boot. The administrator's rules may not be loaded yet.
+    pub is_of_earlier_boot: bool,
+}
+
+/// Whether `networks` have to stay, and logs why. Only a reload moves them if `needs_consent`.
+pub(crate) fn must_stay(
+    networks: &BTreeSet<String>,
+    (outside, ports): (&Outside, &[MappedPort]),
+    needs_consent: bool,
+) -> bool {
+    if networks.is_empty() {
+        return false;
+    }
+    let device = outside.device_name();
+    let has_rules = match shared_link_rules(&device, &outside.device_prefix(), ports) {
+        Ok(rules) => {
+            rules.iter().for_each(|rule| tracing::warn!("firewall: {rule}"));
+            !rules.is_empty()
+        }
+        Err(error) => {
+            tracing::warn!(%error, "firewall: cannot look for rules that name {device}");
+            true
+        }
+    };
+    let names = Vec::from_iter(networks.iter().map(String::as_str)).join(", ");
+    if has_rules || needs_consent {
+        tracing::warn!(
+            networks = names,
+            "these networks stay on {device}, where rules by container address or port do not match published ports; \
+             once your firewall rules cover the devices {}*, run `heddle reload`",
+            outside.device_prefix()
+        );
+    } else {
+        tracing::info!(
+            networks = names,
+            "these networks move from {device} to devices of their own"
+        );
+    }
+    has_rules || needs_consent
+}
+
+impl Undecided {
+    /// Whether heddle cannot tell from the rules alone. With `firewall = "off"`, the shared link has kept networks apart
+    /// without any.
+    pub(crate) fn needs_consent(&self, outside: &Outside) -> bool {
+        self.is_of_earlier_boot || outside.firewall == Firewall::Off
+    }
+}

@@ -1,0 +1,137 @@
+//! The desired state of the networks' own devices, and the targets of published ports behind them.
+
+use std::net::{IpAddr, SocketAddr};
+
+use config::Routing;
+use dataplane::ids::MacAddr;
+use ipnet::IpNet;
+
+use crate::{Publication, Setup};
+
+/// What heddle needs of the host's kernel beside the shared link, which a [`Setup`] describes.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[non_exhaustive]
+pub struct Networks {
+    /// Begins the name of every device that is not a Linux bridge.
+    pub prefix: String,
+    /// The devices.
+    pub devices: Vec<NetworkDevice>,
+    /// One for each of the setup's publications.
+    pub forwards: Vec<Forward>,
+}
+
+/// The device by which the host is in a network: its TAP, or the Linux bridge that has the TAP as a port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NetworkDevice {
+    /// Its name.
+    pub name: String,
+    /// The gateway's MAC address.
+    pub mac: MacAddr,
+    /// The gateway's address in each subnet that the host has a route to.
+    pub addresses: Vec<IpNet>,
+    /// Whether the host reaches endpoints by it. Otherwise it uses the shared link, or has no route.
+    pub is_on_link: bool,
+    /// Whether it is a Linux bridge.
+    pub is_bridge: bool,
+    /// Whether endpoints may reach only the host itself.
+    pub is_internal: bool,
+    /// Whether they may not reach each other.
+    pub is_isolated: bool,
+    /// How the host routes for them.
+    pub routing: Routing,
+}
+
+/// Published ports, and where the kernel sends their clients.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Forward {
+    /// The ports, and their placeholder addresses behind the shared link.
+    pub publication: Publication,
+    /// For each IP version with DNAT: the target of the first port.
+    pub sockets: Vec<SocketAddr>,
+    /// For each IP version without: the socket that external hosts reach by a route instead.
+    pub routed: Vec<SocketAddr>,
+}
+
+impl NetworkDevice {
+    /// That of a network, without addresses.
+    pub fn new(name: String, mac: MacAddr, network: &config::Network, routing: Routing) -> Self {
+        Self {
+            name,
+            mac,
+            addresses: Vec::new(),
+            is_on_link: false,
+            is_bridge: network.bridge().is_some(),
+            is_internal: network.internal,
+            is_isolated: network.isolated,
+            routing,
+        }
+    }
+
+    /// The subnets of one IP version.
+    pub(crate) fn subnets(&self, is_v4: bool) -> impl Iterator<Item = IpNet> {
+        self.addresses.iter().map(IpNet::trunc).filter(move |one| one.addr().is_ipv4() == is_v4)
+    }
+
+    pub(crate) fn contains(&self, address: IpAddr) -> bool {
+        self.addresses.iter().any(|own| own.contains(&address))
+    }
+}
+
+impl Networks {
+    /// No devices: every published port leads to its placeholder.
+    pub fn of(setup: &Setup) -> Self {
+        let forwards = setup.publications.iter().cloned().map(Forward::to_placeholders).collect();
+        Self { forwards, ..Self::default() }
+    }
+
+    /// The devices by which the host reaches endpoints.
+    pub(crate) fn on_link(&self) -> impl Iterator<Item = &NetworkDevice> {
+        self.devices.iter().filter(|device| device.is_on_link)
+    }
+
+    /// The one that has an address in a subnet.
+    pub fn device_of(&self, address: IpAddr) -> Option<&NetworkDevice> {
+        self.on_link().find(|device| device.contains(address))
+    }
+
+    /// The DNAT target of a new connection to a local address.
+    pub fn target(&self, setup: &Setup, protocol: u8, to: SocketAddr) -> Option<SocketAddr> {
+        self.forward(setup, protocol, to)?.target(to)
+    }
+
+    /// What has published a port at a local address.
+    pub(crate) fn forward(&self, setup: &Setup, protocol: u8, to: SocketAddr) -> Option<&Forward> {
+        let forward = self.forwards.iter().find(|one| one.publication.has(protocol, to));
+        forward.filter(|_| !setup.is_exempt(protocol, to))
+    }
+}
+
+impl Forward {
+    /// Ports that lead to their placeholders.
+    pub fn to_placeholders(publication: Publication) -> Self {
+        let port = *publication.ports.start();
+        let sockets = publication.targets.iter().map(|to| SocketAddr::new(*to, port)).collect();
+        Self { publication, sockets, routed: Vec::new() }
+    }
+
+    /// The targets of the IP versions at which the ports are published. NAT cannot change the version.
+    pub(crate) fn dnat_sockets(&self) -> impl Iterator<Item = SocketAddr> {
+        let address = self.publication.address;
+        let sockets = self.sockets.iter().copied();
+        sockets.filter(move |to| address.is_none_or(|own| own.is_ipv4() == to.is_ipv4()))
+    }
+
+    /// Whether DNAT serves an IP version.
+    pub(crate) fn translates(&self, is_v4: bool) -> bool {
+        self.dnat_sockets().any(|to| to.is_ipv4() == is_v4)
+    }
+
+    /// The target of one of the ports.
+    pub(crate) fn target(&self, to: SocketAddr) -> Option<SocketAddr> {
+        let first = self.dnat_sockets().find(|own| own.is_ipv4() == to.is_ipv4())?;
+        let offset = to.port().checked_sub(*self.publication.ports.start())?;
+        Some(SocketAddr::new(first.ip(), first.port().checked_add(offset)?))
+    }
+}

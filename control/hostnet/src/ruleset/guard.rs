@@ -1,0 +1,64 @@
+//! The table that keeps the host from routing between its links, for the IP versions whose forwarding heddle enabled.
+
+use config::nft_identifier;
+use dataplane::device::netlink::nftables::{
+    Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
+};
+
+use super::{FILTER, KNOWN, Rules, SNAT};
+use crate::Networks;
+
+/// The name of the table.
+pub(crate) fn guard_name(device: &str) -> String {
+    format!("{}-guard", nft_identifier(device))
+}
+
+/// Container engines and VPN servers that start later find forwarding on, and add no default filter. Their connections
+/// are recognised by NAT, which for SNAT is known only after routing. `filtered` are the bridges that Docker has rules
+/// for: its routed networks have no NAT.
+pub(crate) fn guard(
+    device: &str,
+    versions: &[bool],
+    networks: &Networks,
+    filtered: &[String],
+) -> Rules {
+    const VIRTUAL: [&str; 2] = ["bridge", "tun"];
+    let own = networks.on_link().map(|one| one.name.as_str()).chain([device]);
+    let devices = own.map(str::to_owned).chain(filtered.iter().cloned()).collect();
+    let bridges = networks.devices.iter().filter(|one| one.is_bridge).map(|one| one.name.clone());
+    let sets = vec![
+        ("networks".to_owned(), Set::Devices(devices)),
+        ("bridges".to_owned(), Set::DevicePairs(bridges.collect())),
+    ];
+    let accept = |condition| Rule::new([condition], Action::Accept);
+    let allowed = || {
+        let by_device =
+            [(Key::Input, "networks"), (Key::Output, "networks"), (Key::InputAndOutput, "bridges")];
+        let by_device = by_device.map(|(key, set)| Rule::new([], Action::Accept).if_in(key, set));
+        [KNOWN, Match::Status(status::DNAT)].map(accept).into_iter().chain(by_device)
+    };
+    let version = |is_v4: &bool| Match::IsIpv4(*is_v4);
+    let forward = allowed()
+        .chain(VIRTUAL.map(Match::InputKind).map(accept))
+        .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
+    // Some of the host's own packets have an input device here, such as those of tunnels.
+    let exempt = [Match::Status(status::SNAT), Match::State(state::UNTRACKED)];
+    let routed = VIRTUAL.into_iter().flat_map(|kind| {
+        let conditions = move |is_v4| [Match::InputKind(kind), version(is_v4), Match::ToUnicast];
+        let drop = move |is_v4| Rule::new(conditions(is_v4), Action::Drop).unless(Match::FromLocal);
+        versions.iter().map(drop)
+    });
+    let postrouting = allowed().chain(exempt.map(accept)).chain(routed);
+    let chain = |name, hook, priority, rules| Chain {
+        name,
+        kind: ChainKind::Filter,
+        hook,
+        priority,
+        rules,
+    };
+    let chains = vec![
+        chain("forward", Hook::Forward, FILTER, forward.collect()),
+        chain("postrouting", Hook::Postrouting, SNAT, postrouting.collect()),
+    ];
+    Rules { table: Table { name: guard_name(device), port_sets: Vec::new(), chains }, sets }
+}

@@ -1,0 +1,300 @@
+//! heddle's two nftables tables, as pure functions of the [`Setup`] and its [`Networks`]. `docs/egress-nat.md` explains
+//! them to administrators.
+
+mod guard;
+mod published;
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
+
+use config::{GatewayMode, nft_identifier};
+use dataplane::device::netlink::address::Prefix;
+use dataplane::device::netlink::nftables::{
+    Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
+};
+use dataplane::wire::protocol::{ICMP, ICMPV6, TCP, UDP};
+use ipnet::IpNet;
+
+use crate::{Forward, NetworkDevice, Networks, Setup};
+pub(crate) use guard::{guard, guard_name};
+use published::Published;
+
+/// Before `NF_IP_PRI_NAT_DST`, and so before Docker's rules for a port that its swarm publishes too.
+const DNAT: i32 = -101;
+/// `NF_IP_PRI_FILTER`.
+const FILTER: i32 = 0;
+/// After `NF_IP_PRI_NAT_SRC`. The first chain that translates a connection decides, so an administrator's SNAT does.
+const SNAT: i32 = 110;
+
+/// The set of the devices by which the host reaches endpoints.
+const DEVICES: &str = "networks";
+
+const LOOPBACK_V4: Prefix = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
+const LOOPBACK_V6: Prefix = (IpAddr::V6(Ipv6Addr::LOCALHOST), 128);
+const LINK_LOCAL: Prefix = (IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
+
+const KNOWN: Match = Match::State(state::ESTABLISHED | state::RELATED);
+
+/// At a gateway's address, replies to these ports go to heddle's health checks.
+const PROBE_PORTS: RangeInclusive<u16> = 61_440..=u16::MAX;
+const EPHEMERAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+const FIRST_UNPRIVILEGED: u16 = 1024;
+/// A smaller range of unprivileged ports is too easily exhausted to masquerade to.
+const MIN_RANGE: usize = 256;
+
+/// A table and its sets.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(crate) struct Rules {
+    pub table: Table,
+    pub sets: Vec<(String, Set)>,
+}
+
+struct Sets(Vec<(String, Set)>);
+
+impl Sets {
+    /// Returns the set's name.
+    fn add(&mut self, purpose: &str, set: Set) -> String {
+        let name = format!("{purpose}-{}", self.0.len());
+        self.0.push((name.clone(), set));
+        name
+    }
+
+    /// Adds the subnets of one IP version of the devices that `is_wanted` accepts.
+    fn add_subnets(
+        &mut self,
+        purpose: &str,
+        (networks, is_v4): (&Networks, bool),
+        is_wanted: impl Fn(&NetworkDevice) -> bool,
+    ) -> Option<String> {
+        let devices = networks.on_link().filter(|device| is_wanted(device));
+        let subnets: Vec<_> =
+            devices.flat_map(|device| device.subnets(is_v4)).map(prefix).collect();
+        (!subnets.is_empty()).then(|| self.add(purpose, Set::Prefixes(is_v4, subnets)))
+    }
+}
+
+/// The table for NAT, and for what may be forwarded into the networks.
+pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
+    let mut sets = Sets(vec![(DEVICES.to_owned(), Set::Devices(names(networks, |_| true)))]);
+    let Published { prerouting, output, mut input, mut postrouting } =
+        Published::of(setup, networks, &mut sets);
+    let translated = [true, false].map(|is_v4| {
+        let translates = |device: &NetworkDevice| device.routing.translates(is_v4);
+        sets.add_subnets("masqueraded", (networks, is_v4), translates).map(|set| (is_v4, set))
+    });
+    let translated: Vec<_> = translated.into_iter().flatten().collect();
+    postrouting.extend(snat_of_link(setup));
+    postrouting.extend(egress(setup, networks, &translated));
+    // `route_localnet` would let endpoints reach the host's servers at 127.0.0.1.
+    let loopback = [Match::Destination(LOOPBACK_V4), Match::Source(LOOPBACK_V4)];
+    let loopback =
+        loopback.map(|one| Rule::new([one], Action::Drop).if_in(Key::Input, DEVICES).unless(KNOWN));
+    input.splice(..0, loopback.into_iter().filter(|_| networks.on_link().next().is_some()));
+    let forward = forward(setup, networks, &translated, &mut sets);
+    let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
+    let mut chains = vec![
+        chain("forward", ChainKind::Filter, Hook::Forward, FILTER, forward),
+        chain("postrouting", ChainKind::Nat, Hook::Postrouting, SNAT, postrouting),
+        chain("prerouting", ChainKind::Nat, Hook::Prerouting, DNAT, prerouting),
+        chain("output", ChainKind::Nat, Hook::Output, DNAT, output),
+        chain("input", ChainKind::Filter, Hook::Input, FILTER, input),
+    ];
+    chains.retain(|chain| !chain.rules.is_empty());
+    let table = Table { name: nft_identifier(&setup.device), port_sets: Vec::new(), chains };
+    Rules { table, sets: sets.0 }
+}
+
+/// Only replies and what was translated to a network are forwarded into it, unless its gateway mode allows more.
+fn forward(
+    setup: &Setup,
+    networks: &Networks,
+    translated: &[(bool, String)],
+    sets: &mut Sets,
+) -> Vec<Rule> {
+    let (input, output) = device(setup);
+    let (accept, drop) = (|| Rule::new([], Action::Accept), || Rule::new([], Action::Drop));
+    // Routes through an endpoint, and with `br_netfilter` the frames of a Linux bridge.
+    let within = names(networks, |device| device.is_bridge || !device.is_isolated);
+    let within = sets.add("within", Set::DevicePairs(within));
+    let internal = sets.add("internal", Set::Devices(names(networks, |device| device.is_internal)));
+    let mut rules = vec![
+        Rule::new([KNOWN], Action::Accept),
+        accept().if_in(Key::InputAndOutput, &within),
+        drop().if_in(Key::Input, &internal),
+    ];
+    let internal = setup.subnets.iter().filter(|subnet| subnet.is_internal);
+    rules
+        .extend(internal.map(|subnet| {
+            Rule::new([input(), Match::Source(prefix(subnet.prefix))], Action::Drop)
+        }));
+    // NAT does not apply to these, so they would leave with a private address.
+    let invalid = || Match::State(state::INVALID);
+    rules.push(Rule::new([input(), invalid()], Action::Drop));
+    let of_subnets = |(is_v4, set): &(bool, String)| {
+        Rule::new([invalid()], Action::Drop).if_in(Key::Source(*is_v4), set)
+    };
+    rules.extend(translated.iter().map(of_subnets));
+    for (is_v4, icmp) in [(true, ICMP), (false, ICMPV6)] {
+        let modes = [
+            (GatewayMode::NatUnprotected, None),
+            (GatewayMode::Routed, Some(Match::Protocol(icmp))),
+        ];
+        for (mode, condition) in modes {
+            let set =
+                sets.add_subnets("open", (networks, is_v4), |one| one.routing.mode(is_v4) == mode);
+            rules.extend(set.map(|set| {
+                Rule::new(condition, Action::Accept).if_in(Key::Destination(is_v4), &set)
+            }));
+        }
+    }
+    for Forward { publication, routed, .. } in &networks.forwards {
+        let more = publication.ports.end() - publication.ports.start();
+        rules.extend(routed.iter().map(|to| {
+            let (address, ports) =
+                (prefix(to.ip().into()), to.port()..=to.port().saturating_add(more));
+            let protocol = Match::Protocol(publication.protocol);
+            Rule::new(
+                [Match::Destination(address), protocol, Match::DestinationPorts(ports)],
+                Action::Accept,
+            )
+        }));
+    }
+    let inward = [drop().if_in(Key::Output, DEVICES), Rule::new([output()], Action::Drop)];
+    rules.extend(inward.map(|rule| rule.unless(Match::Status(status::DNAT))));
+    rules
+}
+
+/// SNAT of what leaves by the shared link, and of the host's own connections from ports that heddle keeps.
+fn snat_of_link(setup: &Setup) -> Vec<Rule> {
+    let (input, output) = device(setup);
+    let mut rules = Vec::new();
+    for transit in &setup.transits {
+        let (is_v4, host) = (transit.heddle.is_ipv4(), transit.host.addr());
+        let as_host = |client: Option<Match>| {
+            let conditions = [output(), Match::IsIpv4(is_v4)].into_iter().chain(client);
+            Rule::new(conditions, Action::Snat(transit.client))
+        };
+        // Clients of published ports: endpoints, the proxy, and programs that connect to 127.0.0.1. A backend would
+        // reply to a station of its own subnet directly.
+        let bridged = setup.bridged.iter().filter(|one| one.prefix.addr().is_ipv4() == is_v4);
+        let clients = [input(), Match::Source(prefix(host.into()))].into_iter();
+        let clients = clients.chain(bridged.map(|subnet| Match::Input(subnet.bridge.clone())));
+        rules.extend(
+            clients.chain(is_v4.then_some(Match::Source(LOOPBACK_V4))).map(Some).map(as_host),
+        );
+        rules.push(as_host(None).if_in(Key::Input, DEVICES));
+    }
+    for protocol in [TCP, UDP] {
+        let remap = |to: Option<Match>| {
+            let from =
+                [Match::Protocol(protocol), Match::SourcePorts(PROBE_PORTS), Match::FromLocal];
+            Rule::new(from.into_iter().chain(to), Action::SourcePorts(EPHEMERAL_PORTS))
+        };
+        rules.extend([remap(Some(output())), remap(None).if_in(Key::Output, DEVICES)]);
+    }
+    rules
+}
+
+/// SNAT of connections to external hosts. `translated` has the set of each IP version's subnets with SNAT.
+fn egress(setup: &Setup, networks: &Networks, translated: &[(bool, String)]) -> Vec<Rule> {
+    let (input, output) = device(setup);
+    let mut rules = vec![
+        Rule::new([], Action::Accept).if_in(Key::Output, DEVICES),
+        Rule::new([output()], Action::Accept),
+    ];
+    for (device, is_v4) in networks.on_link().flat_map(|one| [(one, true), (one, false)]) {
+        let Some(to) = device.routing.snat(is_v4).filter(|_| device.routing.translates(is_v4))
+        else {
+            continue;
+        };
+        let snat = |subnet| {
+            Rule::new([Match::Source(prefix(subnet))], Action::Snat(to)).if_in(Key::Input, DEVICES)
+        };
+        rules.extend(device.subnets(is_v4).map(snat));
+    }
+    let mut masquerade = |conditions: &[Match], ports: Option<RangeInclusive<u16>>| {
+        let rule = |more: Option<Match>| {
+            Rule::new(conditions.iter().cloned().chain(more), Action::Masquerade(ports.clone()))
+        };
+        let of_subnets = |(is_v4, set): &(bool, String)| {
+            rule(None).if_in(Key::Input, DEVICES).if_in(Key::Source(*is_v4), set)
+        };
+        rules.extend(translated.iter().map(of_subnets).chain([rule(Some(input()))]));
+    };
+    for protocol in [TCP, UDP] {
+        let bypassed = setup.bypassed.iter().filter(|(own, _)| *own == protocol);
+        let ranges = free_ranges(bypassed.map(|(_, ports)| ports.clone()).collect());
+        for ports in &ranges {
+            masquerade(
+                &[Match::Protocol(protocol), Match::SourcePorts(ports.clone())],
+                Some(ports.clone()),
+            );
+        }
+        if let Some(ports) = ranges.into_iter().max_by_key(ExactSizeIterator::len) {
+            masquerade(&[Match::Protocol(protocol)], Some(ports));
+        }
+    }
+    masquerade(&[], None);
+    rules
+}
+
+/// The names of the devices by which the host reaches endpoints, as far as `is_wanted` accepts them.
+fn names(networks: &Networks, is_wanted: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {
+    networks.on_link().filter(|one| is_wanted(one)).map(|one| one.name.clone()).collect()
+}
+
+/// The ranges between `bypassed` ports; none if there are no such ports. NAT takes one range and no
+/// exceptions, so a connection is masqueraded within the range of its source port.
+fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16>> {
+    bypassed.sort_by_key(|ports| *ports.start());
+    let mut next = bypassed.first().map(|_| 1_u16);
+    let mut gaps = Vec::new();
+    for ports in &bypassed {
+        gaps.extend(next.map(|first| first..=ports.start().saturating_sub(1)));
+        next = next.zip(ports.end().checked_add(1)).map(|(next, after)| next.max(after));
+    }
+    gaps.extend(next.map(|first| first..=u16::MAX));
+    // An unprivileged port must not become a privileged one.
+    let split = |gap: RangeInclusive<u16>| {
+        let (first, last) = gap.into_inner();
+        let (low, high) =
+            (first..=last.min(FIRST_UNPRIVILEGED - 1), first.max(FIRST_UNPRIVILEGED)..=last);
+        [Some(low).filter(|low| !low.is_empty()), Some(high).filter(|high| high.len() >= MIN_RANGE)]
+    };
+    gaps.into_iter().flat_map(split).flatten().collect()
+}
+
+/// The conditions that a packet comes from the shared link, and that it goes there.
+fn device(setup: &Setup) -> (impl Fn() -> Match, impl Fn() -> Match) {
+    (|| Match::Input(setup.device.clone()), || Match::Output(setup.device.clone()))
+}
+
+pub(crate) fn prefix(net: IpNet) -> Prefix {
+    (net.addr(), net.prefix_len())
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn masquerading_keeps_to_the_ranges_between_bypassed_ports() {
+        assert_eq!(free_ranges(vec![]), []);
+        let free = free_ranges(vec![PROBE_PORTS, 8080..=8080, 80..=80, 8100..=8101]);
+        assert_eq!(free, [1..=79, 81..=1023, 1024..=8079, 8102..=61_439]);
+    }
+
+    proptest! {
+        #[test]
+        fn no_free_range_has_a_bypassed_port(ports in prop::collection::vec((1_u16.., 0..3000_u16), 1..9)) {
+            let bypassed: Vec<_> = ports.iter().map(|&(first, more)| first..=first.saturating_add(more)).collect();
+            for free in free_ranges(bypassed.clone()) {
+                prop_assert_eq!(*free.start() < FIRST_UNPRIVILEGED, *free.end() < FIRST_UNPRIVILEGED);
+                let is_apart = |ports: &RangeInclusive<u16>| ports.end() < free.start() || free.end() < ports.start();
+                prop_assert!(bypassed.iter().all(is_apart), "{free:?}");
+            }
+        }
+    }
+}

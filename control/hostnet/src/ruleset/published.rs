@@ -1,0 +1,225 @@
+//! The rules of published ports: DNAT, and which clients are left to the proxy.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+
+use dataplane::device::netlink::nftables::{Action, Key, Match, Rule, Set, status};
+use dataplane::wire::protocol::{TCP, UDP};
+
+use super::{DEVICES, KNOWN, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, prefix};
+use crate::{Forward, Networks, Setup};
+
+/// A longer range that keeps its port numbers gets a rule, instead of an element of a map for each port.
+const MAX_MAPPED_RANGE: usize = 128;
+
+/// The rules for each chain.
+#[derive(Default)]
+pub(super) struct Published {
+    pub prerouting: Vec<Rule>,
+    pub output: Vec<Rule>,
+    pub input: Vec<Rule>,
+    pub postrouting: Vec<Rule>,
+}
+
+/// The ports that one DNAT rule serves.
+#[derive(Default)]
+struct Group {
+    ports: Vec<RangeInclusive<u16>>,
+    sockets: BTreeMap<u16, SocketAddr>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    protocol: u8,
+    /// The host address, unless it is all of the IP version.
+    address: Option<IpAddr>,
+    is_v4: bool,
+    /// The target of all ports, if they keep their numbers. Otherwise a map has their targets.
+    target: Option<IpAddr>,
+}
+
+impl Published {
+    pub(super) fn of(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Self {
+        let mut rules = Self { input: internal_clients(setup, networks, sets), ..Self::default() };
+        let groups = groups(&networks.forwards);
+        if groups.is_empty() && setup.redirected.is_empty() {
+            return rules;
+        }
+        let kept: Vec<_> = exempt(setup).collect();
+        let bridged = bridged_clients(networks, sets);
+        // The kernel cannot forward these. DNAT precedes the check that drops packets for 127.0.0.1 from a link.
+        let unroutable = |loopback| {
+            [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
+                .map(|condition| Rule::new([condition], Action::Accept))
+        };
+        let start = [&kept[..], &redirections(setup, networks)].concat();
+        rules.prerouting = [&start[..], &bridged, &unroutable(LOOPBACK_V4)].concat();
+        rules.output = [&start[..], &unroutable(LOOPBACK_V6)].concat();
+        if groups.keys().any(|key| key.protocol == UDP) {
+            rules.input.push(Rule::new([Match::IsReply], Action::Accept));
+            rules.input.extend([&kept[..], &bridged, &unroutable(LOOPBACK_V6)].concat());
+        }
+        let targets = [true, false].map(|is_v4| {
+            let all = networks.forwards.iter().flat_map(Forward::dnat_sockets);
+            let own = all.filter(|to| to.is_ipv4() == is_v4).map(|to| prefix(to.ip().into()));
+            sets.add("targets", Set::Prefixes(is_v4, own.collect()))
+        });
+        for (key, group) in groups {
+            rules.add(setup, sets, (key, group), &targets[usize::from(!key.is_v4)]);
+        }
+        rules
+    }
+
+    fn add(
+        &mut self,
+        setup: &Setup,
+        sets: &mut Sets,
+        (key, group): (GroupKey, Group),
+        targets: &str,
+    ) {
+        let GroupKey { protocol, address, is_v4, target } = key;
+        let ports = sets.add("published", Set::Ports(group.ports));
+        let at = Match::DestinationPortIn(ports.clone());
+        let conditions =
+            [destination(address, is_v4), Match::Protocol(protocol), at, Match::ToLocal];
+        let dnat = match target {
+            Some(target) => Rule::new(conditions.clone(), Action::Dnat(target)),
+            None => {
+                let map =
+                    sets.add("dnat", Set::Sockets(is_v4, group.sockets.into_iter().collect()));
+                Rule::dnat_by_port(conditions.clone(), &map, is_v4)
+            }
+        };
+        self.prerouting.push(dnat.clone());
+        self.output.push(dnat);
+        // A UDP flow from before the rules has a conntrack entry without NAT, until that is deleted. A reply of the
+        // proxy would create it again.
+        self.input.extend((protocol == UDP).then(|| Rule::new(conditions, Action::Drop)));
+        // Clients on this host appear as the gateway. What another program has translated keeps its source.
+        let masquerade = |client: Option<Match>| {
+            let conditions =
+                [Match::Status(status::DNAT), Match::IsIpv4(is_v4), Match::Protocol(protocol)];
+            Rule::new(conditions.into_iter().chain(client), Action::Masquerade(None))
+        };
+        let clients = [
+            masquerade(None).if_in(Key::Input, DEVICES),
+            masquerade(Some(Match::Input(setup.device.clone()))),
+            masquerade(Some(Match::FromLocal)),
+        ];
+        self.postrouting.extend(clients.map(|rule| {
+            let rule = rule.if_in(Key::Output, DEVICES).if_in(Key::Destination(is_v4), targets);
+            rule.if_in(Key::OriginalPort, &ports)
+        }));
+    }
+}
+
+fn groups(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
+    let mut groups = BTreeMap::<_, Group>::new();
+    for forward @ Forward { publication: one, .. } in forwards {
+        let address = one.address.filter(|address| !address.is_unspecified());
+        for first in forward.dnat_sockets() {
+            let keeps_ports = one.targets.contains(&first.ip())
+                || first.port() == *one.ports.start() && one.ports.len() > MAX_MAPPED_RANGE;
+            let (is_v4, target) = (first.is_ipv4(), keeps_ports.then(|| first.ip()));
+            let group = groups
+                .entry(GroupKey { protocol: one.protocol, address, is_v4, target })
+                .or_default();
+            group.ports.push(one.ports.clone());
+            let sockets = (first.port()..=u16::MAX).map(|port| SocketAddr::new(first.ip(), port));
+            group.sockets.extend(one.ports.clone().zip(sockets).take_while(|_| !keeps_ports));
+        }
+    }
+    groups
+}
+
+/// Keeps internal networks from the proxy, which would connect them to other networks.
+fn internal_clients(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
+    let shared = setup.subnets.iter().filter(|subnet| subnet.is_internal);
+    let own = networks.on_link().filter(|device| device.is_internal);
+    let own = own.flat_map(|device| &device.addresses).map(|own| (own.trunc(), own.addr()));
+    let mut rules = Vec::new();
+    for (subnet, gateway) in shared.map(|subnet| (subnet.prefix, subnet.gateway)).chain(own) {
+        for protocol in [TCP, UDP] {
+            let is_bridged = networks.device_of(gateway).is_some_and(|device| device.is_bridge);
+            let is_proxied = |forward @ Forward { publication: one, .. }: &&Forward| {
+                one.overlaps(protocol, (gateway, *one.ports.start()).into())
+                    && (is_bridged || !forward.translates(gateway.is_ipv4()))
+            };
+            let ports = networks.forwards.iter().filter(is_proxied);
+            let ports: Vec<_> = ports.map(|one| one.publication.ports.clone()).collect();
+            if !ports.is_empty() {
+                let to = Match::DestinationPortIn(sets.add("proxied", Set::Ports(ports)));
+                let conditions = [Match::Source(prefix(subnet)), Match::Protocol(protocol), to];
+                rules.push(Rule::new(conditions, Action::Drop).unless(KNOWN));
+            }
+        }
+    }
+    rules
+}
+
+/// Leaves the clients in a Linux bridge to the proxy, for ports that lead back into it. With `br_netfilter`, the bridge
+/// would have to send the translated frame to the port that it came from.
+fn bridged_clients(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    for bridge in networks.on_link().filter(|device| device.is_bridge) {
+        for protocol in [TCP, UDP] {
+            let leads_back = |one: &&Forward| {
+                one.publication.protocol == protocol
+                    && one.sockets.iter().any(|to| bridge.contains(to.ip()))
+            };
+            let ports = networks.forwards.iter().filter(leads_back);
+            let ports: Vec<_> = ports.map(|one| one.publication.ports.clone()).collect();
+            if !ports.is_empty() {
+                let to = Match::DestinationPortIn(sets.add("bridged", Set::Ports(ports)));
+                let conditions = [Match::Input(bridge.name.clone()), Match::Protocol(protocol), to];
+                rules.push(Rule::new(conditions, Action::Accept));
+            }
+        }
+    }
+    rules
+}
+
+/// Leaves local programs at published ports their traffic.
+fn exempt(setup: &Setup) -> impl Iterator<Item = Rule> {
+    setup.exempt.iter().map(|(protocol, socket)| {
+        let address = match socket.ip() {
+            IpAddr::V6(any) if any.is_unspecified() => None,
+            address => Some(destination(Some(address), address.is_ipv4())),
+        };
+        let port =
+            [Match::Protocol(*protocol), Match::DestinationPorts(socket.port()..=socket.port())];
+        Rule::new(address.into_iter().chain(port), Action::Accept)
+    })
+}
+
+/// Leads the proxy's clients at a long range to its first port.
+fn redirections(setup: &Setup, networks: &Networks) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    let long = networks.forwards.iter().filter(|one| setup.redirected.contains(&one.publication));
+    for forward @ Forward { publication: one, .. } in long {
+        let (port, last) = one.ports.clone().into_inner();
+        let has_version = |is_v4: &bool| one.address.is_none_or(|own| own.is_ipv4() == *is_v4);
+        let bridge = forward.sockets.iter().find_map(|to| networks.device_of(to.ip()));
+        let bridge = bridge.filter(|own| own.is_bridge).map(|own| Match::Input(own.name.clone()));
+        for is_v4 in [true, false].into_iter().filter(has_version) {
+            let unroutable = [Match::Destination(LOOPBACK_V6), Match::Source(LINK_LOCAL)];
+            let unroutable = unroutable.into_iter().filter(|_| !is_v4).chain(bridge.clone());
+            let clients =
+                if forward.translates(is_v4) { unroutable.map(Some).collect() } else { vec![None] };
+            rules.extend(clients.into_iter().map(|client| {
+                let ports = Match::DestinationPorts(port.saturating_add(1)..=last);
+                let at = [destination(one.address, is_v4), Match::Protocol(one.protocol), ports];
+                let conditions = at.into_iter().chain(client).chain([Match::ToLocal]);
+                Rule::new(conditions, Action::DestinationPort(port))
+            }));
+        }
+    }
+    rules
+}
+
+/// The condition for one host address, or for all of an IP version.
+fn destination(address: Option<IpAddr>, is_v4: bool) -> Match {
+    let address = address.filter(|address| !address.is_unspecified());
+    address.map_or(Match::IsIpv4(is_v4), |address| Match::Destination(prefix(address.into())))
+}

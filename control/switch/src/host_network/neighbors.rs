@@ -1,0 +1,79 @@
+//! Keeps the host's neighbour entries in step with endpoints and VIPs.
+
+use std::net::IpAddr;
+
+use dataplane::ids::MacAddr;
+use ipnet::IpNet;
+use model::{Change, Endpoint, Model, Service};
+use pipelines::nat::published::RELAY_MAC;
+
+use super::{HostNetwork, networks};
+use crate::plane::can_offload;
+
+impl HostNetwork {
+    /// Removes the entries of addresses that change their owner, and adds permanent ones for the addresses whose flows
+    /// can be offloaded.
+    pub(super) fn follow_neighbors(&mut self, changes: &[Change], [old, next]: [&Model; 2]) {
+        let mut set = |model: &Model, network: &str, address: IpAddr, mac: Option<MacAddr>| {
+            let network =
+                model.networks.get(network).filter(|_| model.host_port(network).is_some());
+            if let Some(network) = network {
+                self.host.set_neighbor(
+                    &networks::device_name(&self.settings, &network.spec),
+                    address,
+                    mac,
+                );
+            }
+        };
+        let (mut gone, mut added) = (Vec::new(), Vec::new());
+        for change in changes {
+            let (before, after) = match change {
+                Change::EndpointAdded(new) => (Vec::new(), of_endpoint(next, new)),
+                Change::EndpointRemoved(own) => (of_endpoint(old, own), Vec::new()),
+                Change::EndpointChanged { old: own, new } => {
+                    (of_endpoint(old, own), of_endpoint(next, new))
+                }
+                Change::ServiceAdded(new) => (Vec::new(), of_service(new)),
+                Change::ServiceRemoved(own) => (of_service(own), Vec::new()),
+                Change::ServiceChanged { old: own, new } => (of_service(own), of_service(new)),
+                Change::NetworkChanged { new, .. } => (of_network(old, new), of_network(next, new)),
+                _ => continue,
+            };
+            if before != after {
+                gone.extend(before);
+                added.extend(after);
+            }
+        }
+        // A host port that is new to its network starts with what is there.
+        for change in changes.iter().filter(|_| !old.networks.is_empty()) {
+            if let Change::EndpointAdded(port) = change
+                && let Some(network) =
+                    next.networks.get(&port.spec.network).filter(|_| port.is_host_port())
+            {
+                added.extend(of_network(next, network));
+            }
+        }
+        gone.into_iter().for_each(|(network, address, _)| set(old, network, address, None));
+        let permanent = added.into_iter().filter(|(.., mac)| mac.is_some());
+        permanent.for_each(|(network, address, mac)| set(next, network, address, mac));
+    }
+}
+
+/// A network, an address in it, and the MAC address of its permanent entry.
+type Entry<'a> = (&'a str, IpAddr, Option<MacAddr>);
+
+fn of_endpoint<'a>(model: &Model, endpoint: &'a Endpoint) -> Vec<Entry<'a>> {
+    let network = &*endpoint.spec.network;
+    let is_fixed = model.networks.get(network).is_some_and(|own| own.spec.anti_spoof);
+    let mac = (is_fixed && can_offload(endpoint)).then_some(endpoint.mac);
+    endpoint.addresses.iter().map(IpNet::addr).map(|address| (network, address, mac)).collect()
+}
+
+fn of_service(service: &Service) -> Vec<Entry<'_>> {
+    service.vips.iter().map(|vip| (&*service.spec.network, *vip, Some(RELAY_MAC))).collect()
+}
+
+fn of_network<'a>(model: &'a Model, network: &'a model::Network) -> Vec<Entry<'a>> {
+    let endpoints = model.endpoints_of(&network.spec.name).flat_map(|one| of_endpoint(model, one));
+    endpoints.chain(model.services_of(network.id).flat_map(|one| of_service(one))).collect()
+}

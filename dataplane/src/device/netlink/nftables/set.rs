@@ -1,0 +1,116 @@
+//! Named sets and maps, and the messages that create them.
+
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+
+use super::super::address::Prefix;
+use super::super::netfilter::{attribute, nested, number, text};
+use super::rule::{device, octets};
+
+/// The contents of a set or map of a table.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Set {
+    /// Port ranges, which may overlap.
+    Ports(Vec<RangeInclusive<u16>>),
+    /// Prefixes of one IP version, IPv4 if true. They may overlap.
+    Prefixes(bool, Vec<Prefix>),
+    /// Names of devices.
+    Devices(Vec<String>),
+    /// Each of these names twice, as the input and the output device.
+    DevicePairs(Vec<String>),
+    /// A map from distinct ports to sockets of one IP version, IPv4 if true.
+    Sockets(bool, Vec<(u16, SocketAddr)>),
+}
+
+/// `NFT_SET_INTERVAL`, `NFT_SET_MAP` and `NFT_SET_ELEM_INTERVAL_END`.
+const INTERVALS: u32 = 4;
+const MAP: u32 = 8;
+const INTERVAL_END: u32 = 1;
+/// The data types by which `nft` prints elements. A concatenation has six bits for each.
+const PORT_TYPE: u32 = 13;
+const DEVICE_TYPE: u32 = 41;
+
+impl Set {
+    /// The attributes that describe it.
+    pub(super) fn header(&self) -> Vec<u8> {
+        let key =
+            |flags, kind, length| [number(3, flags), number(4, kind), number(5, length)].concat();
+        let address = |is_v4: bool| if is_v4 { (7, 4) } else { (8, 16) };
+        // `NFTNL_UDATA_SET_KEYBYTEORDER`: without it, `nft` prints names in reverse.
+        let host_order = attribute(13, &[&[0, 4][..], &1_u32.to_ne_bytes()].concat());
+        match *self {
+            Self::Ports(_) => key(INTERVALS, PORT_TYPE, 2),
+            Self::Prefixes(is_v4, _) => key(INTERVALS, address(is_v4).0, address(is_v4).1),
+            Self::Devices(_) => [key(0, DEVICE_TYPE, 16), host_order].concat(),
+            Self::DevicePairs(_) => key(0, DEVICE_TYPE << 6 | DEVICE_TYPE, 32),
+            Self::Sockets(is_v4, _) => {
+                let (kind, length) = address(is_v4);
+                let data = [number(6, kind << 6 | PORT_TYPE), number(7, length + 4)];
+                [key(MAP, PORT_TYPE, 2), data.concat()].concat()
+            }
+        }
+    }
+
+    pub(super) fn elements(&self) -> Vec<Vec<u8>> {
+        let plain = |key: Vec<u8>| element(&key, number(3, 0));
+        match self {
+            Self::Ports(ranges) => {
+                intervals(ranges.iter().map(|one| ((*one.start()).into(), (*one.end()).into())), 2)
+            }
+            Self::Prefixes(is_v4, prefixes) => {
+                intervals(prefixes.iter().map(bounds), if *is_v4 { 4 } else { 16 })
+            }
+            Self::Devices(names) => names.iter().map(|name| plain(device(name))).collect(),
+            Self::DevicePairs(names) => {
+                names.iter().map(|name| plain(device(name).repeat(2))).collect()
+            }
+            Self::Sockets(_, pairs) => {
+                let pair = |(port, to): &(u16, SocketAddr)| {
+                    let data = [&octets(to.ip())[..], &to.port().to_be_bytes(), &[0; 2]].concat();
+                    element(&port.to_be_bytes(), nested(2, &[attribute(1, &data)]))
+                };
+                pairs.iter().map(pair).collect()
+            }
+        }
+    }
+}
+
+/// The expression that loads a set's data into a register, or tests whether a key is in the set.
+pub(super) fn lookup(set: &str, register: u32, more: Vec<u8>) -> [Vec<u8>; 3] {
+    [text(1, set), number(2, register), more]
+}
+
+fn element(key: &[u8], more: Vec<u8>) -> Vec<u8> {
+    nested(1, &[nested(1, &[attribute(1, key)]), more])
+}
+
+/// The first and the last address of a prefix.
+fn bounds(&(address, length): &Prefix) -> (u128, u128) {
+    let (bits, width) = match address {
+        IpAddr::V4(address) => (address.to_bits().into(), 32),
+        IpAddr::V6(address) => (address.to_bits(), 128),
+    };
+    let host = u128::MAX.checked_shr(128 - width + u32::from(length)).unwrap_or(0);
+    (bits & !host, bits | host)
+}
+
+/// Each start, and the key after each end, in `length` bytes. The kernel rejects overlapping intervals, so they are
+/// merged.
+fn intervals(ranges: impl Iterator<Item = (u128, u128)>, length: usize) -> Vec<Vec<u8>> {
+    let mut sorted: Vec<_> = ranges.collect();
+    sorted.sort_unstable();
+    sorted.dedup_by(|next, merged| {
+        let touches = next.0 <= merged.1.saturating_add(1);
+        if touches {
+            merged.1 = merged.1.max(next.1);
+        }
+        touches
+    });
+    let bound = |key: u128, flags| element(&key.to_be_bytes()[16 - length..], number(3, flags));
+    let highest = u128::MAX >> (128 - 8 * length);
+    let both = |(first, last): (u128, u128)| {
+        [Some(bound(first, 0)), (last < highest).then(|| bound(last + 1, INTERVAL_END))]
+    };
+    sorted.into_iter().flat_map(both).flatten().collect()
+}

@@ -1,0 +1,95 @@
+//! The addresses whose packets can belong to an entry although no table says so: the client of a
+//! [return path](crate::nat::return_path), an endpoint with SNAT, and the backend of a published port without a VIP.
+//!
+//! Their flows must not be offloaded for all ports. The set is a hash filter with an expiry time per slot, so it can
+//! contain other addresses too. It is in the process's own memory, and is derived again from inherited entries.
+
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicU32, AtomicU64};
+
+use dataplane::time::Tick;
+
+use super::{Connection, Table};
+use crate::nat::return_path::Entry;
+use crate::packet::address::Address;
+use crate::tables::maglev::mix;
+
+const SLOT_BITS: u32 = 12;
+/// A slot is written once in so many seconds, and not for every packet.
+const REFRESH_SECONDS: u32 = 60;
+
+pub(super) struct Tracked {
+    until: Box<[AtomicU32; 1 << SLOT_BITS]>,
+    /// Until when replies between two endpoints may have to return through the host.
+    between_endpoints: AtomicU32,
+    /// How often a slot has become active.
+    generation: AtomicU64,
+}
+
+impl Default for Tracked {
+    fn default() -> Self {
+        Self {
+            until: Box::new([const { AtomicU32::new(0) }; _]),
+            between_endpoints: AtomicU32::new(0),
+            generation: AtomicU64::new(0),
+        }
+    }
+}
+
+impl Tracked {
+    #[inline(always)]
+    fn slot(&self, address: Address) -> &AtomicU32 {
+        let [high, low] = address.to_words();
+        &self.until[(mix(high ^ low) >> (u64::BITS - SLOT_BITS)) as usize]
+    }
+
+    /// Adds the address of a connection that has a packet at `now`.
+    pub(super) fn record(&self, connection: &Connection, now: Tick) {
+        // An entry's expiry is rounded up, by less than its timeout.
+        let needed = now.after(2 * connection.idle.seconds());
+        let extend = |until: &AtomicU32| {
+            until.load(Relaxed) < needed.0
+                && until.fetch_max(needed.after(REFRESH_SECONDS).0, Relaxed) <= now.0
+        };
+        let entry = Entry::of(connection);
+        if entry == Some(Entry::Local) {
+            extend(&self.between_endpoints);
+        }
+        let socket = if entry.is_some() { connection.service } else { connection.backend };
+        if extend(self.slot(socket.address)) {
+            self.generation.fetch_add(1, Release);
+        }
+    }
+}
+
+impl Table {
+    /// Call it for every packet of such a connection.
+    #[inline]
+    pub(crate) fn track(&self, connection: &Connection, now: Tick) {
+        self.tracked.record(connection, now);
+    }
+
+    /// Whether packets from or to an address may belong to such a connection.
+    #[inline(always)]
+    pub(crate) fn is_tracked(&self, address: Address, now: Tick) -> bool {
+        self.tracked.slot(address).load(Relaxed) > now.0
+    }
+
+    /// Whether a frame between two endpoints may be a reply that has to return through the host.
+    #[inline(always)]
+    pub(crate) fn has_local_return_paths(&self, now: Tick) -> bool {
+        self.tracked.between_endpoints.load(Relaxed) > now.0
+    }
+
+    /// A number that grows when an address becomes tracked. It is zero if none ever was.
+    #[inline(always)]
+    pub fn tracking_generation(&self) -> u64 {
+        self.tracked.generation.load(Acquire)
+    }
+
+    /// Tracks the addresses of the translated entries that another process has written.
+    pub fn recall_tracked(&self, now: Tick) {
+        let translated = self.iter(now).filter(|(connection, _)| !connection.is_direct());
+        translated.for_each(|(connection, _)| self.track(&connection, now));
+    }
+}

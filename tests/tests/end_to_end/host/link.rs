@@ -1,0 +1,118 @@
+//! The host's device in a network behaves as a Linux bridge's.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
+use dataplane::device::netlink::Netlink;
+use tests::{DEVICE, PATIENCE, Plan, eventually};
+
+use super::probe::Source::Address;
+use super::probe::Transport::Tcp;
+use super::probe::probe;
+use super::site::{
+    Addresses, HOST, OUTSIDE, PORT, Site, address, compare, compare_with, gateway, on_link,
+};
+
+#[test]
+fn the_host_follows_a_floating_address_and_routes_through_a_container() {
+    compare_with(&|| super::site::plan_with("anti_spoof = false"), |site| {
+        let (floating @ [four, six], behind) = (address(1, 100), on_link(7, 1));
+        for owner in ["a", "b"] {
+            let script = format!(
+                "echo 1 >/proc/sys/net/ipv6/conf/{DEVICE}/ndisc_notify
+                 ip address add {four}/24 dev {DEVICE}; ip address add {six}/64 dev {DEVICE}
+                 busybox arping -U -c 1 -I {DEVICE} {four} || true"
+            );
+            site.run(owner, &script);
+            site.check(&[probe("host", floating, PORT)
+                .by(Tcp)
+                .reaches(owner, Address(gateway(1)))]);
+            let script = format!(
+                "ip address del {four}/24 dev {DEVICE}; ip address del {six}/64 dev {DEVICE}"
+            );
+            site.run(owner, &script);
+        }
+        for (destination, router) in behind.into_iter().zip(address(1, 2)) {
+            site.run("a", &format!("ip address add {destination} dev lo"));
+            site.run("host", &format!("ip route add {destination} via {router}"));
+        }
+        site.check(&[probe("host", behind, PORT).by(Tcp).reaches("a", Address(gateway(1)))]);
+    });
+}
+
+#[test]
+fn multicast_passes_between_the_host_and_a_container() {
+    const GROUPS: Addresses = [
+        IpAddr::V4(Ipv4Addr::new(224, 0, 0, 251)),
+        IpAddr::V6(Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 0xfb)),
+    ];
+    compare(|site| {
+        site.check(&[probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1)))]);
+        for group in GROUPS {
+            let host = join(site, "host", (&site.device(1), gateway(1)), group);
+            let container = join(site, "a", (DEVICE, address(1, 2)), group);
+            for ((from, to), (receiver, _)) in [(&host, &container), (&container, &host)] {
+                eventually(&format!("a datagram to {group} arrives"), PATIENCE, || {
+                    from.send_to(b"?", to).unwrap();
+                    receiver.recv(&mut [0]).ok()
+                });
+            }
+        }
+    });
+}
+
+/// A member of an mDNS group that does not receive its own datagrams, and the group's socket address.
+fn join(
+    site: &Site,
+    namespace: &str,
+    (device, [own, _]): (&str, Addresses),
+    group: IpAddr,
+) -> (UdpSocket, SocketAddr) {
+    let open = || {
+        let index = Netlink::open().unwrap().link(device).unwrap().unwrap().index;
+        let mut at = SocketAddr::new(group, 5353);
+        if let SocketAddr::V6(at) = &mut at {
+            at.set_scope_id(index);
+        }
+        let socket = UdpSocket::bind(at)?;
+        socket.set_read_timeout(Some(PATIENCE / 50))?;
+        match (group, own) {
+            (IpAddr::V4(group), IpAddr::V4(own)) => {
+                socket.join_multicast_v4(&group, &own)?;
+                socket.set_multicast_loop_v4(false)?;
+                rustix::net::sockopt::set_ip_multicast_if(&socket, &own)?;
+            }
+            (IpAddr::V6(group), _) => {
+                socket.join_multicast_v6(&group, index)?;
+                socket.set_multicast_loop_v6(false)?;
+            }
+            _ => unreachable!("the first address is IPv4"),
+        }
+        std::io::Result::Ok((socket, at))
+    };
+    site.netns(namespace).run(open).unwrap().unwrap()
+}
+
+/// OpenVPN adds two halves of the default route, and wg-quick a table with a rule that suppresses only the default.
+#[test]
+fn the_longest_prefix_wins_beside_the_routes_of_a_vpn() {
+    let mut site = Site::prepare(Plan::pair(""));
+    let [four, six] = OUTSIDE;
+    let script = format!(
+        "for wide in 0.0.0.0/1 128.0.0.0/1 10.0.0.0/8; do ip route add $wide via {four}; done
+         for wide in ::/1 8000::/1 fd00::/8; do ip route add $wide via {six}; done
+         ip route add default via {four} table 67; ip route add default via {six} table 67
+         for version in -4 -6; do
+             ip $version rule add not fwmark 67 table 67
+             ip $version rule add table main suppress_prefixlength 0
+         done"
+    );
+    site.run("host", &script);
+    site.launch();
+    site.publish("a", None, 8080);
+    site.check(&[
+        probe("host", address(1, 2), PORT).reaches("a", Address(gateway(1))),
+        probe("a", gateway(1), PORT).reaches("host", Address(address(1, 2))),
+        probe("a", OUTSIDE, PORT).reaches("outside", Address(HOST)),
+        probe("outside", HOST, 8080).reaches("a", Address(OUTSIDE)),
+    ]);
+}
