@@ -1,0 +1,227 @@
+//! Seeded firewall rule sets allow the same connections with both drivers.
+
+use std::fmt::Write;
+
+use tests::hostile::Random;
+
+use super::hosts::Client::{Container, Host, Outside};
+use super::hosts::{
+    Addresses, CONTAINERS, Flow, GATEWAY, HOST, Hosts, OUTSIDE, PORTS, PUBLISHED, SUBNET, flows,
+};
+
+/// Stands for the network's device, whose name differs between hosts.
+const DEVICE: &str = "DEVICE";
+const PRIVATE: Addresses = ["172.16.0.0/12", "fc00::/7"];
+
+#[test]
+fn firewall_rules_allow_the_same_connections() {
+    compare_rule_sets("");
+}
+
+#[test]
+#[ignore = "tests/run docker-slow"]
+fn firewall_rules_allow_the_same_connections_with_a_named_bridge() {
+    compare_rule_sets("--opt com.docker.network.bridge.name=br-named");
+}
+
+fn compare_rule_sets(options: &str) {
+    let number =
+        |name, default: u64| std::env::var(name).map_or(default, |n| n.parse().expect(name));
+    let (seed, count) = (number("HEDDLE_SEED", 67), 24 * number("HEDDLE_MUTATIONS", 1));
+    let mut hosts = Hosts::start();
+    hosts.connect(options);
+    hosts.all.iter().for_each(super::hosts::Host::serve_at_gateway);
+    let devices: Vec<_> = hosts.all.iter().map(super::hosts::Host::device).collect();
+    let flows = traffic();
+    hosts.wait_for(&flows);
+    assert!(hosts.offloaded(1) > 0 && hosts.offloaded(2) == 0);
+
+    let (mut random, mut blocked) = (Random::new(seed), 0);
+    for round in 0..count {
+        let rules: Vec<_> = (0..=random.below(6)).map(|_| Rule::generate(&mut random)).collect();
+        let script = match round % 2 {
+            0 => iptables(&rules),
+            _ => nftables(&rules, random.choose(&[-10, 0, 10])),
+        };
+        for (host, device) in hosts.all.iter().zip(&devices) {
+            host.sh(&format!("{FLUSH}\n{}", script.replace(DEVICE, device)));
+        }
+        let outcomes = hosts.compare(&flows, &format!("seed {seed}, round {round}:\n{script}"));
+        blocked += outcomes.iter().filter(|outcome| outcome.is_none()).count();
+    }
+    let total = flows.len() * usize::try_from(count).unwrap();
+    println!("figure: {count} rule sets block the same {blocked} of {total} connections");
+    assert!((total / 20..total * 19 / 20).contains(&blocked));
+}
+
+/// Everything from and to the outside and the host.
+fn traffic() -> Vec<Flow> {
+    let of_container = |number: usize| {
+        let port = PORTS[number];
+        [
+            flows(Outside, HOST, PUBLISHED[number]),
+            flows(Host, CONTAINERS[number], port),
+            flows(Container(number), OUTSIDE, port),
+            flows(Container(number), [GATEWAY, HOST][number], port),
+        ]
+    };
+    [0, 1].map(of_container).concat().concat()
+}
+
+const FLUSH: &str = "nft 'add table inet site; delete table inet site'
+for program in iptables ip6tables; do
+    for chain in DOCKER-USER INPUT OUTPUT; do $program -w -F $chain; done
+done";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Hook {
+    Forward,
+    Input,
+    Output,
+}
+
+/// A rule for TCP or UDP in both IP versions. Other protocols would include neighbour discovery.
+struct Rule {
+    hook: Hook,
+    protocol: &'static str,
+    /// Each with whether it is negated.
+    conditions: Vec<(bool, Condition)>,
+    verdict: &'static str,
+}
+
+#[derive(Clone, Copy)]
+enum Condition {
+    Source(Addresses),
+    Destination(Addresses),
+    SourcePort(u16),
+    DestinationPort(u16),
+    Input(&'static str),
+    Output(&'static str),
+    State(&'static str),
+    IsDnat,
+    OriginalDestination(Addresses),
+    OriginalPort(u16),
+}
+
+impl Rule {
+    fn generate(random: &mut Random) -> Self {
+        let hook = random.choose(&[Hook::Forward, Hook::Forward, Hook::Input, Hook::Output]);
+        let mut conditions: Vec<(bool, Condition)> = Vec::new();
+        for _ in 0..=random.below(2) {
+            let new = Condition::generate(random);
+            let is_repeated = |(_, old): &(bool, Condition)| {
+                std::mem::discriminant(old) == std::mem::discriminant(&new)
+            };
+            let is_unknown = matches!(
+                (hook, new),
+                (Hook::Input, Condition::Output(_)) | (Hook::Output, Condition::Input(_))
+            );
+            if !is_unknown && !conditions.iter().any(is_repeated) {
+                conditions.push((random.below(5) == 0, new));
+            }
+        }
+        let (protocol, verdict) =
+            (random.choose(&["tcp", "udp"]), random.choose(&["drop", "drop", "reject", "accept"]));
+        Self { hook, protocol, conditions, verdict }
+    }
+}
+
+impl Condition {
+    fn generate(random: &mut Random) -> Self {
+        let [first, second] = CONTAINERS;
+        let address = random.choose(&[first, second, SUBNET, PRIVATE, GATEWAY, HOST, OUTSIDE]);
+        let port = random.choose(&[PORTS, PUBLISHED].concat());
+        let device = random.choose(&[DEVICE, DEVICE, "br-+", "wan"]);
+        let state = random.choose(&["new", "established", "related,established", "invalid"]);
+        random.choose(&[
+            Self::Source(address),
+            Self::Destination(address),
+            Self::SourcePort(port),
+            Self::DestinationPort(port),
+            Self::Input(device),
+            Self::Output(device),
+            Self::State(state),
+            Self::IsDnat,
+            Self::OriginalDestination(address),
+            Self::OriginalPort(port),
+        ])
+    }
+
+    fn iptables(self, is_negated: bool, version: usize) -> String {
+        let not = if is_negated { "!" } else { "" };
+        match self {
+            Self::Source(address) => format!("{not} -s {}", address[version]),
+            Self::Destination(address) => format!("{not} -d {}", address[version]),
+            Self::SourcePort(port) => format!("{not} --sport {port}"),
+            Self::DestinationPort(port) => format!("{not} --dport {port}"),
+            Self::Input(device) => format!("{not} -i {device}"),
+            Self::Output(device) => format!("{not} -o {device}"),
+            Self::State(state) => format!("-m conntrack {not} --ctstate {state}"),
+            Self::IsDnat => format!("-m conntrack {not} --ctstate DNAT"),
+            Self::OriginalDestination(address) => {
+                format!("-m conntrack {not} --ctorigdst {}", address[version])
+            }
+            Self::OriginalPort(port) => format!("-m conntrack {not} --ctorigdstport {port}"),
+        }
+    }
+
+    fn nftables(self, is_negated: bool, version: usize) -> String {
+        let (not, ip) = (if is_negated { "!=" } else { "" }, ["ip", "ip6"][version]);
+        let bits = if is_negated { "==" } else { "!=" };
+        match self {
+            Self::Source(address) => format!("{ip} saddr {not} {}", address[version]),
+            Self::Destination(address) => format!("{ip} daddr {not} {}", address[version]),
+            Self::SourcePort(port) => format!("th sport {not} {port}"),
+            Self::DestinationPort(port) => format!("th dport {not} {port}"),
+            Self::Input(device) => format!("iifname {not} \"{}\"", device.replace('+', "*")),
+            Self::Output(device) => format!("oifname {not} \"{}\"", device.replace('+', "*")),
+            Self::State(state) => format!("ct state {not} {{ {state} }}"),
+            Self::IsDnat => format!("ct status & dnat {bits} 0"),
+            Self::OriginalDestination(address) => {
+                format!("ct original {ip} daddr {not} {}", address[version])
+            }
+            Self::OriginalPort(port) => format!("ct original proto-dst {not} {port}"),
+        }
+    }
+}
+
+/// A script that appends the rules to the chains that Docker leaves to the administrator.
+fn iptables(rules: &[Rule]) -> String {
+    let mut script = String::new();
+    for (version, program) in ["iptables", "ip6tables"].into_iter().enumerate() {
+        for Rule { hook, protocol, conditions, verdict } in rules {
+            let chain = ["DOCKER-USER", "INPUT", "OUTPUT"][*hook as usize];
+            let conditions = conditions.iter().map(|(not, one)| one.iptables(*not, version));
+            let (conditions, target) =
+                (Vec::from_iter(conditions).join(" "), verdict.to_uppercase());
+            writeln!(script, "{program} -w -A {chain} -p {protocol} {conditions} -j {target}")
+                .unwrap();
+        }
+    }
+    script
+}
+
+/// A script that loads the rules into a table of their own.
+fn nftables(rules: &[Rule], priority: i32) -> String {
+    const HOOKS: [&str; 3] = ["forward", "input", "output"];
+    let mut script = "nft -f - <<'END'\nadd table inet site\n".to_owned();
+    for hook in HOOKS {
+        writeln!(
+            script,
+            "add chain inet site {hook} {{ type filter hook {hook} priority {priority}; }}"
+        )
+        .unwrap();
+    }
+    for (version, family) in ["ipv4", "ipv6"].into_iter().enumerate() {
+        for Rule { hook, protocol, conditions, verdict } in rules {
+            let conditions = conditions.iter().map(|(not, one)| one.nftables(*not, version));
+            let (chain, conditions) = (HOOKS[*hook as usize], Vec::from_iter(conditions).join(" "));
+            writeln!(
+                script,
+                "add rule inet site {chain} meta nfproto {family} meta l4proto {protocol} {conditions} {verdict}"
+            )
+            .unwrap();
+        }
+    }
+    script + "END\n"
+}

@@ -1,0 +1,286 @@
+//! Three hosts with the same addresses, each with a Docker Engine and a neighbour outside. The first uses Docker's
+//! bridge driver, the second heddle with flow offload, and the third heddle without it.
+
+use std::io::{self, Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dataplane::device::netns::Netns;
+use perf::lab::host::Container;
+use perf::lab::overlay::{HostKind, Plan};
+use perf::lab::underlay::Underlay;
+use tests::{End, Engine, PATIENCE, Sites};
+
+/// An IPv4 and an IPv6 address.
+pub(super) type Addresses = [&'static str; 2];
+
+pub(super) const HOST: Addresses = ["198.51.100.1", "2001:db8:67::1"];
+pub(super) const SECOND_HOST: Addresses = ["198.51.100.11", "2001:db8:67::11"];
+pub(super) const OUTSIDE: Addresses = ["198.51.100.2", "2001:db8:67::2"];
+pub(super) const SUBNET: Addresses = ["172.19.0.0/24", "fd00:19::/64"];
+pub(super) const GATEWAY: Addresses = ["172.19.0.1", "fd00:19::1"];
+pub(super) const CONTAINERS: [Addresses; 2] =
+    [["172.19.0.4", "fd00:19::4"], ["172.19.0.5", "fd00:19::5"]];
+/// Every server listens at these ports.
+pub(super) const PORTS: [u16; 2] = [80, 443];
+/// Container `n` publishes `PORTS[n]` at `PUBLISHED[n]`.
+pub(super) const PUBLISHED: [u16; 2] = [8080, 8443];
+
+const NAMES: [&str; 3] = ["Docker's bridge", "heddle", "heddle without offload"];
+const NETWORK: &str = "own";
+/// How long a first attempt waits for each reply.
+const TIMEOUT: Duration = Duration::from_millis(300);
+/// Enough for the later ones to be offloaded.
+const EXCHANGES: usize = 4;
+
+pub(super) struct Hosts {
+    pub(super) all: Vec<Host>,
+    sites: Sites,
+}
+
+pub(super) struct Host {
+    engine: Engine,
+    driver: String,
+    netns: Netns,
+    outside: Container,
+    containers: Vec<Netns>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Client {
+    Outside,
+    Host,
+    Container(usize),
+}
+
+/// One connection.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Flow {
+    client: Client,
+    server: SocketAddr,
+    is_tcp: bool,
+}
+
+/// The source address that the server saw, if the connection carried data both ways.
+pub(super) type Outcome = Option<IpAddr>;
+
+/// The flows to a destination, by TCP and UDP over both IP versions.
+pub(super) fn flows(client: Client, server: Addresses, port: u16) -> Vec<Flow> {
+    let servers = server.map(|address| SocketAddr::new(address.parse().unwrap(), port));
+    let both = |server| [true, false].map(|is_tcp| Flow { client, server, is_tcp });
+    servers.into_iter().flat_map(both).collect()
+}
+
+impl Hosts {
+    pub(super) fn start() -> Self {
+        let plan = Plan::new("", Underlay::default()).host(HostKind::Kernel, 0);
+        let mut sites = Sites::start(plan.host(HostKind::Heddle, 0).host(HostKind::Heddle, 0));
+        let mut plan = sites.topology().plan().clone();
+        plan.settings.host = "offload = \"off\"\n".to_owned();
+        sites.end(2, End::Stopped);
+        sites.launch_with(2, plan);
+        let all = concurrently(0..NAMES.len(), |number| Host::start(&sites, number));
+        Self { all, sites }
+    }
+
+    /// Creates the network and its containers on each host, in place of the earlier ones.
+    pub(super) fn connect(&mut self, options: &str) {
+        concurrently(&mut self.all, |host| host.connect(options));
+    }
+
+    /// The outcomes of flows, which have to be the same on all hosts. A flow that is slow on a busy machine looks blocked,
+    /// so one that passes on another host is tried again.
+    #[track_caller]
+    pub(super) fn compare(&self, flows: &[Flow], situation: &str) -> Vec<Outcome> {
+        let outcomes = concurrently(flows, |flow| {
+            let first = concurrently(&self.all, |host| host.attempt(flow, TIMEOUT).ok());
+            let passes = first.iter().any(Option::is_some);
+            let again = |(host, first): (&Host, Outcome)| first.or_else(|| host.insist(flow));
+            if passes { concurrently(self.all.iter().zip(first), again) } else { first }
+        });
+        let differing = flows.iter().zip(&outcomes).filter(|(_, all)| all[1..] != [all[0]; 2]);
+        let describe = |(flow, all): (_, &Vec<Outcome>)| {
+            format!("{flow:?}: {:?}\n", NAMES.iter().zip(all).collect::<Vec<_>>())
+        };
+        let differences: String = differing.map(describe).collect();
+        assert!(differences.is_empty(), "{situation}\n{differences}");
+        outcomes.iter().map(|all| all[0]).collect()
+    }
+
+    /// Waits until flows pass on all hosts.
+    #[track_caller]
+    pub(super) fn wait_for(&self, flows: &[Flow]) {
+        for (host, name) in self.all.iter().zip(NAMES) {
+            for (flow, outcome) in flows.iter().zip(concurrently(flows, |flow| host.insist(flow))) {
+                assert!(outcome.is_some(), "{name}: {flow:?}");
+            }
+        }
+    }
+
+    /// How many flows the kernel forwards for the heddle of a host.
+    pub(super) fn offloaded(&self, host: usize) -> usize {
+        self.sites.show(host, "flows")["flows"].as_array().map_or(0, Vec::len)
+    }
+}
+
+impl Host {
+    fn start(sites: &Sites, number: usize) -> Self {
+        let netns = Netns::open(sites.topology().host(number).netns().path()).unwrap();
+        let outside = sites.lone_container(&format!("outside-{number}"));
+        let peer = outside.netns_name();
+        sh(
+            &netns,
+            "for scope in default lo; do echo 0 >/proc/sys/net/ipv6/conf/$scope/disable_ipv6; done",
+        );
+        sh(&netns, &format!("ip link set lo up; ip link add wan type veth peer wan netns {peer}"));
+        for (netns, own, router) in
+            [(&netns, &[HOST, SECOND_HOST][..], OUTSIDE), (outside.netns(), &[OUTSIDE], HOST)]
+        {
+            sh(netns, "echo 0 >/proc/sys/net/ipv6/conf/wan/accept_dad; ip link set wan up");
+            for [four, six] in own {
+                let lifetime = if [*four, *six] == SECOND_HOST { "0" } else { "forever" };
+                let script = format!(
+                    "ip address add {four}/24 dev wan
+                     ip address add {six}/64 dev wan nodad preferred_lft {lifetime}"
+                );
+                sh(netns, &script);
+            }
+            for router in router {
+                sh(netns, &format!("ip route replace default via {router}"));
+            }
+        }
+        serve(outside.netns(), OUTSIDE);
+        serve(&netns, HOST);
+        let engine = Engine::start(sites, number);
+        let driver = if number == 0 { "bridge".to_owned() } else { engine.driver() };
+        Self { engine, driver, netns, outside, containers: Vec::new() }
+    }
+
+    fn connect(&mut self, options: &str) {
+        let run = |command: &str| self.engine.run(&command.split_whitespace().collect::<Vec<_>>());
+        if !std::mem::take(&mut self.containers).is_empty() {
+            run("rm --force container-0 container-1");
+            run(&format!("network rm {NETWORK}"));
+        }
+        let ([four, six], driver) = (SUBNET, &self.driver);
+        run(&format!(
+            "network create --driver {driver} --ipv6 --subnet {four} --subnet {six} {options} {NETWORK}"
+        ));
+        for (number, own @ [four, six]) in CONTAINERS.into_iter().enumerate() {
+            let ports = format!("{}:{}", PUBLISHED[number], PORTS[number]);
+            let name = format!("container-{number}");
+            run(&format!(
+                "run --detach --name {name} --network {NETWORK} --ip {four} --ip6 {six} \
+                 --publish {ports}/tcp --publish {ports}/udp busybox sleep 3600"
+            ));
+            let netns = self.engine.netns(&name);
+            serve(&netns, own);
+            self.containers.push(netns);
+        }
+    }
+
+    /// Runs a script on the host.
+    #[track_caller]
+    pub(super) fn sh(&self, script: &str) -> String {
+        sh(&self.netns, script)
+    }
+
+    /// Starts the host's servers at the gateway's addresses.
+    pub(super) fn serve_at_gateway(&self) {
+        serve(&self.netns, GATEWAY);
+    }
+
+    /// The device that has the gateway's address.
+    pub(super) fn device(&self) -> String {
+        let line = self.sh(&format!("ip -brief address show to {}", GATEWAY[0]));
+        line.split(' ').next().unwrap().to_owned()
+    }
+
+    fn insist(&self, flow: &Flow) -> Outcome {
+        let deadline = Instant::now() + PATIENCE;
+        let attempts = std::iter::repeat_with(|| {
+            self.attempt(flow, TIMEOUT * 4).inspect_err(|_| thread::sleep(TIMEOUT / 4))
+        });
+        attempts.take_while(|_| Instant::now() < deadline).find_map(Result::ok)
+    }
+
+    fn attempt(&self, flow: &Flow, timeout: Duration) -> io::Result<IpAddr> {
+        let netns = match flow.client {
+            Client::Outside => self.outside.netns(),
+            Client::Host => &self.netns,
+            Client::Container(number) => &self.containers[number],
+        };
+        netns.run(|| flow.exchange(timeout)).unwrap()
+    }
+}
+
+impl Flow {
+    fn exchange(&self, timeout: Duration) -> io::Result<IpAddr> {
+        let mut reply = [0; REPLY];
+        if self.is_tcp {
+            let mut stream = TcpStream::connect_timeout(&self.server, timeout)?;
+            stream.set_read_timeout(Some(timeout))?;
+            for _ in 0..EXCHANGES {
+                stream.write_all(b"?")?;
+                stream.read_exact(&mut reply)?;
+            }
+        } else {
+            let socket =
+                UdpSocket::bind((if self.server.is_ipv4() { "0.0.0.0" } else { "::" }, 0))?;
+            socket.set_read_timeout(Some(timeout))?;
+            socket.connect(self.server)?;
+            for _ in 0..EXCHANGES {
+                socket.send(b"?")?;
+                socket.recv(&mut reply)?;
+            }
+        }
+        Ok(String::from_utf8_lossy(&reply).trim().parse().unwrap())
+    }
+}
+
+/// The length of a server's reply: its client's address, padded.
+const REPLY: usize = 40;
+
+fn serve(netns: &Netns, addresses: Addresses) {
+    let reply = |client: SocketAddr| format!("{:REPLY$}", client.ip().to_string());
+    for at in addresses.into_iter().flat_map(|address| PORTS.map(|port| (address, port))) {
+        let bind = || netns.run(|| TcpListener::bind(at).ok().zip(UdpSocket::bind(at).ok()));
+        let (listener, socket) =
+            tests::eventually("the address is usable", PATIENCE, || bind().ok()?);
+        thread::spawn(move || {
+            while let Ok((mut stream, client)) = listener.accept() {
+                thread::spawn(move || {
+                    while stream.read_exact(&mut [0]).is_ok() {
+                        _ = stream.write_all(reply(client).as_bytes());
+                    }
+                });
+            }
+        });
+        thread::spawn(move || {
+            while let Ok((_, client)) = socket.recv_from(&mut [0]) {
+                // The host's firewall may refuse it.
+                _ = socket.send_to(reply(client).as_bytes(), client);
+            }
+        });
+    }
+}
+
+#[track_caller]
+fn sh(netns: &Netns, script: &str) -> String {
+    let output = netns.run(|| Command::new("sh").args(["-ec", script]).output()).unwrap().unwrap();
+    assert!(output.status.success(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn concurrently<T: Send, R: Send>(
+    items: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> R + Sync,
+) -> Vec<R> {
+    let work = &work;
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|one| scope.spawn(move || work(one))).collect();
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+    })
+}

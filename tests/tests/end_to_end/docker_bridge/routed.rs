@@ -1,0 +1,44 @@
+//! The options that decide what is reachable, and with which source address.
+
+use super::hosts::Client::{Container, Host, Outside};
+use super::hosts::{CONTAINERS, HOST, Hosts, OUTSIDE, PORTS, PUBLISHED, SECOND_HOST, flows};
+
+#[test]
+fn gateway_modes_masquerading_and_isolation_have_the_same_effect() {
+    let ([four, six], [own, _]) = (SECOND_HOST, CONTAINERS);
+    let mut hosts = Hosts::start();
+    let egress = flows(Container(0), OUTSIDE, PORTS[0]);
+    let inbound = [
+        flows(Outside, HOST, PUBLISHED[0]),
+        flows(Outside, own, PORTS[0]),
+        flows(Outside, own, PORTS[1]),
+        flows(Host, own, PORTS[1]),
+        flows(Container(1), own, PORTS[1]),
+    ];
+    for (options, source) in [
+        ("bridge.enable_icc=false", HOST),
+        (
+            "bridge.gateway_mode_ipv4=routed bridge.gateway_mode_ipv6=nat-unprotected",
+            [own[0], HOST[1]],
+        ),
+        (
+            "bridge.gateway_mode_ipv4=nat-unprotected bridge.gateway_mode_ipv6=routed",
+            [HOST[0], own[1]],
+        ),
+        // In the mode `nat`, Docker 28 drops the replies to a container's own address.
+        (
+            "bridge.enable_ip_masquerade=false bridge.gateway_mode_ipv4=nat-unprotected \
+             bridge.gateway_mode_ipv6=nat-unprotected",
+            own,
+        ),
+        (&format!("host_ipv4={four} host_ipv6={six}"), SECOND_HOST),
+    ] {
+        let words = options.split(' ').map(|option| format!("--opt com.docker.network.{option} "));
+        println!("{options}");
+        hosts.connect(&words.collect::<String>());
+        hosts.wait_for(&egress);
+        let [four, six] = source.map(|address| address.parse().ok());
+        assert_eq!(hosts.compare(&egress, options), [four, four, six, six], "{options}");
+        hosts.compare(&inbound.concat(), options);
+    }
+}
