@@ -13,6 +13,7 @@ use crate::lab::{Error, query};
 const PEERS: u32 = 67;
 const REMOTES: u32 = 5003;
 const PORTS: u32 = 1003;
+const NETWORKS: u32 = 500;
 
 /// The method, path and body of each kind of change. `%` stands for the repeat's number.
 #[rustfmt::skip]
@@ -59,6 +60,31 @@ pub(super) fn metrics(rig: &Rig<'_>) -> Result<Duration, Error> {
     let name = "heddle_metrics_reading_seconds";
     let seconds = page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     seconds.map(Duration::from_secs_f64).ok_or_else(|| Error::Shown(format!("no metric {name}")))
+}
+
+/// From the start of the process to the first packet, with many networks that the host is a member of.
+pub(super) fn networks(rig: &Rig<'_>) -> Result<Duration, Error> {
+    let network = |number: u32| {
+        let subnet = format!("10.{}.{}.0/24", 1 + number / 256, number % 256);
+        format!(
+            "[[network]]\nname = \"n{number}\"\ndriver = \"bridge\"\nsubnets = [\"{subnet}\"]\n"
+        )
+    };
+    let (tables, started) = ((0..NETWORKS).map(network).collect::<String>(), Instant::now());
+    let _host = Host::start(rig, Port::Created(Kind::VethByPacketSockets), &tables)?;
+    Ok(started.elapsed())
+}
+
+/// The time of the API request that publishes a long range of a container's ports at other numbers.
+pub(super) fn publish(rig: &Rig<'_>) -> Result<Duration, Error> {
+    const SERVICE: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
+        "ports": ["20000-29999:10000-19999"], "backends": [{"endpoint": "p0"}]}"#;
+    let host = Host::start(rig, Port::Existing("af_packet"), "")?;
+    let started = Instant::now();
+    match query::request(&host.api, "POST", "/v1/services", SERVICE, TIMEOUT)? {
+        (200..300, _) => Ok(started.elapsed()),
+        (_, error) => Err(Error::Shown(error)),
+    }
 }
 
 /// The tables of the network `large` and its in-memory ports.

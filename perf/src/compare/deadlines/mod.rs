@@ -54,6 +54,8 @@ const ROWS: &[Row] = &[
     ("control", "API change, median", 10, |rig| control::change(rig, 50)),
     ("control", "API change, maximum", 500, |rig| control::change(rig, 100)),
     ("control", "reading the metrics of 1,003 ports", 100, control::metrics),
+    ("control", "start with 500 networks", 10_000, control::networks),
+    ("control", "publishing 10,000 ports", 1000, control::publish),
     ("overlay", "container moves", 1000, overlay::container_moves),
     ("overlay", "host renumbered, udp", 1000, |rig| overlay::renumber(rig, "udp")),
     ("overlay", "host renumbered, af_xdp", 1000, |rig| overlay::renumber(rig, "af_xdp")),

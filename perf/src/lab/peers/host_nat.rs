@@ -85,7 +85,7 @@ impl Connection for Translated {
     }
 }
 
-/// The configuration has an underlay and no port ranges, so that the first release accepts it too.
+/// The service is the one that `docker run -p` creates. The configuration has an underlay and no port ranges, so that the first release accepts it too.
 fn tables(container: &Container, kind: Kind, direction: Direction) -> String {
     let network = Network { kinds: [kind; 2], ..NETWORK };
     let mut tables = format!("\n[underlay]\ndevice = \"{UPLINK}\"\n");
@@ -94,8 +94,8 @@ fn tables(container: &Container, kind: Kind, direction: Direction) -> String {
         let port = |port| format!("{{ target = {port}, published = {port} }}");
         let ports = SERVED.map(port).collect::<Vec<_>>().join(", ");
         tables += &format!(
-            "\n[[service]]\nname = \"published\"\nnetwork = \"{}\"\nports = [{ports}]\n\
-             backends = [{{ endpoint = \"{}\" }}]\n",
+            "\n[[service]]\nname = \"published\"\nnetwork = \"{}\"\nmode = \"dnsrr\"\n\
+             ports = [{ports}]\nbackends = [{{ endpoint = \"{}\" }}]\n",
             network.name,
             container.name()
         );
