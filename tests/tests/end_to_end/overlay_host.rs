@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use dataplane::device::netns::Netns;
 use perf::lab::overlay::{Encryption, HostKind, Plan};
+use perf::lab::traffic::ping::ping;
 use perf::lab::underlay::{DEVICE, Underlay};
 use tests::greeter::{carry, connect, greeted, read, serve, speak};
 use tests::{End, PATIENCE, Sites, eventually};
@@ -77,6 +78,11 @@ fn hosts_reach_containers_and_vips_on_any_host() {
             streams.push(reach(host(&sites, number), server, seen));
         }
         rows.iter().for_each(|(server, _)| carry(host(&sites, 0), (server, PORT)));
+        for (server, payload) in [&four, &six].into_iter().flat_map(|to| [(to, 56), (to, 4000)]) {
+            let replies =
+                ping(host(&sites, 0), server.parse().unwrap(), 3, payload, sites.cancel());
+            assert_eq!(replies.unwrap().lost(), 0, "{payload} bytes to {server}");
+        }
         sites.hand_over(1);
         streams.iter_mut().for_each(speak);
         sites.end(1, End::Killed);

@@ -1,13 +1,14 @@
 //! Applies a [`Setup`] to the kernel, and restores it after other programs' changes.
 
+mod conntrack;
+mod tables;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use config::{Firewall, Outside};
-use dataplane::device::netlink::conntrack::{Conntrack, Entry};
 use dataplane::device::netlink::nftables::Nftables;
 use dataplane::device::netlink::paths::{Monitor, RouteEvents};
 use dataplane::device::netlink::{self, Netlink};
@@ -21,7 +22,7 @@ use crate::migration::{self, Undecided};
 use crate::record::Record;
 use crate::routes::{self, Candidate, Choice, Conflict};
 use crate::ruleset::Rules;
-use crate::{Forward, Networks, Setup, forwarding, link, ruleset, stale};
+use crate::{Forward, Networks, Setup, forwarding, link, stale};
 
 /// Interval at which the tables and sysctls are checked, and failed steps are repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -287,7 +288,7 @@ impl Host {
 
     /// Removes the NAT table and the allow rules that an earlier process has left for a device.
     pub fn clear(&self, device: &str) {
-        remove_table(&config::nft_identifier(device));
+        tables::remove_table(&config::nft_identifier(device));
         self.firewalls.clear(device);
     }
 
@@ -299,54 +300,6 @@ impl Host {
             self.configure_kernel();
             self.configure_link();
         }
-    }
-
-    /// Ends the connections of an address that an endpoint of `network` no longer has: soon, and at
-    /// the latest when the address is [reused](Host::reuse_address).
-    pub fn release_address(&mut self, network: &str, address: IpAddr) {
-        // The subnets are disjoint, so only the last one that starts at or before it can have it.
-        let route = self.record.routed.range(..=IpNet::from(address)).next_back();
-        if route.is_some_and(|(prefix, own)| prefix.contains(&address) && own == network) {
-            self.stale.released.insert(address);
-        }
-    }
-
-    /// Notes that an endpoint is about to get this address.
-    pub fn reuse_address(&mut self, address: IpAddr) {
-        self.stale.is_reused |= self.stale.released.contains(&address);
-    }
-
-    /// Ends the connections of addresses and subnets that change their owner. Call it before the
-    /// tables name the new owner, who would get the replies.
-    pub fn begin_handover(&mut self) {
-        if self.stale.has_handover() {
-            self.delete_stale();
-        }
-    }
-
-    /// The same afterwards, for connections that the old owner has opened meanwhile.
-    pub fn end_handover(&mut self) {
-        if self.stale.has_handover() {
-            self.clean_conntrack();
-        }
-    }
-
-    /// Those of `ports` at which the kernel expects replies to connections from this host.
-    pub fn ports_in_use(&mut self, ports: &[(u8, RangeInclusive<u16>)]) -> BTreeSet<(u8, u16)> {
-        let (mut used, mut is_local) = (BTreeSet::new(), stale::local_addresses());
-        let mut note = |entry: &Entry| {
-            let own = entry.reply[1];
-            let is_at = |(protocol, ports): &(u8, RangeInclusive<u16>)| {
-                *protocol == entry.protocol && ports.contains(&own.port())
-            };
-            if ports.iter().any(is_at) && is_local(own.ip()) {
-                used.insert((entry.protocol, own.port()));
-            }
-            true
-        };
-        let listed = Conntrack::open().and_then(|mut conntrack| conntrack.retain(&mut note));
-        self.report("list conntrack entries", listed);
-        used
     }
 
     /// Repairs what other programs have changed. Call it several times a second. Returns whether
@@ -405,128 +358,6 @@ impl Host {
         (self.devices.follow_events(&changes.links) || link, routes)
     }
 
-    /// Whether the tables are complete and forwarding is on. Marks damaged tables for replacement.
-    fn is_intact(&mut self) -> bool {
-        let mut is_intact =
-            VERSIONS.into_iter().all(|is_v4| !self.needs(is_v4) || !forwarding::is_off(is_v4));
-        let Some(nftables) = &mut self.nftables else { return is_intact };
-        let generation = nftables.generation().ok();
-        if std::mem::replace(&mut self.generation, generation) == generation {
-            return is_intact;
-        }
-        for (name, Rules { table, .. }) in &mut self.tables {
-            if nftables.rules(Some(name)).is_ok_and(|rules| rules.len() != table.rule_count()) {
-                tracing::warn!(table = name, "another program changed heddle's nftables table");
-                table.chains.clear();
-                is_intact = false;
-            }
-        }
-        is_intact
-    }
-
-    /// Whether heddle has to keep forwarding of an IP version on.
-    fn needs(&self, is_v4: bool) -> bool {
-        self.setup
-            .as_ref()
-            .is_some_and(|setup| setup.firewall != Firewall::Off && setup.forwards(is_v4))
-    }
-
-    fn configure_kernel(&mut self) {
-        let done = self.try_configure_kernel();
-        self.report("set up NAT and IP forwarding", done);
-    }
-
-    /// Forwarding is never on without the guard: it is disabled first, and enabled last.
-    fn try_configure_kernel(&mut self) -> Result<(), Error> {
-        let before = self.record.clone();
-        if self.tables.is_empty() {
-            // An earlier process may have installed these.
-            let guard = before.guarded.as_ref().map(|device| format!("{device}-guard"));
-            let names =
-                guard.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
-            // The first release used names that nft cannot parse as they were.
-            let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
-            self.tables.extend(names.map(|name| (name, Rules::default())));
-        }
-        let enabling = VERSIONS.map(|is_v4| self.needs(is_v4) && forwarding::is_off(is_v4));
-        for (is_v4, enables) in VERSIONS.into_iter().zip(enabling) {
-            if enables {
-                self.record.previous.extend(forwarding::previous(is_v4)?);
-            } else if self.has_enabled(is_v4) && !self.needs(is_v4) {
-                self.disable(is_v4)?;
-            }
-        }
-        let versions: Vec<_> =
-            VERSIONS.into_iter().filter(|is_v4| self.has_enabled(*is_v4)).collect();
-        let device = match &self.setup {
-            Some(setup) if setup.forward_other => None,
-            Some(setup) => Some(setup.device.clone()),
-            None => before.guarded.clone(),
-        };
-        self.record.guarded = device.filter(|_| !versions.is_empty());
-        if self.record != before {
-            self.save().inspect_err(|_| self.record = before.clone())?;
-        }
-        let setup = self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off);
-        let nat = setup.map(|setup| ruleset::nat(setup, &self.networks));
-        let guard =
-            |device: &String| ruleset::guard(device, &versions, &self.networks, &self.filtered);
-        let guard = self.record.guarded.as_ref().map(guard);
-        self.install(guard.into_iter().chain(nat).collect())?;
-        for (is_v4, _) in VERSIONS.into_iter().zip(enabling).filter(|(_, enables)| *enables) {
-            forwarding::enable(is_v4, &self.record.previous)?;
-        }
-        Ok(())
-    }
-
-    fn has_enabled(&self, is_v4: bool) -> bool {
-        self.record.previous.contains_key(forwarding::switch(is_v4))
-    }
-
-    fn disable(&mut self, is_v4: bool) -> Result<(), Error> {
-        let own: Vec<_> = self.tables.keys().cloned().collect();
-        match forwarding::other_user(self.nftables()?, &own, is_v4) {
-            Some(table) if !forwarding::is_off(is_v4) => {
-                let sysctl = forwarding::switch(is_v4);
-                tracing::info!(
-                    sysctl,
-                    table,
-                    "IP forwarding stays on for another program's NAT rules"
-                );
-            }
-            _ => forwarding::restore(is_v4, &mut self.record.previous)?,
-        }
-        Ok(())
-    }
-
-    /// Makes these the only tables of heddle.
-    fn install(&mut self, tables: Vec<Rules>) -> Result<(), Error> {
-        let is_wanted = |name: &&String| tables.iter().any(|rules| rules.table.name == **name);
-        let unwanted: Vec<_> =
-            self.tables.keys().filter(|name| !is_wanted(name)).cloned().collect();
-        for rules in tables {
-            let (table, installed) = (&rules.table, self.tables.get(&rules.table.name));
-            if installed != Some(&rules) {
-                let is_new = installed.is_none_or(|installed| installed.table.chains.is_empty());
-                self.nftables()?.replace_with(table, &rules.sets)?;
-                if is_new {
-                    tracing::info!("nftables table `inet {}` installed", table.name);
-                }
-                self.stale.rules = true;
-                self.tables.insert(table.name.clone(), rules);
-            }
-        }
-        for name in unwanted {
-            let nftables = self.nftables()?;
-            if nftables.rules(Some(&name)).is_ok_and(|rules| !rules.is_empty()) {
-                nftables.remove(&name)?;
-                tracing::info!("nftables table `inet {name}` removed");
-            }
-            self.tables.remove(&name);
-        }
-        Ok(())
-    }
-
     /// The networks' devices come first, so that an address that leaves the shared link is never missing.
     fn configure_link(&mut self) {
         let has_rules = self.setup.as_ref().is_some_and(|setup| setup.firewall != Firewall::Off);
@@ -546,35 +377,6 @@ impl Host {
         self.report("configure the host's addresses and routes", done);
     }
 
-    fn clean_conntrack(&mut self) {
-        self.delete_stale();
-        self.stale = stale::Changes::default();
-        self.setup.iter().for_each(|setup| self.stale.note(setup));
-    }
-
-    fn delete_stale(&mut self) {
-        self.delete_stale_of(|_| true);
-    }
-
-    fn delete_stale_of(&mut self, is_selected: impl Fn(&Entry) -> bool) {
-        let none = Setup::default();
-        let mut filter = stale::Filter::new(
-            &self.stale,
-            (self.setup.as_ref().unwrap_or(&none), &self.networks),
-            stale::local_addresses(),
-        );
-        let cleaned = Conntrack::open().and_then(|mut conntrack| {
-            conntrack.retain(|entry| !(is_selected(entry) && filter.is_stale(entry)))
-        });
-        drop(filter);
-        self.report("delete outdated conntrack entries", cleaned);
-    }
-
-    fn nftables(&mut self) -> Result<&mut Nftables, netlink::Error> {
-        let open = self.nftables.take().map_or_else(Nftables::open, Ok)?;
-        Ok(self.nftables.insert(open))
-    }
-
     fn save(&self) -> std::io::Result<()> {
         self.directory.as_ref().map_or(Ok(()), |directory| self.record.save(directory))
     }
@@ -591,13 +393,6 @@ impl Host {
             }
         }
         done.ok()
-    }
-}
-
-fn remove_table(device: &str) {
-    match Nftables::open().and_then(|mut nftables| nftables.remove(device)) {
-        Ok(()) => tracing::info!("nftables table `inet {device}` removed"),
-        Err(error) => tracing::warn!(%error, "cannot remove the nftables table `inet {device}`"),
     }
 }
 

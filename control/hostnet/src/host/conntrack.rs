@@ -1,0 +1,85 @@
+//! Reads the kernel's conntrack table, and deletes the entries that a change has outdated.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::ops::RangeInclusive;
+
+use dataplane::device::netlink::conntrack::{Conntrack, Entry};
+use ipnet::IpNet;
+
+use super::Host;
+use crate::{Setup, stale};
+
+impl Host {
+    /// Ends the connections of an address that an endpoint of `network` no longer has: soon, and at
+    /// the latest when the address is [reused](Host::reuse_address).
+    pub fn release_address(&mut self, network: &str, address: IpAddr) {
+        // The subnets are disjoint, so only the last one that starts at or before it can have it.
+        let route = self.record.routed.range(..=IpNet::from(address)).next_back();
+        if route.is_some_and(|(prefix, own)| prefix.contains(&address) && own == network) {
+            self.stale.released.insert(address);
+        }
+    }
+
+    /// Notes that an endpoint is about to get this address.
+    pub fn reuse_address(&mut self, address: IpAddr) {
+        self.stale.is_reused |= self.stale.released.contains(&address);
+    }
+
+    /// Ends the connections of addresses and subnets that change their owner. Call it before the
+    /// tables name the new owner, who would get the replies.
+    pub fn begin_handover(&mut self) {
+        if self.stale.has_handover() {
+            self.delete_stale();
+        }
+    }
+
+    /// The same afterwards, for connections that the old owner has opened meanwhile.
+    pub fn end_handover(&mut self) {
+        if self.stale.has_handover() {
+            self.clean_conntrack();
+        }
+    }
+
+    /// Those of `ports` at which the kernel expects replies to connections from this host.
+    pub fn ports_in_use(&mut self, ports: &[(u8, RangeInclusive<u16>)]) -> BTreeSet<(u8, u16)> {
+        let (mut used, mut is_local) = (BTreeSet::new(), stale::local_addresses());
+        let mut note = |entry: &Entry| {
+            let own = entry.reply[1];
+            let is_at = |(protocol, ports): &(u8, RangeInclusive<u16>)| {
+                *protocol == entry.protocol && ports.contains(&own.port())
+            };
+            if ports.iter().any(is_at) && is_local(own.ip()) {
+                used.insert((entry.protocol, own.port()));
+            }
+            true
+        };
+        let listed = Conntrack::open().and_then(|mut conntrack| conntrack.retain(&mut note));
+        self.report("list conntrack entries", listed);
+        used
+    }
+
+    pub(super) fn clean_conntrack(&mut self) {
+        self.delete_stale();
+        self.stale = stale::Changes::default();
+        self.setup.iter().for_each(|setup| self.stale.note(setup));
+    }
+
+    fn delete_stale(&mut self) {
+        self.delete_stale_of(|_| true);
+    }
+
+    pub(super) fn delete_stale_of(&mut self, is_selected: impl Fn(&Entry) -> bool) {
+        let none = Setup::default();
+        let mut filter = stale::Filter::new(
+            &self.stale,
+            (self.setup.as_ref().unwrap_or(&none), &self.networks),
+            stale::local_addresses(),
+        );
+        let cleaned = Conntrack::open().and_then(|mut conntrack| {
+            conntrack.retain(|entry| !(is_selected(entry) && filter.is_stale(entry)))
+        });
+        drop(filter);
+        self.report("delete outdated conntrack entries", cleaned);
+    }
+}

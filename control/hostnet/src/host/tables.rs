@@ -1,0 +1,144 @@
+//! Keeps heddle's nftables tables installed, and IP forwarding on while it is needed.
+
+use config::Firewall;
+use dataplane::device::netlink::{self, nftables::Nftables};
+
+use super::{Error, Host, VERSIONS};
+use crate::forwarding;
+use crate::ruleset::{self, Rules};
+
+impl Host {
+    /// Whether the tables are complete and forwarding is on. Marks damaged tables for replacement.
+    pub(super) fn is_intact(&mut self) -> bool {
+        let mut is_intact =
+            VERSIONS.into_iter().all(|is_v4| !self.needs(is_v4) || !forwarding::is_off(is_v4));
+        let Some(nftables) = &mut self.nftables else { return is_intact };
+        let generation = nftables.generation().ok();
+        if std::mem::replace(&mut self.generation, generation) == generation {
+            return is_intact;
+        }
+        for (name, Rules { table, .. }) in &mut self.tables {
+            if nftables.rules(Some(name)).is_ok_and(|rules| rules.len() != table.rule_count()) {
+                tracing::warn!(table = name, "another program changed heddle's nftables table");
+                table.chains.clear();
+                is_intact = false;
+            }
+        }
+        is_intact
+    }
+
+    pub(super) fn configure_kernel(&mut self) {
+        let done = self.try_configure_kernel();
+        self.report("set up NAT and IP forwarding", done);
+    }
+
+    /// Forwarding is never on without the guard: it is disabled first, and enabled last.
+    fn try_configure_kernel(&mut self) -> Result<(), Error> {
+        let before = self.record.clone();
+        if self.tables.is_empty() {
+            // An earlier process may have installed these.
+            let guard = before.guarded.as_ref().map(|device| format!("{device}-guard"));
+            let names =
+                guard.into_iter().chain(self.setup.as_ref().map(|setup| setup.device.clone()));
+            // The first release used names that nft cannot parse as they were.
+            let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
+            self.tables.extend(names.map(|name| (name, Rules::default())));
+        }
+        let enabling = VERSIONS.map(|is_v4| self.needs(is_v4) && forwarding::is_off(is_v4));
+        for (is_v4, enables) in VERSIONS.into_iter().zip(enabling) {
+            if enables {
+                self.record.previous.extend(forwarding::previous(is_v4)?);
+            } else if self.has_enabled(is_v4) && !self.needs(is_v4) {
+                self.disable(is_v4)?;
+            }
+        }
+        let versions: Vec<_> =
+            VERSIONS.into_iter().filter(|is_v4| self.has_enabled(*is_v4)).collect();
+        let device = match &self.setup {
+            Some(setup) if setup.forward_other => None,
+            Some(setup) => Some(setup.device.clone()),
+            None => before.guarded.clone(),
+        };
+        self.record.guarded = device.filter(|_| !versions.is_empty());
+        if self.record != before {
+            self.save().inspect_err(|_| self.record = before.clone())?;
+        }
+        let setup = self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off);
+        let nat = setup.map(|setup| ruleset::nat(setup, &self.networks));
+        let guard =
+            |device: &String| ruleset::guard(device, &versions, &self.networks, &self.filtered);
+        let guard = self.record.guarded.as_ref().map(guard);
+        self.install(guard.into_iter().chain(nat).collect())?;
+        for (is_v4, _) in VERSIONS.into_iter().zip(enabling).filter(|(_, enables)| *enables) {
+            forwarding::enable(is_v4, &self.record.previous)?;
+        }
+        Ok(())
+    }
+
+    /// Whether heddle has to keep forwarding of an IP version on.
+    fn needs(&self, is_v4: bool) -> bool {
+        self.setup
+            .as_ref()
+            .is_some_and(|setup| setup.firewall != Firewall::Off && setup.forwards(is_v4))
+    }
+
+    fn has_enabled(&self, is_v4: bool) -> bool {
+        self.record.previous.contains_key(forwarding::switch(is_v4))
+    }
+
+    fn disable(&mut self, is_v4: bool) -> Result<(), Error> {
+        let own: Vec<_> = self.tables.keys().cloned().collect();
+        match forwarding::other_user(self.nftables()?, &own, is_v4) {
+            Some(table) if !forwarding::is_off(is_v4) => {
+                let sysctl = forwarding::switch(is_v4);
+                tracing::info!(
+                    sysctl,
+                    table,
+                    "IP forwarding stays on for another program's NAT rules"
+                );
+            }
+            _ => forwarding::restore(is_v4, &mut self.record.previous)?,
+        }
+        Ok(())
+    }
+
+    /// Makes these the only tables of heddle.
+    fn install(&mut self, tables: Vec<Rules>) -> Result<(), Error> {
+        let is_wanted = |name: &&String| tables.iter().any(|rules| rules.table.name == **name);
+        let unwanted: Vec<_> =
+            self.tables.keys().filter(|name| !is_wanted(name)).cloned().collect();
+        for rules in tables {
+            let (table, installed) = (&rules.table, self.tables.get(&rules.table.name));
+            if installed != Some(&rules) {
+                let is_new = installed.is_none_or(|installed| installed.table.chains.is_empty());
+                self.nftables()?.replace_with(table, &rules.sets)?;
+                if is_new {
+                    tracing::info!("nftables table `inet {}` installed", table.name);
+                }
+                self.stale.rules = true;
+                self.tables.insert(table.name.clone(), rules);
+            }
+        }
+        for name in unwanted {
+            let nftables = self.nftables()?;
+            if nftables.rules(Some(&name)).is_ok_and(|rules| !rules.is_empty()) {
+                nftables.remove(&name)?;
+                tracing::info!("nftables table `inet {name}` removed");
+            }
+            self.tables.remove(&name);
+        }
+        Ok(())
+    }
+
+    fn nftables(&mut self) -> Result<&mut Nftables, netlink::Error> {
+        let open = self.nftables.take().map_or_else(Nftables::open, Ok)?;
+        Ok(self.nftables.insert(open))
+    }
+}
+
+pub(super) fn remove_table(device: &str) {
+    match Nftables::open().and_then(|mut nftables| nftables.remove(device)) {
+        Ok(()) => tracing::info!("nftables table `inet {device}` removed"),
+        Err(error) => tracing::warn!(%error, "cannot remove the nftables table `inet {device}`"),
+    }
+}
