@@ -145,6 +145,9 @@ impl Daemon {
         (self.census, self.skipped) = (census, skipped);
         self.warn_of_skipped();
         plan.next.forget_owners();
+        if self.sites.iter().any(|site| self.is_shared_link(site)) {
+            self.switch.host_network.inherit(plan.next.model());
+        }
         if !self.switch.plane.is_heir() {
             self.clear_stale(plan.next.model());
         }
@@ -153,13 +156,17 @@ impl Daemon {
         Ok(())
     }
 
+    fn is_shared_link(&self, site: &DeviceLocation) -> bool {
+        site.alias.strip_prefix(self.switch.instance()) == Some(OUTSIDE)
+    }
+
     /// Removes devices of endpoints that are no more: they went while heddle was down, or just
     /// before it died.
     pub(crate) fn clear_stale(&mut self, model: &Model) {
         let wanted = model.endpoints.values().filter_map(|e| site(self.switch.instance(), e));
         let wanted: HashSet<DeviceLocation> = wanted.collect();
         for site in self.sites.difference(&wanted) {
-            if site.alias == format!("{}{OUTSIDE}", self.switch.instance()) {
+            if self.is_shared_link(site) {
                 self.switch.host_network.clear(site);
             }
             self.switch.ports.clear(site.clone());

@@ -13,6 +13,8 @@ pub(crate) struct Undecided {
     pub networks: BTreeSet<String>,
     /// Whether that release ran before the last boot. The administrator's rules may not be loaded yet.
     pub is_of_earlier_boot: bool,
+    /// Whether there is no `host.json`, as after release 147231e.
+    pub has_no_record: bool,
 }
 
 /// Whether `networks` have to stay, and logs why. Only a reload moves them if `needs_consent`.

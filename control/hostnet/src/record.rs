@@ -36,10 +36,12 @@ impl Record {
         let scope = format!("{} {}", boot.trim(), netns.display());
         let stored = fs::read(directory.join(FILE)).ok();
         let stored = stored.and_then(|bytes| serde_json::from_slice::<Self>(&bytes).ok());
+        let has_no_record = stored.is_none();
         let stored = stored.unwrap_or(Self { shared: Some(BTreeSet::new()), ..Self::default() });
         let networks =
             stored.routed.values().filter(|_| stored.shared.is_none()).cloned().collect();
-        let undecided = Undecided { networks, is_of_earlier_boot: stored.scope != scope };
+        let is_of_earlier_boot = !has_no_record && stored.scope != scope;
+        let undecided = Undecided { networks, is_of_earlier_boot, has_no_record };
         if stored.scope == scope {
             return (stored, undecided);
         }

@@ -81,6 +81,12 @@ impl HostNetwork {
         self.host.shared_networks()
     }
 
+    /// Notes that an earlier process had the shared link for the networks of the first model.
+    pub fn inherit(&mut self, model: &Model) {
+        let networks = setup::candidates(model).into_iter().map(|one| one.network);
+        self.host.inherit_networks(networks.collect());
+    }
+
     /// Applies what the model needs, if heddle's devices are there.
     pub fn follow(&mut self, model: &Model, is_there: bool) {
         self.apply(self.desired(model, |_| true), is_there);

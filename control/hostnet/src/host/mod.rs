@@ -115,6 +115,13 @@ impl Host {
         self.record.shared.as_ref().unwrap_or(&self.undecided.networks)
     }
 
+    /// Names the networks of an earlier process that had the shared link, for the case that it has left no record.
+    pub fn inherit_networks(&mut self, networks: BTreeSet<String>) {
+        if std::mem::take(&mut self.undecided.has_no_record) {
+            (self.record.shared, self.undecided.networks) = (None, networks);
+        }
+    }
+
     /// Moves those networks to their own devices, unless foreign rules depend on the shared link. Once they have stayed,
     /// only a request does that: rules are missing for a moment while a firewall reloads. Returns whether they moved.
     pub fn review_shared(
