@@ -13,20 +13,20 @@ use super::response::ApiResponse;
 pub(crate) const MAX_BODY_BYTES: usize = 1 << 20;
 
 /// Reads a body as JSON, whatever its content type. An empty body is an empty object.
-pub(crate) async fn json<B>(body: B) -> Result<Value, ApiResponse>
+pub(crate) async fn json<B>(body: B, limit_bytes: usize) -> Result<Value, ApiResponse>
 where
     B: Body,
     B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
 {
     let collected =
-        tokio::time::timeout(CLIENT_TIMEOUT, Limited::new(body, MAX_BODY_BYTES).collect()).await;
+        tokio::time::timeout(CLIENT_TIMEOUT, Limited::new(body, limit_bytes).collect()).await;
     let bytes = match collected {
         Err(_) => {
             let late = format!("request body not received within {CLIENT_TIMEOUT:?}");
             return Err(ApiResponse::refusal(StatusCode::REQUEST_TIMEOUT, late));
         }
         Ok(Err(error)) if error.is::<LengthLimitError>() => {
-            let long = format!("request body exceeds {MAX_BODY_BYTES} bytes");
+            let long = format!("request body exceeds {limit_bytes} bytes");
             return Err(ApiResponse::refusal(StatusCode::PAYLOAD_TOO_LARGE, long));
         }
         Ok(Err(error)) => {

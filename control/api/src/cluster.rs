@@ -6,7 +6,7 @@ use std::time::Duration;
 use base::unix_socket::access::Role;
 use cluster::Role::Manager;
 use cluster::ipam::allocator::Pool;
-use cluster::{AdminCommand, AdminReply, Error};
+use cluster::{AdminCommand, AdminReply, Error, NodeInfo};
 use config::Seed;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
@@ -75,7 +75,11 @@ impl Api {
         body: Value,
         role: Role,
     ) -> Result<ApiResponse, ApiResponse> {
-        let order = self.order(method, action, body)?;
+        let order = match (method, action) {
+            (&Method::POST, "backup") => return self.back_up_cluster().await,
+            (&Method::POST, "recover") => return self.recover_cluster(body).await,
+            _ => self.order(method, action, body)?,
+        };
         // A manager knows all that the others do, their secrets too.
         let makes_manager =
             matches!(order, AdminCommand::Token(Manager, _) | AdminCommand::Appoint(_, Manager));
@@ -113,7 +117,7 @@ impl Api {
     }
 
     /// Lets the next request see the change. It is committed, so a timeout is no failure.
-    async fn wait_for_membership(&self, is_member: bool) {
+    pub(crate) async fn wait_for_membership(&self, is_member: bool) {
         let is_pending = || self.daemon.borrow().known_of_cluster().members.is_empty() == is_member;
         let applied = async {
             while is_pending() {
@@ -123,20 +127,20 @@ impl Api {
         let _ = tokio::time::timeout(MEMBERSHIP_TIMEOUT, applied).await;
     }
 
+    pub(crate) fn node_info(&self) -> Result<NodeInfo, ApiResponse> {
+        let sentence = "a cluster needs an [underlay] with an address that other hosts can reach";
+        let own = self.daemon.borrow().introduction();
+        own.ok_or_else(|| ApiResponse::refusal(StatusCode::CONFLICT, sentence))
+    }
+
     fn order(
         &self,
         method: &Method,
         action: &str,
         body: Value,
     ) -> Result<AdminCommand, ApiResponse> {
-        let own = || {
-            let sentence =
-                "a cluster needs an [underlay] with an address that other hosts can reach";
-            let own = self.daemon.borrow().introduction();
-            own.ok_or_else(|| ApiResponse::refusal(StatusCode::CONFLICT, sentence))
-        };
         Ok(match (method, action) {
-            (&Method::POST, "init") => AdminCommand::Found(own()?),
+            (&Method::POST, "init") => AdminCommand::Found(self.node_info()?),
             (&Method::POST, "join") => {
                 let Join { token, manager } = body::parse(body)?;
                 let token = token.parse();
@@ -149,7 +153,7 @@ impl Api {
                     let sentence = "no manager given: name one, or set `join` in [cluster]";
                     return Err(ApiResponse::refusal(StatusCode::BAD_REQUEST, sentence));
                 }
-                AdminCommand::Join(own()?, token.map_err(bad)?, seeds)
+                AdminCommand::Join(self.node_info()?, token.map_err(bad)?, seeds)
             }
             (&Method::POST, "leave") => AdminCommand::Leave(body::parse::<Leave>(body)?.force),
             (&Method::POST, "token") => {

@@ -6,6 +6,7 @@
 mod tests;
 
 use cluster::ipam::allocator::Usage;
+use cluster::{Backup, Recovered};
 use config::{Problem, Schema};
 use daemon::hot_restart::Report;
 use daemon::{Kind, Reloaded};
@@ -15,6 +16,7 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use super::cluster::{Appoint, Dismiss, Join, Leave, Pools, Token};
+use super::cluster_recovery::Recover;
 use super::records::{Event, Put, Records};
 use super::route::Stop;
 use super::secrets::Secrets;
@@ -279,6 +281,18 @@ fn of_cluster() -> Vec<Call> {
         order("appoint", "Promote or demote a host.", Some(taken::<Appoint>())),
         order("dismiss", "Remove a host that is permanently gone.", Some(taken::<Dismiss>())),
         order("rotate-keys", "Rotate the gossip encryption keys.", None),
+        Call {
+            answer: (200, JSON, schema::<Backup>()),
+            ..order("backup", "Get the managers' replicated state, with the CA's key.", None)
+        },
+        Call {
+            answer: (200, JSON, schema::<Recovered>()),
+            ..order(
+                "recover",
+                "Become the only manager after a lost quorum.",
+                Some(taken::<Recover>()),
+            )
+        },
         order("pools", "Set the subnet pools for new networks.", Some(taken::<Pools>())),
         Call {
             method: "get",

@@ -12,6 +12,7 @@
 //! | `POST /v1/cluster/join` | joins with a `token`, at the address of a `manager` |
 //! | `POST /v1/cluster/appoint`, `dismiss` | changes the `role` of a `host` (to `manager`: root only); removes a `host` |
 //! | `POST /v1/cluster/rotate-keys` | rotates the gossip keys |
+//! | `POST /v1/cluster/backup`, `recover` | returns the replicated state; makes this host the only manager, with its own state or a `backup` (root only) |
 //! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
 //! | `POST /v1/reload` | reloads the configuration file |
 //! | `POST /v1/stop` | stops the daemon; `{"detach": true}` also removes its devices |
@@ -30,6 +31,7 @@ use hyper::{Method, Request, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::cluster_recovery::MAX_RECOVER_BYTES;
 use super::records::RecordPath;
 use super::response::ApiResponse;
 use super::secrets::Secrets;
@@ -86,7 +88,7 @@ impl Api {
             return ApiResponse::forbidden(needed);
         }
         // Read first, so that the daemon is taken and given back in one go.
-        let mut body = match body::json(body).await {
+        let mut body = match body::json(body, target.max_body_bytes()).await {
             Ok(body) => body,
             Err(refusal) => return refusal,
         };
@@ -167,7 +169,7 @@ impl<'a> Target<'a> {
     /// Who may ask for it. What packets hold, and keys to read them, is not for who may only look.
     fn role(&self, method: &Method) -> Role {
         match self {
-            Self::Secrets | Self::Upgrade => Role::Root,
+            Self::Secrets | Self::Upgrade | Self::Cluster("backup" | "recover") => Role::Root,
             Self::Topic(_)
             | Self::Objects(_)
             | Self::Object(..)
@@ -178,6 +180,13 @@ impl<'a> Target<'a> {
                 Role::Viewer
             }
             _ => Role::Admin,
+        }
+    }
+
+    fn max_body_bytes(&self) -> usize {
+        match self {
+            Self::Cluster("recover") => MAX_RECOVER_BYTES,
+            _ => body::MAX_BODY_BYTES,
         }
     }
 

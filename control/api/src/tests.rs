@@ -303,6 +303,8 @@ fn each_role_has_its_part() {
         (Method::POST, "cluster/token", Role::Admin),
         (Method::POST, "reload", Role::Admin),
         (Method::GET, "secrets", Role::Root),
+        (Method::POST, "cluster/backup", Role::Root),
+        (Method::POST, "cluster/recover", Role::Root),
     ] {
         for role in [Role::Stranger, Role::Viewer, Role::Admin, Role::Root] {
             assert_eq!(

@@ -7,7 +7,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `node` | the cluster thread and its tasks: joining, RPC handlers, manager sessions, record sync |
+//! | `node` | the cluster thread and its tasks: joining, RPC handlers, manager sessions, record sync, recovery |
 //! | [`raft`] | log store, state machine, Raft snapshots and transport, with `openraft` |
 //! | [`state`] | the replicated state: members, network membership, gossip keys; no I/O, no clock |
 //! | [`ipam`] | the managers' allocator, part of that state |
@@ -44,6 +44,7 @@ use serde::{Deserialize, Serialize};
 pub use gossip::Liveness;
 pub use ipam_client::client::GrantError;
 pub use ipam_client::grants::{AddressBlock, HeldGrants, PortGrant};
+pub use node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
 pub use node::thread::{AdminCommand, AdminReply, ClusterEvent, Error, NodeInfo, Thread};
 
 /// The number of a cluster host. It is never reused for another host.

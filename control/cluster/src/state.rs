@@ -4,6 +4,7 @@
 pub mod gossip_keys;
 pub mod members;
 pub mod network_members;
+pub(crate) mod recovery;
 pub mod version;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -191,11 +192,7 @@ impl State {
         let pools = if let Change::Configure(pools) = &change { Some(pools.clone()) } else { None };
         let host = self.roster.apply(change)?;
         if leaves {
-            self.allocations.forget(host, now);
-            self.presence.forget(host);
-            self.last.remove(&host);
-            // It knows the keys.
-            self.ring.want();
+            self.release(host, now);
         }
         if let Some(pools) = pools {
             let settings = self.allocations.settings().clone();
@@ -203,6 +200,15 @@ impl State {
         }
         self.revision += 1;
         Ok(host)
+    }
+
+    /// Takes back all that a removed host had.
+    fn release(&mut self, host: HostId, now: Duration) {
+        self.allocations.forget(host, now);
+        self.presence.forget(host);
+        self.last.remove(&host);
+        // It knows the keys.
+        self.ring.want();
     }
 
     /// Does what a host asks for, unless it is done.

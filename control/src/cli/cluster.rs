@@ -1,7 +1,7 @@
 //! `heddle cluster`: cluster administration through `/v1/cluster`.
 
-use super::Failure;
-use super::print;
+use std::path::PathBuf;
+
 use api::show::{Align, Table, Topic};
 use clap::{Subcommand, ValueEnum};
 use client::Client;
@@ -11,6 +11,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::show::{pretty, text};
+use super::{Failure, cluster_recovery, print};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
@@ -74,6 +75,18 @@ pub(super) enum Cluster {
     /// Rotate the gossip encryption keys ahead of schedule. The old keys are rejected after one
     /// hour.
     RotateKeys,
+    /// Write the managers' state to a file. It contains the CA's key, so keep it secret.
+    Backup {
+        /// The file to create or replace.
+        file: PathBuf,
+    },
+    /// Make this host the only manager of a cluster that has lost its quorum. The other managers
+    /// become workers.
+    Recover {
+        /// Start from a backup. Default: this manager's own state.
+        #[arg(long, value_name = "FILE")]
+        from: Option<PathBuf>,
+    },
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -123,6 +136,8 @@ pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
         Cluster::Pools { set, .. } => ask("pools", json!({ "pools": set })).map(drop),
         Cluster::Rm { host } => ask("dismiss", json!({ "host": host })).map(drop),
         Cluster::RotateKeys => ask("rotate-keys", json!({})).map(drop),
+        Cluster::Backup { file } => cluster_recovery::backup(client, &file),
+        Cluster::Recover { from } => cluster_recovery::recover(client, from.as_deref()),
         Cluster::Status { json } => {
             let body = client.fetch("/v1/cluster")?;
             print(if json { pretty(&body)? } else { text(Topic::Cluster, body)? })

@@ -5,6 +5,7 @@ mod args;
 mod capture;
 mod check;
 mod cluster;
+mod cluster_recovery;
 mod contracts;
 mod control;
 mod doctor;

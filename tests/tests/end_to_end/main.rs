@@ -6,6 +6,7 @@ mod attack;
 mod bridge;
 mod capture;
 mod cluster;
+mod cluster_operations;
 mod cni;
 mod cni_hosts;
 mod cni_specification;

@@ -1,6 +1,8 @@
 //! Runs the `console` blocks of `docs/tutorial.md` on two hosts, and compares the output that the
 //! page shows. The package is replaced by heddle's binary and a stand-in for `systemctl`.
 
+use std::array::from_fn;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use perf::lab::Cancel;
@@ -9,6 +11,9 @@ use tempfile::TempDir;
 use tests::{Machine, Turn, eventually};
 
 const PAGE: &str = include_str!("../../../docs/tutorial.md");
+
+/// The last letters of the host names.
+const LETTERS: &str = "abcde";
 
 /// For a change to reach the other host.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,18 +30,25 @@ END
     chmod +x /usr/local/bin/systemctl
 "#;
 
-/// The page's two hosts, and their router at 192.0.2.1.
-pub(super) struct Site {
-    pub(super) hosts: [Machine; 2],
+/// `host-a` at 192.0.2.11, `host-b` at 192.0.2.12 and so on, and their router at 192.0.2.1.
+pub(super) struct Site<const N: usize = 2> {
+    pub(super) hosts: [Machine; N],
     pub(super) router: Container,
-    _namespaces: [Container; 2],
-    _disks: TempDir,
+    namespaces: [Container; N],
+    disks: TempDir,
     _lab: Lab,
     _turn: Turn,
 }
 
 impl Site {
+    /// The page's two hosts.
     pub(super) fn boot() -> Self {
+        Self::boot_all()
+    }
+}
+
+impl<const N: usize> Site<N> {
+    pub(super) fn boot_all() -> Self {
         let turn = Turn::take();
         let (lab, disks) = (Lab::new(Cancel::new()).unwrap(), tempfile::tempdir().unwrap());
         let router = lab.container("router").unwrap();
@@ -47,8 +59,10 @@ impl Site {
             netlink.set_up(index).map(|()| index)
         });
         let bridge = bridge.unwrap();
-        let namespaces = ["host-a", "host-b"].map(|name| lab.container(name).unwrap());
-        let hosts = [0, 1].map(|number| {
+        let namespaces: [_; N] = from_fn(|number| {
+            lab.container(&format!("host-{}", &LETTERS[number..=number])).unwrap()
+        });
+        let hosts = from_fn(|number| {
             let own = &namespaces[number];
             let connected = router.netlink(|netlink| {
                 netlink.add_veth(own.name(), "eth0", 1, Some(own.netns()))?;
@@ -65,7 +79,12 @@ impl Site {
             ));
             host
         });
-        Self { hosts, router, _namespaces: namespaces, _disks: disks, _lab: lab, _turn: turn }
+        Self { hosts, router, namespaces, disks, _lab: lab, _turn: turn }
+    }
+
+    /// The directory with a host's `etc`, `lib` and `log`.
+    pub(super) fn disk(&self, host: usize) -> PathBuf {
+        self.disks.path().join(self.namespaces[host].name())
     }
 
     /// Runs the `console` blocks under a heading. Returns the number of commands in each block.
@@ -83,7 +102,7 @@ impl Site {
 
     fn take(&self, step: &str, token: &mut String) {
         let (host, rest) = step.split_once("# ").expect("a prompt");
-        let host = &self.hosts[usize::from(host == "b")];
+        let host = &self.hosts[LETTERS.find(host).expect("a host")];
         let (line, expected) = rest.split_once('\n').unwrap_or((rest, ""));
         let line = line.replace("TOKEN", token);
         if !expected.is_empty() {

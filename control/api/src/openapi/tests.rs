@@ -86,6 +86,7 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("get", "/v1/cluster/pools", "", ""),
     ("post", "/v1/cluster/pools", "", r#"{"pools": [{"base": "10.64.0.0/10", "length": 24}]}"#),
     ("post", "/v1/cluster/rotate-keys", "", ""),
+    ("post", "/v1/cluster/backup", "", ""),
     ("post", "/v1/cluster/leave", "", r#"{"force": true}"#),
     ("post", "/v1/stop", "", r#"{"detach": false}"#),
 ];
@@ -95,6 +96,7 @@ const REFUSED: &[(&str, &str, &str, u16)] = &[
     ("post", "/v1/cluster/join", r#"{"token": "heddle", "manager": "127.0.0.68"}"#, 400),
     ("post", "/v1/cluster/appoint", r#"{"host": "x", "role": "worker"}"#, 409),
     ("post", "/v1/cluster/dismiss", r#"{"host": "x"}"#, 409),
+    ("post", "/v1/cluster/recover", "{}", 409),
     ("delete", "/v1/capture", "", 404),
     ("post", "/v1/upgrade", "{}", 409),
 ];

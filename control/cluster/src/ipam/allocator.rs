@@ -7,6 +7,7 @@
 
 mod limits;
 mod request;
+mod restore;
 mod usage;
 
 use std::collections::{BTreeMap, BTreeSet};

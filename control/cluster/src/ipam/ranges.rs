@@ -122,6 +122,14 @@ impl<Holder: Clone + PartialEq> RangeAllocator<Holder> {
         }
     }
 
+    /// Gives a range to a holder, and drops all blocks that overlap it.
+    pub(crate) fn seize(&mut self, range: Range, holder: Holder) {
+        while let Some((first, _)) = self.last_within(range) {
+            self.forget(first);
+        }
+        self.blocks.insert(range.0, Block { last: range.1, holder, rests_until: None });
+    }
+
     fn forget(&mut self, first: u128) {
         if let Some(Block { rests_until: Some(until), .. }) = self.blocks.remove(&first) {
             self.resting.remove(&(until, first));

@@ -12,11 +12,12 @@ use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
 use super::credentials::NodeCredentials;
+use super::maintenance::{Backup, MaintenanceError};
 use super::thread::{AdminCommand, AdminReply, Error};
 use crate::pki::certificate::der;
 use crate::pki::token::Token;
 use crate::rpc::failover::ask_any;
-use crate::rpc::paths::{CHANGE_PATH, ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH};
+use crate::rpc::paths::{BACKUP_PATH, CHANGE_PATH, ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH};
 use crate::rpc::transport::RpcError;
 use crate::state::Reply;
 use crate::state::members::Change;
@@ -50,6 +51,11 @@ impl AdminClient {
             }
         }
         Ok(AdminReply::Done)
+    }
+
+    /// The leader's state.
+    pub(crate) async fn backup(self) -> Result<Backup, MaintenanceError> {
+        Ok(self.ask(BACKUP_PATH, &()).await.map_err(Error::from)?)
     }
 
     /// The token by which a host gets a role.

@@ -8,12 +8,21 @@ use std::{fs, io};
 
 use base::clock::since_epoch;
 use base::files::write_private;
+use base::tls::TlsEndpoint;
 use config::Seed;
+use keys::Identity;
 use serde::{Deserialize, Serialize};
 
+use super::lifecycle::certified;
 use super::rpc_handler::Admission;
+use super::status::{PROBE_TIMEOUT, Prober};
+use super::thread::Error;
+use crate::pki::certificate::der;
+use crate::pki::trust::ClusterTrust;
 use crate::raft::view::View;
+use crate::rpc::transport::PROTOCOL;
 use crate::state::members::Member;
+use crate::state::recovery::Epoch;
 use crate::{HostId, Role};
 
 /// Its name in the state directory.
@@ -38,14 +47,21 @@ pub(crate) struct NodeCredentials {
     /// Which start of this host it is, of numbers that rise.
     #[serde(default)]
     pub(crate) start: u64,
+    /// The newest epoch that this host has followed.
+    #[serde(default)]
+    pub(crate) epoch: Epoch,
+    /// A revision that a member has and this manager's Raft log lacks, if the log was rolled back.
+    #[serde(default)]
+    pub(crate) lost_revision: Option<u64>,
 }
 
 impl NodeCredentials {
     /// Of a host that has just been admitted.
     pub(crate) fn new(admission: Admission, listen: SocketAddr, sponsor: SocketAddr) -> Self {
-        let (seeds, view, start) = Default::default();
-        let admitted = admission.issued();
-        let mut card = Self { admission, admitted, listen, sponsor, seeds, view, start };
+        let (seeds, view, start, lost_revision) = Default::default();
+        let (admitted, epoch) = (admission.issued(), admission.epoch());
+        let mut card =
+            Self { admission, admitted, listen, sponsor, seeds, view, start, epoch, lost_revision };
         card.begin();
         card
     }
@@ -65,6 +81,15 @@ impl NodeCredentials {
         };
         let managers: Vec<_> = managers.map(address).collect();
         if managers.is_empty() { vec![self.sponsor] } else { managers }
+    }
+
+    /// The TLS endpoint that presents these credentials, with what they trust.
+    pub(crate) fn prober(&self, identity: &Identity) -> Result<Prober, Error> {
+        let side = TlsEndpoint::new(certified(&self.admission, identity)?, PROTOCOL);
+        let trust = ClusterTrust::from(der(&self.admission.authority)?);
+        trust.note_epoch(self.epoch);
+        trust.follow(&self.view);
+        Ok(Prober { side, trust, timeout: PROBE_TIMEOUT })
     }
 
     /// Reads it; `None` if this host belongs to no cluster.

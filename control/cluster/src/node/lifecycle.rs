@@ -1,61 +1,60 @@
-//! The lifecycle of this host's membership, on the cluster thread: init, join, role changes,
-//! certificate renewal and leave. It owns the RPC server, the session with the managers, record
+//! The lifecycle of this host's membership, on the cluster thread: init, join and
+//! leave. It owns the RPC server, the session with the managers, record
 //! sync, gossip and, on a manager, Raft.
+
+mod manager_role;
+mod renewal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
-use base::clock::since_epoch;
 use base::service_thread::ServiceThread;
 use base::tls::TlsEndpoint;
 use config::{Seed, resolve_seeds};
 use keys::Identity;
-use rustls::client::ClientConfig;
-use rustls::pki_types::CertificateDer;
-use rustls::sign::CertifiedKey;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::admin_client::{AdminClient, secret};
 use super::credentials::NodeCredentials;
+use super::duplicate::DuplicateCheck;
 use super::gossip_transport::{self, GossipConfig};
 use super::record_sync::{SyncTasks, tell};
+use super::recovery::Membership;
 use super::rpc_handler::{Admission, ClusterRpcHandler, JoinRequest};
 use super::session::{ManagerSession, NodeInfoReporter};
+use super::status::{LocalStatus, Prober};
 use super::thread::{Error, NodeInfo};
 use crate::gossip::{self, Liveness};
 use crate::ipam::allocator::AllocRequest;
 use crate::ipam_client::client::{AllocClient, GrantSender, RpcAllocTransport};
 use crate::ipam_client::grants::GrantStore;
-use crate::pki::certificate::{Authority, HostClaims, LIFETIME, MAX_CLOCK_SKEW, der};
+use crate::pki::certificate::{Authority, HostClaims};
 use crate::pki::token::Token;
 use crate::pki::verifiers::{AcceptAnyClient, CaVerifier, TokenVerifier};
-use crate::raft::manager::{self, Manager};
-use crate::raft::transport::RaftTransport;
+use crate::raft::manager::Manager;
 use crate::raft::view::View;
 use crate::records::relays::{RELAY_THRESHOLD, sources};
 use crate::records::replica::ReplicaStore;
-use crate::records::signed_set::RecordSigner;
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::client::RpcClient;
-use crate::rpc::failover::{ask_any, ask_for};
-use crate::rpc::paths::{JOIN_PATH, RENEW_PATH};
+use crate::rpc::failover::{FAILOVER_DELAY, ask_for};
+use crate::rpc::paths::JOIN_PATH;
 use crate::rpc::server::serve;
 use crate::rpc::transport::PROTOCOL;
 use crate::state::members::{Change, Member};
 use crate::state::network_members::NetworkPeers;
+use crate::state::recovery::Epoch;
 use crate::state::version::VERSION;
 use crate::{HostId, Role};
 
-/// The interval between attempts to renew the certificate.
-const RENEW_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+pub(crate) use renewal::{certified, self_signed_certificate};
 
 /// An event from one of the membership's tasks.
 #[derive(Debug)]
@@ -74,6 +73,10 @@ pub(crate) enum NodeEvent {
     Renewed(Admission),
     /// That this host is no member any more.
     Dismissed,
+    /// That another host with this one's identity is running at an address.
+    Duplicate(SocketAddr),
+    /// That the managers of a new epoch have replaced this host's grants.
+    Reviewed,
 }
 
 /// This host as a cluster member. Dropping it stops its tasks.
@@ -83,7 +86,8 @@ pub(crate) struct LocalNode {
     is_news: bool,
     identity: Identity,
     directory: PathBuf,
-    side: TlsEndpoint,
+    /// This host's TLS endpoint, and what it trusts.
+    prober: Prober,
     heard: (UnboundedSender<NodeEvent>, UnboundedReceiver<NodeEvent>),
     /// What this host is by now, if it has said so since it started, and who tells managers.
     own: Option<NodeInfo>,
@@ -92,7 +96,8 @@ pub(crate) struct LocalNode {
     /// Who listens to managers.
     follower: JoinSet<()>,
     /// Who asks them.
-    _supplier: JoinSet<()>,
+    supplier: JoinSet<()>,
+    book: Rc<GrantStore>,
     asks: UnboundedSender<(AllocRequest, GrantSender)>,
     /// Who listens to other hosts.
     listeners: SyncTasks,
@@ -110,8 +115,12 @@ pub(crate) struct LocalNode {
     managing: JoinSet<()>,
     /// Who asks for another certificate.
     renewing: JoinSet<()>,
-    /// Whether people know why this host does not do its part.
-    is_warned: bool,
+    /// When a new certificate last showed that this host's clock disagrees with the leader's.
+    wrong_clock: Option<Instant>,
+    /// A manager of a new epoch, until this host has a view of that epoch.
+    announced: Option<SocketAddr>,
+    /// Why this host does not do its part.
+    problem: Option<String>,
 }
 
 impl LocalNode {
@@ -121,38 +130,36 @@ impl LocalNode {
         (identity, directory): (Identity, PathBuf),
         (board, book): (Rc<LocalRecordsWatch>, Rc<GrantStore>),
     ) -> Result<Self, Error> {
-        let certified = certified(&card.admission, &identity)?;
-        let pen = RecordSigner::new(card.admission.certificate.clone(), &certified)?;
-        let side = TlsEndpoint::new(certified, PROTOCOL);
-        let authority = der(&card.admission.authority)?;
+        let prober = card.prober(&identity)?;
+        let trust = prober.trust.clone();
         let client =
-            side.client(Arc::new(CaVerifier { authority: authority.clone(), host: None }))?;
+            prober.side.client(Arc::new(CaVerifier { trust: trust.clone(), host: None }))?;
         let managers = watch::Sender::new(card.managers());
-        let way = RpcAllocTransport { client: Arc::clone(&client), at: managers.subscribe() };
         let seeds = watch::Sender::new(card.seeds.clone());
         let contact = ManagerSession { client, managers, seeds };
-        let ((asks, asked), mut supplier) = (unbounded_channel(), JoinSet::new());
-        let supply = AllocClient::new(way, (book, Rc::clone(&board)), asked);
-        supplier.spawn_local(supply.run(card.admission.host));
-        let host = card.admission.host;
-        let library = Rc::new(ReplicaStore::new(host, authority.clone(), pen, card.start));
-        let office = Rc::new(ClusterRpcHandler::new(authority, Rc::clone(&library)));
+        let pen = renewal::signer(&card.admission, &identity)?;
+        let library = Rc::new(ReplicaStore::new(card.admission.host, trust, pen, card.start));
+        let local = LocalStatus::new(identity.fingerprint(), card.start, Rc::clone(&book));
+        let office = Rc::new(ClusterRpcHandler::new(prober.clone(), Rc::clone(&library), local));
+        let duplicates = DuplicateCheck::new(prober.clone(), &card, &identity);
         let heard = unbounded_channel();
         let listeners = SyncTasks::new(Rc::clone(&board), Rc::clone(&library), heard.0.clone());
+        let teller = NodeInfoReporter::new(duplicates, heard.0.clone());
         let view = card.view.clone();
         let mut member = Self {
             card,
             is_news: true,
             identity,
             directory,
-            side,
+            prober,
             heard,
             own: None,
-            teller: NodeInfoReporter::default(),
+            teller,
             contact,
             follower: JoinSet::new(),
-            _supplier: supplier,
-            asks,
+            supplier: JoinSet::new(),
+            book,
+            asks: unbounded_channel().0,
             listeners,
             alive: BTreeSet::new(),
             dead: BTreeSet::new(),
@@ -163,8 +170,11 @@ impl LocalNode {
             serving: JoinSet::new(),
             managing: JoinSet::new(),
             renewing: JoinSet::new(),
-            is_warned: false,
+            wrong_clock: None,
+            announced: None,
+            problem: None,
         };
+        member.start_supplier();
         member.learn(view)?;
         member.follow_managers();
         Ok(member)
@@ -178,13 +188,8 @@ impl LocalNode {
     ) -> Result<Self, Error> {
         let authority = Authority::new()?;
         let (host, role) = (HostId(1), Role::Manager);
-        let certificate = authority.issue(
-            self_signed_certificate(&identity),
-            HostClaims { host, role },
-            since_epoch(),
-        )?;
-        let admission =
-            Admission { host, role, authority: authority.certificate.clone(), certificate };
+        let (shown, claims) = (self_signed_certificate(&identity), HostClaims { host, role });
+        let admission = Admission::new(&authority, Epoch::default(), shown, claims)?;
         let card = NodeCredentials::new(admission, own.listen, own.listen);
         let mut founder = Self::new(card, (identity, directory), (board, book))?;
         founder.listen().await?;
@@ -239,6 +244,9 @@ impl LocalNode {
         self.office.know(view.members.iter().map(|(host, m)| (*host, m.address)).collect());
         let others = self.library.follow(view.present.clone(), view.stays.clone());
         tell(&self.library, others, &self.heard.0);
+        self.prober.trust.follow(&view);
+        self.office.local.view.replace(view.clone());
+        self.announced.take_if(|_| view.revision >= self.prober.trust.epoch().first_index());
         self.card.view = view;
         self.is_news = true;
         let hosts = self.others();
@@ -258,7 +266,7 @@ impl LocalNode {
         let (mut managers, others) = (self.card.managers(), self.others());
         let alive: Vec<_> = self.alive.iter().filter_map(|host| others.get(host)).collect();
         managers.sort_by_key(|at| *at != self.card.listen && !alive.contains(&at));
-        managers
+        self.announced.into_iter().chain(managers).collect()
     }
 
     /// Takes up whether another host answers. Whatever was said to it before may never be answered.
@@ -297,9 +305,9 @@ impl LocalNode {
         let present = self.present(&addresses);
         let wanted = sources(self.card.admission.host, &present, &self.dead, RELAY_THRESHOLD);
         let at = wanted.into_iter().map(|(host, wanted)| (host, (addresses[&host], wanted)));
-        let (side, authority) = (self.side.clone(), der(&self.card.admission.authority)?);
+        let Prober { side, trust, .. } = &self.prober;
         self.listeners.attend(at.collect(), |host, address| {
-            let trusted = CaVerifier { authority: authority.clone(), host: Some(host) };
+            let trusted = CaVerifier { trust: trust.clone(), host: Some(host) };
             Ok(RpcClient::new(address, side.client(Arc::new(trusted))?))
         })
     }
@@ -318,19 +326,19 @@ impl LocalNode {
 
     /// Looks after what has changed.
     pub(crate) async fn tend(&mut self) {
+        self.follow_epoch().await;
         let done = async {
             self.listen().await?;
             let own = self.card.view.members.get(&self.card.admission.host);
             self.teller.see_to(&self.contact, self.own.as_ref(), own);
-            self.follow_role().await
+            self.follow_role().await?;
+            self.renew_if_due()
         };
-        if let Err(error) = done.await {
-            if !std::mem::replace(&mut self.is_warned, true) {
-                tracing::error!(%error, "this host cannot perform its cluster role; retrying");
-            }
-        } else {
-            self.is_warned = false;
+        let problem = done.await.err().map(|error| error.to_string());
+        if let Some(error) = problem.as_ref().filter(|_| self.problem.is_none()) {
+            tracing::error!(%error, "this host cannot perform its cluster role; retrying");
         }
+        self.problem = problem;
         if self.is_news {
             match self.store() {
                 Ok(()) => self.is_news = false,
@@ -350,26 +358,52 @@ impl LocalNode {
         if self.is_manager() || view.keeping.contains(&host) {
             return Err(Error::Deciding);
         }
-        self.envoy()?.change(Change::Dismiss(host)).await
+        self.envoy().change(Change::Dismiss(host)).await
     }
 
     /// Forgets that this host was a member. Another membership can begin then.
-    pub(crate) async fn end(mut self) {
-        self.resign();
-        // With this, the port is free.
-        self.serving.shutdown().await;
-        if let Err(error) = NodeCredentials::remove(&self.directory) {
-            tracing::error!(%error,
-                "cannot delete the cluster credentials; after a restart this host will act as a \
-                 member again");
-        }
+    pub(crate) async fn end(self) {
+        let directory = self.directory.clone();
+        self.stop().await;
+        forget(&directory);
     }
 
-    /// Is no manager any more.
-    fn resign(&mut self) {
-        self.office.appoint(None);
-        self.managing.abort_all();
-        Manager::forget(&self.directory);
+    /// Stops all tasks and frees the port. This host stays a member.
+    pub(crate) async fn stop(mut self) -> NodeCredentials {
+        self.stop_raft().await;
+        self.serving.shutdown().await;
+        self.card
+    }
+
+    /// What a recovery keeps of this membership.
+    pub(crate) fn membership(&self) -> Membership<'_> {
+        Membership { card: &self.card, status: &self.office.local }
+    }
+
+    fn start_supplier(&mut self) {
+        let (client, at) = (Arc::clone(&self.contact.client), self.contact.managers.subscribe());
+        let (asks, asked) = unbounded_channel();
+        let papers = (Rc::clone(&self.book), Rc::clone(&self.board));
+        let supply = AllocClient::new(RpcAllocTransport { client, at }, papers, asked);
+        (self.asks, self.supplier) = (asks, JoinSet::new());
+        self.supplier.spawn_local(supply.run(self.card.admission.host));
+    }
+
+    /// Gets this host's grants again and reports its networks, since a recovery may have missed both.
+    fn review_grants(&mut self) {
+        self.start_supplier();
+        let (asks, told) = (self.asks.clone(), self.heard.0.clone());
+        self.supplier.spawn_local(async move {
+            loop {
+                let (answered, answer) = oneshot::channel();
+                let _ = asks.send((AllocRequest::Review, answered));
+                if !matches!(answer.await, Ok(Err(_))) {
+                    break;
+                }
+                sleep(FAILOVER_DELAY).await;
+            }
+            let _ = told.send(NodeEvent::Reviewed);
+        });
     }
 
     fn store(&self) -> Result<(), Error> {
@@ -382,68 +416,6 @@ impl LocalNode {
         let NodeCredentials { admission, view, .. } = &self.card;
         let known = view.members.get(&admission.host);
         known.map_or(admission.role, |member| member.role) == Role::Manager
-    }
-
-    /// Does what its role is, and has a certificate that is good and says so.
-    async fn follow_role(&mut self) -> Result<(), Error> {
-        let role = if self.is_manager() { Role::Manager } else { Role::Worker };
-        // Others count on a manager until they have agreed to do without it.
-        let is_needed = self.card.view.keeping.contains(&self.card.admission.host);
-        match self.office.manager() {
-            None if role == Role::Manager || is_needed => _ = self.manage().await?,
-            Some(_) if role == Role::Worker && !is_needed => self.resign(),
-            Some(manager) => {
-                if let Some(failure) = manager.failure() {
-                    self.office.appoint(None);
-                    self.managing.abort_all();
-                    return Err(manager::Error::from(Box::new(failure)).into());
-                }
-            }
-            None => {}
-        }
-        let (now, admitted) = (since_epoch(), self.card.admitted);
-        // One from a time when the clock was ahead is not good yet.
-        let is_old = now > admitted + LIFETIME / 2 || now + MAX_CLOCK_SKEW < admitted;
-        if is_old || (role != self.card.admission.role && (role == Role::Manager || !is_needed)) {
-            self.renew()?;
-        }
-        Ok(())
-    }
-
-    /// Gets another certificate. A manager issues its own; others ask for it, and are heard later.
-    fn renew(&mut self) -> Result<(), Error> {
-        let host = self.card.admission.host;
-        let issue =
-            |manager: Manager| manager.issue(self_signed_certificate(&self.identity), host).ok();
-        let issued = self.office.manager().and_then(issue);
-        // One that has just started may not know yet what it is.
-        if let Some(admission) = issued.filter(|issued| issued.role == Role::Manager) {
-            return self.show(admission);
-        }
-        while self.renewing.try_join_next().is_some() {}
-        if self.renewing.is_empty() {
-            let (client, managers) = (self.client(None)?, self.contact.managers.subscribe());
-            let told = self.heard.0.clone();
-            self.renewing.spawn_local(async move {
-                match ask_any(&client, &managers, RENEW_PATH, &()).await {
-                    Ok(admission) => _ = told.send(NodeEvent::Renewed(admission)),
-                    Err(error) => tracing::warn!(%error, "cannot renew the cluster certificate"),
-                }
-                sleep(RENEW_RETRY_INTERVAL).await;
-            });
-        }
-        Ok(())
-    }
-
-    /// Shows another certificate from now on.
-    pub(crate) fn show(&mut self, admission: Admission) -> Result<(), Error> {
-        let certified = certified(&admission, &self.identity)?;
-        self.library.seal_by(RecordSigner::new(admission.certificate.clone(), &certified)?);
-        self.side.show(certified);
-        self.card =
-            NodeCredentials { admitted: admission.issued(), admission, ..self.card.clone() };
-        self.is_news = true;
-        Ok(())
     }
 
     /// Takes up what this host is by now, and where people say that managers are.
@@ -476,7 +448,7 @@ impl LocalNode {
     async fn listen(&mut self) -> Result<(), Error> {
         if self.serving.is_empty() {
             let (listener, socket) = listener(self.card.listen).await?;
-            let tls = self.side.server(Arc::new(AcceptAnyClient))?;
+            let tls = self.prober.side.server(Arc::new(AcceptAnyClient))?;
             self.serving.spawn_local(serve(listener, tls, Rc::clone(&self.office)));
             let pulse =
                 gossip_transport::start(self.card.admission.host, socket, self.heard.0.clone());
@@ -487,32 +459,13 @@ impl LocalNode {
         Ok(())
     }
 
-    /// Begins to do a manager's part.
-    async fn manage(&mut self) -> Result<Manager, Error> {
-        let host = self.card.admission.host;
-        let decides = self.card.view.deciding.contains(&host);
-        let (side, authority) = (self.side.clone(), der(&self.card.admission.authority)?);
-        let client = move |host| {
-            let trusted = CaVerifier { authority: authority.clone(), host: Some(host) };
-            side.client(Arc::new(trusted)).ok()
-        };
-        let wires = RaftTransport { client: Rc::new(client), places: self.office.places() };
-        let manager = Manager::open(host, &self.directory, wires.clone(), decides).await?;
-        self.office.appoint(Some(manager.clone()));
-        let pre_vote = move |to, address, poll| wires.clone().pre_vote(to, address, poll);
-        self.managing.spawn_local(manager.clone().keep_leader(pre_vote));
-        self.managing.spawn_local(manager.clone().tend());
-        self.managing.spawn_local(manager.clone().turn_keys());
-        Ok(manager)
-    }
-
     /// Somebody who has managers do something for this host.
-    pub(crate) fn envoy(&self) -> Result<AdminClient, Error> {
-        Ok(AdminClient {
+    pub(crate) fn envoy(&self) -> AdminClient {
+        AdminClient {
             card: self.card.clone(),
             managers: self.contact.managers.subscribe(),
-            client: self.client(None)?,
-        })
+            client: Arc::clone(&self.contact.client),
+        }
     }
 
     /// Asks the managers for something that is handed out once.
@@ -520,28 +473,19 @@ impl LocalNode {
         // As long as this host is a member, somebody takes it.
         let _ = self.asks.send((ask, answered));
     }
+}
 
-    /// For connections to this host, or to any manager.
-    fn client(&self, host: Option<HostId>) -> Result<Arc<ClientConfig>, Error> {
-        let authority = der(&self.card.admission.authority)?;
-        Ok(self.side.client(Arc::new(CaVerifier { authority, host }))?)
+/// Deletes the credentials and the Raft log in a state directory.
+pub(crate) fn forget(directory: &Path) {
+    Manager::forget(directory);
+    if let Err(error) = NodeCredentials::remove(directory) {
+        tracing::error!(%error,
+            "cannot delete the cluster credentials; after a restart this host will act as a member \
+             again");
     }
 }
 
 async fn listener(at: SocketAddr) -> Result<(TcpListener, UdpSocket), Error> {
     let both = async { Ok((TcpListener::bind(at).await?, UdpSocket::bind(at).await?)) };
     both.await.map_err(|error| Error::Port(at, error))
-}
-
-/// What this host shows of itself before it belongs to a cluster.
-pub(crate) fn self_signed_certificate(identity: &Identity) -> &CertificateDer<'static> {
-    &identity.certified.cert[0]
-}
-
-/// The cluster's certificate for this host, with the key of its own one.
-pub(crate) fn certified(admission: &Admission, identity: &Identity) -> Result<CertifiedKey, Error> {
-    let chain = vec![der(&admission.certificate)?, der(&admission.authority)?];
-    let certified = CertifiedKey::new(chain, Arc::clone(&identity.certified.key));
-    certified.keys_match()?;
-    Ok(certified)
 }

@@ -2,9 +2,14 @@
 
 pub(crate) mod admin_client;
 pub(crate) mod credentials;
+pub(crate) mod duplicate;
 pub(crate) mod gossip_transport;
 pub(crate) mod lifecycle;
+pub(crate) mod maintenance;
 pub(crate) mod record_sync;
+pub(crate) mod recovery;
+pub(crate) mod rollback;
 pub(crate) mod rpc_handler;
 pub(crate) mod session;
+pub(crate) mod status;
 pub(crate) mod thread;

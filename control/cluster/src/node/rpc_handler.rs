@@ -1,7 +1,7 @@
 //! The handler of cluster RPCs, on the cluster thread: paths, authorization and dispatch. Every
 //! member serves records; only managers serve the other requests.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -13,24 +13,35 @@ use config::Peer;
 use keys::identity::fingerprint;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
 use tokio::time::timeout;
 
-use crate::pki::certificate::{HostClaims, der, issued};
+use super::duplicate;
+use super::maintenance::Backup;
+use super::rollback::RollbackDetector;
+use super::status::{LocalStatus, Prober, Status, StatusRequest};
+use crate::pki::certificate::{self, Authority, HostClaims, der, epoch_of, issued};
+use crate::pki::trust::{Authenticated, ClusterTrust};
 use crate::raft::manager::Manager;
 use crate::raft::transport::HostAddresses;
+use crate::raft::view::Revision;
 use crate::records::replica::ReplicaStore;
 use crate::rpc::paths::{
-    ALLOCATE_PATH, CHANGE_PATH, JOIN_PATH, NODE_INFO_PATH, RECORDS_PATH, RENEW_PATH,
-    ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH, VIEW_PATH,
+    ALLOCATE_PATH, BACKUP_PATH, CHANGE_PATH, HOLDINGS_PATH, JOIN_PATH, KNOWN_VIEW_PATH,
+    NODE_INFO_PATH, RECORDS_PATH, RENEW_PATH, ROTATE_KEYS_PATH, SECRET_PATH, STATUS_PATH,
+    USAGE_PATH, VIEW_PATH,
 };
 use crate::rpc::server::{Caller, RpcHandler};
 use crate::rpc::transport::RpcError;
 use crate::state::members::{Change, Member, default_version};
+use crate::state::recovery::Epoch;
 use crate::state::{RaftOperation, Reply, Request};
 use crate::{HostId, Role};
 
 /// How long a poll for the view waits before it returns nothing.
 pub(crate) const VIEW_POLL_TIMEOUT: Duration = Duration::from_secs(25);
+/// How long a leader has to confirm its quorum for a status request.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What a joining host sends: the token's secret, and its name, addresses and version.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -55,6 +66,23 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
+    /// Issues a certificate for the key of `shown`.
+    pub(crate) fn new(
+        authority: &Authority,
+        epoch: Epoch,
+        shown: &CertificateDer<'_>,
+        claims: HostClaims,
+    ) -> Result<Self, certificate::Error> {
+        let certificate = authority.issue_in(epoch, shown, claims, since_epoch())?;
+        let HostClaims { host, role } = claims;
+        Ok(Self { host, role, authority: authority.certificate.clone(), certificate })
+    }
+
+    /// The epoch in which it was given.
+    pub(crate) fn epoch(&self) -> Epoch {
+        der(&self.certificate).map(|certificate| epoch_of(&certificate)).unwrap_or_default()
+    }
+
     /// When it was given, since 1970. One that can't be read is as old as can be.
     pub(crate) fn issued(&self) -> Duration {
         let read = || issued(&der(&self.certificate).ok()?, &der(&self.authority).ok()?);
@@ -64,8 +92,11 @@ impl Admission {
 
 /// Serves the requests of other hosts.
 pub(crate) struct ClusterRpcHandler {
-    /// The authority's certificate.
-    authority: CertificateDer<'static>,
+    prober: Prober,
+    /// Closes the connections that were authenticated before.
+    revocation: Notify,
+    pub(crate) local: LocalStatus,
+    pub(crate) rollback: RollbackDetector,
     /// What hosts say of themselves.
     library: Rc<ReplicaStore>,
     /// Those who may hear it, and where they are, as managers say.
@@ -73,12 +104,19 @@ pub(crate) struct ClusterRpcHandler {
     places: HostAddresses,
     /// This host's part among the managers, if it has one.
     manager: RefCell<Option<Manager>>,
+    /// The epoch of that manager's log.
+    epoch: Cell<Epoch>,
 }
 
 impl ClusterRpcHandler {
-    pub(crate) fn new(authority: CertificateDer<'static>, library: Rc<ReplicaStore>) -> Self {
-        let (members, places, manager) = Default::default();
-        Self { authority, library, members, places, manager }
+    pub(crate) fn new(prober: Prober, library: Rc<ReplicaStore>, local: LocalStatus) -> Self {
+        let (revocation, rollback, members, places, manager, epoch) = Default::default();
+        Self { prober, revocation, local, rollback, library, members, places, manager, epoch }
+    }
+
+    /// Closes all connections of members.
+    pub(crate) fn revoke(&self) {
+        self.revocation.notify_waiters();
     }
 
     /// Answers these hosts, and no others.
@@ -94,20 +132,66 @@ impl ClusterRpcHandler {
         Rc::clone(&self.places)
     }
 
-    /// Answers as a manager, or no longer does.
-    pub(crate) fn appoint(&self, manager: Option<Manager>) {
-        self.manager.replace(manager);
+    /// Answers as a manager of an epoch.
+    pub(crate) fn appoint(&self, manager: Manager, epoch: Epoch) {
+        self.manager.replace(Some(manager));
+        self.epoch.set(epoch);
+        self.rollback.arm();
+    }
+
+    /// No longer answers as a manager.
+    pub(crate) fn dismiss(&self) -> Option<Manager> {
+        self.manager.take()
     }
 
     /// What this host does as a manager, if it is one.
     pub(crate) fn manager(&self) -> Option<Manager> {
         self.manager.borrow().clone()
     }
+
+    /// The same, unless its log is known to be superseded or rolled back.
+    fn serving_manager(&self) -> Option<Manager> {
+        let is_current = self.epoch.get() == self.prober.trust.epoch();
+        self.manager().filter(|_| is_current && self.rollback.lost_revision().is_none())
+    }
+
+    /// Answers a request about this host itself; `None` for other requests.
+    async fn report(
+        &self,
+        (caller, peer): (&Caller, Authenticated),
+        path: &str,
+        body: &[u8],
+    ) -> Result<Option<Vec<u8>>, RpcError> {
+        let is_manager = peer.claims.role == Role::Manager;
+        Ok(Some(match path {
+            STATUS_PATH => {
+                let StatusRequest { manager, confirms_quorum } = serde_json::from_slice(body)?;
+                if manager.is_some() && is_manager && peer.epoch == self.prober.trust.epoch() {
+                    self.local.announced.set(manager);
+                }
+                let has_quorum = match self.serving_manager().filter(|_| confirms_quorum) {
+                    Some(manager) => {
+                        matches!(timeout(QUORUM_TIMEOUT, manager.catch_up()).await, Ok(Ok(())))
+                    }
+                    None => false,
+                };
+                encode_response(&self.local.status(&self.prober.trust, caller.address, has_quorum))?
+            }
+            KNOWN_VIEW_PATH if is_manager => encode_response(&*self.local.view.borrow())?,
+            HOLDINGS_PATH if is_manager => encode_response(&self.local.holdings())?,
+            _ => return Ok(None),
+        }))
+    }
 }
 
 impl Manager {
     /// Takes a host in that knows a secret.
-    async fn admit(&self, caller: &Caller, who: JoinRequest) -> Result<Admission, RpcError> {
+    async fn admit(
+        &self,
+        caller: &Caller,
+        who: JoinRequest,
+        prober: &Prober,
+    ) -> Result<Admission, RpcError> {
         let role = self.machine().state().roster.role_for(&who.secret);
         let role = role.ok_or_else(|| {
             let sentence =
@@ -126,6 +210,15 @@ impl Manager {
                  `heddle cluster rm` on another manager first"
             );
             return Err(RpcError::Refused(sentence));
+        }
+        let registered = known.and_then(|host| {
+            Some((host, self.machine().state().roster.members().get(&host)?.address))
+        });
+        if let Some(original) = registered.filter(|(_, at)| *at != address) {
+            let request = StatusRequest::default();
+            if prober.ask::<Status>(original, STATUS_PATH, &request).await.is_ok() {
+                return Err(RpcError::Refused(duplicate::explanation(original.1)));
+            }
         }
         let host = self.change(Change::Admit(member)).await?;
         self.issue(&caller.certificate, host)
@@ -153,10 +246,9 @@ impl Manager {
         let authority = state.roster.authority();
         let authority = authority
             .ok_or_else(|| RpcError::Refused("the cluster is not initialized yet".to_owned()))?;
-        let pass = HostClaims { host, role };
-        let issued = authority.issue(shown, pass, since_epoch());
-        let certificate = issued.map_err(|error| RpcError::Refused(error.to_string()))?;
-        Ok(Admission { host, role, authority: authority.certificate.clone(), certificate })
+        let issued =
+            Admission::new(authority, state.roster.epoch, shown, HostClaims { host, role });
+        issued.map_err(|error| RpcError::Refused(error.to_string()))
     }
 
     /// Refuses to do without the only one who decides: others may be managers, and not be able to do it yet.
@@ -174,26 +266,37 @@ impl Manager {
     }
 
     /// Answers a request that only managers answer.
-    async fn serve(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError> {
+    async fn serve(
+        &self,
+        handler: &ClusterRpcHandler,
+        caller: &Caller,
+        path: &str,
+        body: &[u8],
+    ) -> Result<Vec<u8>, RpcError> {
         // What was agreed on counts, and not what this manager has heard of it.
         if path == JOIN_PATH
-            || caller.pass.is_some()
-                && [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH].contains(&path)
+            || caller.peer.is_ok()
+                && [RENEW_PATH, SECRET_PATH, CHANGE_PATH, USAGE_PATH, BACKUP_PATH].contains(&path)
         {
             self.catch_up().await?;
         }
         if path == JOIN_PATH {
-            return encode_response(&self.admit(caller, serde_json::from_slice(body)?).await?);
+            let request = serde_json::from_slice(body)?;
+            return encode_response(&self.admit(caller, request, &handler.prober).await?);
         }
         let refused = |why: &str| Err(RpcError::Refused(why.to_owned()));
-        let Some(HostClaims { host, role }) = caller.pass else {
-            return refused("only cluster members may make this request");
+        let Authenticated { claims: HostClaims { host, role }, epoch } = match &caller.peer {
+            Ok(peer) => *peer,
+            Err(why) => {
+                return refused(&format!("only cluster members may make this request: {why}"));
+            }
         };
         // A manager is told when the others no longer need it to decide that.
         if self.machine().state().roster.was_dismissed(host) && !self.counts_on(host) {
             return Err(RpcError::Dismissed);
         }
         if role == Role::Manager
+            && epoch == handler.epoch.get()
             && let Some(answer) = self.hear(path, body).await
         {
             return answer;
@@ -203,7 +306,9 @@ impl Manager {
         let Some(role) = known else { return refused(&unknown(host)) };
         match path {
             VIEW_PATH => {
-                let next = self.machine().next(host, serde_json::from_slice(body)?);
+                let known: Revision = serde_json::from_slice(body)?;
+                handler.rollback.check(self, known.general).await?;
+                let next = self.machine().next(host, known);
                 encode_response(&timeout(VIEW_POLL_TIMEOUT, next).await.ok())
             }
             USAGE_PATH => encode_response(&self.machine().state().allocations.usage()),
@@ -239,6 +344,10 @@ impl Manager {
                 refused("only managers may rotate the cluster's keys")
             }
             ROTATE_KEYS_PATH => encode_response(&self.turn(true).await?),
+            BACKUP_PATH if role != Role::Manager => {
+                refused("only managers may back up the cluster")
+            }
+            BACKUP_PATH => encode_response(&Backup::of(&self.machine().state())?),
             SECRET_PATH if role != Role::Manager => {
                 refused("only managers may read the cluster's join tokens")
             }
@@ -252,8 +361,12 @@ impl Manager {
 }
 
 impl RpcHandler for ClusterRpcHandler {
-    fn pass(&self, shown: &CertificateDer<'_>) -> Option<HostClaims> {
-        HostClaims::of(shown, &self.authority, since_epoch()).ok()
+    fn trust(&self) -> &ClusterTrust {
+        &self.prober.trust
+    }
+
+    async fn revoked(&self) {
+        self.revocation.notified().await;
     }
 
     fn expects(&self, from: IpAddr) -> bool {
@@ -263,27 +376,32 @@ impl RpcHandler for ClusterRpcHandler {
     async fn answer(&self, caller: &Caller, path: &str, body: &[u8]) -> Result<Vec<u8>, RpcError> {
         if path == RECORDS_PATH {
             let is_known = |host: &HostId| self.members.borrow().contains_key(host);
-            let asker = caller.pass.map(|pass| pass.host).filter(is_known);
+            let asker = caller.claims().map(|claims| claims.host).filter(is_known);
             let stranger =
                 || RpcError::Refused("the caller is not a known cluster member".to_owned());
             let (asker, question) = (asker.ok_or_else(stranger)?, serde_json::from_slice(body)?);
             return encode_response(&self.library.answer(asker, &question).await);
         }
+        if let Ok(peer) = caller.peer
+            && let Some(report) = self.report((caller, peer), path, body).await?
+        {
+            return Ok(report);
+        }
         if path == NODE_INFO_PATH
-            && let Some(HostClaims { host, .. }) = caller.pass
+            && let Some(HostClaims { host, .. }) = caller.claims()
         {
             // Before managers agree on it: as long as they don't find each other, they can't.
             let Member { address, .. } = serde_json::from_slice(body)?;
             self.places.borrow_mut().insert(host, address);
         }
-        let Some(manager) = self.manager() else {
+        let Some(manager) = self.serving_manager() else {
             // Somebody who wants to join asks nobody else.
             let refused = || {
                 RpcError::Refused("the contacted host is not a manager of its cluster".to_owned())
             };
             return Err(if path == JOIN_PATH { refused() } else { RpcError::Elsewhere(None) });
         };
-        manager.serve(caller, path, body).await
+        manager.serve(self, caller, path, body).await
     }
 }
 
@@ -305,7 +423,6 @@ fn unknown(host: HostId) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::cell::Cell;
     use std::sync::Arc;
     use std::time::Instant;
 
@@ -320,8 +437,8 @@ mod tests {
 
     use super::*;
     use crate::fuzz::signer_for;
+    use crate::ipam_client::grants::GrantStore;
     use crate::node::lifecycle::{certified, self_signed_certificate};
-    use crate::pki::certificate::Authority;
     use crate::pki::verifiers::{AcceptAnyClient, CaVerifier};
     use crate::records::relays::{RELAY_THRESHOLD, RecordScope, Subscriptions};
     use crate::records::replica::sync_from;
@@ -387,7 +504,11 @@ mod tests {
             let host = HostId(1);
             let said = library(host);
             said.publish(own(100));
-            let office = Rc::new(ClusterRpcHandler::new(authority.clone(), Rc::clone(&said)));
+            let trust = ClusterTrust::from(authority);
+            let prober = Prober { side: side(host), trust: trust.clone(), timeout: IDLE };
+            let grants = Rc::new(GrantStore::open(directory.path().to_owned()).unwrap());
+            let local = LocalStatus::new(identity.fingerprint(), 1, grants);
+            let office = Rc::new(ClusterRpcHandler::new(prober, Rc::clone(&said), local));
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let at = listener.local_addr().unwrap();
             let others: Vec<_> = (2..).map(HostId).take(HOSTS).collect();
@@ -397,7 +518,7 @@ mod tests {
                 side(host).server(Arc::new(AcceptAnyClient)).unwrap(),
                 office,
             ));
-            let trusted = Arc::new(CaVerifier { authority, host: Some(host) });
+            let trusted = Arc::new(CaVerifier { trust, host: Some(host) });
             let (before, begun, heard) = (resident(), Instant::now(), Rc::new(Cell::new(0)));
             for other in others {
                 let client = side(other).client(Arc::<CaVerifier>::clone(&trusted)).unwrap();

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use super::duplicate::DuplicateCheck;
 use super::lifecycle::NodeEvent;
 use super::rpc_handler::VIEW_POLL_TIMEOUT;
 use super::thread::NodeInfo;
@@ -111,10 +112,17 @@ impl ManagerSession {
 
 /// Reports this host's address and protocol version for as long as the managers have different
 /// ones.
-#[derive(Default)]
-pub(crate) struct NodeInfoReporter(Option<(Member, JoinSet<()>)>);
+pub(crate) struct NodeInfoReporter {
+    duplicates: DuplicateCheck,
+    told: UnboundedSender<NodeEvent>,
+    running: Option<(Member, JoinSet<()>)>,
+}
 
 impl NodeInfoReporter {
+    pub(crate) fn new(duplicates: DuplicateCheck, told: UnboundedSender<NodeEvent>) -> Self {
+        Self { duplicates, told, running: None }
+    }
+
     /// Compares what this host says with what is known of it.
     pub(crate) fn see_to(
         &mut self,
@@ -127,10 +135,19 @@ impl NodeInfoReporter {
             Member { address, underlay, version: VERSION, ..known.clone() }
         });
         let news = news.filter(|news| Some(news) != known);
-        if news.as_ref() != self.0.as_ref().map(|(told, _)| told) {
-            self.0 = news.map(|own| {
-                let mut teller = JoinSet::new();
-                teller.spawn_local(tell(contact.clone(), own.clone()));
+        if news.as_ref() != self.running.as_ref().map(|(told, _)| told) {
+            self.running = news.map(|own| {
+                let registered = known.map(|known| known.address).filter(|at| *at != own.address);
+                let (duplicates, told) = (self.duplicates.clone(), self.told.clone());
+                let (report, mut teller) = (tell(contact.clone(), own.clone()), JoinSet::new());
+                teller.spawn_local(async move {
+                    match registered {
+                        Some(at) if duplicates.is_at(at).await => {
+                            let _ = told.send(NodeEvent::Duplicate(at));
+                        }
+                        _ => report.await,
+                    }
+                });
                 (own, teller)
             });
         }

@@ -8,6 +8,8 @@
 //!
 //! While this thread waits, the data plane continues with the last known state.
 
+mod maintenance;
+
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -26,7 +28,8 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::credentials::NodeCredentials;
-use super::lifecycle::{LocalNode, NodeEvent};
+use super::duplicate::{self, find_original};
+use super::lifecycle::{self, LocalNode, NodeEvent};
 use crate::gossip::Liveness;
 use crate::ipam::allocator::{AllocRequest, Grant, Pool, Usage};
 use crate::ipam_client::client::{GrantError, GrantSender};
@@ -38,6 +41,7 @@ use crate::raft::view::View;
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::transport::RpcError;
 use crate::{HostId, Role};
+use maintenance::Maintenance;
 
 /// How often it is looked after what has changed by itself.
 const TICK: Duration = Duration::from_secs(1);
@@ -153,19 +157,19 @@ pub enum ClusterEvent {
 type AdminReplySender = oneshot::Sender<Result<AdminReply, Error>>;
 
 /// A request from the control thread that is processed in order.
+#[derive(Debug)]
 enum QueuedRequest {
     Order(AdminCommand, AdminReplySender),
     Ask(AllocRequest, GrantSender),
     Introduce(NodeInfo, Vec<Seed>),
+    Maintain(Maintenance),
 }
 
 /// What control says to the thread.
 #[derive(Debug)]
 enum Request {
-    Order(AdminCommand, AdminReplySender),
+    Queued(QueuedRequest),
     Tell(records::LocalRecords),
-    Ask(AllocRequest, GrantSender),
-    Introduce(NodeInfo, Vec<Seed>),
 }
 
 /// The running thread, as control sees it. Dropping it ends the thread; the host stays a member.
@@ -212,15 +216,7 @@ impl Thread {
                 let pass_on = async {
                     while let Some(request) = requests.recv().await {
                         match request {
-                            Request::Order(order, done) => {
-                                _ = orders.send(QueuedRequest::Order(order, done))
-                            }
-                            Request::Ask(ask, done) => {
-                                _ = orders.send(QueuedRequest::Ask(ask, done))
-                            }
-                            Request::Introduce(own, seeds) => {
-                                _ = orders.send(QueuedRequest::Introduce(own, seeds))
-                            }
+                            Request::Queued(request) => _ = orders.send(request),
                             Request::Tell(own) => board.put(own),
                         }
                     }
@@ -246,7 +242,7 @@ impl Thread {
     /// Gives an order. What comes of it is said later.
     pub fn order(&self, order: AdminCommand) -> oneshot::Receiver<Result<AdminReply, Error>> {
         let (done, outcome) = oneshot::channel();
-        self.servant.ask(Request::Order(order, done));
+        self.queue(QueuedRequest::Order(order, done));
         outcome
     }
 
@@ -254,13 +250,13 @@ impl Thread {
     /// grants.
     pub fn ask(&self, ask: AllocRequest) -> oneshot::Receiver<Result<Grant, GrantError>> {
         let (answered, answer) = oneshot::channel();
-        self.servant.ask(Request::Ask(ask, answered));
+        self.queue(QueuedRequest::Ask(ask, answered));
         answer
     }
 
     /// Says what this host is by now, and where people say that managers are. In no cluster, that is nobody's business.
     pub fn introduce(&self, own: NodeInfo, seeds: Vec<Seed>) {
-        self.servant.ask(Request::Introduce(own, seeds));
+        self.queue(QueuedRequest::Introduce(own, seeds));
     }
 
     /// What managers have given this host.
@@ -271,6 +267,10 @@ impl Thread {
     /// Says what other hosts may know of this one from now on.
     pub fn tell(&self, own: records::LocalRecords) {
         self.servant.ask(Request::Tell(own));
+    }
+
+    fn queue(&self, request: QueuedRequest) {
+        self.servant.ask(Request::Queued(request));
     }
 }
 
@@ -284,6 +284,8 @@ struct EventLoop {
     member: Option<LocalNode>,
     /// What managers are doing for people of this host.
     errands: JoinSet<()>,
+    /// The host that this one was found to be a clone of.
+    original: Option<SocketAddr>,
 }
 
 impl EventLoop {
@@ -292,7 +294,7 @@ impl EventLoop {
         papers: (Rc<LocalRecordsWatch>, Rc<GrantStore>),
         news: UnboundedSender<ClusterEvent>,
     ) -> Self {
-        Self { files, papers, news, member: None, errands: JoinSet::new() }
+        Self { files, papers, news, member: None, errands: JoinSet::new(), original: None }
     }
 
     async fn run(
@@ -301,12 +303,13 @@ impl EventLoop {
         mut orders: UnboundedReceiver<QueuedRequest>,
     ) {
         if let Some(card) = card {
-            // Of what was known before the start, control needs nothing new.
-            match LocalNode::new(card, self.files.clone(), self.papers.clone()) {
-                Ok(member) => self.member = Some(member),
-                Err(error) => {
-                    tracing::error!(%error, "cannot resume this host's cluster membership")
+            match find_original(&card, &self.files.0).await {
+                Some(original) => {
+                    lifecycle::forget(&self.files.1);
+                    self.yield_to(original).await;
                 }
+                // Of what was known before the start, control needs nothing new.
+                None => self.resume(card),
             }
         }
         let mut tick = interval(TICK);
@@ -317,6 +320,7 @@ impl EventLoop {
                     Some(QueuedRequest::Order(order, done)) => self.obey(order, done).await,
                     Some(QueuedRequest::Ask(ask, answered)) => self.ask(ask, answered),
                     Some(QueuedRequest::Introduce(own, seeds)) => self.introduce(own, seeds).await,
+                    Some(QueuedRequest::Maintain(request)) => self.maintain(request).await,
                     None => break,
                 },
                 heard = hear(self.member.as_mut()) => self.take(heard).await,
@@ -328,6 +332,20 @@ impl EventLoop {
         }
     }
 
+    fn resume(&mut self, card: NodeCredentials) {
+        match LocalNode::new(card, self.files.clone(), self.papers.clone()) {
+            Ok(member) => self.member = Some(member),
+            Err(error) => tracing::error!(%error, "cannot resume this host's cluster membership"),
+        }
+    }
+
+    /// Gives up a membership that is another host's, without telling the managers.
+    async fn yield_to(&mut self, original: SocketAddr) {
+        tracing::error!("this host has left its cluster: {}", duplicate::explanation(original));
+        self.original = Some(original);
+        self.forget().await;
+    }
+
     /// Does what people want; what managers do for them is not waited for. Who asked may have gone.
     async fn obey(&mut self, order: AdminCommand, done: AdminReplySender) {
         if matches!(order, AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_))
@@ -335,7 +353,7 @@ impl EventLoop {
             let _ = done.send(self.belong(order).await);
             return;
         }
-        match self.member.as_ref().ok_or(Error::Alone).and_then(LocalNode::envoy) {
+        match self.member.as_ref().ok_or(Error::Alone).map(LocalNode::envoy) {
             Ok(envoy) => {
                 _ = self.errands.spawn_local(async move {
                     let _ = done.send(envoy.run(order).await);
@@ -422,6 +440,15 @@ impl EventLoop {
                 tracing::warn!("this host was removed from its cluster");
                 self.forget().await;
             }
+            NodeEvent::Duplicate(original) => self.yield_to(original).await,
+            NodeEvent::Reviewed => self.repeat_view(),
+        }
+    }
+
+    /// Has control compare this host's objects with the view and the grants again.
+    fn repeat_view(&self) {
+        if let Some(member) = &self.member {
+            self.tell(ClusterEvent::Cluster(member.membership().card.view.clone()));
         }
     }
 

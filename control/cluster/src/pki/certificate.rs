@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use base::secret_string::SecretString;
+use base64::prelude::{BASE64_STANDARD, Engine};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, date_time_ymd,
@@ -15,6 +16,7 @@ use thiserror::Error;
 
 use webpki::{EndEntityCert, KeyUsage, anchor_from_trusted_cert};
 
+use crate::state::recovery::Epoch;
 use crate::{HostId, Role};
 
 /// For how long a certificate is good.
@@ -23,6 +25,8 @@ pub const LIFETIME: Duration = Duration::from_secs(90 * 86_400);
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(3_600);
 /// The end of the name that a certificate gives its host.
 const DOMAIN: &str = "heddle";
+/// The end of the name that states a certificate's epoch.
+const EPOCH_SUFFIX: &str = ".epoch.heddle";
 /// What comes before the point of a P-256 key in its `SubjectPublicKeyInfo` (RFC 5480, 2).
 const P256: [u8; 26] = [
     0x30, 0x59, 0x30, 0x13, 0x06, 0x07, 0x2a, 0x86, 0x48, 0xce, 0x3d, 0x02, 0x01, 0x06, 0x08, 0x2a,
@@ -69,6 +73,25 @@ pub enum Error {
     NoHost,
 }
 
+impl Error {
+    /// Why the certificate of `owner` was rejected, with the clock as a possible cause.
+    pub(crate) fn explain(&self, owner: &str) -> String {
+        let hours = |from: &UnixTime, to: &UnixTime| to.as_secs().abs_diff(from.as_secs()) / 3_600;
+        match self {
+            Self::Foreign(webpki::Error::CertExpired { time, not_after }) => format!(
+                "the certificate of {owner} expired {} h ago, or one of the two clocks is wrong",
+                hours(not_after, time)
+            ),
+            Self::Foreign(webpki::Error::CertNotValidYet { time, not_before }) => format!(
+                "the certificate of {owner} was issued {} h in the future: one of the two clocks \
+                 is wrong",
+                hours(time, not_before) + MAX_CLOCK_SKEW.as_secs() / 3_600
+            ),
+            _ => format!("the certificate of {owner} was not issued by the cluster's current CA"),
+        }
+    }
+}
+
 impl Authority {
     /// Makes one.
     ///
@@ -89,13 +112,25 @@ impl Authority {
     pub fn issue(
         &self,
         shown: &CertificateDer<'_>,
+        claims: HostClaims,
+        now: Duration,
+    ) -> Result<String, Error> {
+        self.issue_in(Epoch::default(), shown, claims, now)
+    }
+
+    /// The same in an epoch, which is a second name in the certificate.
+    pub(crate) fn issue_in(
+        &self,
+        Epoch(epoch): Epoch,
+        shown: &CertificateDer<'_>,
         HostClaims { host, role }: HostClaims,
         now: Duration,
     ) -> Result<String, Error> {
         let issuer = Issuer::new(authority()?, KeyPair::from_pem(&self.key.0)?);
         let key = EndEntityCert::try_from(shown)?.subject_public_key_info();
         let point = key.strip_prefix(&P256).ok_or(Error::OtherKey)?.to_vec();
-        let mut params = CertificateParams::new([format!("{host}.{}.{DOMAIN}", role.name())])?;
+        let names = [format!("{host}.{}.{DOMAIN}", role.name()), format!("{epoch}{EPOCH_SUFFIX}")];
+        let mut params = CertificateParams::new(names)?;
         params.distinguished_name.push(DnType::CommonName, format!("host {host}"));
         let beginning = date_time_ymd(1970, 1, 1);
         params.not_before = beginning + now.saturating_sub(MAX_CLOCK_SKEW);
@@ -138,6 +173,19 @@ pub fn issued(shown: &CertificateDer<'_>, authority: &CertificateDer<'_>) -> Opt
         }
         _ => None,
     }
+}
+
+/// The epoch that a certificate states, without verifying it. Earlier releases state none.
+pub(crate) fn epoch_of(shown: &CertificateDer<'_>) -> Epoch {
+    let parse = |name: &str| name.strip_suffix(EPOCH_SUFFIX)?.parse().ok();
+    let certificate = EndEntityCert::try_from(shown).ok();
+    certificate.and_then(|it| it.valid_dns_names().find_map(parse)).map(Epoch).unwrap_or_default()
+}
+
+/// Writes a certificate in PEM.
+pub(crate) fn pem(certificate: &CertificateDer<'_>) -> String {
+    let text = BASE64_STANDARD.encode(certificate);
+    format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n")
 }
 
 /// Reads a certificate in PEM.

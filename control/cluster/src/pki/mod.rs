@@ -2,4 +2,5 @@
 
 pub mod certificate;
 pub mod token;
+pub(crate) mod trust;
 pub(crate) mod verifiers;

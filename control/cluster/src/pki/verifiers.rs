@@ -9,24 +9,30 @@ use base::tls::Trust;
 use config::Fingerprint;
 use keys::identity::fingerprint;
 use rustls::pki_types::CertificateDer;
-use rustls::{CertificateError, Error, OtherError};
+use rustls::{Error, OtherError};
 
-use super::certificate::HostClaims;
+use super::certificate::{self, HostClaims};
+use super::trust::{Authenticated, ClusterTrust};
 use crate::{HostId, Role};
 
-/// Accepts one given host of the cluster with this CA, or any manager.
+/// Accepts one given host of the cluster, or any manager of the newest epoch.
 #[derive(Debug)]
 pub(crate) struct CaVerifier {
-    pub(crate) authority: CertificateDer<'static>,
+    pub(crate) trust: ClusterTrust,
     pub(crate) host: Option<HostId>,
 }
 
 impl Trust for CaVerifier {
-    fn verify(&self, own: &CertificateDer<'_>, _: &[CertificateDer<'_>]) -> Result<(), Error> {
-        admits(own, &self.authority, |pass| match self.host {
-            Some(host) => pass.host == host,
-            None => pass.role == Role::Manager,
-        })
+    fn verify(&self, own: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let peer = self.trust.authenticate(own, others, since_epoch());
+        let Authenticated { claims, epoch } = peer.map_err(Rejection::Certificate)?;
+        Err(match self.host {
+            Some(host) if claims.host != host => Rejection::OtherHost(claims.host),
+            None if claims.role != Role::Manager => Rejection::NoManager,
+            None if epoch < self.trust.epoch() => Rejection::Stale,
+            _ => return Ok(()),
+        }
+        .into())
     }
 }
 
@@ -35,39 +41,52 @@ impl Trust for CaVerifier {
 pub(crate) struct TokenVerifier(pub(crate) Fingerprint);
 
 impl Trust for TokenVerifier {
-    fn verify(
-        &self,
-        own: &CertificateDer<'_>,
-        issuers: &[CertificateDer<'_>],
-    ) -> Result<(), Error> {
-        let authority = issuers.iter().find(|issuer| fingerprint(issuer) == self.0);
-        let authority = authority.ok_or(CertificateError::UnknownIssuer)?;
-        let pass = HostClaims::of(own, authority, since_epoch());
-        if pass.is_ok_and(|pass| pass.role == Role::Worker) {
-            return Err(Error::Other(OtherError(Arc::new(NotAManager))));
+    fn verify(&self, own: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Result<(), Error> {
+        let authority = others.iter().find(|issuer| fingerprint(issuer) == self.0);
+        let authority = authority.ok_or(Rejection::OtherToken)?;
+        let claims = HostClaims::of(own, authority, since_epoch());
+        match claims.map_err(Rejection::Certificate)?.role {
+            Role::Manager => Ok(()),
+            Role::Worker => Err(Rejection::Worker.into()),
         }
-        admits(own, authority, |pass| pass.role == Role::Manager)
     }
 }
 
-/// The error of [`TokenVerifier`] for a worker of the right cluster.
+/// Why a server's certificate was rejected.
 #[derive(Debug, thiserror::Error)]
-#[error("the contacted host is a worker")]
-struct NotAManager;
-
-/// Whether a handshake has failed for that.
-pub(crate) fn is_worker_error(error: &io::Error) -> bool {
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    matches!(cause, Some(Error::Other(OtherError(why))) if why.is::<NotAManager>())
+pub(crate) enum Rejection {
+    #[error("{}", .0.explain("that host"))]
+    Certificate(certificate::Error),
+    #[error(
+        "its CA certificate is not the token's: the token is of another cluster, or older than the \
+         last CA rotation"
+    )]
+    OtherToken,
+    #[error("host {0} is at that address")]
+    OtherHost(HostId),
+    #[error("that host is not a manager")]
+    NoManager,
+    #[error("that host was a manager before the cluster's last recovery")]
+    Stale,
+    /// As `NoManager`, but a joining host does not wait for that to change.
+    #[error("that host is a worker")]
+    Worker,
 }
 
-fn admits(
-    own: &CertificateDer<'_>,
-    authority: &CertificateDer<'_>,
-    is_wanted: impl Fn(&HostClaims) -> bool,
-) -> Result<(), Error> {
-    let is_good = HostClaims::of(own, authority, since_epoch()).is_ok_and(|pass| is_wanted(&pass));
-    if is_good { Ok(()) } else { Err(CertificateError::ApplicationVerificationFailure.into()) }
+impl Rejection {
+    /// The one for which a handshake has failed.
+    pub(crate) fn of(error: &io::Error) -> Option<&Self> {
+        match error.get_ref()?.downcast_ref()? {
+            Error::Other(OtherError(why)) => why.downcast_ref(),
+            _ => None,
+        }
+    }
+}
+
+impl From<Rejection> for Error {
+    fn from(rejection: Rejection) -> Self {
+        Self::Other(OtherError(Arc::new(rejection)))
+    }
 }
 
 /// Accepts any certificate. The RPC handler checks it for each request.

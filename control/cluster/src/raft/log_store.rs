@@ -1,4 +1,4 @@
-//! The Raft log store of a manager: its vote, its log and the latest Raft snapshot, in redb.
+//! The Raft log store of a manager: its vote, its log, the commit index and the latest Raft snapshot, in redb.
 //! Everything is on disk before it is acknowledged.
 //!
 //! Reads are served from a copy in memory: the log is never much longer than the snapshot interval.
@@ -13,6 +13,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use openraft::entry::RaftPayload;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{BasicNode, LogState, RaftLogReader, SnapshotMeta, StorageIOError};
 use redb::backends::FileBackend;
@@ -32,10 +33,11 @@ use crate::HostId;
 
 /// Entries of the log in JSON, by their places.
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
-/// The vote, the purge position and the snapshot, in JSON, by name.
+/// The vote, the commit and purge positions and the snapshot, in JSON, by name.
 const METADATA: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("rest");
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
+const COMMITTED: &str = "committed";
 const SNAPSHOT: &str = "snapshot";
 /// How long a purge waits for the snapshot that covers it to be written.
 const SNAPSHOT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -136,6 +138,50 @@ impl LogStore {
         self.0.snapshot.send_replace(Some(snapshot));
         Ok(())
     }
+
+    /// The index of the last entry, which may be in the snapshot.
+    pub(crate) fn last_index(&self) -> u64 {
+        let logged = self.0.log.borrow().entries.keys().next_back().copied();
+        let in_snapshot = self.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
+        logged.max(in_snapshot.map(|last| last.index)).unwrap_or_default()
+    }
+
+    /// The entries that follow a snapshot.
+    pub(crate) fn entries_after(&self, snapshot: Option<LogId>) -> Vec<Entry> {
+        let log = self.0.log.borrow();
+        let entries = log.entries.range(snapshot.map_or(0, |last| last.index + 1)..);
+        // Older ones are left of a log that a leader's snapshot has replaced.
+        entries.map(|(_, entry)| entry).filter(|it| Some(it.log_id) > snapshot).cloned().collect()
+    }
+
+    /// Whether the latest membership has no voter but this one.
+    pub(crate) fn is_sole_voter(&self, host: HostId) -> bool {
+        let (snapshot, log) = (self.snapshot(), self.0.log.borrow());
+        let stored = snapshot.as_ref().map(|snapshot| &snapshot.meta.last_membership);
+        let since = stored.and_then(|stored| *stored.log_id());
+        let mut newer = log.entries.values().rev().take_while(|it| Some(it.log_id) > since);
+        let logged = newer.find_map(RaftPayload::get_membership);
+        logged.or(stored.map(|it| it.membership())).is_some_and(|it| it.voter_ids().eq([host]))
+    }
+
+    /// Makes a manager that was the leader stand for election again. openraft would resume its term,
+    /// and with a rolled-back log it would then write other entries under the IDs of committed ones.
+    pub(crate) fn resign(&self, host: HostId) -> Result<(), Error> {
+        match self.0.read::<Vote>(VOTE)? {
+            Some(vote) if vote.is_committed() && vote.leader_id.node_id == host => {
+                self.0.put(VOTE, &Vote::new(vote.leader_id.term, host))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Has an empty log begin after the snapshot that ends with `last`.
+    pub(crate) fn begin_after(&self, last: LogId) -> Result<(), Error> {
+        self.0.put(VOTE, &Vote::new(last.leader_id.term, last.leader_id.node_id))?;
+        self.0.put(PURGED, &last)?;
+        self.0.log.borrow_mut().purged = Some(last);
+        Ok(())
+    }
 }
 
 impl File {
@@ -197,6 +243,15 @@ impl RaftLogStorage<RaftTypes> for LogStore {
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         Ok(self.0.read(VOTE).map_err(|error| StorageIOError::read_vote(&error))?)
+    }
+
+    /// The state machine is in memory, and without this would revert to the snapshot in a restart.
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+        Ok(self.0.put(COMMITTED, &committed).map_err(|error| StorageIOError::write(&error))?)
+    }
+
+    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
+        Ok(self.0.read(COMMITTED).map_err(|error| StorageIOError::read(&error))?.flatten())
     }
 
     async fn append<I: IntoIterator<Item = Entry>>(

@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 
 use super::log_store::{self, LogStore};
 use super::state_machine::StateMachine;
-use super::transport::{APPEND, PRE_VOTE, RaftTransport, SNAPSHOT, SnapshotMessage, VOTE};
+use super::transport::{APPEND, PRE_VOTE, SNAPSHOT, SnapshotMessage, VOTE};
 use super::types::{RaftTypes, config};
 use crate::rpc::transport::RpcError;
 use crate::state::members::Change;
@@ -29,9 +29,9 @@ use crate::state::{Command, RaftOperation, Reply};
 use crate::{HostId, Role};
 
 /// The journal's name in the state directory.
-const FILE_NAME: &str = "managers.redb";
+pub(crate) const FILE_NAME: &str = "managers.redb";
 /// Log entries between Raft snapshots.
-const SNAPSHOT_INTERVAL: u64 = 8_192;
+pub(crate) const SNAPSHOT_INTERVAL: u64 = 8_192;
 /// How long to wait for a quorum.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -70,19 +70,14 @@ pub(crate) struct Manager {
 }
 
 impl Manager {
-    /// Goes on where the journal in the state directory ends.
+    /// Opens the journal in the state directory.
     /// Without a journal only a new manager begins: others count on what one has kept who `decides`.
-    pub(crate) async fn open(
-        own: HostId,
-        directory: &Path,
-        wires: RaftTransport,
-        decides: bool,
-    ) -> Result<Self, Error> {
+    pub(crate) fn open_log(directory: &Path, decides: bool) -> Result<LogStore, Error> {
         let path = directory.join(FILE_NAME);
         if decides && !path.exists() {
             return Err(Error::Lost(path));
         }
-        Self::start(own, LogStore::open(&path)?, wires, SNAPSHOT_INTERVAL).await
+        Ok(LogStore::open(&path)?)
     }
 
     /// Goes on where a journal ends, which has a snapshot after so many entries.
@@ -93,8 +88,14 @@ impl Manager {
         entries: u64,
     ) -> Result<Self, Error> {
         let machine = StateMachine::new(journal.clone())?;
+        let is_sole_voter = journal.is_sole_voter(own);
+        journal.resign(own)?;
         let raft = Raft::new(own, Arc::new(config(entries)), wires, journal, machine.clone()).await;
-        Ok(Self { own, raft: raft.map_err(Box::new)?, machine })
+        let raft = raft.map_err(Box::new)?;
+        if is_sole_voter {
+            raft.trigger().elect().await.map_err(Box::new)?;
+        }
+        Ok(Self { own, raft, machine })
     }
 
     /// Forgets what a manager must not forget as long as it is one.

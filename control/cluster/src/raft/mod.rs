@@ -5,6 +5,7 @@
 pub(crate) mod election;
 pub mod log_store;
 pub mod manager;
+pub(crate) mod restart;
 pub mod state_machine;
 pub(crate) mod transport;
 pub mod types;

@@ -24,8 +24,8 @@ type Membership = StoredMembership<HostId, BasicNode>;
 /// How many views are kept as bases for incremental updates.
 const RECENT_VIEWS: usize = 8;
 
-/// The applied state and the store from which it is rebuilt. After a restart it is that of the last
-/// snapshot, until the commit index is known. Clones share it.
+/// The applied state and the store from which it is rebuilt. After a restart, openraft applies the
+/// committed entries to the last snapshot. Clones share it.
 #[derive(Debug, Clone)]
 pub struct StateMachine {
     applied: Rc<RefCell<Applied>>,
@@ -69,6 +69,11 @@ impl StateMachine {
     /// something.
     pub fn is_kept(&self) -> bool {
         self.journal.snapshot().is_some()
+    }
+
+    /// The log that it applies.
+    pub(crate) fn log(&self) -> &LogStore {
+        &self.journal
     }
 
     /// What every host knows, as far as this manager does.

@@ -61,6 +61,8 @@ pub(crate) struct RaftConnection {
     places: HostAddresses,
     /// There is none if its address makes no sense.
     line: Option<RpcClient>,
+    /// The index up to which it has acknowledged entries.
+    acknowledged: Option<u64>,
 }
 
 impl RaftTransport {
@@ -85,7 +87,7 @@ impl RaftNetworkFactory<RaftTypes> for RaftTransport {
     async fn new_client(&mut self, to: HostId, node: &BasicNode) -> RaftConnection {
         let way = node.addr.parse().ok().zip((self.client)(to));
         let line = way.map(|(address, client)| RpcClient::new(address, client));
-        RaftConnection { to, places: Rc::clone(&self.places), line }
+        RaftConnection { to, places: Rc::clone(&self.places), line, acknowledged: None }
     }
 }
 
@@ -112,7 +114,23 @@ impl RaftNetwork<RaftTypes> for RaftConnection {
         entries: AppendEntriesRequest<RaftTypes>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<HostId>, Failed> {
-        Ok(self.ask(APPEND, &entries).await?)
+        let response = self.ask(APPEND, &entries).await?;
+        let previous = entries.prev_log_id.map(|id| id.index);
+        match response {
+            AppendEntriesResponse::Success => {
+                let last = entries.entries.last().map(|entry| entry.log_id.index);
+                self.acknowledged = self.acknowledged.max(last.or(previous));
+            }
+            AppendEntriesResponse::Conflict
+                if previous.is_some() && previous <= self.acknowledged =>
+            {
+                self.acknowledged = None;
+                tracing::warn!(host = %self.to,
+                    "a manager's Raft log was rolled back; sending it the lost entries");
+            }
+            _ => {}
+        }
+        Ok(response)
     }
 
     async fn vote(

@@ -15,7 +15,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use base::clock::since_epoch;
-use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use serde_json::value::to_raw_value;
 use tokio::sync::Notify;
@@ -27,6 +26,7 @@ use super::signed_set::{
 };
 use super::{LocalRecords, Records, RemoteRecords};
 use crate::HostId;
+use crate::pki::trust::ClusterTrust;
 use crate::rpc::limits::{MAX_BYTES_PER_HOST, PAGE_BYTES};
 use crate::state::network_members::{MembershipEpochs, NetworkPeers};
 
@@ -69,7 +69,7 @@ pub(crate) struct SyncResponse {
 /// All record sets on a host: its own, and those of other hosts in its networks.
 #[derive(Debug)]
 pub(crate) struct ReplicaStore {
-    authority: CertificateDer<'static>,
+    trust: ClusterTrust,
     shelves: RefCell<StoreState>,
     /// What was last read of each host.
     read: RefCell<BTreeMap<HostId, DecodedRecords>>,
@@ -135,7 +135,7 @@ impl ReplicaStore {
     /// With nothing in it. `start` is higher than that of every earlier one.
     pub(crate) fn new(
         own: HostId,
-        authority: CertificateDer<'static>,
+        trust: impl Into<ClusterTrust>,
         pen: RecordSigner,
         start: u64,
     ) -> Self {
@@ -144,7 +144,7 @@ impl ReplicaStore {
             (SetVersion { start, number: 0 }, SyncScope { own, said, present, stays, dead });
         let (sheets, written, cut, read, own_news, all_news) = Default::default();
         let shelves = RefCell::new(StoreState { pen, edition, sheets, written, around, cut });
-        Self { authority, shelves, read, own_news, all_news }
+        Self { trust: trust.into(), shelves, read, own_news, all_news }
     }
 
     /// Says this of this host from now on. Answers whose records count otherwise now, since its networks are others.
@@ -257,7 +257,7 @@ impl ReplicaStore {
 
     /// Takes up a part of a sheet. Answers whether its host says something else now.
     pub(crate) fn take(&self, part: SetDelta) -> Result<bool, RecordSetError> {
-        let is_new = self.shelves.borrow_mut().take(&self.authority, part)?;
+        let is_new = self.shelves.borrow_mut().take(&self.trust, part)?;
         if is_new {
             self.all_news.notify_waiters();
         }
@@ -437,18 +437,14 @@ impl StoreState {
     }
 
     /// Takes up a part of a sheet. Answers whether its host says something else now.
-    fn take(
-        &mut self,
-        authority: &CertificateDer<'_>,
-        part: SetDelta,
-    ) -> Result<bool, RecordSetError> {
+    fn take(&mut self, trust: &ClusterTrust, part: SetDelta) -> Result<bool, RecordSetError> {
         let (source, none) = (part.source, RecordSet::default());
         let known = self.sheets.get(&source).map_or(&none, |filed| &filed.sheet);
         let is_here = self.around.said.networks.contains(&source.vni);
         if source.host == self.around.own || !is_here || known.edition >= part.edition {
             return Ok(false);
         }
-        let sheet = known.with(part, authority, since_epoch())?;
+        let sheet = known.with(part, trust, since_epoch())?;
         let counts = self.around.counts(source, sheet.stay());
         if !counts {
             self.sheets.retain(|_, filed| filed.counts || filed.heard.elapsed() < INACTIVE_SET_TTL);

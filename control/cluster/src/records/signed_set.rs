@@ -15,7 +15,6 @@ use std::time::Duration;
 use aws_lc_rs::digest::{SHA256, digest};
 use base::cow_map::Map;
 use rustls::SignatureScheme;
-use rustls::pki_types::CertificateDer;
 use rustls::sign::{CertifiedKey, Signer};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
@@ -23,7 +22,8 @@ use thiserror::Error;
 use webpki::EndEntityCert;
 
 use crate::HostId;
-use crate::pki::certificate::{self, HostClaims, der};
+use crate::pki::certificate::{self, der};
+use crate::pki::trust::ClusterTrust;
 
 /// The limit on tombstones, unless there are more live records than that. Beyond it half are
 /// dropped, and a host that missed one of those receives the whole set.
@@ -203,7 +203,7 @@ impl RecordSet {
     pub(crate) fn with(
         &self,
         part: SetDelta,
-        authority: &CertificateDer<'_>,
+        trust: &ClusterTrust,
         now: Duration,
     ) -> Result<Self, RecordSetError> {
         let SetDelta { source, edition, oldest, is_whole, entries, seal } = part;
@@ -214,9 +214,10 @@ impl RecordSet {
             next.forget(oldest)?;
         }
         let shown = next.text_of(CERTIFICATE_KEY).ok_or(RecordSetError::Unsigned)?;
-        let certificate = der(&serde_json::from_str::<String>(shown)?)?;
+        let chain: String = serde_json::from_str(shown)?;
+        let certificate = der(&chain)?;
         let is_known = self.text_of(CERTIFICATE_KEY) == Some(shown);
-        if !is_known && HostClaims::of(&certificate, authority, now)?.host != source.host {
+        if !is_known && trust.authenticate_pem(&chain, now)?.host != source.host {
             return Err(RecordSetError::Foreign);
         }
         EndEntityCert::try_from(&certificate)?.verify_signature(

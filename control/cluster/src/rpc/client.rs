@@ -1,5 +1,6 @@
 //! The RPC client: one connection to one host, with one request at a time.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use tokio_rustls::TlsConnector;
 
 use super::limits::MAX_RESPONSE_BYTES;
 use super::transport::{CONNECT_TIMEOUT, ErrorResponse, RpcError, keep_alive};
-use crate::pki::verifiers::is_worker_error;
+use crate::pki::verifiers::Rejection;
 
 /// The RPC client for one host. It connects on demand and keeps the connection.
 pub(crate) struct RpcClient {
@@ -98,10 +99,11 @@ impl RpcClient {
         }
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         let stream = connector.connect(ServerName::from(self.to.ip()), stream).await;
-        let stream = match stream {
-            Err(error) if is_worker_error(&error) => return Err(RpcError::Worker(self.to)),
-            stream => TokioIo::new(stream.map_err(unreachable)?),
-        };
+        let stream = TokioIo::new(stream.map_err(|error| match Rejection::of(&error) {
+            Some(Rejection::Worker) => RpcError::Worker(self.to),
+            Some(rejection) => unreachable(io::Error::other(rejection.to_string())),
+            None => unreachable(error),
+        })?);
         let broken = |error| RpcError::Broken(self.to, error);
         let (open, connection) = handshake(stream).await.map_err(broken)?;
         // It ends with what sends by it.

@@ -28,6 +28,18 @@ pub(crate) const ROTATE_KEYS_PATH: &str = "/v1/keys/turn";
 /// Returns a `Usage` for each cluster-wide resource.
 pub(crate) const USAGE_PATH: &str = "/v1/usage";
 
+/// Returns the replicated state as a `Backup`.
+pub(crate) const BACKUP_PATH: &str = "/v1/backup";
+
+/// What any member says of itself: takes a `StatusRequest` and returns a `Status`.
+pub(crate) const STATUS_PATH: &str = "/v1/status";
+
+/// Returns the `View` that a member has, for a recovery.
+pub(crate) const KNOWN_VIEW_PATH: &str = "/v1/recovery/view";
+
+/// Returns a member's `Holdings`, for a recovery.
+pub(crate) const HOLDINGS_PATH: &str = "/v1/recovery/holdings";
+
 /// Long poll for records: takes a `SyncRequest` and returns a `SyncResponse`, or nothing on
 /// timeout.
 pub(crate) const RECORDS_PATH: &str = "/v1/records";

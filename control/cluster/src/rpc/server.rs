@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use base::clock::since_epoch;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
 use hyper::server::conn::http1;
@@ -25,6 +26,7 @@ use tokio_rustls::TlsAcceptor;
 use super::rate_limit::ConnectionLimiter;
 use super::transport::{CONNECT_TIMEOUT, ErrorResponse, IDLE_TIMEOUT, RpcError};
 use crate::pki::certificate::HostClaims;
+use crate::pki::trust::{Authenticated, ClusterTrust};
 use crate::{HostId, Role};
 
 /// The timeout for reading a request, and the lifetime of an unauthenticated connection.
@@ -49,16 +51,28 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Who asks.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
-    /// A member's, if the cluster stands for its certificate.
-    pub(crate) pass: Option<HostClaims>,
+    /// The host, or why its certificate is not a member's.
+    pub(crate) peer: Result<Authenticated, String>,
+    /// The source address of the connection.
+    pub(crate) address: IpAddr,
     /// What was shown.
     pub(crate) certificate: CertificateDer<'static>,
 }
 
+impl Caller {
+    /// Its number and role, if it is authenticated.
+    pub(crate) fn claims(&self) -> Option<HostClaims> {
+        self.peer.as_ref().ok().map(|peer| peer.claims)
+    }
+}
+
 /// Authenticates callers and serves their requests.
 pub(crate) trait RpcHandler: 'static {
-    /// Whom a certificate is for.
-    fn pass(&self, shown: &CertificateDer<'_>) -> Option<HostClaims>;
+    /// What callers are authenticated by.
+    fn trust(&self) -> &ClusterTrust;
+
+    /// Completes when all callers have to authenticate again.
+    async fn revoked(&self);
 
     /// Whether a member is at an address.
     fn expects(&self, from: IpAddr) -> bool;
@@ -130,12 +144,15 @@ pub(crate) async fn serve(
             if let Ok(Ok((stream, caller))) =
                 timeout(CONNECT_TIMEOUT, accept_tls(stream, tls, &*desk)).await
             {
-                host = caller.pass.map(|pass| pass.host);
+                host = caller.claims().map(|claims| claims.host);
                 if let Some(member) = host {
                     counted.inspect(|turnstiles| turnstiles.borrow_mut().pardon(member, from));
                     let task = all.remove(None, number);
                     task.into_iter().for_each(|task| all.add(host, number, task));
-                    serve_http(stream, caller, desk).await;
+                    tokio::select! {
+                        () = desk.revoked() => {}
+                        () = serve_http(stream, caller, Rc::clone(&desk)) => {}
+                    }
                 } else {
                     let _ = timeout(REQUEST_TIMEOUT, serve_http(stream, caller, desk)).await;
                 }
@@ -154,11 +171,14 @@ async fn accept_tls(
     desk: &impl RpcHandler,
 ) -> io::Result<(Stream, Caller)> {
     stream.set_nodelay(true)?;
+    let address = stream.peer_addr()?.ip().to_canonical();
     let stream = TlsAcceptor::from(tls).accept(stream).await?;
-    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-    let certificate = shown.ok_or(io::ErrorKind::PermissionDenied)?.clone().into_owned();
-    let pass = desk.pass(&certificate);
-    Ok((stream, Caller { pass, certificate }))
+    let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::split_first);
+    let (own, others) = shown.ok_or(io::ErrorKind::PermissionDenied)?;
+    let peer = desk.trust().authenticate(own, others, since_epoch());
+    let peer = peer.map_err(|error| error.explain("the requesting host"));
+    let certificate = own.clone().into_owned();
+    Ok((stream, Caller { peer, address, certificate }))
 }
 
 async fn serve_http(stream: Stream, caller: Caller, desk: Rc<impl RpcHandler>) {
@@ -166,7 +186,7 @@ async fn serve_http(stream: Stream, caller: Caller, desk: Rc<impl RpcHandler>) {
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
     // A stranger asks once.
-    http.keep_alive(caller.pass.is_some());
+    http.keep_alive(caller.peer.is_ok());
     if let Err(error) = http.serve_connection(TokioIo::new(stream), service).await {
         tracing::debug!(%error, "cluster connection closed with an error");
     }
@@ -179,7 +199,7 @@ async fn respond(
 ) -> Result<Response<Full<Bytes>>, hyper::http::Error> {
     let (head, body) = request.into_parts();
     let [of_stranger, of_worker, of_manager] = MAX_REQUEST_BYTES;
-    let most = caller.pass.map_or(of_stranger, |pass| match pass.role {
+    let most = caller.claims().map_or(of_stranger, |pass| match pass.role {
         Role::Worker => of_worker,
         Role::Manager => of_manager,
     });

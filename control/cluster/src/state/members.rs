@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use thiserror::Error;
 
+use super::recovery::Epoch;
 use crate::ipam::allocator::Pool;
 use crate::pki::certificate::Authority;
 use crate::{HostId, Role};
@@ -55,6 +56,9 @@ pub struct MemberTable {
     /// The version that all hosts speak. It never goes back.
     #[serde(default = "default_version")]
     version: u32,
+    /// That of the last recovery.
+    #[serde(default)]
+    pub(crate) epoch: Epoch,
 }
 
 /// What managers change about who belongs to the cluster.
@@ -233,6 +237,13 @@ impl MemberTable {
                 Ok(host)
             }
         }
+    }
+
+    /// Replaces all members, in a recovery.
+    pub(super) fn restore(&mut self, members: BTreeMap<HostId, Member>) {
+        self.last = members.keys().copied().fold(self.last, HostId::max);
+        self.members = members;
+        self.follow_versions();
     }
 
     /// A manager stays one, whatever it is admitted as.

@@ -83,6 +83,12 @@ impl NetworkMembers {
         self.hosts.remove(&host);
     }
 
+    /// Continues the count at a higher number, which becomes the revision of these hosts.
+    pub(super) fn restart_at(&mut self, count: u64, hosts: impl Iterator<Item = HostId>) {
+        self.count = count;
+        hosts.for_each(|host| self.hosts.entry(host).or_default().since = count);
+    }
+
     /// Counts all changes.
     pub fn count(&self) -> u64 {
         self.count

@@ -136,7 +136,7 @@ fn say(directory: &std::path::Path, manager: SocketAddr, own: &Member) {
     let identity = Identity::open(directory).unwrap();
     let admission = NodeCredentials::load(directory).unwrap().unwrap().admission;
     let side = TlsEndpoint::new(certified(&admission, &identity).unwrap(), PROTOCOL);
-    let trusted = CaVerifier { authority: der(&admission.authority).unwrap(), host: None };
+    let trusted = CaVerifier { trust: der(&admission.authority).unwrap().into(), host: None };
     let client = side.client(Arc::new(trusted)).unwrap();
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     LocalSet::new().block_on(&runtime, async {

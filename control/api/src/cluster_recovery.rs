@@ -1,0 +1,51 @@
+//! `/v1/cluster/backup` and `recover`.
+
+use cluster::{Backup, Error, MaintenanceError};
+use hyper::StatusCode;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::oneshot;
+
+use super::response::ApiResponse;
+use super::{Api, body};
+
+/// Maximum size of the body of `recover`. A backup is at most as large as a cluster RPC response.
+pub(crate) const MAX_RECOVER_BYTES: usize = 64 << 20;
+
+/// The body of `recover`.
+#[derive(Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Recover {
+    /// A response of `/v1/cluster/backup`. Default: the state in this manager's Raft log.
+    backup: Option<Backup>,
+}
+
+impl Api {
+    pub(crate) async fn back_up_cluster(&self) -> Result<ApiResponse, ApiResponse> {
+        let outcome = self.daemon.borrow().cluster().backup();
+        respond(outcome).await
+    }
+
+    pub(crate) async fn recover_cluster(&self, body: Value) -> Result<ApiResponse, ApiResponse> {
+        let Recover { backup } = body::parse(body)?;
+        let (own, seeds) = (self.node_info()?, self.daemon.borrow().seeds().to_vec());
+        let outcome = self.daemon.borrow().cluster().recover(own, seeds, backup);
+        let response = respond(outcome).await?;
+        self.wait_for_membership(true).await;
+        Ok(response)
+    }
+}
+
+async fn respond(
+    outcome: oneshot::Receiver<Result<impl Serialize, MaintenanceError>>,
+) -> Result<ApiResponse, ApiResponse> {
+    outcome.await.unwrap_or(Err(Error::Ended.into())).map(ApiResponse::ok).map_err(|error| {
+        let status = match error {
+            MaintenanceError::Damaged(_) => StatusCode::BAD_REQUEST,
+            MaintenanceError::Cluster(Error::System(..) | Error::Ended)
+            | MaintenanceError::Log(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            _ => StatusCode::CONFLICT,
+        };
+        ApiResponse::refusal(status, error.to_string())
+    })
+}

@@ -1,0 +1,62 @@
+//! Overrides the allocations with what hosts report during a recovery.
+
+use std::time::Duration;
+
+use ipnet::IpNet;
+
+use super::{Allocations, Network, NetworkDefinition, Publisher, Subnet, number, port_key};
+use crate::HostId;
+use crate::ipam_client::grants::{AddressBlock, HeldGrants, PortGrant};
+
+impl Allocations {
+    /// Has exactly these networks. Those that exist already keep their address blocks.
+    pub(crate) fn restore_networks(&mut self, wanted: &[NetworkDefinition], now: Duration) {
+        let mut before = std::mem::take(&mut self.networks);
+        for (name, network) in &before {
+            self.vnis.release(network.vni.into(), name, now + self.settings.rest);
+        }
+        for definition in wanted {
+            let NetworkDefinition { name, vni, subnets, settings } = definition;
+            let is_same = |old: &Network| {
+                old.vni == *vni && old.subnets.iter().map(|subnet| &subnet.prefix).eq(subnets)
+            };
+            let subnets = match before.remove(name).filter(is_same) {
+                Some(old) => old.subnets,
+                None => subnets.iter().map(|prefix| subnet(*prefix, settings, now)).collect(),
+            };
+            self.vnis.seize(((*vni).into(), (*vni).into()), name.clone());
+            let network = Network { vni: *vni, subnets, settings: settings.clone() };
+            self.networks.insert(name.clone(), network);
+        }
+    }
+
+    /// Gives a host exactly these grants, whoever had them.
+    pub(crate) fn restore_grants(&mut self, host: HostId, grants: &HeldGrants, now: Duration) {
+        self.forget(host, now);
+        for AddressBlock { network, first, last } in &grants.slices {
+            let has_block = |subnet: &Subnet| {
+                first <= last && subnet.prefix.contains(first) && subnet.prefix.contains(last)
+            };
+            if let Ok(subnet) = self.subnet(network, has_block, String::new) {
+                subnet.blocks.seize((number(*first), number(*last)), host);
+            }
+        }
+        for PortGrant { protocol, port, service, network } in grants.ports.iter().cloned() {
+            let key = port_key(protocol, port);
+            self.ports.seize((key, key), Publisher { host, service, network });
+        }
+    }
+}
+
+/// A subnet with the range, gateway and reserved addresses that its network's settings give it.
+fn subnet(prefix: IpNet, settings: &str, now: Duration) -> Subnet {
+    let spec = serde_json::from_str(settings).ok();
+    let spec = spec.and_then(|spec| config::Network::from_json(spec).ok());
+    let given = spec.as_ref().and_then(|spec| {
+        let subnet = spec.subnets.iter().find(|subnet| subnet.prefix == prefix)?;
+        let reserved = spec.reserved.iter().map(|reserved| reserved.address);
+        let kept = reserved.filter(|address| prefix.contains(address)).chain(subnet.gateway);
+        Some(Subnet::new(prefix, Some(subnet.range), &kept.collect::<Vec<_>>(), now))
+    });
+    given.unwrap_or_else(|| Subnet::new(prefix, None, &[], now))
+}

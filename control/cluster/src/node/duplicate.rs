@@ -1,0 +1,69 @@
+//! Detects a cloned state directory. A host that is not at its registered address has either moved
+//! or been cloned, and only in the second case does another process answer there with its identity.
+
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use config::Fingerprint;
+use keys::Identity;
+use tokio::net::TcpListener;
+
+use super::credentials::NodeCredentials;
+use super::status::{Prober, Status, StatusRequest};
+use crate::HostId;
+use crate::rpc::paths::STATUS_PATH;
+
+/// A host that has moved starts so much later if its old address is silent.
+const TIMEOUT: Duration = Duration::from_millis(1_500);
+
+/// Looks for another process with this host's identity.
+#[derive(Clone)]
+pub(crate) struct DuplicateCheck {
+    prober: Prober,
+    host: HostId,
+    identity: Fingerprint,
+    start: u64,
+}
+
+impl DuplicateCheck {
+    pub(crate) fn new(prober: Prober, card: &NodeCredentials, identity: &Identity) -> Self {
+        let prober = Prober { timeout: TIMEOUT, ..prober };
+        let (host, identity, start) = (card.admission.host, identity.fingerprint(), card.start);
+        Self { prober, host, identity, start }
+    }
+
+    /// Whether one answers at an address.
+    pub(crate) async fn is_at(&self, address: SocketAddr) -> bool {
+        let request = StatusRequest::default();
+        let status = self.prober.ask::<Status>((self.host, address), STATUS_PATH, &request).await;
+        status.is_ok_and(|other| other.identity == self.identity && other.start != self.start)
+    }
+}
+
+/// The address of the original, if this host is a clone. It is asked before the membership resumes,
+/// so that a clone neither votes nor releases the original's addresses.
+pub(crate) async fn find_original(
+    card: &NodeCredentials,
+    identity: &Identity,
+) -> Option<SocketAddr> {
+    let registered = card.view.members.get(&card.admission.host)?.address;
+    let is_own = match TcpListener::bind(card.listen).await {
+        Ok(_) => card.listen == registered,
+        // A predecessor on this host is no original.
+        Err(error) => error.kind() == ErrorKind::AddrInUse,
+    };
+    if is_own {
+        return None;
+    }
+    let check = DuplicateCheck::new(card.prober(identity).ok()?, card, identity);
+    check.is_at(registered).await.then_some(registered)
+}
+
+/// What the operator of a clone has to know.
+pub(crate) fn explanation(original: SocketAddr) -> String {
+    format!(
+        "the state directory is a copy of that of the host at {original}, which is running: stop \
+         heddle, delete the state directory, start heddle and join the cluster"
+    )
+}

@@ -1,0 +1,100 @@
+//! The public types of backup, recovery and CA rotation.
+
+use std::fmt;
+
+use config::Fingerprint;
+use serde::{Deserialize, Serialize};
+use thiserror::Error;
+
+use super::thread;
+use crate::raft::log_store;
+use crate::state::State;
+use crate::state::members::MembershipError;
+use crate::state::version::VERSION;
+
+/// The format of backups.
+const FORMAT: u32 = 1;
+
+/// The managers' replicated state as a whole. It contains the CA's key and the join tokens.
+#[derive(Clone, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Backup {
+    /// The number of the backup's format.
+    format: u32,
+    /// The cluster protocol version of the manager that wrote it.
+    version: u32,
+    /// The state, in a form that is private to heddle.
+    state: String,
+}
+
+/// The result of a recovery.
+#[derive(Debug, Clone, Serialize, Deserialize, schemars::JsonSchema)]
+#[non_exhaustive]
+pub struct Recovered {
+    /// The new epoch.
+    pub epoch: u32,
+    /// The names of the members that did not answer.
+    pub unreachable: Vec<String>,
+}
+
+/// The result of a CA rotation.
+#[derive(Debug, Clone, Serialize, Deserialize, schemars::JsonSchema)]
+#[non_exhaustive]
+pub struct Rotated {
+    /// The fingerprint of the new CA's certificate.
+    pub authority: Fingerprint,
+    /// The names of the members that still trust the old CA. They follow when they reach a manager.
+    pub pending: Vec<String>,
+}
+
+/// Why a backup, a recovery or a CA rotation has failed.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum MaintenanceError {
+    /// As for other admin commands.
+    #[error(transparent)]
+    Cluster(#[from] thread::Error),
+    /// The Raft log can't be read or written.
+    #[error("the Raft log: {0}")]
+    Log(#[from] log_store::Error),
+    /// A leader has a quorum.
+    #[error("the cluster needs no recovery: `{0}` is its leader and has a quorum")]
+    HasQuorum(String),
+    /// There is nothing to recover from.
+    #[error("this host has no Raft log: recover on a manager, or from a backup with `--from FILE`")]
+    NoLog,
+    /// This version may lose a part of the backup.
+    #[error("the backup was written by a newer heddle: upgrade this host first")]
+    Newer,
+    /// The backup's state can't be read.
+    #[error("the backup is damaged: {0}")]
+    Damaged(String),
+    /// The members would not accept the recovered manager.
+    #[error(
+        "the state to recover has another CA than the cluster: it belongs to another cluster, or \
+         is older than the last `heddle cluster rotate-ca`"
+    )]
+    OtherAuthority,
+    /// This host can't be a member beside the others.
+    #[error(transparent)]
+    Conflict(#[from] MembershipError),
+}
+
+impl Backup {
+    pub(crate) fn of(state: &State) -> Result<Self, serde_json::Error> {
+        // As text: the state has 128-bit numbers, which most JSON parsers round.
+        Ok(Self { format: FORMAT, version: VERSION, state: serde_json::to_string(state)? })
+    }
+
+    pub(crate) fn state(&self) -> Result<State, MaintenanceError> {
+        if self.format > FORMAT || self.version > VERSION {
+            return Err(MaintenanceError::Newer);
+        }
+        serde_json::from_str(&self.state).map_err(|e| MaintenanceError::Damaged(e.to_string()))
+    }
+}
+
+impl fmt::Debug for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Backup(..)")
+    }
+}

@@ -1,0 +1,177 @@
+//! Recovery from a lost quorum: builds the first state of a new epoch from a backup or from this
+//! host's Raft log, and from what the reachable members know.
+//!
+//! Nothing changes on any host until that state is on disk. Other hosts then learn of the epoch
+//! from the new manager's certificate.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::path::Path;
+
+use base::clock::since_epoch;
+use base::files::Directory;
+use keys::Identity;
+
+use super::credentials::NodeCredentials;
+use super::lifecycle::self_signed_certificate;
+use super::maintenance::{MaintenanceError, Recovered};
+use super::rpc_handler::Admission;
+use super::status::{LocalStatus, Prober, Status, StatusRequest};
+use super::thread::{Error, NodeInfo};
+use crate::pki::certificate::HostClaims;
+use crate::raft::log_store::LogStore;
+use crate::raft::manager::FILE_NAME;
+use crate::raft::restart;
+use crate::raft::view::View;
+use crate::rpc::paths::{HOLDINGS_PATH, KNOWN_VIEW_PATH};
+use crate::state::State;
+use crate::state::members::Member;
+use crate::state::recovery::{Epoch, Holdings};
+use crate::state::version::VERSION;
+use crate::{HostId, Role};
+
+/// The new epoch's log in the state directory, until it replaces the old one.
+const STAGED_FILE_NAME: &str = "managers.redb.new";
+
+/// This host's membership before the recovery.
+pub(crate) struct Membership<'a> {
+    pub(crate) card: &'a NodeCredentials,
+    pub(crate) status: &'a LocalStatus,
+}
+
+/// A new epoch whose log is written but not yet in use.
+pub(crate) struct StagedEpoch {
+    card: NodeCredentials,
+    /// The members that have not answered, with their names.
+    pub(crate) unreachable: BTreeMap<HostId, String>,
+}
+
+impl StagedEpoch {
+    /// Completes `state` with the members' knowledge, and writes it.
+    pub(crate) async fn prepare(
+        mut state: State,
+        own: NodeInfo,
+        before: Option<Membership<'_>>,
+        (identity, directory): &(Identity, impl AsRef<Path>),
+    ) -> Result<Self, MaintenanceError> {
+        let survey = Survey::new(&state, &own, before.as_ref(), identity)?;
+        let holdings = survey.complete(&mut state, before.as_ref()).await?;
+        let epoch = survey.prober.trust.epoch().next(since_epoch());
+        let NodeInfo { name, listen, address, underlay } = own;
+        let (role, fingerprint) = (Role::Manager, identity.fingerprint());
+        let member = Member { name, role, address, underlay, fingerprint, version: VERSION };
+        let host = state.begin_epoch(epoch, member, &holdings)?;
+
+        let directory = directory.as_ref();
+        // Of an attempt that has failed.
+        let _ = directory.remove(STAGED_FILE_NAME);
+        let log = LogStore::open(&directory.join(STAGED_FILE_NAME))?;
+        let view = restart::begin(&log, &state, (host, address)).await?;
+        let silent = view.members.iter().filter(|(h, _)| **h != host && !holdings.contains_key(h));
+        let unreachable = silent.map(|(host, member)| (*host, member.name.clone())).collect();
+        let mut card = NodeCredentials::new(admit(&state, epoch, host, identity)?, listen, listen);
+        card.view = view;
+        if let Some(Membership { card: old, .. }) = before {
+            (card.seeds, card.start) = (old.seeds.clone(), old.start);
+            card.begin();
+        }
+        Ok(Self { card, unreachable })
+    }
+
+    /// Puts the log in place. Raft must not be running.
+    pub(crate) fn commit(self, directory: &Path) -> Result<(NodeCredentials, Recovered), Error> {
+        let Self { card, unreachable } = self;
+        let stored =
+            directory.rename(STAGED_FILE_NAME, FILE_NAME).and_then(|()| card.store(directory));
+        stored.map_err(|error| Error::System(directory.to_owned(), error))?;
+        let unreachable = unreachable.into_values().collect();
+        let recovered = Recovered { epoch: card.epoch.0, unreachable };
+        Ok((card, recovered))
+    }
+}
+
+/// Queries the members as a manager of the old epoch, which fences off nobody.
+struct Survey {
+    prober: Prober,
+    /// The other hosts that are members by the state or by this host's view.
+    hosts: BTreeMap<HostId, Member>,
+}
+
+impl Survey {
+    fn new(
+        state: &State,
+        own: &NodeInfo,
+        before: Option<&Membership<'_>>,
+        identity: &Identity,
+    ) -> Result<Self, MaintenanceError> {
+        let (host, epoch) =
+            before.map(|it| (it.card.admission.host, it.card.epoch)).unwrap_or_default();
+        let admission = admit(state, epoch.max(state.roster.epoch), host, identity)?;
+        if let Some(Membership { card, .. }) = before {
+            // This host may not have followed a CA rotation yet.
+            let is_behind = state.roster.known_by(identity.fingerprint()) == Some(host)
+                && card.view.revision <= state.told;
+            if card.admission.authority != admission.authority && !is_behind {
+                return Err(MaintenanceError::OtherAuthority);
+            }
+        }
+        let mut card = NodeCredentials::new(admission, own.listen, own.listen);
+        card.view.members = state.roster.members().clone();
+        card.view.members.extend(before.into_iter().flat_map(|it| it.card.view.members.clone()));
+        let prober = card.prober(identity)?;
+        let mut hosts = card.view.members;
+        // Behind NAT, a host may not reach its own advertised address.
+        hosts.entry(host).and_modify(|member| member.address = own.listen);
+        Ok(Self { prober, hosts })
+    }
+
+    /// Brings `state` up to the newest view of any member, and returns what each member holds.
+    async fn complete(
+        &self,
+        state: &mut State,
+        before: Option<&Membership<'_>>,
+    ) -> Result<BTreeMap<HostId, Holdings>, MaintenanceError> {
+        let request = StatusRequest { confirms_quorum: true, ..StatusRequest::default() };
+        let statuses = self.prober.statuses(addresses(&self.hosts), request).await;
+        if let Some((leader, _)) = statuses.iter().find(|(_, status)| status.has_quorum) {
+            return Err(MaintenanceError::HasQuorum(self.hosts[leader].name.clone()));
+        }
+        let newest = statuses.iter().max_by_key(|(_, status)| status.revision);
+        if let Some((&host, status)) = newest.filter(|(_, status)| status.revision > state.told) {
+            state.catch_up_with(&self.view_of(host, status).await?);
+        }
+        if let Some(Membership { card, .. }) = before {
+            state.catch_up_with(&card.view);
+        }
+        let silent: BTreeSet<_> = self.hosts.keys().filter(|h| !statuses.contains_key(h)).collect();
+        let others = addresses(state.roster.members()).filter(|(host, _)| !silent.contains(host));
+        let mut holdings = self.prober.ask_all(others, HOLDINGS_PATH, ()).await;
+        holdings.extend(before.map(|own| (own.card.admission.host, own.status.holdings())));
+        Ok(holdings)
+    }
+
+    async fn view_of(&self, host: HostId, status: &Status) -> Result<View, MaintenanceError> {
+        if status.authority != self.prober.trust.authority() {
+            return Err(MaintenanceError::OtherAuthority);
+        }
+        let view = self.prober.ask((host, self.hosts[&host].address), KNOWN_VIEW_PATH, &()).await;
+        Ok(view.map_err(Error::from)?)
+    }
+}
+
+fn addresses(members: &BTreeMap<HostId, Member>) -> impl Iterator<Item = (HostId, SocketAddr)> {
+    members.iter().map(|(host, member)| (*host, member.address))
+}
+
+/// A manager's certificate for this host, from the CA in `state`.
+fn admit(
+    state: &State,
+    epoch: Epoch,
+    host: HostId,
+    identity: &Identity,
+) -> Result<Admission, MaintenanceError> {
+    let authority = state.roster.authority().ok_or(MaintenanceError::NoLog)?;
+    let claims = HostClaims { host, role: Role::Manager };
+    Ok(Admission::new(authority, epoch, self_signed_certificate(identity), claims)
+        .map_err(Error::from)?)
+}

@@ -1,0 +1,72 @@
+//! Detects a manager's Raft log that was restored from an older copy.
+//!
+//! The revision of a view is the index of a committed entry, and a leader has all committed
+//! entries. A member whose revision is beyond the leader's log therefore proves a rollback. The
+//! leader repairs a rolled-back follower by itself.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::status::{Prober, StatusRequest};
+use crate::HostId;
+use crate::raft::manager::Manager;
+use crate::rpc::transport::RpcError;
+
+/// How long after its start a manager believes members that report a rollback. The limit keeps a
+/// faulty worker from stopping one leader after the other.
+const WINDOW: Duration = Duration::from_secs(600);
+/// How many members a sole voter asks before it starts, and how long it waits for them.
+const MAX_WITNESSES: usize = 32;
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The error of a manager that has detected a rollback.
+pub(crate) const EXPLANATION: &str = "this manager's Raft log is older than what members know, so \
+    its state directory was rolled back: run `heddle cluster recover`";
+
+/// Compares the revisions of polling members with a running manager's log.
+#[derive(Default)]
+pub(crate) struct RollbackDetector {
+    started: Cell<Option<Instant>>,
+    lost_revision: Cell<Option<u64>>,
+}
+
+impl RollbackDetector {
+    /// Begins with a manager that has just started.
+    pub(crate) fn arm(&self) {
+        self.started.set(Some(Instant::now()));
+        self.lost_revision.set(None);
+    }
+
+    /// The revision that has proved a rollback.
+    pub(crate) fn lost_revision(&self) -> Option<u64> {
+        self.lost_revision.get()
+    }
+
+    /// Sends a member elsewhere if this manager's log lacks the revision that the member has.
+    pub(crate) async fn check(&self, manager: &Manager, revision: u64) -> Result<(), RpcError> {
+        let is_lacking = || revision > manager.machine().log().last_index();
+        if !is_lacking() {
+            return Ok(());
+        }
+        manager.catch_up().await?;
+        if is_lacking() && self.started.get().is_some_and(|at| at.elapsed() < WINDOW) {
+            self.lost_revision.set(Some(revision));
+        }
+        Err(RpcError::Elsewhere(None))
+    }
+}
+
+/// The highest revision among some members. A sole voter asks before it starts, since it would
+/// commit entries at once.
+pub(crate) async fn newest_revision(
+    prober: &Prober,
+    members: impl IntoIterator<Item = (HostId, SocketAddr)>,
+) -> u64 {
+    let prober = Prober { timeout: WITNESS_TIMEOUT, ..prober.clone() };
+    let witnesses = members.into_iter().take(MAX_WITNESSES);
+    let statuses = prober.statuses(witnesses, StatusRequest::default()).await;
+    statuses.values().map(|status| status.revision).max().unwrap_or_default()
+}

@@ -1,0 +1,150 @@
+//! Requests that every member answers about itself, and the client that sends them to many members
+//! at once. They need no quorum, and serve recovery, the detection of cloned and rolled-back state,
+//! CA rotation and `heddle doctor`.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base::clock::since_epoch;
+use base::tls::TlsEndpoint;
+use config::Fingerprint;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use crate::HostId;
+use crate::ipam_client::grants::GrantStore;
+use crate::pki::trust::ClusterTrust;
+use crate::pki::verifiers::CaVerifier;
+use crate::raft::view::View;
+use crate::rpc::client::RpcClient;
+use crate::rpc::paths::STATUS_PATH;
+use crate::rpc::transport::RpcError;
+use crate::state::recovery::Holdings;
+
+/// How long a member has to answer.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Maximum concurrent requests.
+const MAX_PROBES: usize = 256;
+
+/// Asks a member for its [`Status`].
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct StatusRequest {
+    /// The sender's address, if it is a manager that the member may not know yet.
+    pub(crate) manager: Option<SocketAddr>,
+    /// Whether a leader is to confirm that it has a quorum.
+    pub(crate) confirms_quorum: bool,
+}
+
+/// What a member says of itself.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct Status {
+    pub(crate) identity: Fingerprint,
+    /// Its boot epoch, which differs between two hosts with copies of one state directory.
+    pub(crate) start: u64,
+    /// The revision of its view.
+    pub(crate) revision: u64,
+    /// The CA that it trusts.
+    pub(crate) authority: Fingerprint,
+    /// Its clock, since 1970.
+    pub(crate) time: Duration,
+    /// The source address of the request.
+    pub(crate) seen_as: IpAddr,
+    /// Whether it is the leader and has a quorum, if that was asked for.
+    pub(crate) has_quorum: bool,
+}
+
+/// What this host answers from.
+pub(crate) struct LocalStatus {
+    identity: Fingerprint,
+    start: u64,
+    grants: Rc<GrantStore>,
+    pub(crate) view: RefCell<View>,
+    /// The address that a manager of the newest epoch has announced, until the node takes it.
+    pub(crate) announced: Cell<Option<SocketAddr>>,
+}
+
+impl LocalStatus {
+    pub(crate) fn new(identity: Fingerprint, start: u64, grants: Rc<GrantStore>) -> Self {
+        Self { identity, start, grants, view: RefCell::default(), announced: Cell::default() }
+    }
+
+    pub(crate) fn status(&self, trust: &ClusterTrust, seen_as: IpAddr, has_quorum: bool) -> Status {
+        Status {
+            identity: self.identity,
+            start: self.start,
+            revision: self.view.borrow().revision,
+            authority: trust.authority(),
+            time: since_epoch(),
+            seen_as,
+            has_quorum,
+        }
+    }
+
+    pub(crate) fn holdings(&self) -> Holdings {
+        let view = self.view.borrow();
+        let networks = view.present.iter().flat_map(BTreeMap::keys).copied().collect();
+        Holdings { networks, grants: self.grants.watch().borrow().clone() }
+    }
+}
+
+/// Sends requests to given members.
+#[derive(Clone)]
+pub(crate) struct Prober {
+    pub(crate) side: TlsEndpoint,
+    pub(crate) trust: ClusterTrust,
+    pub(crate) timeout: Duration,
+}
+
+impl Prober {
+    /// Sends a request to one host, by a new connection.
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        &self,
+        (host, address): (HostId, SocketAddr),
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, RpcError> {
+        let verifier = CaVerifier { trust: self.trust.clone(), host: Some(host) };
+        let tls = self.side.client(Arc::new(verifier));
+        let tls = tls.map_err(|error| RpcError::Refused(error.to_string()))?;
+        let answer = timeout(self.timeout, RpcClient::new(address, tls).ask(path, body)).await;
+        answer.unwrap_or(Err(RpcError::Silent(address)))
+    }
+
+    /// Sends the same request to several hosts, and returns the responses of those that answer.
+    pub(crate) async fn ask_all<T: DeserializeOwned + 'static>(
+        &self,
+        hosts: impl IntoIterator<Item = (HostId, SocketAddr)>,
+        path: &'static str,
+        body: impl Serialize + Copy + 'static,
+    ) -> BTreeMap<HostId, T> {
+        let (mut hosts, mut running, mut all) =
+            (hosts.into_iter(), JoinSet::new(), BTreeMap::new());
+        loop {
+            for to in hosts.by_ref().take(MAX_PROBES - running.len()) {
+                let prober = self.clone();
+                running.spawn_local(async move { (to.0, prober.ask(to, path, &body).await) });
+            }
+            match running.join_next().await {
+                Some(Ok((host, Ok(answer)))) => _ = all.insert(host, answer),
+                Some(_) => {}
+                None => return all,
+            }
+        }
+    }
+
+    /// The status of each of these hosts that answers.
+    pub(crate) async fn statuses(
+        &self,
+        hosts: impl IntoIterator<Item = (HostId, SocketAddr)>,
+        request: StatusRequest,
+    ) -> BTreeMap<HostId, Status> {
+        self.ask_all(hosts, STATUS_PATH, request).await
+    }
+}

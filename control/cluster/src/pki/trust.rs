@@ -1,0 +1,201 @@
+//! Authentication of other hosts, shared by TLS and by signed records.
+//!
+//! A host presents its cluster certificate, the CA's certificate and its self-signed identity. It is
+//! accepted if the cluster certificate is valid, or else if the member table has the identity's
+//! fingerprint and both certificates are for the same key. Members therefore keep talking to each
+//! other with expired certificates, with wrong clocks and during a CA rotation.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use config::Fingerprint;
+use keys::identity::fingerprint;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use webpki::EndEntityCert;
+
+use super::certificate::{Error, HostClaims, der, epoch_of};
+use crate::Role;
+use crate::raft::view::View;
+use crate::state::recovery::Epoch;
+
+/// What this host trusts. Clones share it.
+#[derive(Debug, Clone)]
+pub(crate) struct ClusterTrust(Arc<Mutex<Anchors>>);
+
+#[derive(Debug)]
+struct Anchors {
+    authority: CertificateDer<'static>,
+    members: BTreeMap<[u8; 32], HostClaims>,
+    /// The highest epoch of this host and of all that it has authenticated.
+    epoch: Epoch,
+    /// Whether a manager has presented another CA since the last renewal.
+    has_seen_other_authority: bool,
+}
+
+/// An authenticated host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Authenticated {
+    pub(crate) claims: HostClaims,
+    /// The epoch in which its certificate was issued.
+    pub(crate) epoch: Epoch,
+}
+
+impl From<CertificateDer<'static>> for ClusterTrust {
+    fn from(authority: CertificateDer<'static>) -> Self {
+        let (members, epoch, has_seen_other_authority) = Default::default();
+        Self(Arc::new(Mutex::new(Anchors { authority, members, epoch, has_seen_other_authority })))
+    }
+}
+
+impl ClusterTrust {
+    /// Authenticates the owner of `own`, which was presented with `others`, and notes its epoch.
+    ///
+    /// # Errors
+    ///
+    /// Why the CA does not vouch for a certificate that is not a member's either.
+    pub(crate) fn authenticate(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: Duration,
+    ) -> Result<Authenticated, Error> {
+        let (mut anchors, mut epoch) = (self.anchors(), epoch_of(own));
+        let claims = match HostClaims::of(own, &anchors.authority, now) {
+            Ok(claims) => claims,
+            Err(error) => {
+                let claims = anchors.member(own, others).ok_or(error)?;
+                if claims.role == Role::Worker {
+                    // Nothing vouches for the epoch, and a worker must not be able to depose managers.
+                    epoch = epoch.min(anchors.epoch);
+                } else if let [authority, _] = others {
+                    anchors.has_seen_other_authority |= *authority != anchors.authority;
+                }
+                claims
+            }
+        };
+        anchors.epoch = anchors.epoch.max(epoch);
+        Ok(Authenticated { claims, epoch })
+    }
+
+    /// The same for a cluster certificate in PEM, which an identity may follow.
+    pub(crate) fn authenticate_pem(&self, chain: &str, now: Duration) -> Result<HostClaims, Error> {
+        let identity = CertificateDer::pem_slice_iter(chain.as_bytes()).nth(1).transpose()?;
+        Ok(self.authenticate(&der(chain)?, identity.as_slice(), now)?.claims)
+    }
+
+    /// Accepts the members of a view by their identities.
+    pub(crate) fn follow(&self, view: &View) {
+        let members = view.members.iter().map(|(&host, member)| {
+            // A demoted manager takes part in Raft until the others have removed it.
+            let role = if view.keeping.contains(&host) { Role::Manager } else { member.role };
+            (member.fingerprint.0, HostClaims { host, role })
+        });
+        self.anchors().members = members.collect();
+    }
+
+    /// The fingerprint of the CA's certificate.
+    pub(crate) fn authority(&self) -> Fingerprint {
+        fingerprint(&self.anchors().authority)
+    }
+
+    /// Trusts this CA alone. Returns whether it is another one.
+    pub(crate) fn set_authority(&self, authority: CertificateDer<'static>) -> bool {
+        let mut anchors = self.anchors();
+        anchors.has_seen_other_authority = false;
+        std::mem::replace(&mut anchors.authority, authority) != anchors.authority
+    }
+
+    pub(crate) fn has_seen_other_authority(&self) -> bool {
+        self.anchors().has_seen_other_authority
+    }
+
+    /// The newest epoch that is known.
+    pub(crate) fn epoch(&self) -> Epoch {
+        self.anchors().epoch
+    }
+
+    pub(crate) fn note_epoch(&self, epoch: Epoch) {
+        let mut anchors = self.anchors();
+        anchors.epoch = anchors.epoch.max(epoch);
+    }
+
+    fn anchors(&self) -> MutexGuard<'_, Anchors> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Anchors {
+    /// The member whose identity is the last of `others` and has the key of `own`.
+    fn member(
+        &self,
+        own: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+    ) -> Option<HostClaims> {
+        let identity = others.last()?;
+        let claims = self.members.get(&fingerprint(identity).0)?;
+        let key = |shown| EndEntityCert::try_from(shown).ok().map(|c| c.subject_public_key_info());
+        (key(own)? == key(identity)?).then_some(*claims)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, KeyPair};
+
+    use super::*;
+    use crate::HostId;
+    use crate::pki::certificate::{Authority, LIFETIME};
+    use crate::state::members::Member;
+
+    const NOW: Duration = Duration::from_secs(1_800_000_000);
+    const WORKER: HostClaims = HostClaims { host: HostId(67), role: Role::Worker };
+    const MANAGER: HostClaims = HostClaims { host: HostId(1), role: Role::Manager };
+
+    fn identity() -> CertificateDer<'static> {
+        let key = KeyPair::generate().unwrap();
+        CertificateParams::default().self_signed(&key).unwrap().der().clone()
+    }
+
+    /// Trusts a CA, and one worker by its identity.
+    fn trust(authority: &Authority, worker: &CertificateDer<'_>) -> ClusterTrust {
+        let member = Member {
+            name: "worker".to_owned(),
+            role: Role::Worker,
+            address: ([192, 0, 2, 67], 7946).into(),
+            underlay: Vec::new(),
+            fingerprint: fingerprint(worker),
+            version: 1,
+        };
+        let trust = ClusterTrust::from(der(&authority.certificate).unwrap());
+        trust.follow(&View { members: [(WORKER.host, member)].into(), ..View::default() });
+        trust
+    }
+
+    #[test]
+    fn only_members_are_accepted_with_an_expired_certificate() {
+        let (authority, member, removed) = (Authority::new().unwrap(), identity(), identity());
+        let trust = trust(&authority, &member);
+        let later = |key: &CertificateDer<'static>, shown: &CertificateDer<'static>| {
+            let own = der(&authority.issue(key, WORKER, NOW).unwrap()).unwrap();
+            trust.authenticate(&own, std::slice::from_ref(shown), NOW + 2 * LIFETIME).ok()
+        };
+        assert_eq!(later(&member, &member).map(|host| host.claims), Some(WORKER));
+        assert_eq!(later(&removed, &removed), None);
+        assert_eq!(later(&removed, &member), None, "the identity is for another key");
+    }
+
+    #[test]
+    fn a_worker_gets_no_role_or_epoch_from_another_ca() {
+        let (authority, member) = (Authority::new().unwrap(), identity());
+        let trust = trust(&authority, &member);
+        let claim = |issuer: &Authority| {
+            let own = der(&issuer.issue_in(Epoch(7), &member, MANAGER, NOW).unwrap()).unwrap();
+            trust.authenticate(&own, std::slice::from_ref(&member), NOW).unwrap()
+        };
+        let other = claim(&Authority::new().unwrap());
+        assert_eq!((other.claims, other.epoch, trust.epoch()), (WORKER, Epoch(0), Epoch(0)));
+        assert_eq!((claim(&authority).claims, trust.epoch()), (MANAGER, Epoch(7)));
+    }
+}

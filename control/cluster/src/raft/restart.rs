@@ -1,0 +1,49 @@
+//! Reads the state out of a Raft log that is not running, and writes the log of a new epoch.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use openraft::storage::RaftStateMachine;
+use openraft::{BasicNode, CommittedLeaderId, Membership, SnapshotMeta, StoredMembership};
+use serde_json::value::to_raw_value;
+
+use super::log_store::{Error, LogStore, Snapshot};
+use super::state_machine::StateMachine;
+use super::types::LogId;
+use super::view::{Revision, View};
+use crate::HostId;
+use crate::state::State;
+
+/// The state after all entries of a log, also those that are not known to be committed: the lost
+/// managers may have committed them.
+pub(crate) async fn replay(log: &LogStore) -> Result<State, Error> {
+    let mut machine = StateMachine::new(log.clone())?;
+    let applied = log.snapshot().and_then(|snapshot| snapshot.meta.last_log_id);
+    // Applying does no I/O, and so does not fail.
+    let _ = machine.apply(log.entries_after(applied)).await;
+    Ok(machine.state().clone())
+}
+
+/// Fills an empty log with the first state of an epoch, in which `own` is the only voter. Returns
+/// that host's view.
+pub(crate) async fn begin(
+    log: &LogStore,
+    state: &State,
+    (own, address): (HostId, SocketAddr),
+) -> Result<View, Error> {
+    let epoch = state.roster.epoch;
+    let first = LogId::new(CommittedLeaderId::new(epoch.0.into(), own), epoch.first_index());
+    let nodes = BTreeMap::from([(own, BasicNode::new(address))]);
+    let voters = Membership::new(vec![BTreeSet::from([own])], nodes);
+    let meta = SnapshotMeta {
+        last_log_id: Some(first),
+        last_membership: StoredMembership::new(Some(first), voters),
+        snapshot_id: first.to_string(),
+    };
+    log.keep(Rc::new(Snapshot { meta, state: to_raw_value(state)? }))?;
+    log.begin_after(first)?;
+    let mut view = View::default();
+    view.take(StateMachine::new(log.clone())?.next(own, Revision::default()).await);
+    Ok(view)
+}

@@ -1,0 +1,49 @@
+//! `heddle cluster backup` and `recover`.
+
+use std::fs;
+use std::path::Path;
+
+use base::files::write_private;
+use client::Client;
+use cluster::{Backup, Recovered};
+use hyper::Method;
+use serde_json::json;
+
+use super::{Failure, print};
+
+pub(super) fn backup(client: &Client, file: &Path) -> Result<(), Failure> {
+    let name = file.file_name().and_then(|name| name.to_str());
+    let name = name.ok_or_else(|| failed(file, "not a valid file name"))?;
+    // The file is replaced by a rename, which must not hit a device such as /dev/stdout.
+    if fs::symlink_metadata(file).is_ok_and(|found| !found.is_file()) {
+        return Err(failed(file, "exists and is not a regular file"));
+    }
+    let directory = file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let backup = client.call(Method::POST, "/v1/cluster/backup", None)?;
+    write_private(directory, name, &backup.to_string()).map_err(|error| failed(file, error))
+}
+
+pub(super) fn recover(client: &Client, from: Option<&Path>) -> Result<(), Failure> {
+    let body = json!({ "backup": from.map(read).transpose()? });
+    let response = client.call(Method::POST, "/v1/cluster/recover", Some(&body))?;
+    let Recovered { epoch, unreachable, .. } =
+        serde_json::from_value(response).map_err(client::Error::from)?;
+    print(format!("this host is the only manager of the cluster, in epoch {epoch}"))?;
+    if unreachable.is_empty() {
+        return Ok(());
+    }
+    print(format!(
+        "not reachable: {}; remove those that are gone for good with `heddle cluster rm`",
+        unreachable.join(", ")
+    ))
+}
+
+fn read(file: &Path) -> Result<Backup, Failure> {
+    let text = fs::read(file).map_err(|error| failed(file, error))?;
+    let invalid = |error| failed(file, format!("not a backup of a heddle cluster: {error}"));
+    serde_json::from_slice(&text).map_err(invalid)
+}
+
+fn failed(file: &Path, why: impl std::fmt::Display) -> Failure {
+    Failure::failed(format!("{}: {why}", file.display()))
+}

@@ -1,0 +1,104 @@
+//! State directories that were rolled back to an older copy, or cloned to another host.
+
+use std::process::Command;
+
+use tests::Machine;
+
+use super::{
+    STATE, create_network, refusal, serve, start, status, subnet, wait_for_backends, wait_for_log,
+};
+
+/// Runs `change`, and then restarts the host with its state directory from before.
+fn roll_back<T>(host: &Machine, change: impl FnOnce() -> T) -> T {
+    host.signal("heddle", "TERM");
+    host.run(&format!("cp -a {STATE} /var/lib/copy"));
+    host.start_heddle();
+    let result = change();
+    host.signal("heddle", "TERM");
+    host.run(&format!("rm -r {STATE} && mv /var/lib/copy {STATE}"));
+    host.start_heddle();
+    result
+}
+
+fn create_networks(host: &Machine, prefix: &str) -> Vec<String> {
+    (0..3).map(|number| create_network(host, &format!("{prefix}-{number}"))).collect()
+}
+
+#[test]
+fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
+    let site = start::<2>();
+    let [a, b] = &site.hosts;
+    serve(&site, &["worker"]);
+    let later = roll_back(a, || {
+        let later = create_networks(b, "later");
+        // The creator lists a network before it has the managers' view of it.
+        b.retry(&format!("grep later-2 {STATE}/cluster.json"));
+        later
+    });
+    wait_for_log(a, "its state directory was rolled back");
+    wait_for_backends(a, 2);
+
+    a.run("heddle cluster recover");
+    assert_eq!(subnet(a, "later-2"), later[2]);
+    assert!(!later.contains(&create_network(a, "after")));
+    assert!(!later.contains(&create_network(b, "last")));
+    wait_for_backends(b, 2);
+}
+
+#[test]
+#[ignore = "it takes several elections"]
+fn a_rolled_back_leader_or_follower_catches_up() {
+    let site = start::<3>();
+    serve(&site, &["manager", "manager"]);
+    let with_role = |leads| status(&site.hosts[0]).members.iter().position(|it| it.leads == leads);
+    let mut subnets = Vec::new();
+    for (leads, prefix) in [(true, "first"), (false, "second")] {
+        let number = with_role(leads).unwrap();
+        let (host, other) = (&site.hosts[number], &site.hosts[(number + 1) % 3]);
+        let later = roll_back(host, || {
+            let later = create_networks(other, prefix);
+            assert_eq!(subnet(host, &format!("{prefix}-2")), later[2]);
+            later
+        });
+        subnets.extend(later);
+        let after = create_network(host, &format!("after-{prefix}"));
+        assert!(!subnets.contains(&after), "{after} in {subnets:?}");
+        // The quorum now needs the restored manager.
+        other.signal("heddle", "KILL");
+        subnets.extend([after, create_network(host, &format!("last-{prefix}"))]);
+        other.start_heddle();
+        subnet(other, &format!("last-{prefix}"));
+    }
+    site.hosts.iter().for_each(|host| wait_for_backends(host, 3));
+}
+
+#[test]
+fn a_clone_leaves_the_cluster_to_its_original() {
+    let site = start::<3>();
+    let [a, b, clone] = &site.hosts;
+    serve(&site, &["worker"]);
+    let registered = || status(a).members[1].address.ip().to_string();
+    let copy = || {
+        clone.signal("heddle", "TERM");
+        clone.run(&format!("rm -r {STATE}"));
+        let mut copy = Command::new("cp");
+        copy.arg("-a").arg(site.disk(1).join("lib/heddle")).arg(site.disk(2).join("lib"));
+        assert!(copy.status().unwrap().success());
+    };
+    copy();
+    clone.start_heddle();
+    wait_for_log(clone, "is a copy of that of the host at 192.0.2.12");
+    let join = format!("heddle cluster join {} 192.0.2.11", a.run("heddle cluster token"));
+    assert!(refusal(clone, &join).contains("is a copy"));
+    assert_eq!(registered(), "192.0.2.12");
+    wait_for_backends(a, 2);
+
+    // While the original is off, a copy is a host that has moved. The one that comes second yields.
+    b.signal("heddle", "TERM");
+    copy();
+    clone.start_heddle();
+    a.retry("heddle cluster status | grep 192.0.2.13");
+    b.start_heddle();
+    wait_for_log(b, "is a copy of that of the host at 192.0.2.13");
+    assert_eq!(registered(), "192.0.2.13");
+}

@@ -1,0 +1,114 @@
+//! Maintenance and repair of clusters, on hosts with their own disks and default paths.
+
+mod copies;
+mod recovery;
+
+use std::time::Duration;
+
+use api::show::cluster::View;
+use tests::{Machine, eventually};
+
+use super::tutorial::Site;
+
+/// For an election, or for a change to reach all hosts.
+const SETTLED: Duration = Duration::from_secs(60);
+const STATE: &str = "/var/lib/heddle";
+
+/// Hosts with heddle running and in no cluster.
+fn start<const N: usize>() -> Site<N> {
+    let site = Site::boot_all();
+    for host in &site.hosts {
+        host.run("heddle setup");
+        host.start_heddle();
+    }
+    site
+}
+
+/// Forms a cluster of the first hosts, with these roles after the first manager. Each has a web
+/// server in the encrypted network `web`, behind a service of the last one.
+fn serve<const N: usize>(site: &Site<N>, roles: &[&str]) {
+    let hosts = &site.hosts[..=roles.len()];
+    hosts[0].run("heddle cluster init");
+    for (host, role) in hosts[1..].iter().zip(roles) {
+        let token = hosts[0].run(&format!("heddle cluster token {role}"));
+        host.run(&format!("heddle cluster join {token} 192.0.2.11"));
+    }
+    let voters = 1 + roles.iter().filter(|role| **role == "manager").count();
+    eventually("all managers vote", SETTLED, || {
+        (self::voters(&hosts[0]).len() == voters).then_some(())
+    });
+    hosts[0].run("heddle network create web --driver overlay --subnet 10.0.9.0/24 --encrypted");
+    let mut service = "heddle service create frontend --network web --port 8080:80".to_owned();
+    for (number, host) in hosts.iter().enumerate() {
+        plug(host, &format!("web-{number}"), "web");
+        service += &format!(" --backend web-{number}");
+    }
+    hosts[roles.len()].run(&service);
+    hosts.iter().for_each(|host| wait_for_backends(host, hosts.len()));
+}
+
+/// Starts a web server that replies with its name. Returns its address.
+fn plug(host: &Machine, name: &str, network: &str) -> String {
+    host.retry(&format!("heddle network inspect {network}"));
+    host.run(&format!(
+        "ip netns add {name} && mkdir /tmp/{name} && echo {name} > /tmp/{name}/index.html && \
+         heddle endpoint create {name} --network {network} --netns {name} && \
+         ip netns exec {name} busybox httpd -h /tmp/{name}"
+    ));
+    host.run(&format!("ip -n {name} -4 -br address show eth0 | grep -o '[0-9.]*/' | tr -d /"))
+}
+
+/// Waits until 24 requests in a row succeed at a host's published port, with so many backends.
+fn wait_for_backends(host: &Machine, count: usize) {
+    host.retry(&format!(
+        "for i in $(seq 24); do timeout 1 busybox wget -qO- 127.0.0.1:8080 || exit; done | \
+         sort -u | wc -l | grep -x {count}"
+    ));
+}
+
+/// Waits until one web server's namespace reaches another's address.
+fn reach(host: &Machine, from: &str, address: &str) -> String {
+    host.retry(&format!("ip netns exec {from} timeout 1 busybox wget -qO- {address}"))
+}
+
+fn status(host: &Machine) -> View {
+    serde_json::from_str(&host.run("heddle cluster status --json")).unwrap()
+}
+
+fn voters(host: &Machine) -> Vec<String> {
+    let members = status(host).members.into_iter();
+    members.filter(|member| member.decides).map(|member| member.name).collect()
+}
+
+fn wait_for_voters(host: &Machine, names: &[&str]) {
+    eventually("the voters are known", SETTLED, || (voters(host) == names).then_some(()));
+}
+
+/// Creates an overlay, and returns its subnet.
+fn create_network(host: &Machine, name: &str) -> String {
+    host.run(&format!("heddle network create {name} --driver overlay"));
+    subnet(host, name)
+}
+
+fn subnet(host: &Machine, network: &str) -> String {
+    host.retry(&format!("heddle network ls | grep '^{network} ' | grep -o '[0-9.]*/24'"))
+}
+
+/// The error message of a command that fails.
+fn refusal(host: &Machine, line: &str) -> String {
+    let output = host.try_run(line);
+    assert!(!output.status.success(), "{line}: {output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
+fn wait_for_log(host: &Machine, text: &str) {
+    host.retry(&format!("grep -F \"{text}\" /var/log/heddle"));
+}
+
+/// Stops the program `ping`. Only its last echo, which may be under way, may lack a reply.
+fn stop_ping_without_loss(host: &Machine) {
+    host.signal("ping", "INT");
+    let summary = host.run("grep transmitted /var/log/ping");
+    let counts: Vec<u64> = summary.split(' ').filter_map(|word| word.parse().ok()).collect();
+    assert!(counts[0] > 10 && counts[0] - counts[1] <= 1, "{summary}");
+}
