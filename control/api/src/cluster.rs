@@ -1,7 +1,7 @@
 //! `/v1/cluster/*`: admin commands, passed to the cluster thread. The control thread does other
 //! work while the managers respond.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::unix_socket::access::Role;
 use cluster::Role::Manager;
@@ -17,6 +17,8 @@ use super::{Api, body};
 
 /// How long a response waits for a change of membership to reach the daemon.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a manager's `join` takes at most. Clients wait for 30 s.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(27);
 
 /// The body of `join`.
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -92,12 +94,16 @@ impl Api {
             AdminCommand::Leave(_) => Some(false),
             _ => None,
         };
+        let (is_join, begun) = (matches!(order, AdminCommand::Join(..)), Instant::now());
         // Nobody else waits for the daemon meanwhile.
         let outcome = self.daemon.borrow().cluster().order(order);
         match outcome.await.unwrap_or(Err(Error::Ended)) {
             Ok(AdminReply::Done) => {
                 if let Some(is_member) = membership {
                     self.wait_for_membership(is_member).await;
+                }
+                if is_join {
+                    self.wait_for_vote(begun + JOIN_TIMEOUT).await?;
                 }
                 Ok(ApiResponse::ok(json!({})))
             }
@@ -125,6 +131,28 @@ impl Api {
             }
         };
         let _ = tokio::time::timeout(MEMBERSHIP_TIMEOUT, applied).await;
+    }
+
+    /// Waits until this host is a Raft voter, if it is a manager.
+    async fn wait_for_vote(&self, deadline: Instant) -> Result<(), ApiResponse> {
+        let is_pending = || {
+            let daemon = self.daemon.borrow();
+            let view = daemon.known_of_cluster();
+            view.members.iter().any(|(host, member)| {
+                member.fingerprint == daemon.fingerprint()
+                    && member.role == Manager
+                    && !view.deciding.contains(host)
+            })
+        };
+        while is_pending() {
+            if Instant::now() >= deadline {
+                let sentence = "this host has joined as a manager, but cannot vote yet: it will \
+                                when the leader reaches its cluster port";
+                return Err(ApiResponse::refusal(StatusCode::CONFLICT, sentence));
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
     }
 
     pub(crate) fn node_info(&self) -> Result<NodeInfo, ApiResponse> {

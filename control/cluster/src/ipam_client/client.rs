@@ -28,7 +28,7 @@ use crate::raft::types::Random;
 use crate::records::LocalRecordsWatch;
 use crate::rpc::failover::{FAILOVER_DELAY, MANAGER_TIMEOUT, ask_any};
 use crate::rpc::paths::ALLOCATE_PATH;
-use crate::rpc::transport::RpcError;
+use crate::rpc::transport::{MAY_STILL_APPLY, RpcError};
 use crate::state::{Reply, Request};
 
 /// Delay before retrying after a failed write to disk.
@@ -199,8 +199,9 @@ impl<W: AllocTransport> AllocClient<W> {
                 }
                 Err(failure) => {
                     trouble = format!(": {failure}");
+                    let why = format!("{trouble}; {MAY_STILL_APPLY}");
                     asker.waiting().for_each(|waits| {
-                        tell(std::mem::replace(waits, nobody()), Err(no_quorum(&trouble)));
+                        tell(std::mem::replace(waits, nobody()), Err(no_quorum(&why)));
                     });
                     sleep(FAILOVER_DELAY).await;
                 }

@@ -16,7 +16,7 @@ use super::maintenance::{Backup, MaintenanceError};
 use super::thread::{AdminCommand, AdminReply, Error};
 use crate::pki::certificate::der;
 use crate::pki::token::Token;
-use crate::rpc::failover::ask_any;
+use crate::rpc::failover::{ask_any, ask_to_change};
 use crate::rpc::paths::{BACKUP_PATH, CHANGE_PATH, ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH};
 use crate::rpc::transport::RpcError;
 use crate::state::Reply;
@@ -44,7 +44,9 @@ impl AdminClient {
             AdminCommand::Dismiss(name) => self.change(Change::Dismiss(self.named(&name)?)).await?,
             AdminCommand::Usage => return Ok(AdminReply::Usage(self.ask(USAGE_PATH, &()).await?)),
             AdminCommand::Configure(pools) => self.change(Change::Configure(pools)).await?,
-            AdminCommand::RotateKeys => _ = self.ask::<Reply>(ROTATE_KEYS_PATH, &()).await?,
+            AdminCommand::RotateKeys => {
+                _ = self.ask_to_change::<Reply>(ROTATE_KEYS_PATH, &()).await?
+            }
             // This host does these itself.
             AdminCommand::Found(_) | AdminCommand::Join(..) | AdminCommand::Leave(_) => {
                 return Err(Error::Member);
@@ -74,7 +76,7 @@ impl AdminClient {
     }
 
     pub(crate) async fn change(&self, change: Change) -> Result<(), Error> {
-        let _: HostId = self.ask(CHANGE_PATH, &change).await?;
+        let _: HostId = self.ask_to_change(CHANGE_PATH, &change).await?;
         Ok(())
     }
 
@@ -90,6 +92,14 @@ impl AdminClient {
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
         ask_any(&self.client, &self.managers, path, body).await
+    }
+
+    async fn ask_to_change<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, RpcError> {
+        Ok(ask_to_change(&self.client, &self.managers, path, body).await?.0)
     }
 }
 

@@ -44,7 +44,7 @@ use crate::records::relays::{RELAY_THRESHOLD, sources};
 use crate::records::replica::ReplicaStore;
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::client::RpcClient;
-use crate::rpc::failover::{FAILOVER_DELAY, ask_for};
+use crate::rpc::failover::{FAILOVER_DELAY, ask_to_change};
 use crate::rpc::paths::JOIN_PATH;
 use crate::rpc::server::serve;
 use crate::rpc::transport::PROTOCOL;
@@ -136,7 +136,7 @@ impl LocalNode {
             prober.side.client(Arc::new(CaVerifier { trust: trust.clone(), host: None }))?;
         let managers = watch::Sender::new(card.managers());
         let seeds = watch::Sender::new(card.seeds.clone());
-        let contact = ManagerSession { client, managers, seeds };
+        let contact = ManagerSession { client, managers, seeds, warned: Rc::default() };
         let pen = renewal::signer(&card.admission, &identity)?;
         let library = Rc::new(ReplicaStore::new(card.admission.host, trust, pen, card.start));
         let local = LocalStatus::new(identity.fingerprint(), card.start, Rc::clone(&book));
@@ -222,7 +222,8 @@ impl LocalNode {
         let introduction =
             JoinRequest { secret: token.secret, name, address, underlay, version: VERSION };
         let sponsors = watch::Sender::new(resolve_seeds(&seeds).await?).subscribe();
-        let (admission, sponsor) = ask_for(&client, &sponsors, JOIN_PATH, &introduction).await?;
+        let (admission, sponsor) =
+            ask_to_change(&client, &sponsors, JOIN_PATH, &introduction).await?;
         // Of a cluster that this host never came to found.
         Manager::forget(&directory);
         let card = NodeCredentials { seeds, ..NodeCredentials::new(admission, listen, sponsor) };

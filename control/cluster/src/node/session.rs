@@ -2,9 +2,11 @@
 //! views, searches seeds and other members when no known manager responds, and reports changes of
 //! this host's address or protocol version.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use rustls::client::ClientConfig;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::duplicate::DuplicateCheck;
 use super::lifecycle::NodeEvent;
@@ -31,6 +33,8 @@ use crate::state::version::VERSION;
 /// The first and the longest interval between reports that the managers have not applied.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(16);
+/// The interval between warnings of a failed authentication.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The managers' addresses and the TLS configuration to reach them. Clones share them.
 #[derive(Clone)]
@@ -41,6 +45,8 @@ pub(crate) struct ManagerSession {
     pub(crate) managers: watch::Sender<Vec<SocketAddr>>,
     /// Where people say that they are.
     pub(crate) seeds: watch::Sender<Vec<Seed>>,
+    /// When a failed authentication was last logged.
+    pub(crate) warned: Rc<Cell<Option<Instant>>>,
 }
 
 impl ManagerSession {
@@ -102,10 +108,22 @@ impl ManagerSession {
                 }
                 // One who says nothing for long may hear nothing either.
                 ended => {
+                    if let Ok(Err(error @ (RpcError::Untrusted(..) | RpcError::Refused(_)))) =
+                        &ended
+                    {
+                        self.warn(error);
+                    }
                     sleep(FAILOVER_DELAY).await;
                     return is_heard || matches!(ended, Ok(Ok(None)));
                 }
             }
+        }
+    }
+
+    fn warn(&self, error: &RpcError) {
+        if self.warned.get().is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            self.warned.set(Some(Instant::now()));
+            tracing::warn!(%error, "cannot get the cluster's state from a manager");
         }
     }
 }

@@ -29,6 +29,8 @@ pub(crate) struct RpcClient {
     to: SocketAddr,
     tls: Arc<ClientConfig>,
     open: Option<SendRequest<Full<Bytes>>>,
+    /// Whether that connection has not been used yet.
+    is_fresh: bool,
     is_alert: bool,
     /// The timeout of the TCP handshake alone.
     handshake_timeout: Duration,
@@ -36,7 +38,14 @@ pub(crate) struct RpcClient {
 
 impl RpcClient {
     pub(crate) fn new(to: SocketAddr, tls: Arc<ClientConfig>) -> Self {
-        Self { to, tls, open: None, is_alert: false, handshake_timeout: CONNECT_TIMEOUT }
+        Self {
+            to,
+            tls,
+            open: None,
+            is_fresh: false,
+            is_alert: false,
+            handshake_timeout: CONNECT_TIMEOUT,
+        }
     }
 
     /// Gives up after this time if the TCP handshake is not complete.
@@ -56,6 +65,12 @@ impl RpcClient {
         }
     }
 
+    /// Connects now, so that the caller knows whether the next request was sent.
+    pub(crate) async fn open(&mut self) -> Result<(), RpcError> {
+        (self.open, self.is_fresh) = (Some(self.connect_in_time().await?), true);
+        Ok(())
+    }
+
     /// Asks for something and waits for the answer, however long that takes. If this is given up before its end, so is
     /// the connection.
     pub(crate) async fn ask<T: DeserializeOwned>(
@@ -63,15 +78,13 @@ impl RpcClient {
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
+        let is_fresh = std::mem::take(&mut self.is_fresh);
         let body = Full::new(Bytes::from(serde_json::to_vec(body)?));
         let request = Request::post(path).header(HOST, "heddle").body(body);
         let request = request.map_err(|error| RpcError::Refused(error.to_string()))?;
-        let open = self.open.take().filter(SendRequest::is_ready);
-        let mut open = match open {
+        let mut open = match self.open.take().filter(|open| is_fresh || open.is_ready()) {
             Some(open) => open,
-            None => timeout(CONNECT_TIMEOUT, self.connect())
-                .await
-                .map_err(|_| RpcError::Silent(self.to))??,
+            None => self.connect_in_time().await?,
         };
         let broken = |error| RpcError::Broken(self.to, error);
         let response = open.send_request(request).await.map_err(broken)?;
@@ -89,6 +102,10 @@ impl RpcClient {
         })
     }
 
+    async fn connect_in_time(&self) -> Result<SendRequest<Full<Bytes>>, RpcError> {
+        timeout(CONNECT_TIMEOUT, self.connect()).await.map_err(|_| RpcError::Silent(self.to))?
+    }
+
     async fn connect(&self) -> Result<SendRequest<Full<Bytes>>, RpcError> {
         let unreachable = |error| RpcError::Unreachable(self.to, error);
         let stream = timeout(self.handshake_timeout, TcpStream::connect(self.to)).await;
@@ -101,6 +118,9 @@ impl RpcClient {
         let stream = connector.connect(ServerName::from(self.to.ip()), stream).await;
         let stream = TokioIo::new(stream.map_err(|error| match Rejection::of(&error) {
             Some(Rejection::Worker) => RpcError::Worker(self.to),
+            Some(why @ (Rejection::Certificate(_) | Rejection::OtherToken)) => {
+                RpcError::Untrusted(self.to, why.to_string())
+            }
             Some(rejection) => unreachable(io::Error::other(rejection.to_string())),
             None => unreachable(error),
         })?);

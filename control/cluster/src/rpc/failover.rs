@@ -1,5 +1,6 @@
 //! Requests to any manager: follows redirects to the leader, and fails over to the next manager.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,23 +32,40 @@ pub(crate) async fn ask_any<T: DeserializeOwned>(
     path: &str,
     body: &impl Serialize,
 ) -> Result<T, RpcError> {
-    Ok(ask_for(client, managers, path, body).await?.0)
+    let begun = Instant::now();
+    Ok(try_each(managers, async |to| connect(to, client, begun).ask(path, body).await).await?.0)
 }
 
-/// The same, and where the one is who has answered.
-pub(crate) async fn ask_for<T: DeserializeOwned>(
+/// The same for a change, whose error says if it may still be applied. Also returns the address of
+/// the manager that has answered.
+pub(crate) async fn ask_to_change<T: DeserializeOwned>(
     client: &Arc<ClientConfig>,
     managers: &watch::Receiver<Vec<SocketAddr>>,
     path: &str,
     body: &impl Serialize,
 ) -> Result<(T, SocketAddr), RpcError> {
-    let begun = Instant::now();
+    let (begun, may_have_arrived) = (Instant::now(), Cell::new(false));
     let ask = async |to| {
-        let is_early = begun.elapsed() < CONNECT_TIMEOUT;
-        let handshake = if is_early { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
-        RpcClient::new(to, Arc::clone(client)).within(handshake).ask(path, body).await
+        let mut client = connect(to, client, begun);
+        client.open().await?;
+        // The request may time out here.
+        let before = may_have_arrived.replace(true);
+        let answer = client.ask(path, body).await;
+        may_have_arrived.set(before || answer.as_ref().is_err_and(RpcError::may_have_arrived));
+        answer
     };
-    try_each(managers, ask).await
+    try_each(managers, ask).await.map_err(|error| {
+        match error.is_passing() && may_have_arrived.get() {
+            true => RpcError::Uncertain(Box::new(error)),
+            false => error,
+        }
+    })
+}
+
+fn connect(to: SocketAddr, client: &Arc<ClientConfig>, begun: Instant) -> RpcClient {
+    let is_early = begun.elapsed() < CONNECT_TIMEOUT;
+    let handshake = if is_early { FIRST_HANDSHAKE_TIMEOUT } else { CONNECT_TIMEOUT };
+    RpcClient::new(to, Arc::clone(client)).within(handshake)
 }
 
 /// The same, whatever the way to a manager is.
@@ -62,15 +80,17 @@ pub(crate) async fn try_each<T>(
         managers.get(turns.next()? % managers.len().max(1)).copied()
     };
     let work = async {
-        let (mut to, mut workers) = (next()?, BTreeSet::new());
+        let (mut to, mut unusable) = (next()?, BTreeSet::new());
         loop {
             let answer = ask(to).await;
-            if let Err(RpcError::Worker(_)) = answer {
-                workers.insert(to);
+            if let Err(RpcError::Worker(_) | RpcError::Untrusted(..)) = answer {
+                unusable.insert(to);
             }
-            let is_vain = || managers.borrow().iter().all(|at| workers.contains(at));
+            let is_vain = || managers.borrow().iter().all(|at| unusable.contains(at));
             match answer {
-                Err(worker @ RpcError::Worker(_)) if is_vain() => return Some(Err(worker)),
+                Err(error @ (RpcError::Worker(_) | RpcError::Untrusted(..))) if is_vain() => {
+                    return Some(Err(error));
+                }
                 Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,
                 Err(failure) if failure.is_passing() => {
                     last = failure;

@@ -20,6 +20,9 @@ pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a connection may be silent until it is tried, and then until it ends.
 const KEEPALIVE: Duration = Duration::from_secs(3);
 
+/// The end of the message of an error after which a change may still be committed.
+pub(crate) const MAY_STILL_APPLY: &str = "the request may still be applied";
+
 /// Why a request to another cluster host failed.
 #[derive(Debug, Error)]
 pub enum RpcError {
@@ -29,6 +32,12 @@ pub enum RpcError {
     /// It can't let anybody join.
     #[error("{0} is a worker of its cluster: specify a manager")]
     Worker(SocketAddr),
+    /// Its certificate is not valid here.
+    #[error("cannot authenticate {0}: {1}")]
+    Untrusted(SocketAddr, String),
+    /// A change was sent, and its outcome is unknown.
+    #[error("{0}; {MAY_STILL_APPLY}")]
+    Uncertain(Box<Self>),
     /// It said nothing in time.
     #[error("connection to {0} timed out")]
     Silent(SocketAddr),
@@ -50,12 +59,18 @@ pub enum RpcError {
 }
 
 impl RpcError {
+    /// Whether a manager may have logged the request before this happened.
+    pub(crate) fn may_have_arrived(&self) -> bool {
+        matches!(self, Self::Broken(..) | Self::Elsewhere(_))
+    }
+
     /// Whether another manager, or the same one later, may do it.
     pub(crate) fn is_passing(&self) -> bool {
         matches!(
             self,
             Self::Unreachable(..)
                 | Self::Worker(_)
+                | Self::Untrusted(..)
                 | Self::Silent(_)
                 | Self::Broken(..)
                 | Self::Elsewhere(_)

@@ -1,5 +1,6 @@
 //! Maintenance and repair of clusters, on hosts with their own disks and default paths.
 
+mod clocks;
 mod copies;
 mod recovery;
 
@@ -32,11 +33,8 @@ fn serve<const N: usize>(site: &Site<N>, roles: &[&str]) {
     for (host, role) in hosts[1..].iter().zip(roles) {
         let token = hosts[0].run(&format!("heddle cluster token {role}"));
         host.run(&format!("heddle cluster join {token} 192.0.2.11"));
+        assert_eq!(voters(host).contains(&host.run("hostname")), *role == "manager");
     }
-    let voters = 1 + roles.iter().filter(|role| **role == "manager").count();
-    eventually("all managers vote", SETTLED, || {
-        (self::voters(&hosts[0]).len() == voters).then_some(())
-    });
     hosts[0].run("heddle network create web --driver overlay --subnet 10.0.9.0/24 --encrypted");
     let mut service = "heddle service create frontend --network web --port 8080:80".to_owned();
     for (number, host) in hosts.iter().enumerate() {

@@ -80,3 +80,29 @@ fn a_new_host_recovers_from_an_old_backup_with_what_the_members_know() {
     wait_for_backends(d, 1);
     stop_ping_without_loss(b);
 }
+
+#[test]
+#[ignore = "it waits for requests to time out"]
+fn an_error_says_whether_the_request_may_still_be_applied() {
+    let site = start::<3>();
+    let [a, b, c] = &site.hosts;
+    serve(&site, &["manager"]);
+    let token = a.run("heddle cluster token");
+    b.signal("heddle", "KILL");
+    let join = format!("heddle cluster join {token} 192.0.2.12");
+    let requests = [
+        (a, "heddle network create late --driver overlay", true),
+        (a, "heddle cluster rotate-keys", true),
+        (c, &join, false),
+    ];
+    std::thread::scope(|scope| {
+        for (host, line, may_apply) in requests {
+            scope.spawn(move || {
+                let why = refusal(host, line);
+                assert_eq!(why.contains("may still be applied"), may_apply, "{line}: {why}");
+            });
+        }
+    });
+    b.start_heddle();
+    subnet(b, "late");
+}
