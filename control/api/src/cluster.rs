@@ -78,6 +78,7 @@ impl Api {
         role: Role,
     ) -> Result<ApiResponse, ApiResponse> {
         let order = match (method, action) {
+            (&Method::GET, "health") => return self.cluster_health().await,
             (&Method::POST, "backup") => return self.back_up_cluster().await,
             (&Method::POST, "recover") => return self.recover_cluster(body).await,
             _ => self.order(method, action, body)?,
@@ -120,6 +121,16 @@ impl Api {
                 Err(ApiResponse::refusal(status, error.to_string()))
             }
         }
+    }
+
+    async fn cluster_health(&self) -> Result<ApiResponse, ApiResponse> {
+        // Each request connects to other members.
+        let _turn = self.doctor.lock().await;
+        let health = self.daemon.borrow().cluster().health();
+        let health = health.await.map_err(|_| {
+            ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, Error::Ended.to_string())
+        })?;
+        Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
     }
 
     /// Lets the next request see the change. It is committed, so a timeout is no failure.

@@ -293,6 +293,11 @@ fn of_cluster() -> Vec<Call> {
                 Some(taken::<Recover>()),
             )
         },
+        Call {
+            method: "get",
+            answer: (200, JSON, schema::<doctor::Node>()),
+            ..order("health", "Examine this host's membership, for `heddle doctor`.", None)
+        },
         order("pools", "Set the subnet pools for new networks.", Some(taken::<Pools>())),
         Call {
             method: "get",

@@ -12,6 +12,7 @@
 //! | `POST /v1/cluster/join` | joins with a `token`, at the address of a `manager` |
 //! | `POST /v1/cluster/appoint`, `dismiss` | changes the `role` of a `host` (to `manager`: root only); removes a `host` |
 //! | `POST /v1/cluster/rotate-keys` | rotates the gossip keys |
+//! | `GET /v1/cluster/health` | returns what `heddle doctor` checks of the host's membership, disk and Docker Engine |
 //! | `POST /v1/cluster/backup`, `recover` | returns the replicated state; makes this host the only manager, with its own state or a `backup` (root only) |
 //! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
 //! | `POST /v1/reload` | reloads the configuration file |

@@ -9,11 +9,16 @@
 //! | `host` | devices, IP forwarding and subnets |
 //! | `firewall`, `ports`, `resolvers` | foreign firewall rules, port conflicts, upstream DNS servers |
 //! | `peers`, `probes` | the paths to peers; the probes that need no daemon |
+//! | `node` | the input of `disk`, `docker` and `membership`: free space, the engine and its swarm, the cluster |
 #![forbid(unsafe_code)]
 
+mod disk;
+mod docker;
 mod firewall;
 mod host;
 mod kernel;
+mod membership;
+mod node;
 mod peers;
 mod ports;
 mod probes;
@@ -27,6 +32,7 @@ use std::time::Duration;
 use protocols::path_probe::{Path, PathResult};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+pub use node::Node;
 pub use ports::{Port, Purpose, find_conflicts};
 pub use report::{Check, Report, Status};
 pub use setup::{Device, Network, Peer, Setup, Unrouted, assumed_config, plan};

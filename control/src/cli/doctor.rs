@@ -7,7 +7,7 @@ use std::path::Path;
 use api::ProbedPaths;
 use client::Client;
 use config::Config;
-use doctor::{Check, Daemon, Report, Setup, Status};
+use doctor::{Check, Daemon, Node, Report, Setup, Status};
 use hyper::Method;
 use protocols::path_probe::{self, PathResult};
 use serde_json::json;
@@ -72,6 +72,7 @@ fn gather(
         }
     };
     checks.push(of_file);
+    checks.extend(check_node(Ok(Node::new(&config.host, None))));
     let daemon = match is_absent(&error) {
         true => Daemon::Stopped(path_probe::Path::all(&model)),
         false => Daemon::Inaccessible,
@@ -89,8 +90,19 @@ fn ask(api: &Path, checks: &mut Vec<Check>) -> Result<Option<(Setup, Daemon)>, c
         return Ok(None);
     }
     checks.push(check.ok("running; its objects are checked in place of the file"));
+    checks.extend(check_node(fetch_node(&client)));
     let paths = probe(&client).map_err(|error| format!("cannot send probes: {error}"));
     Ok(Some((setup, Daemon::Running(paths))))
+}
+
+fn fetch_node(client: &Client) -> Result<Node, client::Error> {
+    Ok(serde_json::from_value(client.fetch("/v1/cluster/health")?)?)
+}
+
+fn check_node(node: Result<Node, client::Error>) -> Vec<Check> {
+    let checks = node.map_err(|error| error.to_string());
+    let checks = checks.and_then(|node| node.check().map_err(|error| error.to_string()));
+    checks.unwrap_or_else(|why| vec![Check::new("membership", "this host").skip(why)])
 }
 
 fn probe(client: &Client) -> Result<Vec<PathResult>, client::Error> {

@@ -25,6 +25,7 @@ use super::admin_client::{AdminClient, secret};
 use super::credentials::NodeCredentials;
 use super::duplicate::DuplicateCheck;
 use super::gossip_transport::{self, GossipConfig};
+use super::health::Health;
 use super::record_sync::{SyncTasks, tell};
 use super::recovery::Membership;
 use super::rpc_handler::{Admission, ClusterRpcHandler, JoinRequest};
@@ -374,6 +375,11 @@ impl LocalNode {
         self.stop_raft().await;
         self.serving.shutdown().await;
         self.card
+    }
+
+    /// Examines this membership.
+    pub(crate) fn health(&self) -> impl Future<Output = Health> + use<> {
+        Health::of(self.card.clone(), self.prober.clone(), self.problem.clone())
     }
 
     /// What a recovery keeps of this membership.

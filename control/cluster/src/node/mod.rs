@@ -4,6 +4,7 @@ pub(crate) mod admin_client;
 pub(crate) mod credentials;
 pub(crate) mod duplicate;
 pub(crate) mod gossip_transport;
+pub(crate) mod health;
 pub(crate) mod lifecycle;
 pub(crate) mod maintenance;
 pub(crate) mod record_sync;

@@ -103,14 +103,14 @@ pub(crate) struct Prober {
 }
 
 impl Prober {
-    /// Sends a request to one host, by a new connection.
+    /// Sends a request to one host, or to any manager, by a new connection.
     pub(crate) async fn ask<T: DeserializeOwned>(
         &self,
-        (host, address): (HostId, SocketAddr),
+        (host, address): (impl Into<Option<HostId>>, SocketAddr),
         path: &str,
         body: &impl Serialize,
     ) -> Result<T, RpcError> {
-        let verifier = CaVerifier { trust: self.trust.clone(), host: Some(host) };
+        let verifier = CaVerifier { trust: self.trust.clone(), host: host.into() };
         let tls = self.side.client(Arc::new(verifier));
         let tls = tls.map_err(|error| RpcError::Refused(error.to_string()))?;
         let answer = timeout(self.timeout, RpcClient::new(address, tls).ask(path, body)).await;

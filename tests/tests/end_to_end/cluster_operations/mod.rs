@@ -2,6 +2,7 @@
 
 mod clocks;
 mod copies;
+mod doctor;
 mod recovery;
 
 use std::time::Duration;

@@ -8,6 +8,8 @@ use super::{ClusterEvent, Error, EventLoop, NodeInfo, QueuedRequest, Thread};
 use crate::Liveness;
 use crate::ipam_client::grants::HeldGrants;
 use crate::node::admin_client::AdminClient;
+use crate::node::duplicate;
+use crate::node::health::Health;
 use crate::node::lifecycle::LocalNode;
 use crate::node::maintenance::{Backup, MaintenanceError, Recovered};
 use crate::node::recovery::StagedEpoch;
@@ -17,11 +19,17 @@ type Outcome<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
 
 #[derive(Debug)]
 pub(super) enum Maintenance {
+    Health(oneshot::Sender<Health>),
     Backup(Done<Backup>),
     Recover(NodeInfo, Vec<Seed>, Option<Backup>, Done<Recovered>),
 }
 
 impl Thread {
+    /// Examines this host's membership, which takes up to three seconds.
+    pub fn health(&self) -> oneshot::Receiver<Health> {
+        self.maintain(Maintenance::Health)
+    }
+
     /// Gets the replicated state from the leader. Only a manager may.
     pub fn backup(&self) -> Outcome<Backup> {
         self.maintain(Maintenance::Backup)
@@ -51,6 +59,13 @@ impl Thread {
 impl EventLoop {
     pub(super) async fn maintain(&mut self, request: Maintenance) {
         match request {
+            Maintenance::Health(done) => match self.member.as_ref().map(LocalNode::health) {
+                Some(health) => _ = self.errands.spawn_local(async { _ = done.send(health.await) }),
+                None => {
+                    let problem = self.original.map(duplicate::explanation);
+                    let _ = done.send(Health { problem, ..Health::default() });
+                }
+            },
             Maintenance::Backup(done) => self.delegate(done, AdminClient::backup),
             Maintenance::Recover(own, seeds, backup, done) => {
                 let _ = done.send(self.recover(own, seeds, backup).await);

@@ -1,0 +1,133 @@
+//! What `heddle doctor` needs to know of this host's membership. Some members are queried for it.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use base::clock::since_epoch;
+use config::Fingerprint;
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+
+use super::credentials::NodeCredentials;
+use super::status::{Prober, Status, StatusRequest};
+use crate::pki::certificate::LIFETIME;
+use crate::rpc::paths::STATUS_PATH;
+use crate::rpc::transport::RpcError;
+use crate::{HostId, Role};
+
+/// How many workers are queried besides the managers.
+const MAX_WORKERS: usize = 16;
+
+/// The state of this host's membership.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Health {
+    /// Why this host does not perform its role, or why it has left its cluster.
+    pub problem: Option<String>,
+    /// The time of the last recovery in seconds since 1970, or 0.
+    pub epoch: u32,
+    /// Seconds until this host's certificate expires, negative if it has; null if it has none.
+    pub certificate_expires_in: Option<i64>,
+    /// All members; empty if this host is in no cluster.
+    pub members: Vec<MemberHealth>,
+}
+
+/// A member, as seen from this host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[non_exhaustive]
+pub struct MemberHealth {
+    /// The host's name.
+    pub name: String,
+    /// The address that it advertises for cluster traffic.
+    pub address: SocketAddr,
+    /// Whether it is this host.
+    pub is_own: bool,
+    /// Whether it is a manager.
+    pub is_manager: bool,
+    /// Whether it is a Raft voter.
+    pub is_voter: bool,
+    /// Its response; null if it was not queried, has not answered, or runs an earlier release.
+    pub contact: Option<Contact>,
+    /// Why it could not be queried at its advertised address.
+    pub error: Option<String>,
+}
+
+/// What a query of another member has shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[non_exhaustive]
+pub struct Contact {
+    /// The address at which it has answered.
+    pub reached_at: SocketAddr,
+    /// This host's source address, as it saw it.
+    pub seen_as: IpAddr,
+    /// By at least how many milliseconds its clock is ahead of this host's; negative if behind.
+    pub clock_offset_ms: i64,
+}
+
+impl Health {
+    /// Queries the managers and some workers.
+    pub(crate) async fn of(card: NodeCredentials, prober: Prober, problem: Option<String>) -> Self {
+        let NodeCredentials { admission, view, sponsor, .. } = &card;
+        let others = view.members.iter().filter(|(host, _)| **host != admission.host);
+        let (managers, workers): (Vec<_>, Vec<_>) = others.partition(|(host, member)| {
+            member.role == Role::Manager || view.deciding.contains(host)
+        });
+        let mut queries = JoinSet::new();
+        for (host, member) in managers.into_iter().chain(workers.into_iter().take(MAX_WORKERS)) {
+            queries.spawn_local(query(prober.clone(), Some(*host), member.address));
+        }
+        // A manager behind NAT may advertise another address than the one that this host joined by.
+        if *sponsor != card.listen && view.members.values().all(|it| it.address != *sponsor) {
+            queries.spawn_local(query(prober, None, *sponsor));
+        }
+        let results = queries.join_all().await;
+        let members = view.members.iter().map(|(host, member)| {
+            let direct = results.iter().find(|(to, _)| *to == Some(*host)).map(|(_, it)| it);
+            let contacts = direct.into_iter().chain(results.iter().map(|(_, it)| it)).flatten();
+            let mut contacts = contacts.filter(|(identity, _)| *identity == member.fingerprint);
+            // An earlier release refuses the request, and so is reachable.
+            let error = direct.and_then(|result| result.as_ref().err());
+            let error = error.filter(|error| !is_of_earlier_release(error));
+            MemberHealth {
+                name: member.name.clone(),
+                address: member.address,
+                is_own: *host == admission.host,
+                is_manager: member.role == Role::Manager,
+                is_voter: view.deciding.contains(host),
+                contact: contacts.next().map(|(_, contact)| *contact),
+                error: error.map(ToString::to_string),
+            }
+        });
+        let expires_in = difference_ms(card.admitted + LIFETIME, since_epoch()) / 1_000;
+        let (epoch, members) = (card.epoch.0, members.collect());
+        Self { problem, epoch, certificate_expires_in: Some(expires_in), members }
+    }
+}
+
+async fn query(
+    prober: Prober,
+    host: Option<HostId>,
+    address: SocketAddr,
+) -> (Option<HostId>, Result<(Fingerprint, Contact), RpcError>) {
+    let sent = since_epoch();
+    let status = prober.ask((host, address), STATUS_PATH, &StatusRequest::default()).await;
+    let contact = status.map(|Status { identity, time, seen_as, .. }| {
+        // It has read its clock at some time during the request.
+        let clock_offset_ms = difference_ms(time, time.max(sent).min(since_epoch()));
+        (identity, Contact { reached_at: address, seen_as, clock_offset_ms })
+    });
+    (host, contact)
+}
+
+fn is_of_earlier_release(error: &RpcError) -> bool {
+    match error {
+        RpcError::Refused(why) => why.starts_with("unknown request"),
+        other => matches!(other, RpcError::Elsewhere(_)),
+    }
+}
+
+fn difference_ms(time: Duration, other: Duration) -> i64 {
+    let difference = i64::try_from(time.abs_diff(other).as_millis()).unwrap_or(i64::MAX);
+    if time < other { -difference } else { difference }
+}

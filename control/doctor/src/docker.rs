@@ -1,0 +1,150 @@
+//! heddle's plug-ins in the local Docker Engine, and whether the nodes of its swarm are cluster members.
+
+use std::path::Path;
+
+use client::AsyncClient;
+use cluster::Health;
+use hyper::Method;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use tokio::time::timeout;
+
+use crate::{Check, Node, TIMEOUT};
+
+/// The managed plug-in that `host.swarm_setup` installs.
+const PLUGIN: &str = "heddle:swarm";
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Plugin {
+    name: String,
+    enabled: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Info {
+    swarm: Swarm,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Swarm {
+    local_node_state: String,
+    /// Whether the node is a swarm manager.
+    #[serde(default)]
+    control_available: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct SwarmNode {
+    description: Description,
+    status: NodeStatus,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct Description {
+    hostname: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+struct NodeStatus {
+    state: String,
+    addr: String,
+}
+
+pub(crate) async fn check(node: &Node, health: &Health) -> Vec<Check> {
+    let mut checks: Vec<_> = node.docker.as_deref().map(local_driver).into_iter().collect();
+    let Some(socket) = &node.swarm else { return checks };
+    let engine = AsyncClient::at(socket);
+    let (plugins, info) = tokio::join!(fetch(&engine, "/plugins"), fetch(&engine, "/info"));
+    let (plugins, Info { swarm }): (Vec<Plugin>, _) = match (plugins, info) {
+        (Ok(plugins), Ok(info)) => (plugins, info),
+        (Err(why), _) | (_, Err(why)) => {
+            checks.push(Check::new("docker", socket.display()).skip(why));
+            return checks;
+        }
+    };
+    checks.extend(node.swarm_setup.then(|| managed_plugin(&plugins)));
+    if swarm.local_node_state == "active" {
+        checks.push(own_enrolment(node, health));
+        if swarm.control_available && !health.members.is_empty() {
+            checks.push(match fetch::<Vec<SwarmNode>>(&engine, "/nodes").await {
+                Ok(nodes) => enrolment_of_all(&nodes, health),
+                Err(why) => Check::new("swarm", "nodes").skip(why),
+            });
+        }
+    }
+    checks
+}
+
+fn local_driver(socket: &Path) -> Check {
+    let check = Check::new("plugin", "heddle");
+    match socket.try_exists() {
+        Ok(true) => check.ok(format!("{} exists", socket.display())),
+        Ok(false) => check.fail(
+            format!("{} is missing, so Docker does not find the driver", socket.display()),
+            "systemctl restart heddle",
+        ),
+        Err(error) => check.skip(format!("{}: {error}", socket.display())),
+    }
+}
+
+fn managed_plugin(plugins: &[Plugin]) -> Check {
+    let check = Check::new("plugin", PLUGIN);
+    match plugins.iter().find(|plugin| plugin.name == PLUGIN) {
+        Some(Plugin { enabled: true, .. }) => check.ok("enabled"),
+        Some(_) => check.fail("disabled in Docker", format!("docker plugin enable {PLUGIN}")),
+        None => check.fail(
+            "missing in Docker, so swarm tasks cannot use heddle's networks",
+            "systemctl restart heddle, which installs it",
+        ),
+    }
+}
+
+fn own_enrolment(node: &Node, health: &Health) -> Check {
+    let check = Check::new("swarm", "this node");
+    if !health.members.is_empty() {
+        return check.ok("enrolled in the cluster");
+    }
+    // A swarm of one node works without a cluster.
+    check.problem(
+        node.swarm_setup,
+        "in a swarm, but not enrolled in heddle's cluster, so its tasks cannot reach other nodes",
+        "see `journalctl -u heddle` for the reason, or run `heddle cluster join`",
+    )
+}
+
+fn enrolment_of_all(nodes: &[SwarmNode], health: &Health) -> Check {
+    let is_member = |node: &&SwarmNode| {
+        health.members.iter().any(|member| {
+            member.name == node.description.hostname
+                || node.status.addr.parse() == Ok(member.address.ip())
+        })
+    };
+    let missing = nodes.iter().filter(|node| node.status.state == "ready" && !is_member(node));
+    let missing: Vec<_> = missing.map(|node| &*node.description.hostname).collect();
+    let check = Check::new("swarm", "nodes");
+    if missing.is_empty() {
+        return check.ok("all that are ready are enrolled");
+    }
+    check.fail(
+        format!("not enrolled in heddle's cluster: {}", missing.join(", ")),
+        "run `heddle doctor` there",
+    )
+}
+
+async fn fetch<T: DeserializeOwned>(engine: &AsyncClient, path: &str) -> Result<T, String> {
+    if !engine.is_listening().await {
+        return Err("Docker is not running, or this user may not use its socket".to_owned());
+    }
+    match timeout(TIMEOUT, engine.call(Method::GET, path, None)).await {
+        Ok(Ok(body)) => serde_json::from_value(body)
+            .map_err(|error| format!("unexpected response of Docker to GET {path}: {error}")),
+        Ok(Err(_)) => Err(format!("Docker has refused GET {path}")),
+        Err(_) => Err(format!("Docker did not respond within {TIMEOUT:?}")),
+    }
+}

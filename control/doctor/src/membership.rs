@@ -1,0 +1,118 @@
+//! The host's cluster membership: its role, the quorum, NAT, clocks and its certificate.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, UdpSocket};
+
+use cluster::{Contact, Health, MemberHealth};
+
+use crate::Check;
+
+/// Clocks that differ by more are not synchronized.
+const MAX_CLOCK_OFFSET_MS: u64 = 5_000;
+/// A certificate is renewed when 45 days are left, so with fewer than these its renewal fails.
+const MIN_CERTIFICATE_DAYS: i64 = 30;
+const DAY_SECONDS: i64 = 86_400;
+
+pub(crate) fn check(health: &Health) -> Vec<Check> {
+    let problem = health.problem.as_ref().map(|problem| {
+        Check::new("membership", "this host").fail(problem, "see docs/cluster-operations.md")
+    });
+    let mut checks: Vec<_> = problem.into_iter().collect();
+    if let Some(own) = health.members.iter().find(|member| member.is_own) {
+        checks.push(voters(&health.members));
+        checks.extend(nat(own, &health.members));
+        checks.extend(clocks(&health.members));
+    }
+    checks.extend(health.certificate_expires_in.map(certificate));
+    checks
+}
+
+fn voters(members: &[MemberHealth]) -> Check {
+    let check = Check::new("quorum", "voters");
+    let voters = || members.iter().filter(|member| member.is_voter);
+    let lost = voters().filter_map(|it| Some(format!("{} ({})", it.name, it.error.as_ref()?)));
+    let lost: Vec<_> = lost.collect();
+    let (all, left) = (voters().count(), voters().count() - lost.len());
+    let (found, majority) = (format!("{left} of {all} voters are reachable"), all / 2 + 1);
+    let lost = lost.join(", ");
+    if left < majority {
+        let fix = "start them, or run `heddle cluster recover` if they are gone for good";
+        check.fail(format!("too few voters for a quorum: {found}, but not {lost}"), fix)
+    } else if left < all {
+        check.warn(format!("{found}, but not {lost}"), "start or replace them")
+    } else if let Some(late) = members.iter().find(|it| it.is_manager && !it.is_voter) {
+        let fix = "allow the leader to reach its cluster port";
+        check.warn(format!("the manager {} cannot vote yet", late.name), fix)
+    } else if all == 2 || all == 1 && members.len() >= 3 {
+        let fix = "run three managers: `heddle cluster promote HOST`";
+        check.warn(format!("too few voters: with {all}, the loss of one stops all changes"), fix)
+    } else {
+        check.ok(found)
+    }
+}
+
+fn contacts(members: &[MemberHealth]) -> impl Iterator<Item = (&MemberHealth, Contact)> {
+    members.iter().filter_map(|member| Some((member, member.contact?)))
+}
+
+fn nat(own: &MemberHealth, members: &[MemberHealth]) -> Vec<Check> {
+    let fix = |address: IpAddr| format!("set advertise = \"{address}\" in [underlay]");
+    let advertised = own.address.ip();
+    let is_translated = |seen_as| seen_as != advertised && !is_local(seen_as);
+    let translated = contacts(members).find(|(_, contact)| is_translated(contact.seen_as));
+    let check = Check::new("nat", "this host");
+    let this_host = match translated.filter(|_| is_local(advertised)) {
+        Some((other, Contact { seen_as, .. })) => Some(check.fail(
+            format!(
+                "behind NAT: {} sees it as {seen_as}, but it advertises {advertised}",
+                other.name
+            ),
+            fix(seen_as),
+        )),
+        None => contacts(members).next().map(|_| check.ok(format!("advertises {advertised}"))),
+    };
+    let others = contacts(members).filter(|(other, contact)| contact.reached_at != other.address);
+    let others = others.map(|(other, Contact { reached_at, .. })| {
+        Check::new("nat", &other.name).fail(
+            format!("behind NAT: it answers at {reached_at}, but advertises {}", other.address),
+            format!("{} on that host", fix(reached_at.ip())),
+        )
+    });
+    this_host.into_iter().chain(others).collect()
+}
+
+fn is_local(address: IpAddr) -> bool {
+    !UdpSocket::bind((address, 0)).is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable)
+}
+
+fn clocks(members: &[MemberHealth]) -> Option<Check> {
+    let offsets = contacts(members).map(|(member, contact)| (member, contact.clock_offset_ms));
+    let (member, offset_ms) = offsets.max_by_key(|(_, offset_ms)| offset_ms.unsigned_abs())?;
+    let check = Check::new("clock", "this host");
+    if offset_ms.unsigned_abs() <= MAX_CLOCK_OFFSET_MS {
+        return Some(
+            check.ok(format!("within {} s of other members'", MAX_CLOCK_OFFSET_MS / 1_000)),
+        );
+    }
+    let side = if offset_ms > 0 { "behind" } else { "ahead of" };
+    Some(check.warn(
+        format!(
+            "clock skew: {} s {side} that of {}",
+            offset_ms.unsigned_abs() / 1_000,
+            member.name
+        ),
+        "synchronize the clocks with NTP; from one hour on, hosts may fail to join",
+    ))
+}
+
+fn certificate(expires_in: i64) -> Check {
+    let (check, days) = (Check::new("certificate", "this host"), expires_in / DAY_SECONDS);
+    let fix = "it is renewed when this host reaches the leader and their clocks agree";
+    if expires_in < 0 {
+        check.fail(format!("expired {} days ago", -days), fix)
+    } else if days < MIN_CERTIFICATE_DAYS {
+        check.warn(format!("expires in {days} days"), fix)
+    } else {
+        check.ok(format!("valid for {days} more days"))
+    }
+}

@@ -1,0 +1,92 @@
+//! What `heddle doctor` says of a host's disk, its Docker Engine and its cluster.
+
+use tests::Machine;
+
+use super::clocks::shift_clock;
+use super::{STATE, start};
+
+/// Waits for a line of the report that has a status and a name, and contains a text.
+fn expect(host: &Machine, status: &str, name: &str, text: &str) {
+    host.retry(&format!(
+        "{{ heddle doctor; true; }} | grep '^{status} *{name} ' | grep -F '{text}'"
+    ));
+}
+
+fn join(host: &Machine, manager: &Machine, role: &str) {
+    let token = manager.run(&format!("heddle cluster token {role}"));
+    host.run(&format!("heddle cluster join {token} 192.0.2.11"));
+}
+
+#[test]
+fn voters_clocks_certificates_and_the_disk_are_checked() {
+    let site = start::<2>();
+    let [a, b] = &site.hosts;
+    a.run("heddle cluster init");
+    join(b, a, "worker");
+    let names = ["disk", "quorum", "nat", "clock", "certificate"].join("|");
+    assert_eq!(b.run(&format!("{{ heddle doctor; true; }} | grep -cE '^ok +({names}) '")), "5");
+    a.run("heddle cluster promote host-b");
+    expect(a, "warning", "quorum voters", "too few voters: with 2");
+    a.run("heddle cluster demote host-b");
+    super::wait_for_voters(b, &["host-a"]);
+
+    shift_clock(&[b], "+70d");
+    expect(b, "warning", "clock this host", "ahead of that of host-a");
+    expect(b, "warning", "certificate this host", "expires in 19 days");
+    a.signal("heddle", "KILL");
+    expect(b, "FAILED", "quorum voters", "0 of 1 voters are reachable");
+    shift_clock(&[b], "+100d");
+    expect(b, "FAILED", "certificate this host", "expired 10 days ago");
+
+    a.run(&format!("mount -t tmpfs -o size=2m full {STATE} && ! cat /dev/zero > {STATE}/ballast"));
+    expect(a, "FAILED", &format!("disk {STATE}"), "the disk is full");
+}
+
+#[test]
+fn nat_without_an_advertised_address_is_named() {
+    let site = start::<2>();
+    let [a, b] = &site.hosts;
+    // To the other host, the second one is 198.51.100.12.
+    a.run("ip route add 198.51.100.12 via 192.0.2.12");
+    b.run(
+        "nft 'table nat { \
+         chain in { type nat hook prerouting priority -100; ip daddr 198.51.100.12 dnat to 192.0.2.12; }; \
+         chain out { type nat hook postrouting priority 100; oif eth0 snat to 198.51.100.12; }; }'",
+    );
+    a.run("heddle cluster init");
+    join(b, a, "worker");
+    let line = "advertise = \"198.51.100.12\"";
+    expect(b, "FAILED", "nat this host", line);
+    // `[underlay]` is the file's last table.
+    b.run(&format!("echo '{line}' >> /etc/heddle/heddle.toml && heddle reload"));
+    expect(b, "ok", "nat this host", "advertises 198.51.100.12");
+    a.retry("heddle cluster status | grep 'alive.* 198.51.100.12'");
+}
+
+#[test]
+#[ignore = "it starts two Docker Engines"]
+fn a_missing_plugin_and_a_swarm_node_that_is_not_enrolled_are_named() {
+    let site = start::<2>();
+    let [a, b] = &site.hosts;
+    site.hosts.iter().for_each(Machine::start_docker);
+    expect(b, "ok", "plugin heddle:swarm", "enabled");
+    a.run(
+        "nft 'table f { chain in { type filter hook input priority 0; tcp dport 7951 drop; }; }'",
+    );
+    a.run("docker swarm init");
+    b.run(&format!(
+        "docker swarm join --token {} 192.0.2.11",
+        a.run("docker swarm join-token -q worker")
+    ));
+    expect(a, "FAILED", "swarm nodes", "cluster: host-b");
+    expect(b, "FAILED", "swarm this node", "not enrolled");
+    a.run("nft delete table f");
+    expect(b, "ok", "swarm this node", "enrolled");
+    expect(a, "ok", "swarm nodes", "enrolled");
+
+    b.run("docker plugin rm --force heddle:swarm");
+    expect(b, "FAILED", "plugin heddle:swarm", "missing in Docker");
+    b.run("rm /run/docker/plugins/heddle.sock");
+    expect(b, "FAILED", "plugin heddle", "is missing");
+    site.hosts.iter().for_each(Machine::remove_containers);
+}
