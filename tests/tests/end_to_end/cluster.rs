@@ -583,7 +583,7 @@ fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
 #[ignore = "it needs `heddle-next`, which tests/next-version builds"]
 fn hosts_are_upgraded_one_by_one() {
     let mut sites = three_managers();
-    for (host, wanted) in [[2, 1, 1], [2, 2, 1], [2, 2, 2]].into_iter().enumerate() {
+    for (host, wanted) in [[3, 2, 2], [3, 3, 2], [3, 3, 3]].into_iter().enumerate() {
         sites.end(host, End::Stopped);
         if host == 2 {
             // The other two have to agree on who leads them, and would agree on what the third one can't read.

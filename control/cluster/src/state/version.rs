@@ -14,7 +14,7 @@ use super::members::Change;
 use crate::ipam::allocator::AllocRequest;
 
 /// The version that this heddle speaks. The one before is understood.
-pub const VERSION: u32 = if cfg!(feature = "next") { 2 } else { 1 };
+pub const VERSION: u32 = if cfg!(feature = "next") { 3 } else { 2 };
 
 /// Since which version there has been such a command. What is new gets a higher one than all before.
 pub(crate) fn since(wish: &RaftOperation) -> u32 {
@@ -23,7 +23,7 @@ pub(crate) fn since(wish: &RaftOperation) -> u32 {
         RaftOperation::Change(change) => since_change(change),
         RaftOperation::Turn { .. } => 1,
         #[cfg(feature = "next")]
-        RaftOperation::Renew(_) => 2,
+        RaftOperation::Renew(_) => 3,
     }
 }
 
