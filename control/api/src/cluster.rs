@@ -80,6 +80,7 @@ impl Api {
         let order = match (method, action) {
             (&Method::GET, "health") => return self.cluster_health().await,
             (&Method::POST, "backup") => return self.back_up_cluster().await,
+            (&Method::POST, "rotate-ca") => return self.rotate_ca().await,
             (&Method::POST, "recover") => return self.recover_cluster(body).await,
             _ => self.order(method, action, body)?,
         };

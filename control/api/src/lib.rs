@@ -26,7 +26,7 @@ mod allocation;
 mod body;
 mod capture;
 mod cluster;
-mod cluster_recovery;
+mod cluster_maintenance;
 mod doctor;
 mod explain;
 pub mod metrics;

@@ -6,7 +6,7 @@
 mod tests;
 
 use cluster::ipam::allocator::Usage;
-use cluster::{Backup, Recovered};
+use cluster::{Backup, Recovered, Rotated};
 use config::{Problem, Schema};
 use daemon::hot_restart::Report;
 use daemon::{Kind, Reloaded};
@@ -16,7 +16,7 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 
 use super::cluster::{Appoint, Dismiss, Join, Leave, Pools, Token};
-use super::cluster_recovery::Recover;
+use super::cluster_maintenance::Recover;
 use super::records::{Event, Put, Records};
 use super::route::Stop;
 use super::secrets::Secrets;
@@ -297,6 +297,10 @@ fn of_cluster() -> Vec<Call> {
             method: "get",
             answer: (200, JSON, schema::<doctor::Node>()),
             ..order("health", "Examine this host's membership, for `heddle doctor`.", None)
+        },
+        Call {
+            answer: (200, JSON, schema::<Rotated>()),
+            ..order("rotate-ca", "Replace the cluster's CA and its join tokens.", None)
         },
         order("pools", "Set the subnet pools for new networks.", Some(taken::<Pools>())),
         Call {

@@ -12,6 +12,7 @@
 //! | `POST /v1/cluster/join` | joins with a `token`, at the address of a `manager` |
 //! | `POST /v1/cluster/appoint`, `dismiss` | changes the `role` of a `host` (to `manager`: root only); removes a `host` |
 //! | `POST /v1/cluster/rotate-keys` | rotates the gossip keys |
+//! | `POST /v1/cluster/rotate-ca` | replaces the CA and the join tokens (root only) |
 //! | `GET /v1/cluster/health` | returns what `heddle doctor` checks of the host's membership, disk and Docker Engine |
 //! | `POST /v1/cluster/backup`, `recover` | returns the replicated state; makes this host the only manager, with its own state or a `backup` (root only) |
 //! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
@@ -32,7 +33,7 @@ use hyper::{Method, Request, StatusCode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::cluster_recovery::MAX_RECOVER_BYTES;
+use super::cluster_maintenance::MAX_RECOVER_BYTES;
 use super::records::RecordPath;
 use super::response::ApiResponse;
 use super::secrets::Secrets;
@@ -170,7 +171,9 @@ impl<'a> Target<'a> {
     /// Who may ask for it. What packets hold, and keys to read them, is not for who may only look.
     fn role(&self, method: &Method) -> Role {
         match self {
-            Self::Secrets | Self::Upgrade | Self::Cluster("backup" | "recover") => Role::Root,
+            Self::Secrets | Self::Upgrade | Self::Cluster("backup" | "recover" | "rotate-ca") => {
+                Role::Root
+            }
             Self::Topic(_)
             | Self::Objects(_)
             | Self::Object(..)

@@ -305,6 +305,7 @@ fn each_role_has_its_part() {
         (Method::GET, "secrets", Role::Root),
         (Method::POST, "cluster/backup", Role::Root),
         (Method::POST, "cluster/recover", Role::Root),
+        (Method::POST, "cluster/rotate-ca", Role::Root),
     ] {
         for role in [Role::Stranger, Role::Viewer, Role::Admin, Role::Root] {
             assert_eq!(

@@ -11,7 +11,7 @@ use hyper::Method;
 use serde_json::{Value, json};
 
 use super::show::{pretty, text};
-use super::{Failure, cluster_recovery, print};
+use super::{Failure, cluster_maintenance, print};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Cluster {
@@ -75,6 +75,8 @@ pub(super) enum Cluster {
     /// Rotate the gossip encryption keys ahead of schedule. The old keys are rejected after one
     /// hour.
     RotateKeys,
+    /// Replace the cluster's CA and join tokens, which locks out former managers. Traffic continues.
+    RotateCa,
     /// Write the managers' state to a file. It contains the CA's key, so keep it secret.
     Backup {
         /// The file to create or replace.
@@ -136,8 +138,9 @@ pub(super) fn run(client: &Client, command: Cluster) -> Result<(), Failure> {
         Cluster::Pools { set, .. } => ask("pools", json!({ "pools": set })).map(drop),
         Cluster::Rm { host } => ask("dismiss", json!({ "host": host })).map(drop),
         Cluster::RotateKeys => ask("rotate-keys", json!({})).map(drop),
-        Cluster::Backup { file } => cluster_recovery::backup(client, &file),
-        Cluster::Recover { from } => cluster_recovery::recover(client, from.as_deref()),
+        Cluster::RotateCa => cluster_maintenance::rotate_ca(client),
+        Cluster::Backup { file } => cluster_maintenance::backup(client, &file),
+        Cluster::Recover { from } => cluster_maintenance::recover(client, from.as_deref()),
         Cluster::Status { json } => {
             let body = client.fetch("/v1/cluster")?;
             print(if json { pretty(&body)? } else { text(Topic::Cluster, body)? })

@@ -5,7 +5,7 @@ mod args;
 mod capture;
 mod check;
 mod cluster;
-mod cluster_recovery;
+mod cluster_maintenance;
 mod contracts;
 mod control;
 mod doctor;

@@ -87,6 +87,7 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("post", "/v1/cluster/pools", "", r#"{"pools": [{"base": "10.64.0.0/10", "length": 24}]}"#),
     ("post", "/v1/cluster/rotate-keys", "", ""),
     ("get", "/v1/cluster/health", "", ""),
+    ("post", "/v1/cluster/rotate-ca", "", ""),
     ("post", "/v1/cluster/backup", "", ""),
     ("post", "/v1/cluster/leave", "", r#"{"force": true}"#),
     ("post", "/v1/stop", "", r#"{"detach": false}"#),

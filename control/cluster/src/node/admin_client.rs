@@ -1,8 +1,10 @@
 //! The client for admin commands: it turns each into requests to the managers, in a task of its own
 //! on the cluster thread.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use base::secret_string::SecretString;
 use keys::identity::fingerprint;
@@ -10,23 +12,32 @@ use rustls::client::ClientConfig;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
 
 use super::credentials::NodeCredentials;
-use super::maintenance::{Backup, MaintenanceError};
+use super::maintenance::{Backup, MaintenanceError, Rotated};
+use super::status::{Prober, StatusRequest};
 use super::thread::{AdminCommand, AdminReply, Error};
 use crate::pki::certificate::der;
 use crate::pki::token::Token;
 use crate::rpc::failover::{ask_any, ask_to_change};
-use crate::rpc::paths::{BACKUP_PATH, CHANGE_PATH, ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH};
+use crate::rpc::paths::{
+    BACKUP_PATH, CHANGE_PATH, ROTATE_CA_PATH, ROTATE_KEYS_PATH, SECRET_PATH, USAGE_PATH,
+};
 use crate::rpc::transport::RpcError;
 use crate::state::Reply;
 use crate::state::members::Change;
 use crate::{HostId, Role};
 
+/// How long a CA rotation waits for members to follow, and how often it asks them.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(8);
+const ROTATION_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
 /// The client for admin requests to the managers. It holds a copy of this node's credentials, so it
 /// can run as its own task.
 pub(crate) struct AdminClient {
     pub(crate) card: NodeCredentials,
+    pub(crate) prober: Prober,
     pub(crate) managers: watch::Receiver<Vec<SocketAddr>>,
     pub(crate) client: Arc<ClientConfig>,
 }
@@ -58,6 +69,22 @@ impl AdminClient {
     /// The leader's state.
     pub(crate) async fn backup(self) -> Result<Backup, MaintenanceError> {
         Ok(self.ask(BACKUP_PATH, &()).await.map_err(Error::from)?)
+    }
+
+    /// Has the leader replace the CA, and waits for the members to follow.
+    pub(crate) async fn rotate_authority(self) -> Result<Rotated, MaintenanceError> {
+        let authority = self.ask_to_change(ROTATE_CA_PATH, &()).await.map_err(Error::from)?;
+        let (own, deadline) = (self.card.admission.host, Instant::now() + ROTATION_TIMEOUT);
+        let mut pending = self.card.view.members;
+        pending.entry(own).and_modify(|member| member.address = self.card.listen);
+        let mut awaited: Vec<_> = pending.iter().map(|(host, it)| (*host, it.address)).collect();
+        while !awaited.is_empty() && Instant::now() < deadline {
+            sleep(ROTATION_POLL_INTERVAL).await;
+            let statuses = self.prober.statuses(awaited.clone(), StatusRequest::default()).await;
+            pending.retain(|host, _| statuses.get(host).is_none_or(|it| it.authority != authority));
+            awaited.retain(|(host, _)| pending.contains_key(host));
+        }
+        Ok(Rotated { authority, pending: pending.into_values().map(|it| it.name).collect() })
     }
 
     /// The token by which a host gets a role.
@@ -103,7 +130,12 @@ impl AdminClient {
     }
 }
 
+/// A new join secret for each role.
+pub(crate) fn secrets() -> BTreeMap<Role, SecretString> {
+    [Role::Worker, Role::Manager].map(|role| (role, secret())).into()
+}
+
 /// 128 random bits in hex.
-pub(crate) fn secret() -> SecretString {
+fn secret() -> SecretString {
     SecretString::random::<16>()
 }

@@ -21,7 +21,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::admin_client::{AdminClient, secret};
+use super::admin_client::{AdminClient, secrets};
 use super::credentials::NodeCredentials;
 use super::duplicate::DuplicateCheck;
 use super::gossip_transport::{self, GossipConfig};
@@ -200,8 +200,7 @@ impl LocalNode {
         let NodeInfo { name, address, underlay, .. } = own;
         let fingerprint = founder.identity.fingerprint();
         let member = Member { name, role, address, underlay, fingerprint, version: VERSION };
-        let secrets = [Role::Worker, Role::Manager].map(|role| (role, secret()));
-        let change = Change::Found { authority, member, secrets: secrets.into() };
+        let change = Change::Found { authority, member, secrets: secrets() };
         manager.begin(address, change).await?;
         founder.store()?;
         Ok(founder)
@@ -470,6 +469,7 @@ impl LocalNode {
     pub(crate) fn envoy(&self) -> AdminClient {
         AdminClient {
             card: self.card.clone(),
+            prober: self.prober.clone(),
             managers: self.contact.managers.subscribe(),
             client: Arc::clone(&self.contact.client),
         }

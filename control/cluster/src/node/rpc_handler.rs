@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use base::clock::since_epoch;
 use base::secret_string::SecretString;
-use config::Peer;
+use config::{Fingerprint, Peer};
 use keys::identity::fingerprint;
 use rustls::pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::admin_client::secrets;
 use super::duplicate;
 use super::maintenance::Backup;
 use super::rollback::RollbackDetector;
@@ -28,8 +29,8 @@ use crate::raft::view::Revision;
 use crate::records::replica::ReplicaStore;
 use crate::rpc::paths::{
     ALLOCATE_PATH, BACKUP_PATH, CHANGE_PATH, HOLDINGS_PATH, JOIN_PATH, KNOWN_VIEW_PATH,
-    NODE_INFO_PATH, RECORDS_PATH, RENEW_PATH, ROTATE_KEYS_PATH, SECRET_PATH, STATUS_PATH,
-    USAGE_PATH, VIEW_PATH,
+    NODE_INFO_PATH, RECORDS_PATH, RENEW_PATH, ROTATE_CA_PATH, ROTATE_KEYS_PATH, SECRET_PATH,
+    STATUS_PATH, USAGE_PATH, VIEW_PATH,
 };
 use crate::rpc::server::{Caller, RpcHandler};
 use crate::rpc::transport::RpcError;
@@ -251,6 +252,17 @@ impl Manager {
         issued.map_err(|error| RpcError::Refused(error.to_string()))
     }
 
+    /// Replaces the CA and the join secrets, both of which every former manager knows.
+    async fn rotate_authority(&self, host: HostId) -> Result<Fingerprint, RpcError> {
+        let failed = |error: certificate::Error| RpcError::Refused(error.to_string());
+        let authority = Authority::new().map_err(failed)?;
+        let new = fingerprint(&der(&authority.certificate).map_err(failed)?);
+        let member = self.machine().state().roster.members().get(&host).cloned();
+        let member = member.ok_or_else(|| RpcError::Refused(unknown(host)))?;
+        self.change(Change::Found { authority, member, secrets: secrets() }).await?;
+        Ok(new)
+    }
+
     /// Refuses to do without the only one who decides: others may be managers, and not be able to do it yet.
     fn spare(&self, change: &Change) -> Result<(), RpcError> {
         let (Change::Dismiss(host) | Change::Appoint { host, role: Role::Worker }) = change else {
@@ -344,6 +356,8 @@ impl Manager {
                 refused("only managers may rotate the cluster's keys")
             }
             ROTATE_KEYS_PATH => encode_response(&self.turn(true).await?),
+            ROTATE_CA_PATH if role != Role::Manager => refused("only managers may rotate the CA"),
+            ROTATE_CA_PATH => encode_response(&self.rotate_authority(host).await?),
             BACKUP_PATH if role != Role::Manager => {
                 refused("only managers may back up the cluster")
             }

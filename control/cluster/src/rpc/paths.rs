@@ -25,6 +25,9 @@ pub(crate) const SECRET_PATH: &str = "/v1/secret";
 /// Rotates the gossip keys: takes nothing and returns a `Reply`.
 pub(crate) const ROTATE_KEYS_PATH: &str = "/v1/keys/turn";
 
+/// Replaces the CA and the join secrets: takes nothing and returns the new CA's `Fingerprint`.
+pub(crate) const ROTATE_CA_PATH: &str = "/v1/ca/rotate";
+
 /// Returns a `Usage` for each cluster-wide resource.
 pub(crate) const USAGE_PATH: &str = "/v1/usage";
 

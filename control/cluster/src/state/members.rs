@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use thiserror::Error;
 
 use super::recovery::Epoch;
+use super::version::CA_ROTATION;
 use crate::ipam::allocator::Pool;
 use crate::pki::certificate::Authority;
 use crate::{HostId, Role};
@@ -64,7 +65,8 @@ pub struct MemberTable {
 /// What managers change about who belongs to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Begins, with a first manager.
+    /// Begins, with a first manager. Since protocol version 2 it also rotates the CA: in an existing
+    /// cluster with another authority, it replaces that and the secrets, and ignores the member.
     Found {
         /// Who issues certificates.
         authority: Authority,
@@ -203,6 +205,10 @@ impl MemberTable {
     /// [`MembershipError`]; then nothing has changed.
     pub fn apply(&mut self, change: Change) -> Result<HostId, MembershipError> {
         match change {
+            Change::Found { authority, secrets, .. } if self.may_rotate_to(&authority) => {
+                (self.authority, self.secrets) = (Some(authority), secrets);
+                Ok(self.members.keys().next().copied().unwrap_or_default())
+            }
             Change::Found { .. } if self.authority.is_some() => Err(MembershipError::Founded),
             Change::Found { authority, member, secrets } => {
                 (self.authority, self.secrets) = (Some(authority), secrets);
@@ -237,6 +243,10 @@ impl MemberTable {
                 Ok(host)
             }
         }
+    }
+
+    fn may_rotate_to(&self, new: &Authority) -> bool {
+        self.version >= CA_ROTATION && self.authority.as_ref().is_some_and(|old| old != new)
     }
 
     /// Replaces all members, in a recovery.

@@ -16,6 +16,9 @@ use crate::ipam::allocator::AllocRequest;
 /// The version that this heddle speaks. The one before is understood.
 pub const VERSION: u32 = if cfg!(feature = "next") { 3 } else { 2 };
 
+/// The version since which [`Change::Found`] replaces the CA of an existing cluster.
+pub(crate) const CA_ROTATION: u32 = 2;
+
 /// Since which version there has been such a command. What is new gets a higher one than all before.
 pub(crate) fn since(wish: &RaftOperation) -> u32 {
     match wish {
@@ -43,8 +46,9 @@ fn since_ask(ask: &AllocRequest) -> u32 {
 
 fn since_change(change: &Change) -> u32 {
     match change {
-        Change::Found { .. }
-        | Change::Admit(_)
+        // An empty cluster lacks no version, so this holds back only a CA rotation.
+        Change::Found { .. } => CA_ROTATION,
+        Change::Admit(_)
         | Change::Update { .. }
         | Change::Rotate { .. }
         | Change::Appoint { .. }

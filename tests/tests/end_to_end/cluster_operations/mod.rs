@@ -4,6 +4,7 @@ mod clocks;
 mod copies;
 mod doctor;
 mod recovery;
+mod rotation;
 
 use std::time::Duration;
 

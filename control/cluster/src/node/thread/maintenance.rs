@@ -11,7 +11,7 @@ use crate::node::admin_client::AdminClient;
 use crate::node::duplicate;
 use crate::node::health::Health;
 use crate::node::lifecycle::LocalNode;
-use crate::node::maintenance::{Backup, MaintenanceError, Recovered};
+use crate::node::maintenance::{Backup, MaintenanceError, Recovered, Rotated};
 use crate::node::recovery::StagedEpoch;
 
 type Done<T> = oneshot::Sender<Result<T, MaintenanceError>>;
@@ -21,6 +21,7 @@ type Outcome<T> = oneshot::Receiver<Result<T, MaintenanceError>>;
 pub(super) enum Maintenance {
     Health(oneshot::Sender<Health>),
     Backup(Done<Backup>),
+    RotateCa(Done<Rotated>),
     Recover(NodeInfo, Vec<Seed>, Option<Backup>, Done<Recovered>),
 }
 
@@ -33,6 +34,11 @@ impl Thread {
     /// Gets the replicated state from the leader. Only a manager may.
     pub fn backup(&self) -> Outcome<Backup> {
         self.maintain(Maintenance::Backup)
+    }
+
+    /// Replaces the cluster's CA and join tokens. Only a manager may.
+    pub fn rotate_ca(&self) -> Outcome<Rotated> {
+        self.maintain(Maintenance::RotateCa)
     }
 
     /// Makes this host the only manager of a cluster that has lost its quorum, with the state of a
@@ -67,6 +73,7 @@ impl EventLoop {
                 }
             },
             Maintenance::Backup(done) => self.delegate(done, AdminClient::backup),
+            Maintenance::RotateCa(done) => self.delegate(done, AdminClient::rotate_authority),
             Maintenance::Recover(own, seeds, backup, done) => {
                 let _ = done.send(self.recover(own, seeds, backup).await);
             }

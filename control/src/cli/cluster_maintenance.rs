@@ -1,11 +1,11 @@
-//! `heddle cluster backup` and `recover`.
+//! `heddle cluster backup`, `recover` and `rotate-ca`.
 
 use std::fs;
 use std::path::Path;
 
 use base::files::write_private;
 use client::Client;
-use cluster::{Backup, Recovered};
+use cluster::{Backup, Recovered, Rotated};
 use hyper::Method;
 use serde_json::json;
 
@@ -35,6 +35,20 @@ pub(super) fn recover(client: &Client, from: Option<&Path>) -> Result<(), Failur
     print(format!(
         "not reachable: {}; remove those that are gone for good with `heddle cluster rm`",
         unreachable.join(", ")
+    ))
+}
+
+pub(super) fn rotate_ca(client: &Client) -> Result<(), Failure> {
+    let response = client.call(Method::POST, "/v1/cluster/rotate-ca", None)?;
+    let Rotated { authority, pending, .. } =
+        serde_json::from_value(response).map_err(client::Error::from)?;
+    print(format!("the CA is now {authority}; earlier tokens and backups are invalid"))?;
+    if pending.is_empty() {
+        return Ok(());
+    }
+    print(format!(
+        "these hosts trust the old CA until they reach a manager: {}",
+        pending.join(", ")
     ))
 }
 

@@ -1,4 +1,4 @@
-//! `/v1/cluster/backup` and `recover`.
+//! `/v1/cluster/backup`, `recover` and `rotate-ca`.
 
 use cluster::{Backup, Error, MaintenanceError};
 use hyper::StatusCode;
@@ -23,6 +23,11 @@ pub(crate) struct Recover {
 impl Api {
     pub(crate) async fn back_up_cluster(&self) -> Result<ApiResponse, ApiResponse> {
         let outcome = self.daemon.borrow().cluster().backup();
+        respond(outcome).await
+    }
+
+    pub(crate) async fn rotate_ca(&self) -> Result<ApiResponse, ApiResponse> {
+        let outcome = self.daemon.borrow().cluster().rotate_ca();
         respond(outcome).await
     }
 
