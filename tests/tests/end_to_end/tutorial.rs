@@ -90,7 +90,12 @@ impl<const N: usize> Site<N> {
     /// Runs the `console` blocks under a heading. Returns the number of commands in each block.
     pub(super) fn follow(&self, heading: &str) -> Vec<usize> {
         self.hosts.iter().for_each(|host| _ = host.run(SYSTEMD));
-        let blocks = section(heading).split("```console").skip(1);
+        self.run_blocks(section(heading))
+    }
+
+    /// Runs the `console` blocks of a text.
+    pub(super) fn run_blocks(&self, text: &str) -> Vec<usize> {
+        let blocks = text.split("```console").skip(1);
         let mut token = String::new();
         let run_block = |block: &str| {
             // A step is a prompt and a command, followed by the lines of its expected output.

@@ -3,6 +3,7 @@
 use tests::Machine;
 
 use super::clocks::shift_clock;
+use super::page::PAGE;
 use super::{STATE, start};
 
 /// Waits for a line of the report that has a status and a name, and contains a text.
@@ -55,7 +56,7 @@ fn nat_without_an_advertised_address_is_named() {
     );
     a.run("heddle cluster init");
     join(b, a, "worker");
-    let line = "advertise = \"198.51.100.12\"";
+    let line = PAGE.lines().find(|line| line.starts_with("advertise")).unwrap();
     expect(b, "FAILED", "nat this host", line);
     // `[underlay]` is the file's last table.
     b.run(&format!("echo '{line}' >> /etc/heddle/heddle.toml && heddle reload"));

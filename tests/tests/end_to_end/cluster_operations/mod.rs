@@ -3,6 +3,7 @@
 mod clocks;
 mod copies;
 mod doctor;
+mod page;
 mod recovery;
 mod rotation;
 

@@ -1,0 +1,45 @@
+//! Runs the commands of `docs/cluster-operations.md`, with the failures that the page describes.
+
+use std::fs;
+
+use super::{create_network, serve, start, status, subnet, wait_for_voters};
+
+pub(super) const PAGE: &str = include_str!("../../../../docs/cluster-operations.md");
+const BACKUP: &str = "lib/heddle-cluster.backup";
+
+#[test]
+fn the_commands_work() {
+    let site = start::<4>();
+    let [a, b, c, d] = &site.hosts;
+    let mut blocks = PAGE.match_indices("```console").map(|(start, _)| {
+        let (block, _) = PAGE[start..].split_once("\n```\n").unwrap();
+        block
+    });
+    let mut run_next = |expected: &str| {
+        let block = blocks.next().unwrap();
+        assert!(block.contains(expected), "{block}");
+        site.run_blocks(block);
+    };
+    serve(&site, &["manager", "manager"]);
+    run_next("cluster join");
+    wait_for_voters(d, &["host-a", "host-b", "host-d"]);
+    c.retry("heddle cluster status | grep 'not in a cluster'");
+    run_next("cluster rotate-ca");
+    run_next("cluster backup");
+
+    [a, b].iter().for_each(|host| host.signal("heddle", "KILL"));
+    run_next("cluster recover");
+    b.start_heddle();
+    run_next("cluster promote");
+    wait_for_voters(b, &["host-b", "host-d"]);
+    let later = create_network(b, "later");
+    b.retry("grep later /var/lib/heddle/cluster.json");
+
+    d.signal("heddle", "KILL");
+    fs::copy(site.disk(0).join(BACKUP), site.disk(2).join(BACKUP)).unwrap();
+    run_next("cluster recover --from");
+    wait_for_voters(b, &["host-c"]);
+    assert_eq!([subnet(c, "web"), subnet(c, "later")], ["10.0.9.0/24", &later]);
+    assert!(status(c).members.iter().all(|member| member.name != "host-a"));
+    assert_eq!(blocks.next(), None);
+}
