@@ -313,6 +313,18 @@ mod tests {
         }
     }
 
+    #[test]
+    fn the_ca_is_replaced_only_when_all_managers_would_do_so() {
+        let (mut roster, authority) = (founded(), Authority::new().unwrap());
+        let (own, secrets) = (member(1, Role::Manager), BTreeMap::new());
+        let rotation = Change::Found { authority: authority.clone(), member: own.clone(), secrets };
+        assert_eq!(roster.apply(rotation.clone()), Err(MembershipError::Founded));
+        let upgraded = Member { version: CA_ROTATION, ..own };
+        roster.apply(Change::Update { host: HostId(1), member: upgraded }).unwrap();
+        roster.apply(rotation).unwrap();
+        assert_eq!((roster.authority(), roster.members().len()), (Some(&authority), 1));
+    }
+
     fn founded() -> MemberTable {
         let mut roster = MemberTable::default();
         let (authority, member) = (Authority::new().unwrap(), member(1, Role::Manager));

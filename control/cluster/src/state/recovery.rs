@@ -102,3 +102,75 @@ impl State {
         Ok(host)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use config::Fingerprint;
+
+    use super::*;
+    use crate::ipam::allocator::{AllocRequest, Grant, SubnetRequest};
+    use crate::node::maintenance::Backup;
+
+    fn member(number: u8, role: Role) -> Member {
+        Member {
+            name: format!("host-{number}"),
+            role,
+            address: ([192, 0, 2, number], 7946).into(),
+            underlay: vec![[192, 0, 2, number].into()],
+            fingerprint: Fingerprint([number; 32]),
+            version: 1,
+        }
+    }
+
+    fn grant(state: &mut State, host: u64, request: AllocRequest) -> Grant {
+        state.allocations.apply(HostId(host), request, &[], Duration::ZERO).unwrap()
+    }
+
+    fn create(name: &str, prefix: &str) -> AllocRequest {
+        let (prefix, range, kept) = (prefix.parse().unwrap(), None, Vec::new());
+        let subnets = Some(vec![SubnetRequest::Given { prefix, range, kept }]);
+        AllocRequest::CreateNetwork { name: name.into(), subnets, vni: None, settings: "".into() }
+    }
+
+    fn lease(network: &str) -> AllocRequest {
+        AllocRequest::Lease { network: network.to_owned(), v6: true }
+    }
+
+    #[test]
+    fn what_hosts_got_after_a_backup_stays_theirs() {
+        let mut state = State::default();
+        for number in 1..=3 {
+            state.roster.apply(Change::Admit(member(number, Role::Manager))).unwrap();
+        }
+        grant(&mut state, 1, create("old", "fd00:1::/64"));
+        let unreachable = grant(&mut state, 3, lease("old"));
+        let backup = Backup::of(&state).unwrap();
+        assert_eq!(backup.state().unwrap(), state);
+
+        grant(&mut state, 1, create("new", "fd00:2::/64"));
+        let (service, network) = ("web".to_owned(), "new".to_owned());
+        let publish = AllocRequest::Publish { protocol: 6, port: None, service, network };
+        let mut grants = HeldGrants::default();
+        for request in [lease("old"), lease("new"), publish] {
+            grants.put(&grant(&mut state, 2, request));
+        }
+        let (members, networks) = (state.roster.members().clone(), state.allocations.networks());
+        let view = View { revision: 67, members, networks: networks.collect(), ..View::default() };
+
+        let mut recovered = backup.state().unwrap();
+        recovered.catch_up_with(&view);
+        let holdings = [(HostId(2), Holdings { networks: [4097].into(), grants })].into();
+        let same_name = Member { name: "host-2".to_owned(), ..member(4, Role::Manager) };
+        assert!(recovered.clone().begin_epoch(Epoch(7), same_name, &holdings).is_err());
+        let successor = Member { fingerprint: Fingerprint([4; 32]), ..member(1, Role::Manager) };
+        assert_eq!(recovered.begin_epoch(Epoch(7), successor, &holdings), Ok(HostId(4)));
+
+        let roles = recovered.roster.members().iter().map(|(host, member)| (host.0, member.role));
+        assert!(roles.eq([(2, Role::Worker), (3, Role::Worker), (4, Role::Manager)]));
+        assert!(recovered.allocations.networks().eq(state.allocations.networks()));
+        assert_eq!(recovered.allocations.held_by(HostId(2)), state.allocations.held_by(HostId(2)));
+        assert_eq!(recovered.allocations.held_by(HostId(3)), [unreachable]);
+        let next = grant(&mut recovered, 4, lease("new"));
+        assert!(!state.allocations.held_by(HostId(2)).contains(&next));
+    }
+}

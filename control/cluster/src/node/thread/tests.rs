@@ -3,6 +3,7 @@
 mod certificates;
 mod flooding;
 mod moved;
+mod restart;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
