@@ -16,6 +16,8 @@ use crate::rpc::paths::STATUS_PATH;
 
 /// A host that has moved starts so much later if its old address is silent.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
+/// The same behind NAT, where it can delay every restart and must not let the host be declared dead.
+const NAT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Looks for another process with this host's identity.
 #[derive(Clone)]
@@ -48,15 +50,15 @@ pub(crate) async fn find_original(
     identity: &Identity,
 ) -> Option<SocketAddr> {
     let registered = card.view.members.get(&card.admission.host)?.address;
-    let is_own = match TcpListener::bind(card.listen).await {
-        Ok(_) => card.listen == registered,
+    let timeout = match TcpListener::bind(card.listen).await {
+        Ok(_) if card.listen == registered => return None,
+        Ok(_) => NAT_TIMEOUT,
         // A predecessor on this host is no original.
-        Err(error) => error.kind() == ErrorKind::AddrInUse,
+        Err(error) if error.kind() == ErrorKind::AddrInUse => return None,
+        Err(_) => TIMEOUT,
     };
-    if is_own {
-        return None;
-    }
-    let check = DuplicateCheck::new(card.prober(identity).ok()?, card, identity);
+    let mut check = DuplicateCheck::new(card.prober(identity).ok()?, card, identity);
+    check.prober.timeout = timeout;
     check.is_at(registered).await.then_some(registered)
 }
 

@@ -82,18 +82,24 @@ pub(crate) async fn try_each<T>(
     let work = async {
         let (mut to, mut unusable) = (next()?, BTreeSet::new());
         loop {
-            let answer = ask(to).await;
-            if let Err(RpcError::Worker(_) | RpcError::Untrusted(..)) = answer {
-                unusable.insert(to);
-            }
-            let is_vain = || managers.borrow().iter().all(|at| unusable.contains(at));
-            match answer {
-                Err(error @ (RpcError::Worker(_) | RpcError::Untrusted(..))) if is_vain() => {
-                    return Some(Err(error));
-                }
+            match ask(to).await {
                 Err(RpcError::Elsewhere(Some(leader))) if leader != to => to = leader,
                 Err(failure) if failure.is_passing() => {
-                    last = failure;
+                    // A seed without a port stands for two addresses, of which one is closed.
+                    let is_closed = matches!(failure, RpcError::Unreachable(..));
+                    if is_closed || failure.is_rejection() {
+                        unusable.insert(to);
+                    } else {
+                        unusable.remove(&to);
+                    }
+                    if !(is_closed && last.is_rejection()) {
+                        last = failure;
+                    }
+                    if last.is_rejection()
+                        && managers.borrow().iter().all(|at| unusable.contains(at))
+                    {
+                        return None;
+                    }
                     to = next()?;
                     sleep(FAILOVER_DELAY).await;
                 }

@@ -59,6 +59,11 @@ pub enum RpcError {
 }
 
 impl RpcError {
+    /// Whether this host has rejected the other one's certificate, which a retry does not change.
+    pub(crate) fn is_rejection(&self) -> bool {
+        matches!(self, Self::Worker(_) | Self::Untrusted(..))
+    }
+
     /// Whether a manager may have logged the request before this happened.
     pub(crate) fn may_have_arrived(&self) -> bool {
         matches!(self, Self::Broken(..) | Self::Elsewhere(_))

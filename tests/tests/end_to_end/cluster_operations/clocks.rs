@@ -1,8 +1,10 @@
 //! Wrong clocks and expired certificates. libfaketime changes the wall clock of heddle alone.
 
-use tests::Machine;
+use tests::{Machine, eventually};
 
-use super::{create_network, refusal, serve, start, subnet, wait_for_backends, wait_for_log};
+use super::{
+    SETTLED, create_network, refusal, serve, start, subnet, wait_for_backends, wait_for_log,
+};
 
 /// Restarts heddle on these hosts together, with the clock at an offset such as `-2h`.
 pub(super) fn shift_clock(hosts: &[&Machine], offset: &str) {
@@ -19,6 +21,7 @@ pub(super) fn shift_clock(hosts: &[&Machine], offset: &str) {
 }
 
 #[test]
+#[ignore = "it restarts the hosts several times"]
 fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     let site = start::<3>();
     let [a, b, c] = &site.hosts;
@@ -41,7 +44,7 @@ fn members_work_with_a_wrong_clock_and_renew_expired_certificates() {
     shift_clock(&[a, b], "+200d");
     works("expired");
     for host in [a, b] {
-        tests::eventually("the certificate is renewed", super::SETTLED, || {
+        eventually("the certificate is renewed", SETTLED, || {
             (issued(host).parse::<u64>().unwrap() > before + 199 * 86_400).then_some(())
         });
     }

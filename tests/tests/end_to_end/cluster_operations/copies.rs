@@ -2,21 +2,27 @@
 
 use std::process::Command;
 
-use tests::Machine;
+use tests::{Machine, eventually};
 
 use super::{
-    STATE, create_network, refusal, serve, start, status, subnet, wait_for_backends, wait_for_log,
+    SETTLED, STATE, create_network, refusal, serve, start, status, subnet, wait_for_backends,
+    wait_for_log,
 };
 
-/// Runs `change`, and then restarts the host with its state directory from before.
-fn roll_back<T>(host: &Machine, change: impl FnOnce() -> T) -> T {
-    host.signal("heddle", "TERM");
-    host.run(&format!("cp -a {STATE} /var/lib/copy"));
-    host.start_heddle();
+const ROLLED_BACK: &str = "its state directory was rolled back";
+
+/// Runs `change`, and then restarts the hosts together with their state directories from before.
+fn roll_back<T>(hosts: &[&Machine], change: impl FnOnce() -> T) -> T {
+    let while_stopped = |line: String| {
+        for host in hosts {
+            host.signal("heddle", "TERM");
+            host.run(&line);
+        }
+        hosts.iter().for_each(|host| host.start_heddle());
+    };
+    while_stopped(format!("cp -a {STATE} /var/lib/copy"));
     let result = change();
-    host.signal("heddle", "TERM");
-    host.run(&format!("rm -r {STATE} && mv /var/lib/copy {STATE}"));
-    host.start_heddle();
+    while_stopped(format!("rm -r {STATE} && mv /var/lib/copy {STATE}"));
     result
 }
 
@@ -29,13 +35,13 @@ fn a_rolled_back_sole_manager_allocates_nothing_until_it_is_recovered() {
     let site = start::<2>();
     let [a, b] = &site.hosts;
     serve(&site, &["worker"]);
-    let later = roll_back(a, || {
+    let later = roll_back(&[a], || {
         let later = create_networks(b, "later");
         // The creator lists a network before it has the managers' view of it.
         b.retry(&format!("grep later-2 {STATE}/cluster.json"));
         later
     });
-    wait_for_log(a, "its state directory was rolled back");
+    wait_for_log(a, ROLLED_BACK);
     wait_for_backends(a, 2);
 
     a.run("heddle cluster recover");
@@ -55,7 +61,7 @@ fn a_rolled_back_leader_or_follower_catches_up() {
     for (leads, prefix) in [(true, "first"), (false, "second")] {
         let number = with_role(leads).unwrap();
         let (host, other) = (&site.hosts[number], &site.hosts[(number + 1) % 3]);
-        let later = roll_back(host, || {
+        let later = roll_back(&[host], || {
             let later = create_networks(other, prefix);
             assert_eq!(subnet(host, &format!("{prefix}-2")), later[2]);
             later
@@ -70,6 +76,31 @@ fn a_rolled_back_leader_or_follower_catches_up() {
         subnet(other, &format!("last-{prefix}"));
     }
     site.hosts.iter().for_each(|host| wait_for_backends(host, 3));
+}
+
+#[test]
+#[ignore = "it takes several elections"]
+fn a_worker_reveals_that_all_managers_were_rolled_back() {
+    let site = start::<4>();
+    let [a, b, c, worker] = &site.hosts;
+    serve(&site, &["manager", "manager", "worker"]);
+    let later = roll_back(&[a, b, c], || {
+        let later: Vec<_> =
+            (0..5).flat_map(|n| create_networks(worker, &format!("n{n}"))).collect();
+        worker.retry(&format!("grep n4-2 {STATE}/cluster.json"));
+        later
+    });
+    eventually("two leaders have stopped", SETTLED, || {
+        let has_stopped = |host: &&&Machine| host.run("cat /var/log/heddle").contains(ROLLED_BACK);
+        ([a, b, c].iter().filter(has_stopped).count() >= 2).then_some(())
+    });
+    a.run("heddle cluster recover");
+    assert_eq!(subnet(b, "n4-2"), later[14]);
+
+    let after = roll_back(&[worker], || create_network(b, "after"));
+    assert!(!later.contains(&after));
+    assert_eq!(subnet(worker, "after"), after);
+    site.hosts.iter().for_each(|host| wait_for_backends(host, 4));
 }
 
 #[test]

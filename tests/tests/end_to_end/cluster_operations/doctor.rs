@@ -4,7 +4,7 @@ use tests::Machine;
 
 use super::clocks::shift_clock;
 use super::page::PAGE;
-use super::{STATE, start};
+use super::{STATE, start, wait_for_voters};
 
 /// Waits for a line of the report that has a status and a name, and contains a text.
 fn expect(host: &Machine, status: &str, name: &str, text: &str) {
@@ -29,7 +29,7 @@ fn voters_clocks_certificates_and_the_disk_are_checked() {
     a.run("heddle cluster promote host-b");
     expect(a, "warning", "quorum voters", "too few voters: with 2");
     a.run("heddle cluster demote host-b");
-    super::wait_for_voters(b, &["host-a"]);
+    wait_for_voters(b, &["host-a"]);
 
     shift_clock(&[b], "+70d");
     expect(b, "warning", "clock this host", "ahead of that of host-a");

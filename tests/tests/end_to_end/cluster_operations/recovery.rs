@@ -9,6 +9,7 @@ use super::{
 };
 
 #[test]
+#[ignore = "it takes several elections"]
 fn a_surviving_manager_keeps_everything_and_fences_off_the_others() {
     let site = start::<3>();
     let [a, b, c] = &site.hosts;

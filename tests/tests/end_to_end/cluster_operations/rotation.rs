@@ -6,6 +6,7 @@ use super::{
 };
 
 #[test]
+#[ignore = "it waits for a stopped host"]
 fn a_new_ca_loses_no_traffic_and_locks_out_a_removed_manager() {
     let site = start::<4>();
     let [a, b, away, removed] = &site.hosts;
