@@ -142,7 +142,7 @@ impl Anchors {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, KeyPair};
+    use rcgen::{CertificateParams, KeyPair, PKCS_ECDSA_P256_SHA256};
 
     use super::*;
     use crate::HostId;
@@ -154,7 +154,7 @@ mod tests {
     const MANAGER: HostClaims = HostClaims { host: HostId(1), role: Role::Manager };
 
     fn identity() -> CertificateDer<'static> {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         CertificateParams::default().self_signed(&key).unwrap().der().clone()
     }
 

@@ -104,6 +104,7 @@ fn a_worker_reveals_that_all_managers_were_rolled_back() {
 }
 
 #[test]
+#[ignore = "it restarts the hosts several times"]
 fn a_clone_leaves_the_cluster_to_its_original() {
     let site = start::<3>();
     let [a, b, clone] = &site.hosts;

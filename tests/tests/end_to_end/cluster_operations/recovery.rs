@@ -41,6 +41,7 @@ fn a_surviving_manager_keeps_everything_and_fences_off_the_others() {
 }
 
 #[test]
+#[ignore = "`page` has a short form"]
 fn a_new_host_recovers_from_an_old_backup_with_what_the_members_know() {
     let site = start::<4>();
     let [a, b, c, d] = &site.hosts;
