@@ -1,12 +1,12 @@
 //! `/v1/cluster/*`: admin commands, passed to the cluster thread. The control thread does other
 //! work while the managers respond.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base::unix_socket::access::Role;
 use cluster::Role::Manager;
 use cluster::ipam::allocator::Pool;
-use cluster::{AdminCommand, AdminReply, Error};
+use cluster::{AdminCommand, AdminReply, Error, NodeInfo};
 use config::Seed;
 use hyper::{Method, StatusCode};
 use serde::Deserialize;
@@ -17,6 +17,8 @@ use super::{Api, body};
 
 /// How long a response waits for a change of membership to reach the daemon.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a manager's `join` takes at most. Clients wait for 30 s.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(27);
 
 /// The body of `join`.
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -75,7 +77,13 @@ impl Api {
         body: Value,
         role: Role,
     ) -> Result<ApiResponse, ApiResponse> {
-        let order = self.order(method, action, body)?;
+        let order = match (method, action) {
+            (&Method::GET, "health") => return self.cluster_health().await,
+            (&Method::POST, "backup") => return self.back_up_cluster().await,
+            (&Method::POST, "rotate-ca") => return self.rotate_ca().await,
+            (&Method::POST, "recover") => return self.recover_cluster(body).await,
+            _ => self.order(method, action, body)?,
+        };
         // A manager knows all that the others do, their secrets too.
         let makes_manager =
             matches!(order, AdminCommand::Token(Manager, _) | AdminCommand::Appoint(_, Manager));
@@ -88,12 +96,16 @@ impl Api {
             AdminCommand::Leave(_) => Some(false),
             _ => None,
         };
+        let (is_join, begun) = (matches!(order, AdminCommand::Join(..)), Instant::now());
         // Nobody else waits for the daemon meanwhile.
         let outcome = self.daemon.borrow().cluster().order(order);
         match outcome.await.unwrap_or(Err(Error::Ended)) {
             Ok(AdminReply::Done) => {
                 if let Some(is_member) = membership {
                     self.wait_for_membership(is_member).await;
+                }
+                if is_join {
+                    self.wait_for_vote(begun + JOIN_TIMEOUT).await?;
                 }
                 Ok(ApiResponse::ok(json!({})))
             }
@@ -112,8 +124,18 @@ impl Api {
         }
     }
 
+    async fn cluster_health(&self) -> Result<ApiResponse, ApiResponse> {
+        // Each request connects to other members.
+        let _turn = self.doctor.lock().await;
+        let health = self.daemon.borrow().cluster().health();
+        let health = health.await.map_err(|_| {
+            ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, Error::Ended.to_string())
+        })?;
+        Ok(ApiResponse::ok(doctor::Node::new(self.daemon.borrow().host(), Some(health))))
+    }
+
     /// Lets the next request see the change. It is committed, so a timeout is no failure.
-    async fn wait_for_membership(&self, is_member: bool) {
+    pub(crate) async fn wait_for_membership(&self, is_member: bool) {
         let is_pending = || self.daemon.borrow().known_of_cluster().members.is_empty() == is_member;
         let applied = async {
             while is_pending() {
@@ -123,20 +145,42 @@ impl Api {
         let _ = tokio::time::timeout(MEMBERSHIP_TIMEOUT, applied).await;
     }
 
+    /// Waits until this host is a Raft voter, if it is a manager.
+    async fn wait_for_vote(&self, deadline: Instant) -> Result<(), ApiResponse> {
+        let is_pending = || {
+            let daemon = self.daemon.borrow();
+            let view = daemon.known_of_cluster();
+            view.members.iter().any(|(host, member)| {
+                member.fingerprint == daemon.fingerprint()
+                    && member.role == Manager
+                    && !view.deciding.contains(host)
+            })
+        };
+        while is_pending() {
+            if Instant::now() >= deadline {
+                let sentence = "this host has joined as a manager, but cannot vote yet: it will \
+                                when the leader reaches its cluster port";
+                return Err(ApiResponse::refusal(StatusCode::CONFLICT, sentence));
+            }
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn node_info(&self) -> Result<NodeInfo, ApiResponse> {
+        let sentence = "a cluster needs an [underlay] with an address that other hosts can reach";
+        let own = self.daemon.borrow().introduction();
+        own.ok_or_else(|| ApiResponse::refusal(StatusCode::CONFLICT, sentence))
+    }
+
     fn order(
         &self,
         method: &Method,
         action: &str,
         body: Value,
     ) -> Result<AdminCommand, ApiResponse> {
-        let own = || {
-            let sentence =
-                "a cluster needs an [underlay] with an address that other hosts can reach";
-            let own = self.daemon.borrow().introduction();
-            own.ok_or_else(|| ApiResponse::refusal(StatusCode::CONFLICT, sentence))
-        };
         Ok(match (method, action) {
-            (&Method::POST, "init") => AdminCommand::Found(own()?),
+            (&Method::POST, "init") => AdminCommand::Found(self.node_info()?),
             (&Method::POST, "join") => {
                 let Join { token, manager } = body::parse(body)?;
                 let token = token.parse();
@@ -149,7 +193,7 @@ impl Api {
                     let sentence = "no manager given: name one, or set `join` in [cluster]";
                     return Err(ApiResponse::refusal(StatusCode::BAD_REQUEST, sentence));
                 }
-                AdminCommand::Join(own()?, token.map_err(bad)?, seeds)
+                AdminCommand::Join(self.node_info()?, token.map_err(bad)?, seeds)
             }
             (&Method::POST, "leave") => AdminCommand::Leave(body::parse::<Leave>(body)?.force),
             (&Method::POST, "token") => {

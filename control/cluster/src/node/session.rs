@@ -2,9 +2,11 @@
 //! views, searches seeds and other members when no known manager responds, and reports changes of
 //! this host's address or protocol version.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::SocketAddr;
+use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,8 +15,9 @@ use rustls::client::ClientConfig;
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::duplicate::DuplicateCheck;
 use super::lifecycle::NodeEvent;
 use super::rpc_handler::VIEW_POLL_TIMEOUT;
 use super::thread::NodeInfo;
@@ -30,6 +33,8 @@ use crate::state::version::VERSION;
 /// The first and the longest interval between reports that the managers have not applied.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REPORT_INTERVAL: Duration = Duration::from_secs(16);
+/// The interval between warnings of a failed authentication.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The managers' addresses and the TLS configuration to reach them. Clones share them.
 #[derive(Clone)]
@@ -40,6 +45,8 @@ pub(crate) struct ManagerSession {
     pub(crate) managers: watch::Sender<Vec<SocketAddr>>,
     /// Where people say that they are.
     pub(crate) seeds: watch::Sender<Vec<Seed>>,
+    /// When a failed authentication was last logged.
+    pub(crate) warned: Rc<Cell<Option<Instant>>>,
 }
 
 impl ManagerSession {
@@ -101,20 +108,39 @@ impl ManagerSession {
                 }
                 // One who says nothing for long may hear nothing either.
                 ended => {
+                    if let Ok(Err(error @ (RpcError::Untrusted(..) | RpcError::Refused(_)))) =
+                        &ended
+                    {
+                        self.warn(error);
+                    }
                     sleep(FAILOVER_DELAY).await;
                     return is_heard || matches!(ended, Ok(Ok(None)));
                 }
             }
         }
     }
+
+    fn warn(&self, error: &RpcError) {
+        if self.warned.get().is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            self.warned.set(Some(Instant::now()));
+            tracing::warn!(%error, "cannot get the cluster's state from a manager");
+        }
+    }
 }
 
 /// Reports this host's address and protocol version for as long as the managers have different
 /// ones.
-#[derive(Default)]
-pub(crate) struct NodeInfoReporter(Option<(Member, JoinSet<()>)>);
+pub(crate) struct NodeInfoReporter {
+    duplicates: DuplicateCheck,
+    told: UnboundedSender<NodeEvent>,
+    running: Option<(Member, JoinSet<()>)>,
+}
 
 impl NodeInfoReporter {
+    pub(crate) fn new(duplicates: DuplicateCheck, told: UnboundedSender<NodeEvent>) -> Self {
+        Self { duplicates, told, running: None }
+    }
+
     /// Compares what this host says with what is known of it.
     pub(crate) fn see_to(
         &mut self,
@@ -127,10 +153,19 @@ impl NodeInfoReporter {
             Member { address, underlay, version: VERSION, ..known.clone() }
         });
         let news = news.filter(|news| Some(news) != known);
-        if news.as_ref() != self.0.as_ref().map(|(told, _)| told) {
-            self.0 = news.map(|own| {
-                let mut teller = JoinSet::new();
-                teller.spawn_local(tell(contact.clone(), own.clone()));
+        if news.as_ref() != self.running.as_ref().map(|(told, _)| told) {
+            self.running = news.map(|own| {
+                let registered = known.map(|known| known.address).filter(|at| *at != own.address);
+                let (duplicates, told) = (self.duplicates.clone(), self.told.clone());
+                let (report, mut teller) = (tell(contact.clone(), own.clone()), JoinSet::new());
+                teller.spawn_local(async move {
+                    match registered {
+                        Some(at) if duplicates.is_at(at).await => {
+                            let _ = told.send(NodeEvent::Duplicate(at));
+                        }
+                        _ => report.await,
+                    }
+                });
                 (own, teller)
             });
         }

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use thiserror::Error;
 
+use super::recovery::Epoch;
+use super::version::CA_ROTATION;
 use crate::ipam::allocator::Pool;
 use crate::pki::certificate::Authority;
 use crate::{HostId, Role};
@@ -55,12 +57,16 @@ pub struct MemberTable {
     /// The version that all hosts speak. It never goes back.
     #[serde(default = "default_version")]
     version: u32,
+    /// That of the last recovery.
+    #[serde(default)]
+    pub(crate) epoch: Epoch,
 }
 
 /// What managers change about who belongs to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Begins, with a first manager.
+    /// Begins, with a first manager. Since protocol version 2 it also rotates the CA: in an existing
+    /// cluster with another authority, it replaces that and the secrets, and ignores the member.
     Found {
         /// Who issues certificates.
         authority: Authority,
@@ -199,6 +205,10 @@ impl MemberTable {
     /// [`MembershipError`]; then nothing has changed.
     pub fn apply(&mut self, change: Change) -> Result<HostId, MembershipError> {
         match change {
+            Change::Found { authority, secrets, .. } if self.may_rotate_to(&authority) => {
+                (self.authority, self.secrets) = (Some(authority), secrets);
+                Ok(self.members.keys().next().copied().unwrap_or_default())
+            }
             Change::Found { .. } if self.authority.is_some() => Err(MembershipError::Founded),
             Change::Found { authority, member, secrets } => {
                 (self.authority, self.secrets) = (Some(authority), secrets);
@@ -233,6 +243,17 @@ impl MemberTable {
                 Ok(host)
             }
         }
+    }
+
+    fn may_rotate_to(&self, new: &Authority) -> bool {
+        self.version >= CA_ROTATION && self.authority.as_ref().is_some_and(|old| old != new)
+    }
+
+    /// Replaces all members, in a recovery.
+    pub(super) fn restore(&mut self, members: BTreeMap<HostId, Member>) {
+        self.last = members.keys().copied().fold(self.last, HostId::max);
+        self.members = members;
+        self.follow_versions();
     }
 
     /// A manager stays one, whatever it is admitted as.
@@ -290,6 +311,18 @@ mod tests {
             fingerprint: Fingerprint([number; 32]),
             version: 1,
         }
+    }
+
+    #[test]
+    fn the_ca_is_replaced_only_when_all_managers_would_do_so() {
+        let (mut roster, authority) = (founded(), Authority::new().unwrap());
+        let (own, secrets) = (member(1, Role::Manager), BTreeMap::new());
+        let rotation = Change::Found { authority: authority.clone(), member: own.clone(), secrets };
+        assert_eq!(roster.apply(rotation.clone()), Err(MembershipError::Founded));
+        let upgraded = Member { version: CA_ROTATION, ..own };
+        roster.apply(Change::Update { host: HostId(1), member: upgraded }).unwrap();
+        roster.apply(rotation).unwrap();
+        assert_eq!((roster.authority(), roster.members().len()), (Some(&authority), 1));
     }
 
     fn founded() -> MemberTable {

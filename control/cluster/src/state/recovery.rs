@@ -1,0 +1,176 @@
+//! Turns the state of a backup or of a surviving manager into the first state of a new epoch.
+//!
+//! That state may be older than what hosts know and use, so their knowledge takes precedence: the
+//! newest view for members and networks, and each host's own list for its addresses and ports.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use base::secret_string::SecretString;
+use serde::{Deserialize, Serialize};
+
+use super::State;
+use super::members::{Change, Member, MembershipError};
+use crate::ipam_client::grants::HeldGrants;
+use crate::raft::view::View;
+use crate::{HostId, Role};
+
+/// Log indices for each second between two recoveries, as a power of two.
+const INDEX_BITS: u32 = 20;
+
+/// The period between two recoveries. A cluster begins with 0. A later epoch is the time of its
+/// recovery in seconds since 1970, so the later of two independent recoveries prevails.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Epoch(pub(crate) u32);
+
+impl Epoch {
+    /// The epoch of a recovery at a time.
+    pub(crate) fn next(self, now: Duration) -> Self {
+        Self(self.0.saturating_add(1).max(u32::try_from(now.as_secs()).unwrap_or_default()))
+    }
+
+    /// Where its log begins. Revisions of views are log indices, and so rise across epochs.
+    pub(crate) fn first_index(self) -> u64 {
+        u64::from(self.0) << INDEX_BITS
+    }
+}
+
+/// What a host uses of the cluster.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Holdings {
+    /// The VNIs of its networks.
+    pub(crate) networks: BTreeSet<u32>,
+    pub(crate) grants: HeldGrants,
+}
+
+impl State {
+    /// Takes the members, networks and gossip keys of a view, if that is newer.
+    pub(crate) fn catch_up_with(&mut self, view: &View) {
+        if view.revision <= self.told {
+            return;
+        }
+        (self.ring, self.told) = (view.ring.clone(), view.revision);
+        let known = self.roster.members().keys().copied();
+        for host in known.filter(|host| !view.members.contains_key(host)).collect::<Vec<_>>() {
+            self.release(host, self.clock.now);
+        }
+        self.roster.restore(view.members.clone());
+        self.allocations.restore_networks(&view.networks, self.clock.now);
+        // The tokens may have been revoked meanwhile.
+        for role in [Role::Worker, Role::Manager] {
+            let secret = SecretString::random::<16>();
+            let _ = self.roster.apply(Change::Rotate { role, secret });
+        }
+    }
+
+    /// Begins an epoch with `own` as the only manager, and returns its number. It replaces members
+    /// that have its name or address, unless they have reported their `holdings`.
+    ///
+    /// # Errors
+    ///
+    /// Those of admitting `own`.
+    pub(crate) fn begin_epoch(
+        &mut self,
+        epoch: Epoch,
+        own: Member,
+        holdings: &BTreeMap<HostId, Holdings>,
+    ) -> Result<HostId, MembershipError> {
+        let is_replaced = |host: &HostId, other: &Member| {
+            let shares_address = other.underlay.iter().any(|one| own.underlay.contains(one));
+            (other.name == own.name || shares_address)
+                && other.fingerprint != own.fingerprint
+                && !holdings.contains_key(host)
+        };
+        let mut members = self.roster.members().clone();
+        for (host, _) in members.extract_if(.., |host, other| is_replaced(host, other)) {
+            self.release(host, self.clock.now);
+        }
+        members.values_mut().for_each(|member| member.role = Role::Worker);
+        self.roster.restore(members);
+        let host = self.roster.apply(Change::Admit(own))?;
+        self.roster.epoch = epoch;
+        for (&host, Holdings { networks, grants }) in holdings {
+            if self.roster.members().contains_key(&host) {
+                self.allocations.restore_grants(host, grants, self.clock.now);
+                self.presence.attend(host, networks.clone());
+                // A repeated request must not get a grant that the host did not report.
+                self.last.remove(&host);
+            }
+        }
+        self.told = epoch.first_index();
+        self.presence.restart_at(self.told, self.roster.members().keys().copied());
+        Ok(host)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use config::Fingerprint;
+
+    use super::*;
+    use crate::ipam::allocator::{AllocRequest, Grant, SubnetRequest};
+    use crate::node::maintenance::Backup;
+
+    fn member(number: u8, role: Role) -> Member {
+        Member {
+            name: format!("host-{number}"),
+            role,
+            address: ([192, 0, 2, number], 7946).into(),
+            underlay: vec![[192, 0, 2, number].into()],
+            fingerprint: Fingerprint([number; 32]),
+            version: 1,
+        }
+    }
+
+    fn grant(state: &mut State, host: u64, request: AllocRequest) -> Grant {
+        state.allocations.apply(HostId(host), request, &[], Duration::ZERO).unwrap()
+    }
+
+    fn create(name: &str, prefix: &str) -> AllocRequest {
+        let (prefix, range, kept) = (prefix.parse().unwrap(), None, Vec::new());
+        let subnets = Some(vec![SubnetRequest::Given { prefix, range, kept }]);
+        AllocRequest::CreateNetwork { name: name.into(), subnets, vni: None, settings: "".into() }
+    }
+
+    fn lease(network: &str) -> AllocRequest {
+        AllocRequest::Lease { network: network.to_owned(), v6: true }
+    }
+
+    #[test]
+    fn what_hosts_got_after_a_backup_stays_theirs() {
+        let mut state = State::default();
+        for number in 1..=3 {
+            state.roster.apply(Change::Admit(member(number, Role::Manager))).unwrap();
+        }
+        grant(&mut state, 1, create("old", "fd00:1::/64"));
+        let unreachable = grant(&mut state, 3, lease("old"));
+        let backup = Backup::of(&state).unwrap();
+        assert_eq!(backup.state().unwrap(), state);
+
+        grant(&mut state, 1, create("new", "fd00:2::/64"));
+        let (service, network) = ("web".to_owned(), "new".to_owned());
+        let publish = AllocRequest::Publish { protocol: 6, port: None, service, network };
+        let mut grants = HeldGrants::default();
+        for request in [lease("old"), lease("new"), publish] {
+            grants.put(&grant(&mut state, 2, request));
+        }
+        let (members, networks) = (state.roster.members().clone(), state.allocations.networks());
+        let view = View { revision: 67, members, networks: networks.collect(), ..View::default() };
+
+        let mut recovered = backup.state().unwrap();
+        recovered.catch_up_with(&view);
+        let holdings = [(HostId(2), Holdings { networks: [4097].into(), grants })].into();
+        let same_name = Member { name: "host-2".to_owned(), ..member(4, Role::Manager) };
+        assert!(recovered.clone().begin_epoch(Epoch(7), same_name, &holdings).is_err());
+        let successor = Member { fingerprint: Fingerprint([4; 32]), ..member(1, Role::Manager) };
+        assert_eq!(recovered.begin_epoch(Epoch(7), successor, &holdings), Ok(HostId(4)));
+
+        let roles = recovered.roster.members().iter().map(|(host, member)| (host.0, member.role));
+        assert!(roles.eq([(2, Role::Worker), (3, Role::Worker), (4, Role::Manager)]));
+        assert!(recovered.allocations.networks().eq(state.allocations.networks()));
+        assert_eq!(recovered.allocations.held_by(HostId(2)), state.allocations.held_by(HostId(2)));
+        assert_eq!(recovered.allocations.held_by(HostId(3)), [unreachable]);
+        let next = grant(&mut recovered, 4, lease("new"));
+        assert!(!state.allocations.held_by(HostId(2)).contains(&next));
+    }
+}
