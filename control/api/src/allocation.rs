@@ -47,7 +47,7 @@ impl Api {
         }
     }
 
-    async fn provide(&self, kind: Kind, body: &mut Value) -> Result<(), ApiResponse> {
+    pub(crate) async fn provide(&self, kind: Kind, body: &mut Value) -> Result<(), ApiResponse> {
         let (mut last, mut times) = (None, 0);
         for _ in 0..MAX_REQUESTS {
             let Some(ask) = self.daemon.borrow().needs(kind, body) else { break };
@@ -101,7 +101,7 @@ impl Api {
     }
 
     /// Asks managers for something, and takes it up. Nobody else waits for the daemon meanwhile.
-    async fn request(&self, ask: AllocRequest) -> Result<Grant, GrantError> {
+    pub(crate) async fn request(&self, ask: AllocRequest) -> Result<Grant, GrantError> {
         let waiting = self.daemon.borrow().wait();
         let answer = self.daemon.borrow().cluster().ask(ask);
         let ended = || GrantError::Unanswered("the cluster thread has exited".to_owned());
@@ -110,7 +110,7 @@ impl Api {
         Ok(grant)
     }
 
-    fn refusal(&self, denied: &GrantError) -> ApiResponse {
+    pub(crate) fn refusal(&self, denied: &GrantError) -> ApiResponse {
         match denied {
             GrantError::Refused(refusal) => {
                 ApiResponse::refusal(StatusCode::CONFLICT, self.daemon.borrow().reason(refusal))

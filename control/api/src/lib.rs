@@ -5,6 +5,7 @@
 //! | `route` | the list of routes, their handlers and the roles that they require |
 //! | `body`, [`query`], `response` | request parsing; responses and error statuses |
 //! | `allocation` | gets the addresses and ports that an object needs from the cluster's managers before it is created |
+//! | `catalog`, `swarm` | changes of objects that belong to the cluster; what the swarm watcher reports |
 //! | `cluster`, `upgrade`, [`secrets`] | cluster administration, hot restart, SA keys |
 //! | `trace`, `capture`, `explain` | serve the tools of the `diagnostics` crate |
 //! | `records` | plugin data |
@@ -25,6 +26,7 @@
 mod allocation;
 mod body;
 mod capture;
+mod catalog;
 mod cluster;
 mod doctor;
 mod explain;
@@ -36,6 +38,7 @@ mod response;
 mod route;
 pub mod secrets;
 pub mod show;
+mod swarm;
 #[cfg(test)]
 mod tests;
 mod trace;

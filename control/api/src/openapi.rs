@@ -8,7 +8,7 @@ mod tests;
 use cluster::ipam::allocator::Usage;
 use config::{Problem, Schema};
 use daemon::hot_restart::Report;
-use daemon::{Kind, Reloaded};
+use daemon::{Kind, Reloaded, SwarmServices, SwarmStatus};
 use diagnostics::explain::{Explanation, Question};
 use schemars::JsonSchema;
 use schemars::generate::SchemaSettings;
@@ -18,6 +18,7 @@ use super::cluster::{Appoint, Dismiss, Join, Leave, Pools, Token};
 use super::records::{Event, Put, Records};
 use super::route::Stop;
 use super::secrets::Secrets;
+use super::swarm::{Submitted, Tasks};
 use super::upgrade::Upgrade;
 use crate::show::{self, Topic};
 
@@ -72,7 +73,7 @@ pub fn document() -> Value {
 fn calls() -> Vec<Call> {
     let topics = Topic::ALL.into_iter().map(shown);
     let objects = KINDS.into_iter().flat_map(of_kind);
-    let others = [of_records(), of_cluster(), of_process(), of_packets()];
+    let others = [of_records(), of_cluster(), of_swarm(), of_process(), of_packets()];
     topics.chain(objects).chain(others.into_iter().flatten()).collect()
 }
 
@@ -288,6 +289,21 @@ fn of_cluster() -> Vec<Call> {
     ]
 }
 
+fn of_swarm() -> Vec<Call> {
+    let put = |part: &str, summary: &str, body: Value, answer: Value| Call {
+        body: Some(body),
+        refusals: &[409, 500, 503],
+        ..Call::new("put", format!("/v1/swarm/{part}"), summary, answer)
+    };
+    let status = "Get what the cluster has recorded about Docker swarms.";
+    let services = "Make the cluster's services match those of a swarm.";
+    vec![
+        Call::new("get", "/v1/swarm", status, schema::<SwarmStatus>()),
+        put("services", services, taken::<SwarmServices>(), schema::<Submitted>()),
+        put("tasks", "Replace the swarm tasks of this host.", taken::<Tasks>(), nothing()),
+    ]
+}
+
 fn of_process() -> Vec<Call> {
     let detach = object("detach", json!({ "type": "boolean" }));
     vec![
@@ -432,7 +448,7 @@ fn in_force(table: &Schema) -> Value {
     let mut json = table.to_json();
     json["properties"]["origin"] = json!({
         "enum": ["file", "api", "cluster"],
-        "description": "Where it is defined: the configuration file, the API or another host.",
+        "description": "Where it is defined: the configuration file, the API, or the cluster.",
     });
     json["required"] = json!(["origin"]);
     json["additionalProperties"] = true.into();

@@ -13,6 +13,7 @@
 //! | `POST /v1/cluster/appoint`, `dismiss` | changes the `role` of a `host` (to `manager`: root only); removes a `host` |
 //! | `POST /v1/cluster/rotate-keys` | rotates the gossip keys |
 //! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
+//! | `GET /v1/swarm`; `PUT /v1/swarm/services`, `tasks` | for the swarm watcher: returns the cluster's state; replaces a swarm's services, or this host's tasks |
 //! | `POST /v1/reload` | reloads the configuration file |
 //! | `POST /v1/stop` | stops the daemon; `{"detach": true}` also removes its devices |
 //! | `POST /v1/upgrade` | hot restart into `binary`, by default the path that the daemon was started from (root only) |
@@ -46,6 +47,8 @@ enum Target<'a> {
     Records(RecordPath<'a>),
     /// What is asked of the cluster.
     Cluster(&'a str),
+    /// The rest of the path after `/v1/swarm`.
+    Swarm(Option<&'a str>),
     Reload,
     Stop,
     Upgrade,
@@ -92,6 +95,16 @@ impl Api {
         };
         let done = match target {
             Target::Cluster(action) => self.cluster(&head.method, action, body, role).await,
+            Target::Swarm(part) => self.swarm(&head.method, part, body).await,
+            Target::Objects(Kind::Service) if head.method == Method::POST => {
+                self.create_service(body).await
+            }
+            Target::Object(Kind::Service, name) if head.method == Method::PATCH => {
+                self.update_service(name, body).await
+            }
+            Target::Object(Kind::Service, name) if head.method == Method::DELETE => {
+                self.remove_service(name).await
+            }
             Target::Explain if head.method == Method::POST => self.explain(body).await,
             Target::Doctor if head.method == Method::GET => self.setup().await,
             Target::Doctor if head.method == Method::POST => Ok(self.probe_paths().await),
@@ -172,6 +185,7 @@ impl<'a> Target<'a> {
             | Self::Objects(_)
             | Self::Object(..)
             | Self::Cluster(_)
+            | Self::Swarm(_)
             | Self::Doctor
                 if method == Method::GET =>
             {
@@ -199,6 +213,7 @@ impl<'a> Target<'a> {
             (_, Some(kind), None) => Some(Self::Objects(kind)),
             (_, Some(kind), Some(name)) => Some(Self::Object(kind, name)),
             ("cluster", None, Some(action)) => Some(Self::Cluster(action)),
+            ("swarm", None, part @ (None | Some("services" | "tasks"))) => Some(Self::Swarm(part)),
             ("reload", None, None) => Some(Self::Reload),
             ("stop", None, None) => Some(Self::Stop),
             ("upgrade", None, None) => Some(Self::Upgrade),

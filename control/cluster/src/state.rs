@@ -1,18 +1,23 @@
 //! The managers' replicated state and the Raft commands that change it. Every manager applies the
 //! same commands in the same order; there is no I/O here.
 
+pub mod catalog;
 pub mod gossip_keys;
 pub mod members;
 pub mod network_members;
 pub mod version;
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use base::secret_string::SecretString;
 use serde::{Deserialize, Serialize};
 
-use super::HostId;
-use crate::ipam::allocator::{AllocError, AllocRequest, Allocations, Grant, Settings};
+use super::{HostId, Role};
+use crate::ipam::allocator::{
+    AllocError, AllocRequest, Allocations, Grant, NetworkDefinition, Settings,
+};
+use catalog::{Catalog, CatalogChange};
 use gossip_keys::GossipKeyring;
 use members::{Change, MemberTable};
 use network_members::NetworkMembers;
@@ -105,6 +110,8 @@ pub struct State {
     pub presence: NetworkMembers,
     #[serde(default)]
     ring: GossipKeyring,
+    #[serde(default)]
+    catalog: Catalog,
     revision: u64,
     /// The place in the log of the last change that every host is told of.
     #[serde(default)]
@@ -149,6 +156,7 @@ impl State {
     /// Obeys.
     pub fn apply(&mut self, Command { time, wish }: Command) -> Reply {
         let now = self.clock.pass(time);
+        self.roster.note_command(version::since(&wish));
         match wish {
             RaftOperation::Serve(request) => self.serve(request, now),
             RaftOperation::Change(change) => Reply::Changed(self.change(change, now)),
@@ -169,6 +177,13 @@ impl State {
     /// Counts changes of hosts and networks, of which every host is told.
     pub fn revision(&self) -> u64 {
         self.revision
+    }
+
+    /// The networks and the entries of the catalog, sorted by name.
+    pub(crate) fn definitions(&self) -> Vec<NetworkDefinition> {
+        let mut all: Vec<_> = self.catalog.envelopes().chain(self.allocations.networks()).collect();
+        all.sort_by(|one, other| one.name.cmp(&other.name));
+        all
     }
 
     /// The keys by which hosts seal datagrams.
@@ -193,6 +208,7 @@ impl State {
         if leaves {
             self.allocations.forget(host, now);
             self.presence.forget(host);
+            self.catalog.forget_host(host);
             self.last.remove(&host);
             // It knows the keys.
             self.ring.want();
@@ -237,16 +253,52 @@ impl State {
         };
         self.revision += u64::from(asks.iter().any(changes));
         let underlay: Vec<_> = self.roster.underlay().collect();
-        let answer = |ask| match ask {
-            AllocRequest::Attend { networks } => {
-                self.presence.attend(host, networks);
-                Ok(Grant::Done)
-            }
-            ask => self.allocations.apply(host, ask, &underlay, now),
-        };
+        let answer = |ask| self.answer(host, ask, &underlay, now);
         let answers: Vec<_> = asks.into_iter().map(answer).collect();
         self.last.insert(host, LastReply { session, serial, answers: answers.clone() });
         Reply::Done { serial, answers }
+    }
+
+    fn answer(
+        &mut self,
+        host: HostId,
+        ask: AllocRequest,
+        underlay: &[IpAddr],
+        now: Duration,
+    ) -> Result<Grant, AllocError> {
+        if let Some(change) = CatalogChange::of(&ask) {
+            return self.change_catalog(host, change, now).map(|()| Grant::Done);
+        }
+        match &ask {
+            AllocRequest::Attend { networks } => {
+                self.presence.attend(host, networks.clone());
+                Ok(Grant::Done)
+            }
+            AllocRequest::RemoveNetwork { name } if self.catalog.has_services_in(name) => {
+                Err(AllocError::InUse { network: name.clone(), hosts: vec![HostId::default()] })
+            }
+            AllocRequest::RemoveNetwork { name } => {
+                let removed = self.allocations.apply(host, ask.clone(), underlay, now);
+                removed.inspect(|_| self.catalog.forget_network(name))
+            }
+            _ => self.allocations.apply(host, ask, underlay, now),
+        }
+    }
+
+    fn change_catalog(
+        &mut self,
+        caller: HostId,
+        change: CatalogChange,
+        now: Duration,
+    ) -> Result<(), AllocError> {
+        let role = |host| self.roster.members().get(&host).map(|member| member.role);
+        // A member's node determines its role.
+        if let CatalogChange::BindNode { host, .. } = change
+            && (role(caller) != Some(Role::Manager) || role(host).is_none())
+        {
+            return Err(AllocError::NotHeld);
+        }
+        self.catalog.apply(change, self.revision, &mut self.allocations, now)
     }
 }
 
@@ -265,7 +317,6 @@ mod tests {
     use config::Fingerprint;
 
     use super::*;
-    use crate::Role;
     use crate::state::members::Member;
 
     fn request((generation, start): (u64, u64), serial: u64) -> Command {

@@ -17,7 +17,7 @@ use super::{Daemon, Error, Kind, backends, kind};
 use crate::merge_patch::merge;
 
 /// Maximum number of dependent objects listed in an "in use" error.
-const MAX_LISTED_USERS: usize = 5;
+pub(crate) const MAX_LISTED_USERS: usize = 5;
 
 impl Daemon {
     /// An object as it is in force: its keys with all defaults, what it was given, and whom it
@@ -45,6 +45,9 @@ impl Daemon {
                 }
                 json
             }),
+            Kind::Service => {
+                kind.inspect(model, name).or_else(|| self.inspect_defined_service(name))
+            }
             _ => kind.inspect(model, name).or_else(|| self.inspect_definition(kind, name)),
         };
         found.ok_or_else(|| Error::NotFound { kind, name: name.to_owned() })
@@ -256,6 +259,15 @@ impl Daemon {
         self.carry_out(plan, &edits(kind, name, new.as_ref()))?;
         (self.stored, self.census, self.skipped) = (stored, census, skipped);
         Ok(())
+    }
+
+    /// Checks that all objects could stay in force with `new` in the place of the one stored at `key`.
+    pub(crate) fn check_plan(&self, kind: Kind, key: &str, new: Stored) -> Result<(), Error> {
+        let others = self.stored.iter().filter(|(place, _)| (place.0, &*place.1) != (kind, key));
+        let objects = others.map(|(_, object)| object.clone()).chain([new]).collect();
+        let (.., skipped) =
+            self.plan_around(&self.config, objects, |object| self.is_unplaced(object))?;
+        skipped.iter().find_map(|skipped| self.new_clash(skipped)).map_or(Ok(()), Err)
     }
 
     fn remember(&mut self, kind: Kind, name: &str, object: Option<Stored>) {

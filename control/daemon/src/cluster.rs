@@ -1,8 +1,8 @@
 //! Applies cluster events to the daemon's model, on the control thread: other hosts become peers,
 //! and their endpoints become remotes. Their services are handled in `services`.
 //!
-//! Both are treated like objects created at run time. Peers are persisted, so they are known right
-//! after a restart; remotes are not, because their hosts resend them at once.
+//! Both are treated like objects created at run time. Peers are persisted at once, and remotes
+//! with a delay, in `record_cache`.
 //!
 //! Only changed records are processed. All records of a host are reprocessed when it dies or
 //! returns, and all records when this host's networks change.
@@ -11,7 +11,9 @@
 //! they affect. A dead host's records are kept, and take effect again when it returns.
 
 pub(crate) mod allocations;
+pub(crate) mod catalog;
 mod convergence;
+mod defined_services;
 mod endpoints;
 mod handoff;
 mod ingress_ports;
@@ -19,7 +21,11 @@ mod local_records;
 mod members;
 pub(crate) mod networks;
 mod objects;
+mod record_cache;
 mod services;
+pub(crate) mod swarm;
+pub(crate) mod tasks;
+mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -38,11 +44,15 @@ use tokio::sync::mpsc::UnboundedReceiver;
 use super::plugin_data::Table;
 use super::{Daemon, Error, Kind};
 use allocations::AllocationState;
+use catalog::Catalog;
 use convergence::ConvergenceProbes;
 use endpoints::EndpointKey;
 use local_records::PublishedRecords;
 use members::peers;
+use record_cache::RecordCache;
 use services::Services;
+use tasks::TASK_TABLE;
+use unreachable::Silence;
 
 pub(crate) use services::is_of_others;
 
@@ -56,6 +66,10 @@ pub(crate) struct Cluster {
     /// What becomes known, until somebody takes it up.
     news: Option<UnboundedReceiver<ClusterEvent>>,
     pub(crate) known: View,
+    catalog: Catalog,
+    cache: RecordCache,
+    /// The hosts that are in their grace period, with its cause and start.
+    unreachable: BTreeMap<HostId, (Silence, Instant)>,
     /// The peers that are there because they belong to the cluster, as they were taken up.
     peers: BTreeMap<String, Value>,
     /// Those that did not fit.
@@ -96,6 +110,9 @@ impl Cluster {
         Self {
             thread,
             news: Some(news),
+            catalog: Catalog::of(&known),
+            cache: RecordCache::default(),
+            unreachable: BTreeMap::new(),
             known,
             peers,
             missing,
@@ -239,6 +256,8 @@ impl Daemon {
     pub fn follow_cluster(&mut self, news: impl IntoIterator<Item = ClusterEvent>) {
         let (mut holds, mut is_of_managers) = (Vec::new(), false);
         for news in news {
+            self.cluster.cache.is_outdated |=
+                matches!(news, ClusterEvent::Cluster(_) | ClusterEvent::Said(..));
             match news {
                 ClusterEvent::Cluster(view) => {
                     self.follow_members(view);
@@ -255,6 +274,9 @@ impl Daemon {
                         ));
                     }
                     self.hear(host, records, &awaited);
+                    if awaited.is_empty() {
+                        self.end_grace(host, Silence::Unconfirmed);
+                    }
                     holds.push(hold);
                 }
                 ClusterEvent::Liveness(host, liveness) => self.follow_liveness(host, liveness),
@@ -288,6 +310,7 @@ impl Daemon {
                 }
                 Item::Service(service) => services.hear(host, service, is_there),
                 Item::Failing(_) => do_others_fail = true,
+                Item::Data(record) if record.table == TASK_TABLE => services.unsettle(),
                 Item::Data(_) => {}
             }
         }
@@ -299,8 +322,14 @@ impl Daemon {
     /// Sees to what this host has of the cluster, and tries again what other hosts have said and did not fit, if there may
     /// be room by now. Every second is often enough, since news do it too.
     pub fn fit_in(&mut self) {
+        let now = Instant::now();
+        self.expire_grace(now);
         self.attend_networks();
         self.follow_said();
+        if self.cluster.told.as_ref().is_some_and(PublishedRecords::has_handed_over) {
+            self.tell_cluster();
+        }
+        self.store_record_cache(now);
     }
 
     /// Takes up again what is known, after other things have changed.

@@ -59,6 +59,9 @@ use model::{Skipped, Stored};
 use switch::Switch;
 
 pub use cluster::allocations::publish;
+pub use cluster::catalog::CLUSTER_OWNER;
+pub use cluster::swarm::{SwarmChanges, SwarmServices, SwarmStatus};
+pub use cluster::tasks::SwarmTask;
 pub use error::Error;
 pub use kind::Kind;
 pub use reload::Reloaded;

@@ -8,6 +8,7 @@ use model::store::{DataKey, Edit};
 use thiserror::Error;
 use tokio::sync::watch;
 
+use crate::cluster::tasks::TASK_TABLE;
 use crate::{Daemon, Error, Kind};
 
 /// The limits for one host, in all its networks.
@@ -61,7 +62,11 @@ impl Daemon {
         if value.len() > MAX_VALUE_BYTES {
             return Err(DataError::TooLong);
         }
-        if self.data.own.len() >= MAX_RECORDS && !self.data.own.contains_key(&id) {
+        let count = || self.data.own.keys().filter(|id| id.table != TASK_TABLE).count();
+        if self.data.own.len() >= MAX_RECORDS
+            && !self.data.own.contains_key(&id)
+            && count() >= MAX_RECORDS
+        {
             return Err(DataError::Full);
         }
         self.enter(&serde_json::json!({ "network": id.network }))?;
@@ -78,7 +83,7 @@ impl Daemon {
     ///
     /// [`DataError`].
     pub fn delete_record(&mut self, id: &DataKey) -> Result<(), DataError> {
-        if !self.data.own.contains_key(id) {
+        if id.table == TASK_TABLE || !self.data.own.contains_key(id) {
             return Err(DataError::NoRecord(id.key.clone()));
         }
         self.write(&[], vec![Edit::Data(id.clone(), None)])?;

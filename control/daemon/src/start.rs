@@ -95,7 +95,11 @@ impl Daemon {
             path_probes: Default::default(),
             ending: Rc::default(),
         };
-        daemon.hear_again(estate.said, estate.services);
+        if daemon.switch.plane.is_heir() {
+            daemon.hear_again(estate.said, estate.services);
+        } else {
+            daemon.load_record_cache();
+        }
         daemon.take_up(kept, estate.register)?;
         daemon.prune_records();
         daemon.switch.forget_vectors();

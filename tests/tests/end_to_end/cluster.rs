@@ -385,10 +385,11 @@ fn a_service_of_one_host_is_the_clusters() {
         carry(sites.container(client).netns(), (&vip, 80));
     }
     let listed = run(&sites, 1, &["service", "ls"]);
-    assert!(listed.contains("cluster: host-1"), "{listed}");
-    let refused = sites.command(1, &["service", "rm", "frontend"]).output().unwrap();
-    let refused = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(refused.contains("belongs to host `host-1`"), "{refused}");
+    assert!(listed.contains(" cluster ") && !listed.contains("host-1"), "{listed}");
+    run(&sites, 1, &["service", "update", "frontend", "--drain", "47s"]);
+    eventually("the creator has the other host's change", PATIENCE, || {
+        run(&sites, 0, &["service", "inspect", "frontend"]).contains("\"47s\"").then_some(())
+    });
 
     let outside = sites.topology().host(2).netns();
     for host in [0, 1] {
@@ -583,7 +584,7 @@ fn a_lost_leader_is_replaced_and_a_lost_follower_causes_no_election() {
 #[ignore = "it needs `heddle-next`, which tests/next-version builds"]
 fn hosts_are_upgraded_one_by_one() {
     let mut sites = three_managers();
-    for (host, wanted) in [[2, 1, 1], [2, 2, 1], [2, 2, 2]].into_iter().enumerate() {
+    for (host, wanted) in [[3, 2, 2], [3, 3, 2], [3, 3, 3]].into_iter().enumerate() {
         sites.end(host, End::Stopped);
         if host == 2 {
             // The other two have to agree on who leads them, and would agree on what the third one can't read.

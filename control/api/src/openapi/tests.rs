@@ -86,6 +86,14 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("get", "/v1/cluster/pools", "", ""),
     ("post", "/v1/cluster/pools", "", r#"{"pools": [{"base": "10.64.0.0/10", "length": 24}]}"#),
     ("post", "/v1/cluster/rotate-keys", "", ""),
+    ("get", "/v1/swarm", "", ""),
+    ("put", "/v1/swarm/services", "", r#"{"swarm": "s", "revision": 0, "services": {"a": null}}"#),
+    (
+        "put",
+        "/v1/swarm/tasks",
+        "",
+        r#"{"tasks": [{"endpoint": "e", "service": "a", "state": "ready"}]}"#,
+    ),
     ("post", "/v1/cluster/leave", "", r#"{"force": true}"#),
     ("post", "/v1/stop", "", r#"{"detach": false}"#),
 ];

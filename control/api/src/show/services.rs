@@ -36,9 +36,9 @@ pub struct Listener {
     pub(crate) numbers: (SegmentId, u8),
     /// The service's name.
     pub service: String,
-    /// `file`, `api`, or `cluster` for a service defined on another host.
+    /// `file`, `api`, or `cluster` for a service of the cluster or of another host.
     pub origin: String,
-    /// The name of that other host.
+    /// The name of that other host; null for a service of the cluster.
     #[serde(default)]
     pub host: Option<String>,
     /// The address that clients connect to; null if the name resolves to the backends (dnsrr).
@@ -260,7 +260,7 @@ impl ViewBuilder<'_> {
                 numbers: (service.segment, port.protocol),
                 service: spec.name.clone(),
                 origin: origin(service.origin),
-                host: spec.host.clone(),
+                host: spec.host.clone().filter(|host| host != daemon::CLUSTER_OWNER),
                 address,
                 port_count: Some(port.count).filter(|count| *count > 1),
                 published: published.map(|published| published.mode().to_owned()),

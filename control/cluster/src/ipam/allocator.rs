@@ -5,6 +5,7 @@
 //! while no manager is reachable. The allocator reads no clock and uses no randomness: the same
 //! requests in the same order give the same results.
 
+mod catalog;
 mod limits;
 mod request;
 mod usage;
@@ -32,7 +33,7 @@ const DYNAMIC_PORTS: (u16, u16) = (30_000, 32_767);
 const BLOCK_FRACTION_BITS: u32 = 5;
 const MAX_BLOCK_BITS: u32 = 6;
 const FREE_SPACE_DIVISOR: u128 = 16;
-/// The pseudo-host that owns gateways and reserved addresses.
+/// The pseudo-host that owns gateways, reserved addresses and the ports of the cluster's services.
 const RESERVED_OWNER: HostId = HostId(0);
 
 /// Who has what.

@@ -80,7 +80,7 @@ impl StateMachine {
             members: state.roster.members().clone(),
             deciding: membership.voter_ids().collect(),
             keeping: membership.nodes().map(|(host, _)| *host).collect(),
-            networks: state.allocations.networks().collect(),
+            networks: state.definitions(),
             publishing: state.allocations.publishing(),
             ring: state.ring().clone(),
             present: None,

@@ -55,6 +55,10 @@ pub struct MemberTable {
     /// The version that all hosts speak. It never goes back.
     #[serde(default = "default_version")]
     version: u32,
+    /// Whether workers of the version before may join: the cluster was founded with `version`, and
+    /// has logged no command of it. A manager of that version would compute another state.
+    #[serde(default)]
+    admits_older_workers: bool,
 }
 
 /// What managers change about who belongs to the cluster.
@@ -202,6 +206,7 @@ impl MemberTable {
             Change::Found { .. } if self.authority.is_some() => Err(MembershipError::Founded),
             Change::Found { authority, member, secrets } => {
                 (self.authority, self.secrets) = (Some(authority), secrets);
+                (self.version, self.admits_older_workers) = (member.version, member.version > 1);
                 self.admit(member)
             }
             Change::Admit(member) => self.admit(member),
@@ -222,8 +227,10 @@ impl MemberTable {
                 if role != Role::Manager {
                     self.spare_last_manager(host)?;
                 }
-                let member = self.members.get_mut(&host).ok_or(MembershipError::NoHost(host))?;
-                member.role = role;
+                let known = self.members.get(&host).ok_or(MembershipError::NoHost(host))?;
+                let member = Member { role, ..known.clone() };
+                self.check_version(&member)?;
+                self.members.insert(host, member);
                 Ok(host)
             }
             Change::Dismiss(host) => {
@@ -245,10 +252,7 @@ impl MemberTable {
 
     /// Has a host as it is by now, if it can be beside the others.
     fn put(&mut self, own: HostId, member: Member) -> Result<HostId, MembershipError> {
-        let understood = self.version..=self.version + 1;
-        if !self.members.is_empty() && !understood.contains(&member.version) {
-            return Err(MembershipError::Version { cluster: self.version, host: member.version });
-        }
+        self.check_version(&member)?;
         for (&host, other) in self.members.iter().filter(|(host, _)| **host != own) {
             if other.name == member.name {
                 return Err(MembershipError::NameTaken { name: member.name, host });
@@ -264,8 +268,23 @@ impl MemberTable {
         Ok(own)
     }
 
+    /// Notes that the log has a command which needs this protocol version.
+    pub(super) fn note_command(&mut self, version: u32) {
+        self.admits_older_workers &= version < self.version;
+    }
+
+    fn check_version(&self, member: &Member) -> Result<(), MembershipError> {
+        let may_be_older = self.admits_older_workers && member.role == Role::Worker;
+        let understood = self.version.saturating_sub(may_be_older.into())..=self.version + 1;
+        if self.members.is_empty() || understood.contains(&member.version) {
+            return Ok(());
+        }
+        Err(MembershipError::Version { cluster: self.version, host: member.version })
+    }
+
     fn follow_versions(&mut self) {
         let all = self.members.values().map(|member| member.version).min();
+        self.admits_older_workers &= all <= Some(self.version);
         self.version = self.version.max(all.unwrap_or_default());
     }
 
@@ -374,6 +393,23 @@ mod tests {
         roster.apply(Change::Appoint { host: HostId(2), role: Role::Manager }).unwrap();
         roster.apply(Change::Dismiss(HostId(1))).unwrap();
         assert_eq!(roster.apply(Change::Admit(speaks(3, 1))), old);
+    }
+
+    #[test]
+    fn a_new_cluster_admits_older_workers_until_it_uses_its_version() {
+        let speaks = |number, role, version| Member { version, ..member(number, role) };
+        let (authority, secrets) = (Authority::new().unwrap(), BTreeMap::new());
+        let mut roster = MemberTable::default();
+        let member = speaks(1, Role::Manager, 2);
+        roster.apply(Change::Found { authority, member, secrets }).unwrap();
+        let old = Err(MembershipError::Version { cluster: 2, host: 1 });
+        assert_eq!(roster.apply(Change::Admit(speaks(2, Role::Manager, 1))), old);
+        roster.note_command(1);
+        let host = roster.apply(Change::Admit(speaks(2, Role::Worker, 1))).unwrap();
+        assert_eq!(roster.apply(Change::Appoint { host, role: Role::Manager }), old);
+        roster.apply(Change::Dismiss(host)).unwrap();
+        roster.note_command(2);
+        assert_eq!(roster.apply(Change::Admit(speaks(3, Role::Worker, 1))), old);
     }
 
     #[test]

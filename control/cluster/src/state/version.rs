@@ -8,13 +8,18 @@
 //! would store it without the new part. A new command, or the use of a new field in an existing
 //! one, needs a new version. The managers log no such command until all hosts support it, and admit
 //! no older host afterwards. The effect of an existing command never changes.
+//!
+//! | version | adds |
+//! |---|---|
+//! | 2 | the [catalog](super::catalog) |
 
 use super::RaftOperation;
+use super::catalog::{CATALOG_VERSION, CatalogChange};
 use super::members::Change;
 use crate::ipam::allocator::AllocRequest;
 
 /// The version that this heddle speaks. The one before is understood.
-pub const VERSION: u32 = if cfg!(feature = "next") { 2 } else { 1 };
+pub const VERSION: u32 = if cfg!(feature = "next") { 3 } else { 2 };
 
 /// Since which version there has been such a command. What is new gets a higher one than all before.
 pub(crate) fn since(wish: &RaftOperation) -> u32 {
@@ -23,12 +28,13 @@ pub(crate) fn since(wish: &RaftOperation) -> u32 {
         RaftOperation::Change(change) => since_change(change),
         RaftOperation::Turn { .. } => 1,
         #[cfg(feature = "next")]
-        RaftOperation::Renew(_) => 2,
+        RaftOperation::Renew(_) => 3,
     }
 }
 
 fn since_ask(ask: &AllocRequest) -> u32 {
     match ask {
+        _ if CatalogChange::of(ask).is_some() => CATALOG_VERSION,
         AllocRequest::Review
         | AllocRequest::Attend { .. }
         | AllocRequest::CreateNetwork { .. }

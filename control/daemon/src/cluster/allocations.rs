@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 
 use super::ingress_ports::to_allocate;
-use super::networks::{creation, is_used};
+use super::networks::creation;
 use super::services::settled;
 use super::{Daemon, Kind};
 
@@ -55,8 +55,11 @@ impl Daemon {
                 {
                     return Some(ask);
                 }
-                let chooses = service.is_allocated();
-                (service.network, service.vips, chooses)
+                let (chooses, mut vips) = (service.is_allocated(), service.vips);
+                let old = self.cluster.catalog.services.get(&service.name);
+                let old = old.and_then(|old| old.spec.as_ref().ok());
+                vips.retain(|vip| old.is_none_or(|old| !old.vips.contains(vip)));
+                (service.network, vips, chooses)
             }
             Kind::Peer | Kind::Remote => return None,
         };
@@ -88,6 +91,7 @@ impl Daemon {
     pub fn reason(&self, refusal: &AllocError) -> String {
         let named = |host: &HostId| match self.cluster.known.members.get(host) {
             Some(member) => format!("`{}`", member.name),
+            None if *host == HostId::default() => "the cluster's services".to_owned(),
             None => format!("host {host}"),
         };
         match refusal {
@@ -98,6 +102,9 @@ impl Daemon {
             AllocError::Taken { network, address, host } if *host != HostId::default() => {
                 let host = named(host);
                 format!("{address} in the network `{network}` is allocated to {host}")
+            }
+            AllocError::PortTaken { port, service, host } if *host == HostId::default() => {
+                format!("port {port} is already published for the service `{service}`")
             }
             other => other.to_string(),
         }
@@ -115,13 +122,16 @@ impl Daemon {
         held: &[PortGrant],
     ) -> impl Iterator<Item = AllocRequest> {
         let is_shared = self.shared(&service.network).is_some();
+        let defined = self.cluster.catalog.services.get(&service.name);
+        let defined = defined.map_or(&[][..], |one| &one.definition.ports);
         to_allocate(service).filter(move |_| is_shared).filter_map(|(protocol, port)| {
             let (service, network) = (service.name.clone(), service.network.clone());
             let own = |one: &PortGrant| {
                 (one.protocol, Some(one.port), &one.service, &one.network)
                     == (protocol, port, &service, &network)
             };
-            let is_own = held.iter().any(own);
+            let is_own = held.iter().any(own)
+                || port.is_some_and(|port| defined.contains(&(protocol, port)));
             (!is_own).then_some(AllocRequest::Publish { protocol, port, service, network })
         })
     }
@@ -187,6 +197,8 @@ impl Daemon {
         match (&ask, denied) {
             // That is as good as if this host had made it.
             (AllocRequest::CreateNetwork { .. }, GrantError::Refused(AllocError::Exists(_))) => {}
+            // The port went to the cluster with its service.
+            (AllocRequest::Unpublish { .. }, GrantError::Refused(AllocError::NotHeld)) => return,
             (
                 AllocRequest::Claim { network, address },
                 GrantError::Refused(refusal @ AllocError::Taken { .. }),
@@ -243,7 +255,7 @@ impl Daemon {
                 // A block would collide with the addresses that a swarm gives to other hosts.
                 let may_lease = own.iter().any(|slice| slice.first != slice.last)
                     || allocates_in(model, &network.spec.name);
-                let (mut missing, more) = if is_used(model, network) {
+                let (mut missing, more) = if self.is_needed(network) {
                     local_pool::rebalance(ipam, &network.spec.name, &own, since_epoch())
                 } else {
                     (Vec::new(), own)

@@ -89,9 +89,9 @@ impl Daemon {
     fn wanted(&self, (host, name): &EndpointKey) -> RemoteUpdate {
         let body = || {
             let member = self.cluster.known.members.get(host)?;
-            let counts = !self.cluster.missing.contains_key(&member.name) && !self.is_dead(*host);
-            let mut records =
-                self.cluster.said.get(host).filter(|_| counts)?.endpoints_called(name);
+            let counts = !self.cluster.missing.contains_key(&member.name);
+            let records = self.cluster.said.get(host).filter(|_| counts)?.endpoints_called(name);
+            let mut records = records.filter(|record| self.is_reachable(*host, record));
             records.find_map(|EndpointRecord { vni, name, aliases, addresses, mac }| {
                 let network = &self.numbered(*vni)?.spec.name;
                 let mut body =

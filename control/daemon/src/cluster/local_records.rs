@@ -1,7 +1,8 @@
 //! Derives the records that this host publishes from the model, in time proportional to the change.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use base::cow_map::Map;
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -9,7 +10,12 @@ use cluster::records::{self, DataRecord, EndpointRecord, FailingBackend, Item, L
 use model::store::DataKey;
 use model::{Endpoint, Model, Network, Service};
 
+use super::catalog::is_defined;
 use super::services::settled;
+
+/// How long the record of a service stays after its handover to the cluster. Other hosts would reset
+/// its connections if the record were withdrawn before the definition has reached them.
+const HANDOVER_OVERLAP: Duration = Duration::from_secs(10);
 
 /// The records last published, and the model objects that they were derived from.
 #[derive(Debug, Default)]
@@ -19,9 +25,16 @@ pub(super) struct PublishedRecords {
     endpoints: Map<String, Arc<Endpoint>>,
     services: Map<String, Arc<Service>>,
     data: Map<DataKey, String>,
+    /// The records of services that were handed over, and when that was.
+    handed_over: BTreeMap<String, (Item, Instant)>,
 }
 
 impl PublishedRecords {
+    /// Whether a record is waiting to be withdrawn.
+    pub(super) fn has_handed_over(&self) -> bool {
+        !self.handed_over.is_empty()
+    }
+
     /// Says what there is now. Answers whether that is anything else.
     pub(super) fn follow(&mut self, model: &Model, data: &Map<DataKey, String>) -> bool {
         let before = self.own.clone();
@@ -38,8 +51,23 @@ impl PublishedRecords {
             let backed = old.into_iter().chain(new).flat_map(|one| model.backed_here(one));
             concerned.extend(backed.map(|service| &service.spec.name));
         }
+        let is_clusters =
+            |name: &String| model.services.get(name).is_some_and(|one| is_defined(&one.spec));
+        self.handed_over.retain(|name, (record, since)| {
+            let stays = is_clusters(name) && since.elapsed() < HANDOVER_OVERLAP;
+            if !stays {
+                records.remove(record);
+            }
+            stays
+        });
         for (name, old, new) in model.services.changes(&self.services) {
-            old.and_then(|old| service(model, old)).inspect(|old| records.remove(old));
+            match old.and_then(|old| service(model, old)) {
+                Some(old) if is_clusters(name) => {
+                    self.handed_over.insert(name.clone(), (old, Instant::now()));
+                }
+                Some(old) => records.remove(&old),
+                None => {}
+            }
             new.and_then(|new| service(model, new)).into_iter().for_each(|new| records.put(new));
             concerned.insert(name);
         }

@@ -10,6 +10,7 @@ use config::Fingerprint;
 use model::{Origin, Stored};
 use serde_json::Value;
 
+use super::unreachable::Silence;
 use crate::{Daemon, Error, Kind};
 
 impl Daemon {
@@ -21,6 +22,8 @@ impl Daemon {
         let far: Vec<_> = self.cluster.said.extract_if(.., |host, _| !is_near(host)).collect();
         self.cluster.services.retain(is_near);
         self.cluster.liveness.retain(|host, _| view.members.contains_key(host));
+        self.cluster.unreachable.retain(|host, _| is_near(host));
+        self.cluster.catalog.follow(&view);
         // What is on a peer that is called otherwise now goes with it, and comes again.
         let known = std::mem::replace(&mut self.cluster.known, view);
         self.forget_networks(&known);
@@ -107,7 +110,7 @@ impl Daemon {
         }
     }
 
-    /// Takes up whether a host answers. What a dead one has said is kept until it is back, and nothing is sent to it.
+    /// Takes up whether a host answers. What a dead one has said is kept until it is back.
     pub(super) fn follow_liveness(&mut self, host: HostId, liveness: Liveness) {
         let Some(Member { name, address, .. }) = self.cluster.known.members.get(&host) else {
             return;
@@ -121,13 +124,19 @@ impl Daemon {
         match liveness {
             Liveness::Dead => {
                 tracing::warn!(name, %address, "cluster host is dead: no response to UDP probes");
+                if !was_dead {
+                    self.begin_grace(host, Silence::Dead);
+                }
             }
-            _ if was_dead => tracing::info!(name, "cluster host is alive again"),
+            _ if was_dead => {
+                tracing::info!(name, "cluster host is alive again");
+                self.end_grace(host, Silence::Dead);
+            }
             _ => return,
         }
         self.heed_anew(vec![host]);
-        // Which backends it does not reach counts no more, or again.
-        self.cluster.services.do_others_fail = true;
+        // Its tasks and its health checks no longer apply, or apply again.
+        self.cluster.services.unsettle();
     }
 
     /// Whether another host is dead, as far as this one knows.

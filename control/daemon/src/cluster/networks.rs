@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use cluster::AddressBlock;
 use cluster::ipam::allocator::{AllocRequest, NetworkDefinition, SubnetRequest};
 use cluster::raft::view::View;
+use cluster::state::catalog::CatalogEntry;
 use config::Driver;
 use dataplane::ids::Vni;
 use ipnet::IpNet;
@@ -16,6 +17,7 @@ use serde_json::{Value, json};
 
 use super::{Daemon, Kind};
 use crate::Error;
+use crate::change::MAX_LISTED_USERS;
 
 /// How long this host keeps a cluster network that it does not use.
 const IDLE_NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -38,6 +40,11 @@ impl Daemon {
     pub fn give_up(&mut self, name: &str) -> Result<Option<Vec<AddressBlock>>, Error> {
         if self.shared(name).is_none() {
             return Ok(None);
+        }
+        let services = self.cluster.catalog.services_in(name).take(MAX_LISTED_USERS);
+        let users: Vec<_> = services.map(|one| format!("service `{}`", one.name)).collect();
+        if !users.is_empty() {
+            return Err(Error::InUse { kind: Kind::Network, name: name.to_owned(), users });
         }
         if self.switch.inventory.model().networks.contains_key(name) {
             self.remove(Kind::Network, name)?;
@@ -109,6 +116,7 @@ impl Daemon {
     pub fn networks_elsewhere(&self) -> Vec<config::Network> {
         let own = &self.switch.inventory.model().networks;
         let others = self.cluster.known.networks.iter().filter(|one| !own.contains_key(&one.name));
+        let others = others.filter(|one| !CatalogEntry::is_in(one));
         others.filter_map(|one| config::Network::from_json(body(one)).ok()).collect()
     }
 
@@ -123,6 +131,9 @@ impl Daemon {
         Kind::Network.check(&body)?;
         self.go_on(Kind::Network, &name, Some(Stored::Network(body)))?;
         tracing::info!(name, "cluster network created on this host");
+        // The addresses of the cluster's services are reserved before anything else can get them.
+        self.cluster.services.unsettle();
+        self.follow_services();
         Ok(())
     }
 
@@ -158,10 +169,11 @@ impl Daemon {
         let is_idle = |name: &String| {
             let is_made = self.stored.contains_key(&(Kind::Network, name.clone()));
             let own = model.networks.get(name).filter(|_| is_made && self.shared(name).is_some());
-            own.is_some_and(|network| !is_used(model, network))
+            own.is_some_and(|network| !self.is_needed(network))
                 && self.data.of(name).next().is_none()
         };
-        let names = self.cluster.known.networks.iter().map(|network| &network.name);
+        let networks = self.cluster.known.networks.iter().filter(|one| !CatalogEntry::is_in(one));
+        let names = networks.map(|network| &network.name);
         let names = names.filter(|&name| !self.cluster.known.publishing.contains(name));
         let idle: Vec<_> = names.filter(|name| is_idle(name)).cloned().collect();
         let now = Instant::now();
@@ -172,6 +184,13 @@ impl Daemon {
                 self.quit(&name);
             }
         }
+    }
+
+    /// Whether this host keeps a network and its address blocks. Services that were created through
+    /// the API count, because any host may create the next one.
+    pub(super) fn is_needed(&self, network: &Network) -> bool {
+        is_used(self.switch.inventory.model(), network)
+            || self.cluster.catalog.services_in(&network.spec.name).any(|one| one.swarm.is_none())
     }
 
     fn quit(&mut self, name: &str) {
@@ -196,7 +215,7 @@ fn is_same(own: &config::Network, definition: &NetworkDefinition) -> bool {
 }
 
 /// Whether something of this host is on a network.
-pub(super) fn is_used(model: &Model, network: &Network) -> bool {
+fn is_used(model: &Model, network: &Network) -> bool {
     model.endpoints_of(&network.spec.name).next().is_some()
         || model.services_of(network.id).any(|service| service.origin != Origin::Cluster)
 }

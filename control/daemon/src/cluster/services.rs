@@ -1,7 +1,7 @@
-//! Applies other hosts' services to the local model.
+//! Applies the services of the cluster and of other hosts to the local model.
 //!
-//! A service belongs to the host that defines it, and every host in its network applies it
-//! unchanged. In a conflict this host's own service wins, then that of the longest-standing member,
+//! Every host in a service's network applies it. In a conflict this host's own service wins, then
+//! the cluster's, then that of the longest-standing member,
 //! so hosts agree without negotiation and nothing flaps. While no service is excluded, a changed
 //! one is applied without examining the others.
 
@@ -20,6 +20,8 @@ use model::{Change, Desired, DrainRecord, Origin, Plan, Service, Stored};
 use serde_json::{Value, json};
 use switch::SwitchError;
 
+use super::catalog::{CLUSTER_OWNER, is_defined};
+use super::defined_services::is_same_service;
 use super::{CLUSTER_KEY_SEPARATOR, Daemon, Error, Kind, is_of_cluster};
 
 /// Maximum services, and failing backends, accepted from one host.
@@ -63,6 +65,22 @@ struct ConflictResolution {
     /// Why the others can't.
     left_out: BTreeMap<String, String>,
     twins: BTreeSet<String>,
+}
+
+impl ConflictResolution {
+    /// Applies a service of an owner, unless it is invalid or conflicts with an earlier one.
+    fn add(
+        &mut self,
+        claims: &mut Claims,
+        (name, owner): (&str, &str),
+        service: Result<config::Service, String>,
+    ) {
+        match service.and_then(|service| Ok((claims.take(service.clone())?, service))) {
+            Ok((true, service)) => _ = self.wanted.insert(name.to_owned(), service),
+            Ok((false, _)) => _ = self.twins.insert(name.to_owned()),
+            Err(why) => _ = self.left_out.insert(title(name, owner), why),
+        }
+    }
 }
 
 impl Services {
@@ -205,6 +223,7 @@ impl Daemon {
     }
 
     fn follow_all(&mut self) {
+        self.complete_handovers();
         let services = self.switch.inventory.model().services.values();
         let own = services.filter_map(|service| settled(service)).collect();
         let ConflictResolution { wanted, mut left_out, twins } = self.agreed(own);
@@ -295,6 +314,9 @@ impl Daemon {
             let _ = claims.take(config::Service { host: Some(this.to_owned()), ..service });
         }
         let mut agreed = ConflictResolution::default();
+        for (name, service) in self.defined_here() {
+            agreed.add(&mut claims, (name, CLUSTER_OWNER), service);
+        }
         for (host, said) in &self.cluster.services.said {
             let Some(Member { name: host, .. }) = members.get(host) else { continue };
             if said.len() > MAX_SERVICES_PER_HOST {
@@ -306,11 +328,7 @@ impl Daemon {
             for ((name, vni), service) in said.iter().take(MAX_SERVICES_PER_HOST) {
                 let placed = service.as_ref().map(|service| self.placed(service, host, *vni));
                 let Some(placed) = placed.map_err(String::clone).transpose() else { continue };
-                match placed.and_then(|service| Ok((claims.take(service.clone())?, service))) {
-                    Ok((true, service)) => _ = agreed.wanted.insert(name.clone(), service),
-                    Ok((false, _)) => _ = agreed.twins.insert(name.clone()),
-                    Err(why) => _ = agreed.left_out.insert(title(name, host), why),
-                }
+                agreed.add(&mut claims, (name, host), placed);
             }
         }
         agreed
@@ -322,7 +340,7 @@ impl Daemon {
         config: &Config,
         mut stored: Map<(Kind, String), Stored>,
     ) -> Map<(Kind, String), Stored> {
-        if self.cluster.services.said.is_empty() {
+        if self.cluster.services.said.is_empty() && self.cluster.catalog.services.is_empty() {
             return stored;
         }
         let objects: Vec<_> = stored.values().cloned().collect();
@@ -347,6 +365,9 @@ impl Daemon {
 
     /// Refuses to change, or to make again, what another host has.
     pub(crate) fn refuse_of_others(&self, kind: Kind, name: &str) -> Result<(), Error> {
+        if kind == Kind::Service && self.defined(name).is_some() {
+            return Err(Error::Exists { kind, name: name.to_owned(), origin: Origin::Cluster });
+        }
         let services = &self.switch.inventory.model().services;
         let service = services.get(name).filter(|_| kind == Kind::Service);
         match service.and_then(|service| service.spec.host.clone()) {
@@ -408,7 +429,9 @@ impl Claims {
     /// Who has it already.
     fn take(&mut self, service: config::Service) -> Result<bool, String> {
         if let Some(other) = self.names.get(&service.name) {
-            if (config::Service { host: other.host.clone(), ..service }) == *other {
+            let is_handed_over = is_defined(other) && is_same_service(other, &service);
+            if is_handed_over || (config::Service { host: other.host.clone(), ..service }) == *other
+            {
                 return Ok(false);
             }
             return Err(format!("its name is already used by {}", other.title()));
@@ -439,7 +462,7 @@ impl Claims {
 }
 
 /// Where another host's service is stored: by no name that people give.
-fn key(name: &str) -> String {
+pub(super) fn key(name: &str) -> String {
     format!("{CLUSTER_KEY_SEPARATOR}{name}")
 }
 

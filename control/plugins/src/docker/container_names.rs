@@ -4,12 +4,12 @@ use std::collections::HashMap;
 use std::path::Path;
 use std::time::Duration;
 
-use serde::Deserialize;
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::driver::object_name;
 use super::engine::Engine;
+use super::engine_objects::Container;
 
 /// The names of the running containers of the engine at `socket`, by heddle's names for their
 /// endpoints. Empty if the engine does not answer within three seconds.
@@ -25,25 +25,6 @@ pub async fn container_names(socket: &Path) -> HashMap<String, String> {
         names.extend(endpoints.map(|endpoint| (object_name(&endpoint.id), name.to_owned())));
     }
     names
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Container {
-    names: Vec<String>,
-    network_settings: NetworkSettings,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct NetworkSettings {
-    networks: HashMap<String, Endpoint>,
-}
-
-#[derive(Deserialize)]
-struct Endpoint {
-    #[serde(rename = "EndpointID")]
-    id: String,
 }
 
 const TIMEOUT: Duration = Duration::from_secs(3);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use http_body_util::{BodyExt, Full, Limited};
-use hyper::body::Bytes;
+use hyper::body::{Bytes, Incoming};
 use hyper::client::conn::http1;
 use hyper::http::request;
 use hyper::{Request, Response};
@@ -19,7 +19,7 @@ use thiserror::Error;
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::engine_objects::{Info, NodeState};
+use super::engine_objects::{Event, Info, NodeState};
 
 /// Why a request to Docker failed.
 #[derive(Debug, Error)]
@@ -42,9 +42,16 @@ struct ErrorBody {
 }
 
 /// A Docker Engine, by its API socket.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Engine {
     socket: PathBuf,
+}
+
+/// A stream of the engine's events.
+pub(super) struct Events {
+    body: Incoming,
+    /// The start of a line that is not complete yet.
+    buffer: Vec<u8>,
 }
 
 /// Limits on the duration and size of a response.
@@ -64,9 +71,18 @@ impl Engine {
         path: &str,
         filters: &Value,
     ) -> Result<Vec<T>, EngineError> {
-        let filters = filters.to_string();
-        let path = format!("{path}?filters={}", utf8_percent_encode(&filters, NON_ALPHANUMERIC));
-        self.fetch(&path).await.map(decode_each)
+        self.fetch(&filtered(path, filters)).await.map(decode_each)
+    }
+
+    /// Subscribes to the events that pass Docker's `filters`.
+    pub(super) async fn events(&self, filters: &Value) -> Result<Events, EngineError> {
+        let response = self.open(Request::get(filtered("/events", filters)), Vec::new());
+        let response = timeout(RESPONSE_TIMEOUT, response).await;
+        let response = response.map_err(|_| EngineError::Timeout(RESPONSE_TIMEOUT))??;
+        if !response.status().is_success() {
+            return Err(EngineError::Rejected(response.status().to_string()));
+        }
+        Ok(Events { body: response.into_body(), buffer: Vec::new() })
     }
 
     /// The node's state in a swarm. For `/info` the engine runs several programs, so only engines
@@ -111,11 +127,12 @@ impl Engine {
             .map_err(|_| EngineError::Timeout(limit))?
     }
 
-    async fn exchange(
+    /// Sends a request, and returns the response before its body is read.
+    async fn open(
         &self,
         request: request::Builder,
         body: Vec<u8>,
-    ) -> Result<Response<Bytes>, EngineError> {
+    ) -> Result<Response<Incoming>, EngineError> {
         let unreachable = |source| EngineError::Unreachable { socket: self.socket.clone(), source };
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
         let broken = |error: hyper::Error| EngineError::Http(error.into());
@@ -124,7 +141,15 @@ impl Engine {
         tokio::spawn(connection);
         let request = request.header("host", "docker").body(Full::new(Bytes::from(body)));
         let request = request.map_err(|error| EngineError::Http(error.into()))?;
-        let (head, body) = sender.send_request(request).await.map_err(broken)?.into_parts();
+        sender.send_request(request).await.map_err(broken)
+    }
+
+    async fn exchange(
+        &self,
+        request: request::Builder,
+        body: Vec<u8>,
+    ) -> Result<Response<Bytes>, EngineError> {
+        let (head, body) = self.open(request, body).await?.into_parts();
         let status = head.status;
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         let bytes = body.map_err(EngineError::Http)?.to_bytes();
@@ -134,6 +159,26 @@ impl Engine {
         let message = serde_json::from_slice(&bytes).map(|body: ErrorBody| body.message);
         Err(EngineError::Rejected(message.unwrap_or_else(|_| status.to_string())))
     }
+}
+
+impl Events {
+    /// Waits for data, and returns the events that it completes; `None` at the end of the stream.
+    /// Malformed events are skipped. Cancelling it loses nothing.
+    pub(super) async fn next(&mut self) -> Result<Option<Vec<Event>>, EngineError> {
+        let Some(Ok(frame)) = self.body.frame().await else { return Ok(None) };
+        self.buffer.extend_from_slice(&frame.into_data().unwrap_or_default());
+        if self.buffer.len() > MAX_RESPONSE_BYTES {
+            return Err(EngineError::Http("an event exceeds the size limit".into()));
+        }
+        let end = self.buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1);
+        let complete: Vec<_> = self.buffer.drain(..end).collect();
+        let lines = complete.split(|byte| *byte == b'\n');
+        Ok(Some(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect()))
+    }
+}
+
+fn filtered(path: &str, filters: &Value) -> String {
+    format!("{path}?filters={}", utf8_percent_encode(&filters.to_string(), NON_ALPHANUMERIC))
 }
 
 /// Decodes a list, skipping malformed items.

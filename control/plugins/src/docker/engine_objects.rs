@@ -184,3 +184,54 @@ pub(super) struct Attachment {
     pub(super) network: Network,
     pub(super) addresses: Option<Vec<String>>,
 }
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Swarm {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
+}
+
+/// An entry of the list of containers.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Container {
+    #[serde(default)]
+    pub(super) id: String,
+    pub(super) names: Vec<String>,
+    #[serde(default)]
+    pub(super) labels: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    pub(super) state: String,
+    /// Such as `Up 2 seconds (healthy)`. No other field of the list has the health.
+    #[serde(default)]
+    pub(super) status: String,
+    pub(super) network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NetworkSettings {
+    pub(super) networks: BTreeMap<String, ContainerEndpoint>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ContainerEndpoint {
+    #[serde(rename = "EndpointID")]
+    pub(super) id: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Event {
+    pub(super) action: String,
+    pub(super) actor: Actor,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Actor {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
+    #[serde(default)]
+    pub(super) attributes: BTreeMap<String, String>,
+}

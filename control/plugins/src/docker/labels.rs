@@ -12,6 +12,7 @@ use thiserror::Error;
 use super::driver::object_name;
 use super::engine_objects::{Network, Service, Task};
 use super::listeners;
+use super::swarm_api::SwarmService;
 
 /// The prefix of labels that are flags of `heddle service create`.
 const LABEL_PREFIX: &str = "heddle.";
@@ -24,7 +25,7 @@ pub(super) const LABEL_KEYS: [&str; 7] =
     ["ports", "drain", "health", "balance", "affinity", "idle", "masquerade"];
 
 /// The desired services by name.
-pub(super) type Desired = BTreeMap<String, Result<ServiceSpec, SpecError>>;
+pub(super) type Desired = BTreeMap<String, Result<SwarmService, SpecError>>;
 
 /// Why a swarm service cannot be translated.
 #[derive(Debug, Error)]
@@ -72,7 +73,7 @@ pub(super) fn desired(services: &[Service], networks: &[Network], tasks: &[Task]
                     options: keys(service, index == 0, vip.is_some())?,
                 })
             });
-            desired.insert(name, spec);
+            desired.insert(name, spec.map(|spec| SwarmService { id: service.id.clone(), spec }));
         }
     }
     desired
@@ -172,7 +173,7 @@ mod tests {
             task("s2", "10.0.1.7/24", "running", "running"),
         ];
         let spec = wanted(&[service], &networks, &tasks).remove("app").unwrap();
-        spec.map(|spec| json!(spec)).map_err(|error| error.to_string())
+        spec.map(|service| json!(service.spec)).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -12,6 +12,7 @@ mod engine;
 mod engine_objects;
 mod enrolment;
 mod error;
+mod host_services;
 mod ifname;
 mod ipam;
 mod labels;
@@ -26,6 +27,8 @@ mod reply;
 mod services;
 mod state;
 mod swarm;
+mod swarm_api;
+mod tasks;
 
 use std::convert::Infallible;
 use std::path::Path;

@@ -1,44 +1,45 @@
 //! The swarm watcher: keeps a heddle service for each swarm service on its networks, because Docker provides no
 //! load balancer for VIPs and published ports on a plug-in's network.
 //!
-//! Docker sends no events for tasks, so the watcher polls the local swarm manager. It runs next to every
-//! manager, and the first host to create a service owns it.
+//! Docker sends no events for the desired state of tasks, so the watcher polls a local swarm manager.
+//! Every manager's watcher submits the services to the cluster, which owns them. On every node, the
+//! watcher also announces the local [`tasks`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use client::AsyncClient;
-use client::objects::{BackendSpec, ServiceSpec};
 use serde_json::json;
 use tokio::time::timeout;
 
 use super::engine::{Engine, EngineError};
-use super::engine_objects::{Network, NodeState, Service};
+use super::engine_objects::{Network, NodeState, Service, Swarm};
 use super::error::WriteError;
-use super::labels::{self, Desired, LABEL_KEYS, SWARM_KEYS, SpecError};
+use super::host_services::HostServices;
+use super::labels::{self, Desired};
 use super::pacing::Pacing;
-use super::state::{Entry, StateFile};
+use super::swarm_api::{self, Services};
+use super::tasks;
 use crate::Error;
 
 /// The name under which errors are logged that concern no single service.
 const ALL: &str = "the swarm's services";
-/// The time allowed for a changed service to reach the other hosts.
-const PROPAGATION_DELAY: Duration = Duration::from_millis(300);
-/// The interval at which unchanged services are applied again.
-const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval at which unchanged services are submitted again: a user may have changed one.
+const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Why services are not in sync, by name.
+pub(super) type Failures = BTreeMap<String, String>;
 
 /// Why a service is not in sync.
 #[derive(Debug, thiserror::Error)]
-enum SyncError {
+pub(super) enum SyncError {
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error(transparent)]
     Api(#[from] client::Error),
     #[error(transparent)]
     State(#[from] WriteError),
-    #[error(transparent)]
-    Spec(#[from] SpecError),
     #[error("a different service with this name already exists in heddle")]
     NameConflict,
     #[error("Docker did not respond in time; retrying")]
@@ -49,30 +50,45 @@ enum SyncError {
 pub struct Watcher {
     engine: Engine,
     heddle: AsyncClient,
-    /// The services created by this host.
-    state: StateFile,
-    /// Their specifications as last applied.
-    applied: BTreeMap<String, ServiceSpec>,
-    /// Those that have been applied since the last full resync.
-    verified: BTreeSet<String>,
-    /// The time of the last full resync.
-    resynced: Instant,
-    /// The errors that have been logged, by service name.
-    reported: BTreeSet<(String, String)>,
+    own: HostServices,
+    submitted: Option<Submission>,
+    /// The errors that have been logged.
+    reported: Failures,
+}
+
+/// The last services that the cluster has processed completely.
+struct Submission {
+    services: Services,
+    failures: Failures,
+    time: Instant,
+}
+
+/// The result of a poll.
+struct Snapshot {
+    state: NodeState,
+    /// That of the cluster's services before the poll; `None` if services belong to hosts.
+    revision: Option<u64>,
+    /// The swarm's ID, which is empty unless the node is a manager.
+    swarm: String,
+    desired: Desired,
 }
 
 impl Watcher {
     /// Creates a watcher for the Docker socket `engine` and the daemon at `api`, and loads the
     /// state file from the directory `state`.
     pub fn open(engine: &Path, api: &Path, state: &Path) -> Result<Self, Error> {
-        let (applied, verified, reported) = Default::default();
-        let (state, resynced) = (StateFile::open(state)?, Instant::now());
         let (engine, heddle) = (Engine::at(engine), AsyncClient::at(api));
-        Ok(Self { engine, heddle, state, applied, verified, resynced, reported })
+        let own = HostServices::open(api, state)?;
+        Ok(Self { engine, heddle, own, submitted: None, reported: Failures::new() })
     }
 
-    /// Polls Docker until the future is dropped.
-    pub async fn watch(mut self) {
+    /// Follows Docker until the future is dropped.
+    pub async fn watch(self) {
+        let tasks = tasks::announce(self.engine.clone(), self.heddle.clone());
+        tokio::join!(self.follow_services(), tasks);
+    }
+
+    async fn follow_services(mut self) {
         let mut pacing = Pacing::default();
         loop {
             let begun = Instant::now();
@@ -80,31 +96,37 @@ impl Watcher {
             let polled = polled.unwrap_or(Err(SyncError::Timeout));
             pacing.record(begun.elapsed(), polled.is_ok());
             let done = match polled {
-                Ok(Some(desired)) => self.reconcile(desired).await,
-                Ok(None) => Ok(()),
+                Ok(snapshot) => self.reconcile(snapshot).await,
                 // Docker may be installed or started later.
                 Err(SyncError::Engine(EngineError::Unreachable { .. }))
-                    if self.state.names().is_empty() =>
+                    if self.own.is_empty() && self.submitted.is_none() =>
                 {
-                    Ok(())
+                    Ok(Failures::new())
                 }
                 Err(error) => Err(error),
             };
-            self.report(ALL, done);
+            self.report(done);
             tokio::time::sleep(pacing.pause()).await;
         }
     }
 
-    /// Fetches the desired services from Docker; `None` while the node's role is unknown.
-    async fn poll(&self) -> Result<Option<Desired>, SyncError> {
-        let services: Vec<Service> = match self.engine.node_state().await? {
-            // The engine would log an error for every request.
-            NodeState::Inactive | NodeState::Worker => Vec::new(),
-            NodeState::Manager => self.engine.list("/services", &json!({})).await?,
-            NodeState::Unknown => return Ok(None),
+    async fn poll(&self) -> Result<Snapshot, SyncError> {
+        let state = self.engine.node_state().await?;
+        let revision = swarm_api::status(&self.heddle).await?.revision;
+        // The engine of any other node would log an error for every request.
+        let (swarm, desired) = match state {
+            NodeState::Manager => {
+                (self.engine.fetch::<Swarm>("/swarm").await?.id, self.fetch_services().await?)
+            }
+            _ => Default::default(),
         };
+        Ok(Snapshot { state, revision, swarm, desired })
+    }
+
+    async fn fetch_services(&self) -> Result<Desired, SyncError> {
+        let services: Vec<Service> = self.engine.list("/services", &json!({})).await?;
         if services.is_empty() {
-            return Ok(Some(Desired::new()));
+            return Ok(Desired::new());
         }
         let networks: Vec<Network> =
             self.engine.list("/networks", &json!({ "scope": ["swarm"] })).await?;
@@ -122,114 +144,67 @@ impl Watcher {
             true => Vec::new(),
             false => self.engine.list("/tasks", &json!({ "service": ids })).await?,
         };
-        Ok(Some(labels::desired(&services, &networks, &tasks)))
+        Ok(labels::desired(&services, &networks, &tasks))
     }
 
-    /// Creates, updates and deletes services to match `desired`.
-    async fn reconcile(&mut self, desired: Desired) -> Result<(), SyncError> {
-        if self.resynced.elapsed() > RESYNC_INTERVAL {
-            // A user may have changed or removed a service.
-            self.verified.clear();
-            self.resynced = Instant::now();
+    async fn reconcile(&mut self, snapshot: Snapshot) -> Result<Failures, SyncError> {
+        let (mut services, mut failures) = (Services::new(), Failures::new());
+        for (name, service) in snapshot.desired {
+            let report =
+                |error: labels::SpecError| failures.insert(name.clone(), error.to_string());
+            let service = service.map_err(report).ok();
+            services.insert(name, service);
         }
-        let mut removed = Ok(());
-        for (name, _) in self.state.with_prefix("") {
-            if !desired.contains_key(&name) {
-                let gone = self.heddle.delete_service(&name).await.map_err(SyncError::from);
-                removed = gone.and_then(|()| self.forget(&name)).and(removed);
+        match (snapshot.state, snapshot.revision) {
+            (NodeState::Manager, Some(revision)) => {
+                failures.extend(self.own.release(|name| !services.contains_key(name)).await);
+                failures.extend(self.submit((&snapshot.swarm, revision), services).await?);
             }
+            // Another manager makes the cluster take over what a demoted one still owns.
+            (NodeState::Unknown, _) | (NodeState::Worker, Some(_)) => {}
+            _ => failures.extend(self.own.reconcile(&services).await),
         }
-        self.reported.retain(|(name, _)| name == ALL || desired.contains_key(name));
-        self.announce_backends(&desired).await;
-        for (name, spec) in desired {
-            let done = match spec {
-                Ok(spec)
-                    if self.verified.contains(&name) && self.applied.get(&name) == Some(&spec) =>
-                {
-                    Ok(())
-                }
-                Ok(spec) => self.apply(&name, spec).await,
-                Err(error) => Err(error.into()),
-            };
-            self.report(&name, done);
-        }
-        removed
+        Ok(failures)
     }
 
-    /// Adds new backends as draining ones first. A backend's host refuses the clients that another host
-    /// sends before it knows the backend.
-    async fn announce_backends(&mut self, desired: &Desired) {
-        let mut has_announced = false;
-        for (name, spec) in desired {
-            let both = self.applied.get(name).zip(spec.as_ref().ok());
-            if let Some(staged) = both.and_then(|(old, new)| staged(old, new)) {
-                has_announced |= self.apply(name, staged).await.is_ok();
-            }
+    async fn submit(
+        &mut self,
+        (swarm, revision): (&str, u64),
+        services: Services,
+    ) -> Result<Failures, SyncError> {
+        let is_recent = |last: &&Submission| last.time.elapsed() < RESUBMIT_INTERVAL;
+        if let Some(last) = self.submitted.as_ref().filter(is_recent)
+            && last.services == services
+        {
+            return Ok(last.failures.clone());
         }
-        if has_announced {
-            tokio::time::sleep(PROPAGATION_DELAY).await;
-        }
-    }
-
-    /// Gives up ownership of a service.
-    fn forget(&mut self, name: &str) -> Result<(), SyncError> {
-        self.applied.remove(name);
-        self.verified.remove(name);
-        Ok(self.state.write(name, None)?)
-    }
-
-    async fn apply(&mut self, name: &str, spec: ServiceSpec) -> Result<(), SyncError> {
-        let is_own = self.state.find(name).is_some();
-        match self.heddle.service(name).await? {
-            // The watcher next to another manager created it.
-            Some(existing) if existing.is_from_cluster() => return self.forget(name),
-            Some(_) if !is_own => return Err(SyncError::NameConflict),
-            Some(_) => {
-                let keys = [&SWARM_KEYS[..], &LABEL_KEYS].concat();
-                self.heddle.update_service(&spec, &keys).await?;
-            }
-            None => {
-                // Written first, so that a crash leaves no service without an owner.
-                let entry = Entry { name: spec.network.clone(), is_made: true, ..Entry::default() };
-                self.state.write(name, Some(entry))?;
-                if let Err(error) = self.heddle.create_service(&spec).await {
-                    self.state.write(name, None)?;
-                    return Err(error.into());
-                }
-            }
-        }
-        self.applied.insert(name.to_owned(), spec);
-        self.verified.insert(name.to_owned());
-        Ok(())
+        self.submitted = None;
+        let done = swarm_api::submit_services(&self.heddle, (swarm, revision), &services).await?;
+        let (failures, time) = (done.errors, Instant::now());
+        self.submitted =
+            done.complete.then(|| Submission { services, failures: failures.clone(), time });
+        Ok(failures)
     }
 
     /// Logs each distinct error of a service once, until the service is in sync again.
-    fn report(&mut self, name: &str, result: Result<(), SyncError>) {
-        match result {
-            Ok(()) => self.reported.retain(|(other, _)| other != name),
-            Err(error) => {
-                if self.reported.insert((name.to_owned(), error.to_string())) {
-                    tracing::warn!(name, %error, "cannot synchronize swarm service");
-                }
+    fn report(&mut self, result: Result<Failures, SyncError>) {
+        let failures = result.unwrap_or_else(|error| {
+            let mut failures = self.reported.clone();
+            failures.insert(ALL.to_owned(), error.to_string());
+            failures
+        });
+        for (name, error) in &failures {
+            if self.reported.get(name) != Some(error) {
+                tracing::warn!(name, %error, "cannot synchronize swarm service");
             }
         }
+        self.reported = failures;
     }
-}
-
-/// `new`, with the backends that `old` lacks draining; `None` if there are none.
-fn staged(old: &ServiceSpec, new: &ServiceSpec) -> Option<ServiceSpec> {
-    let stage = |backend: &BackendSpec| match backend {
-        BackendSpec::Address { address, .. } if !old.backends.contains(backend) => {
-            BackendSpec::Address { address: *address, state: "draining" }
-        }
-        known => known.clone(),
-    };
-    let backends: Vec<_> = new.backends.iter().map(stage).collect();
-    (backends != new.backends).then(|| ServiceSpec { backends, ..new.clone() })
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::io::AsyncReadExt;
     use tokio::net::UnixListener;
 
     use super::*;
@@ -241,8 +216,15 @@ mod tests {
         let listener = UnixListener::bind(&engine).unwrap();
         let watcher = Watcher::open(&engine, &api, directory.path()).unwrap();
         let two_requests = async {
-            let _unanswered = listener.accept().await.unwrap();
-            listener.accept().await.unwrap();
+            let mut unanswered = Vec::new();
+            let mut pings = 0;
+            while pings < 2 {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                let mut start = [0; 10];
+                stream.read_exact(&mut start).await.unwrap();
+                pings += usize::from(start == *b"GET /_ping");
+                unanswered.push(stream);
+            }
         };
         tokio::select! {
             () = watcher.watch() => panic!("the watcher ended"),

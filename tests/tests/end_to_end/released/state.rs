@@ -21,7 +21,7 @@ use super::{differing, fail, lacking, names};
 
 /// Files and tables that were added after the first release, as `FILE` or `FILE TABLE`. Any other new name
 /// is taken for a released one that was renamed.
-const ADDED: [&str; 2] = ["host.json", "reserve"];
+const ADDED: [&str; 3] = ["cluster-records.json", "host.json", "reserve"];
 /// The tables that keep rows when no object is left: the format number, and addresses in quarantine.
 const NEVER_EMPTY: [&str; 2] = ["heddle.redb meta", "heddle.redb leases"];
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 use config::is_name;
 
 use super::{AllocRequest, Allocations, SubnetRequest};
+use crate::state::catalog::CatalogChange;
 
 /// Maximum networks per cluster, and subnets and reserved addresses per network.
 pub(super) const MAX_NETWORKS: usize = 4096;
@@ -30,6 +31,9 @@ impl AllocRequest {
             SubnetRequest::Given { kept, .. } => kept.len(),
             SubnetRequest::V4 | SubnetRequest::V6 => 0,
         };
+        if let Some(change) = CatalogChange::of(self) {
+            return change.is_bounded();
+        }
         match self {
             Self::Review => true,
             Self::Attend { networks } => networks.len() <= MAX_NETWORKS_PER_HOST,

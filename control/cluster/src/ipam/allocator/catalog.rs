@@ -1,0 +1,66 @@
+//! The allocations behind changes of the [catalog](crate::state::catalog).
+
+use std::time::Duration;
+
+use super::limits::{MAX_PUBLISHED_PORTS, MAX_SETTINGS_BYTES, MAX_TOTAL_SETTINGS_BYTES};
+use super::{AllocError, Allocations, Publisher, RESERVED_OWNER, port_key};
+use crate::state::catalog::ServiceDefinition;
+
+impl Allocations {
+    /// Releases the ports of `old`, and gives those of `new` to the cluster. After an error nothing
+    /// has changed.
+    pub(crate) fn move_service_ports(
+        &mut self,
+        old: Option<&ServiceDefinition>,
+        new: Option<&ServiceDefinition>,
+        now: Duration,
+    ) -> Result<(), AllocError> {
+        new.map(|new| self.check_service(new, now)).transpose()?;
+        for &(protocol, port) in old.into_iter().chain(new).flat_map(|one| &one.ports) {
+            let key = port_key(protocol, port);
+            if let Some(holder) = self.ports.holder(key).cloned() {
+                self.ports.release(key, &holder, now);
+            }
+        }
+        let Some(ServiceDefinition { name, network, ports, .. }) = new else { return Ok(()) };
+        let (service, network) = (name.clone(), network.clone());
+        let holder = Publisher { host: RESERVED_OWNER, service, network };
+        for &(protocol, port) in ports {
+            self.publish(protocol, Some(port), holder.clone(), now)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn update_network(&mut self, name: &str, new: String) -> Result<(), AllocError> {
+        let total: usize = self.networks.values().map(|one| one.settings.len()).sum();
+        let network = self.networks.get_mut(name);
+        let network = network.ok_or_else(|| AllocError::NoNetwork(name.to_owned()))?;
+        if new.len() > MAX_SETTINGS_BYTES
+            || total - network.settings.len() + new.len() > MAX_TOTAL_SETTINGS_BYTES
+            || new.bytes().any(|byte| byte < b' ')
+        {
+            return Err(AllocError::TooMuch);
+        }
+        network.settings = new;
+        Ok(())
+    }
+
+    fn check_service(&mut self, new: &ServiceDefinition, now: Duration) -> Result<(), AllocError> {
+        if !self.networks.contains_key(&new.network) {
+            return Err(AllocError::NoNetwork(new.network.clone()));
+        }
+        self.ports.expire(now);
+        let mut count = self.ports.count();
+        for &(protocol, port) in &new.ports {
+            match self.ports.holder(port_key(protocol, port)) {
+                Some(Publisher { host, service, .. }) if *service != new.name => {
+                    let (service, host) = (service.clone(), *host);
+                    return Err(AllocError::PortTaken { port, service, host });
+                }
+                Some(_) => {}
+                None => count += 1,
+            }
+        }
+        if count <= MAX_PUBLISHED_PORTS { Ok(()) } else { Err(AllocError::TooMuch) }
+    }
+}

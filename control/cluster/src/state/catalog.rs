@@ -1,0 +1,268 @@
+//! The catalog: the part of the replicated state that protocol 2 added. It holds the definitions of
+//! services, the swarm node of each member, and the revisions of updated networks.
+//!
+//! The message types of protocol 1 are public and exhaustive, so the catalog uses two of them as
+//! envelopes, under names that start with `/`. No network has such a name.
+//!
+//! | content | envelope | name |
+//! |---|---|---|
+//! | [`CatalogChange`] | [`AllocRequest::CreateNetwork`] | `/catalog` |
+//! | [`CatalogEntry`] | [`NetworkDefinition`] in the view | `/service/NAME`, `/node/HOST`, `/network/NAME` |
+//!
+//! A change is therefore applied exactly once. An entry reaches hosts incrementally, and is stored
+//! with their view.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use config::is_name;
+use serde::{Deserialize, Serialize};
+
+use crate::HostId;
+use crate::ipam::allocator::{AllocError, AllocRequest, Allocations, NetworkDefinition};
+
+/// The protocol version that all members need before the catalog can be changed.
+pub const CATALOG_VERSION: u32 = 2;
+
+/// A service that belongs to the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ServiceDefinition {
+    /// Its name.
+    pub name: String,
+    /// The name of its network.
+    pub network: String,
+    /// Set by the managers, and higher than that of every earlier change of the catalog.
+    pub revision: u64,
+    /// The protocol and number of the ports that it publishes on all hosts.
+    pub ports: Vec<(u8, u16)>,
+    /// The swarm service that it mirrors.
+    pub swarm: Option<SwarmObject>,
+    /// The keys of `[[service]]`, as JSON. Managers do not parse it, so all versions agree.
+    pub body: String,
+}
+
+/// A service or node of a Docker swarm.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[non_exhaustive]
+pub struct SwarmObject {
+    /// The swarm's ID.
+    pub swarm: String,
+    /// The object's ID.
+    pub id: String,
+}
+
+/// A change of the catalog. If the object's revision is not the `expected` one, the managers refuse
+/// it with [`AllocError::NotHeld`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum CatalogChange {
+    /// Creates or replaces a service. It takes over the ports that a host holds for the same name.
+    PutService {
+        /// The new definition.
+        service: ServiceDefinition,
+        /// `None` for a new service.
+        expected: Option<u64>,
+    },
+    /// Removes a service.
+    RemoveService {
+        /// Its name.
+        name: String,
+        /// Its revision.
+        expected: u64,
+    },
+    /// Replaces a network's settings.
+    UpdateNetwork {
+        /// Its name.
+        name: String,
+        /// As in [`NetworkDefinition`].
+        settings: String,
+        /// `None` for a network that was never updated.
+        expected: Option<u64>,
+    },
+    /// Records which swarm node a member is. Only managers may do that.
+    BindNode {
+        /// The member.
+        host: HostId,
+        /// The node.
+        node: SwarmObject,
+    },
+}
+
+/// An object of the catalog, as hosts receive it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum CatalogEntry {
+    /// A service.
+    Service(ServiceDefinition),
+    /// A member and its swarm node.
+    Node(HostId, SwarmObject),
+    /// The name and revision of a network that has been updated.
+    Network(String, u64),
+}
+
+/// The managers' copy of the catalog.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Catalog {
+    services: BTreeMap<String, ServiceDefinition>,
+    nodes: BTreeMap<HostId, SwarmObject>,
+    networks: BTreeMap<String, u64>,
+}
+
+impl SwarmObject {
+    /// The object `id` of a swarm.
+    pub fn new(swarm: String, id: String) -> Self {
+        Self { swarm, id }
+    }
+
+    fn is_bounded(&self) -> bool {
+        self.swarm.len().max(self.id.len()) <= MAX_ID_BYTES
+    }
+}
+
+impl CatalogChange {
+    /// The request that carries it to the managers.
+    pub fn to_request(&self) -> AllocRequest {
+        let (name, settings) = (CHANGE_NAME.to_owned(), encode(self));
+        AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings }
+    }
+
+    /// The change that a request carries; `None` for any other request.
+    pub(crate) fn of(request: &AllocRequest) -> Option<Self> {
+        match request {
+            AllocRequest::CreateNetwork { name, subnets: None, settings, .. }
+                if name == CHANGE_NAME && settings.len() <= MAX_CHANGE_BYTES =>
+            {
+                serde_json::from_str(settings).ok()
+            }
+            _ => None,
+        }
+    }
+
+    /// Whether it may go into the managers' log.
+    pub(crate) fn is_bounded(&self) -> bool {
+        match self {
+            Self::PutService {
+                service: ServiceDefinition { name, network, swarm, .. }, ..
+            } => is_name(name) && is_name(network) && swarm.iter().all(SwarmObject::is_bounded),
+            Self::RemoveService { name, .. } | Self::UpdateNetwork { name, .. } => is_name(name),
+            Self::BindNode { node, .. } => node.is_bounded(),
+        }
+    }
+}
+
+impl CatalogEntry {
+    /// Whether an item of a view's `networks` carries an entry.
+    pub fn is_in(envelope: &NetworkDefinition) -> bool {
+        envelope.name.starts_with('/')
+    }
+
+    /// The entry that it carries; `None` for a network, or an entry of a later version.
+    pub fn of(envelope: &NetworkDefinition) -> Option<Self> {
+        Self::is_in(envelope).then(|| serde_json::from_str(&envelope.settings).ok()).flatten()
+    }
+
+    /// The item of a view's `networks` that carries it.
+    pub fn to_envelope(&self) -> NetworkDefinition {
+        let name = match self {
+            Self::Service(service) => format!("/service/{}", service.name),
+            Self::Node(host, _) => format!("/node/{host}"),
+            Self::Network(name, _) => format!("/network/{name}"),
+        };
+        NetworkDefinition { name, vni: 0, subnets: Vec::new(), settings: encode(self) }
+    }
+}
+
+impl Catalog {
+    /// Applies a change, whose result gets `revision`. After an error nothing has changed.
+    pub(super) fn apply(
+        &mut self,
+        change: CatalogChange,
+        revision: u64,
+        allocations: &mut Allocations,
+        now: Duration,
+    ) -> Result<(), AllocError> {
+        match change {
+            CatalogChange::PutService { service, expected } => {
+                let old = self.services.get(&service.name);
+                check_revision(old.map(|old| old.revision), expected)?;
+                self.check_room(&service)?;
+                allocations.move_service_ports(old, Some(&service), now)?;
+                let service = ServiceDefinition { revision, ..service };
+                self.services.insert(service.name.clone(), service);
+            }
+            CatalogChange::RemoveService { name, expected } => {
+                let old = self.services.get(&name);
+                check_revision(old.map(|old| old.revision), Some(expected))?;
+                allocations.move_service_ports(old, None, now)?;
+                self.services.remove(&name);
+            }
+            CatalogChange::UpdateNetwork { name, settings, expected } => {
+                check_revision(self.networks.get(&name).copied(), expected)?;
+                allocations.update_network(&name, settings)?;
+                self.networks.insert(name, revision);
+            }
+            CatalogChange::BindNode { host, node } => _ = self.nodes.insert(host, node),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn envelopes(&self) -> impl Iterator<Item = NetworkDefinition> {
+        let services = self.services.values().cloned().map(CatalogEntry::Service);
+        let nodes = self.nodes.iter().map(|(host, node)| CatalogEntry::Node(*host, node.clone()));
+        let networks = self.networks.iter();
+        let networks = networks.map(|(name, number)| CatalogEntry::Network(name.clone(), *number));
+        services.chain(nodes).chain(networks).map(|entry| entry.to_envelope())
+    }
+
+    pub(super) fn has_services_in(&self, network: &str) -> bool {
+        self.services.values().any(|service| service.network == network)
+    }
+
+    pub(super) fn forget_host(&mut self, host: HostId) {
+        self.nodes.remove(&host);
+    }
+
+    pub(super) fn forget_network(&mut self, name: &str) {
+        self.networks.remove(name);
+    }
+
+    fn check_room(&self, new: &ServiceDefinition) -> Result<(), AllocError> {
+        let others = self.services.values().filter(|other| other.name != new.name);
+        let bytes: usize = others.chain([new]).map(encoded_bytes).sum();
+        if bytes <= MAX_TOTAL_BYTES { Ok(()) } else { Err(AllocError::TooMuch) }
+    }
+}
+
+fn check_revision(found: Option<u64>, expected: Option<u64>) -> Result<(), AllocError> {
+    if found == expected { Ok(()) } else { Err(AllocError::NotHeld) }
+}
+
+/// An upper bound of a service's size in a view, where its strings are escaped twice.
+fn encoded_bytes(service: &ServiceDefinition) -> usize {
+    let width = |byte| match byte {
+        b'"' | b'\\' => 4,
+        ..b' ' => 7,
+        _ => 1,
+    };
+    let ids = service.swarm.iter().flat_map(|object| [&object.swarm, &object.id]);
+    let text: usize = ids.chain([&service.body]).flat_map(|text| text.bytes()).map(width).sum();
+    ENTRY_OVERHEAD_BYTES + text + service.ports.len() * "[255,65535],".len()
+}
+
+fn encode(value: &impl Serialize) -> String {
+    // These types have no maps, whose keys alone can fail to serialize.
+    serde_json::to_string(value).unwrap_or_default()
+}
+
+const CHANGE_NAME: &str = "/catalog";
+/// Enough for a service with the most backends that it can have.
+const MAX_CHANGE_BYTES: usize = 256 << 10;
+/// With the networks' settings, a whole view stays within the size of an RPC response.
+const MAX_TOTAL_BYTES: usize = 12 << 20;
+/// Names, keys and numbers.
+const ENTRY_OVERHEAD_BYTES: usize = 512;
+const MAX_ID_BYTES: usize = 64;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,140 @@
+use config::Fingerprint;
+
+use super::*;
+use crate::Role;
+use crate::ipam::allocator::Grant;
+use crate::state::members::{Change, Member};
+use crate::state::version::since;
+use crate::state::{Command, RaftOperation, Reply, Request, Session, State};
+
+const MANAGER: HostId = HostId(1);
+const WORKER: HostId = HostId(2);
+
+/// A manager, a worker and the network `web`.
+struct Cluster {
+    state: State,
+    serial: u64,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut cluster = Self { state: State::default(), serial: 0 };
+        for (number, role) in [(1, Role::Manager), (2, Role::Worker)] {
+            cluster.apply(RaftOperation::Change(Change::Admit(Member {
+                name: format!("host-{number}"),
+                role,
+                address: ([192, 0, 2, number], 7946).into(),
+                underlay: vec![[192, 0, 2, number].into()],
+                fingerprint: Fingerprint([number; 32]),
+                version: CATALOG_VERSION,
+            })));
+        }
+        let (name, settings) = ("web".to_owned(), "{}".to_owned());
+        let create = AllocRequest::CreateNetwork { name, subnets: None, vni: None, settings };
+        cluster.ask(MANAGER, create).unwrap();
+        cluster
+    }
+
+    fn apply(&mut self, wish: RaftOperation) -> Reply {
+        self.state.apply(Command { time: Duration::from_secs(7), wish })
+    }
+
+    fn ask(&mut self, host: HostId, ask: AllocRequest) -> Result<Grant, AllocError> {
+        assert!(ask.is_bounded());
+        self.serial += 1;
+        let session = Session { generation: 1, start: 0 };
+        let request = Request { host, session, serial: self.serial, asks: vec![ask] };
+        match self.apply(RaftOperation::Serve(request)) {
+            Reply::Done { mut answers, .. } => answers.remove(0),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn entries(&self) -> Vec<CatalogEntry> {
+        self.state.definitions().iter().filter_map(CatalogEntry::of).collect()
+    }
+
+    fn revision(&self) -> u64 {
+        match &self.entries()[..] {
+            [CatalogEntry::Service(service)] => service.revision,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn put(name: &str, ports: &[u16], expected: Option<u64>) -> AllocRequest {
+    let (name, network) = (name.to_owned(), "web".to_owned());
+    let ports = ports.iter().map(|port| (6, *port)).collect();
+    let service = ServiceDefinition { name, network, ports, ..ServiceDefinition::default() };
+    CatalogChange::PutService { service, expected }.to_request()
+}
+
+fn publish(service: &str, port: u16) -> AllocRequest {
+    let (service, network) = (service.to_owned(), "web".to_owned());
+    AllocRequest::Publish { protocol: 6, port: Some(port), service, network }
+}
+
+#[test]
+fn a_service_and_its_port_outlive_the_host_that_created_them() {
+    let mut cluster = Cluster::new();
+    cluster.ask(WORKER, publish("front", 8080)).unwrap();
+    cluster.ask(WORKER, put("front", &[8080], None)).unwrap();
+    cluster.apply(RaftOperation::Change(Change::Dismiss(WORKER)));
+    let taken = cluster.ask(MANAGER, publish("other", 8080));
+    assert!(matches!(taken, Err(AllocError::PortTaken { .. })), "{taken:?}");
+    let remove = || AllocRequest::RemoveNetwork { name: "web".to_owned() };
+    assert!(matches!(cluster.ask(MANAGER, remove()), Err(AllocError::InUse { .. })));
+
+    let (name, expected) = ("front".to_owned(), cluster.revision());
+    cluster.ask(MANAGER, CatalogChange::RemoveService { name, expected }.to_request()).unwrap();
+    assert!(cluster.entries().is_empty() && cluster.state.allocations.publishing().is_empty());
+    cluster.ask(MANAGER, remove()).unwrap();
+}
+
+#[test]
+fn a_refused_change_has_no_effect() {
+    let mut cluster = Cluster::new();
+    cluster.ask(WORKER, publish("other", 9090)).unwrap();
+    cluster.ask(MANAGER, put("front", &[8080], None)).unwrap();
+    let (first, before) = (cluster.revision(), cluster.state.allocations.clone());
+    assert_eq!(cluster.ask(WORKER, put("front", &[], None)), Err(AllocError::NotHeld));
+    assert!(cluster.ask(WORKER, put("front", &[8081, 9090], Some(first))).is_err());
+    assert_eq!((cluster.revision(), &cluster.state.allocations), (first, &before));
+
+    cluster.ask(WORKER, put("front", &[8081], Some(first))).unwrap();
+    assert_eq!(cluster.ask(MANAGER, put("front", &[], Some(first))), Err(AllocError::NotHeld));
+    cluster.ask(WORKER, publish("other", 8080)).unwrap();
+}
+
+#[test]
+fn only_a_manager_binds_a_member_to_a_node() {
+    let mut cluster = Cluster::new();
+    let node = SwarmObject::new("swarm".to_owned(), "node".to_owned());
+    let bind = |host| CatalogChange::BindNode { host, node: node.clone() }.to_request();
+    assert!(cluster.ask(WORKER, bind(WORKER)).is_err());
+    assert!(cluster.ask(MANAGER, bind(HostId(67))).is_err());
+    cluster.ask(MANAGER, bind(WORKER)).unwrap();
+    assert_eq!(cluster.entries(), [CatalogEntry::Node(WORKER, node.clone())]);
+    cluster.apply(RaftOperation::Change(Change::Dismiss(WORKER)));
+    assert_eq!(cluster.entries(), []);
+}
+
+#[test]
+fn a_change_needs_protocol_2() {
+    let session = Session { generation: 1, start: 0 };
+    let request = Request { host: WORKER, session, serial: 1, asks: vec![put("a", &[], None)] };
+    assert_eq!(since(&RaftOperation::Serve(request)), 2);
+}
+
+#[test]
+fn the_catalog_fits_into_its_share_of_a_view() {
+    let mut cluster = Cluster::new();
+    let put = |number: usize| {
+        let (name, network, body) = (format!("s{number}"), "web".to_owned(), "\"".repeat(100_000));
+        let service = ServiceDefinition { name, network, body, ..ServiceDefinition::default() };
+        CatalogChange::PutService { service, expected: None }.to_request()
+    };
+    let refusal = (0..257).find_map(|number| cluster.ask(WORKER, put(number)).err());
+    assert_eq!(refusal, Some(AllocError::TooMuch));
+    assert!(encode(&cluster.state.definitions()).len() <= MAX_TOTAL_BYTES);
+}

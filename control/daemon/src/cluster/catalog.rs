@@ -1,0 +1,107 @@
+//! This host's decoded copy of the cluster's catalog, which arrives with the managers' view.
+
+use std::collections::BTreeMap;
+
+use cluster::HostId;
+use cluster::ipam::allocator::NetworkDefinition;
+use cluster::raft::view::View;
+use cluster::state::catalog::{CATALOG_VERSION, CatalogEntry, ServiceDefinition, SwarmObject};
+use serde_json::Value;
+
+use crate::error::list;
+use crate::{Daemon, Kind};
+
+/// The `host` of a service that belongs to the cluster. It is not a valid name of a host.
+pub const CLUSTER_OWNER: &str = "*";
+
+#[derive(Debug, Default)]
+pub(super) struct Catalog {
+    pub(super) services: BTreeMap<String, DefinedService>,
+    pub(super) nodes: BTreeMap<HostId, SwarmObject>,
+    /// The revisions of the networks that have been updated.
+    pub(super) networks: BTreeMap<String, u64>,
+    envelopes: Vec<NetworkDefinition>,
+}
+
+/// A service of the catalog.
+#[derive(Debug)]
+pub(super) struct DefinedService {
+    pub(super) definition: ServiceDefinition,
+    /// Its parsed body with [`CLUSTER_OWNER`] as the host, or why that is invalid.
+    pub(super) spec: Result<config::Service, String>,
+}
+
+impl Catalog {
+    pub(super) fn of(view: &View) -> Self {
+        let mut catalog = Self::default();
+        catalog.follow(view);
+        catalog
+    }
+
+    /// Takes the entries of a new view. Only changed services are parsed.
+    pub(super) fn follow(&mut self, view: &View) {
+        let envelopes = || view.networks.iter().filter(|one| CatalogEntry::is_in(one));
+        if envelopes().eq(&self.envelopes) {
+            return;
+        }
+        let mut before = std::mem::take(self).services;
+        self.envelopes = envelopes().cloned().collect();
+        for entry in envelopes().filter_map(CatalogEntry::of) {
+            match entry {
+                CatalogEntry::Service(new) => {
+                    let (name, old) = (new.name.clone(), before.remove(&new.name));
+                    let same = old.filter(|old| old.definition == new);
+                    self.services.insert(name, same.unwrap_or_else(|| DefinedService::parse(new)));
+                }
+                CatalogEntry::Node(host, node) => _ = self.nodes.insert(host, node),
+                CatalogEntry::Network(name, revision) => _ = self.networks.insert(name, revision),
+                _ => {}
+            }
+        }
+    }
+
+    pub(super) fn services_in<'c>(
+        &'c self,
+        network: &'c str,
+    ) -> impl Iterator<Item = &'c ServiceDefinition> {
+        self.services.values().map(|one| &one.definition).filter(move |one| one.network == network)
+    }
+}
+
+impl DefinedService {
+    fn parse(definition: ServiceDefinition) -> Self {
+        let body = serde_json::from_str(&definition.body).unwrap_or_default();
+        let spec = config::Service::from_other(body).map_err(|problems| list(&problems));
+        let (name, network) = (definition.name.clone(), definition.network.clone());
+        let host = Some(CLUSTER_OWNER.to_owned());
+        Self { definition, spec: spec.map(|spec| config::Service { name, network, host, ..spec }) }
+    }
+
+    /// The keys of `[[service]]`, as they were given.
+    pub(super) fn body(&self) -> Value {
+        serde_json::from_str(&self.definition.body).unwrap_or_default()
+    }
+}
+
+impl Daemon {
+    /// Whether this host is in a cluster whose members all support the catalog.
+    pub(crate) fn has_catalog(&self) -> bool {
+        let members = &self.cluster.known.members;
+        !members.is_empty() && members.values().all(|member| member.version >= CATALOG_VERSION)
+    }
+
+    /// The revision of a service or an updated network in the cluster's catalog.
+    pub fn catalog_revision(&self, kind: Kind, name: &str) -> Option<u64> {
+        let catalog = &self.cluster.catalog;
+        match kind {
+            Kind::Service => catalog.services.get(name).map(|one| one.definition.revision),
+            Kind::Network => catalog.networks.get(name).copied(),
+            Kind::Endpoint | Kind::Peer | Kind::Remote => None,
+        }
+    }
+}
+
+/// Whether a service belongs to the cluster, and not to one host.
+pub(super) fn is_defined(service: &config::Service) -> bool {
+    service.host.as_deref() == Some(CLUSTER_OWNER)
+}

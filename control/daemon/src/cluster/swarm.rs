@@ -1,0 +1,124 @@
+//! Mirrors the services of a Docker swarm in the cluster's catalog.
+//!
+//! The watcher next to every swarm manager submits all services. It reads [`SwarmStatus::revision`]
+//! before it asks its engine, and a definition with a later revision is left alone. A slow watcher
+//! therefore never undoes the change of a faster one.
+
+use std::collections::BTreeMap;
+
+use cluster::state::catalog::{CatalogChange, SwarmObject};
+use model::Origin;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::defined_services::{definition, is_same_service, parse};
+use crate::{Daemon, Error, Kind};
+
+/// What the cluster has recorded about swarms.
+#[derive(Debug, Serialize, JsonSchema)]
+#[non_exhaustive]
+pub struct SwarmStatus {
+    /// The latest revision of any service. Null outside a cluster, and while a member lacks protocol 2.
+    pub revision: Option<u64>,
+}
+
+/// All services of a swarm on heddle's networks.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct SwarmServices {
+    /// The swarm's ID.
+    pub(super) swarm: String,
+    /// The `revision` of `/v1/swarm` before the services were read from the engine.
+    pub(super) revision: u64,
+    /// By the name in heddle. A service that is null keeps its definition.
+    pub(super) services: BTreeMap<String, Option<SwarmService>>,
+}
+
+/// A swarm service in one network.
+#[derive(Debug, Deserialize, JsonSchema)]
+pub(super) struct SwarmService {
+    /// Its ID in the swarm.
+    pub(super) id: String,
+    /// The keys of `[[service]]`.
+    pub(super) spec: Value,
+}
+
+/// What a submission of a swarm's services leads to.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct SwarmChanges {
+    /// By service. Removals come first, because they free addresses and ports.
+    pub changes: Vec<(String, CatalogChange)>,
+    /// The services that cannot be defined.
+    pub errors: BTreeMap<String, Error>,
+    /// Whether a definition that differs is newer than the submission.
+    pub is_stale: bool,
+}
+
+impl Daemon {
+    /// What the cluster has recorded about swarms.
+    pub fn swarm_status(&self) -> SwarmStatus {
+        let revisions = self.cluster.catalog.services.values().map(|one| one.definition.revision);
+        SwarmStatus { revision: self.has_catalog().then(|| revisions.max().unwrap_or_default()) }
+    }
+
+    /// The changes that make the catalog match a swarm's services.
+    pub fn swarm_changes(&self, submitted: &SwarmServices) -> SwarmChanges {
+        let mut result = SwarmChanges::default();
+        for (name, old) in &self.cluster.catalog.services {
+            let origin = old.definition.swarm.as_ref();
+            if origin.is_some_and(|origin| origin.swarm == submitted.swarm)
+                && !submitted.services.contains_key(name)
+            {
+                let (name, expected) = (name.clone(), old.definition.revision);
+                result
+                    .changes
+                    .push((name.clone(), CatalogChange::RemoveService { name, expected }));
+            }
+        }
+        for (name, service) in &submitted.services {
+            let Some(SwarmService { id, spec }) = service else { continue };
+            let origin = SwarmObject::new(submitted.swarm.clone(), id.clone());
+            match self.swarm_change(origin, spec) {
+                Ok(change) => result.changes.extend(change.map(|change| (name.clone(), change))),
+                Err(error) => _ = result.errors.insert(name.clone(), error),
+            }
+        }
+        let count = result.changes.len();
+        let revision = |name: &str| self.catalog_revision(Kind::Service, name);
+        result.changes.retain(|(name, _)| revision(name) <= Some(submitted.revision));
+        result.is_stale = result.changes.len() < count;
+        result
+    }
+
+    /// `None` if the definition is up to date.
+    fn swarm_change(
+        &self,
+        origin: SwarmObject,
+        body: &Value,
+    ) -> Result<Option<CatalogChange>, Error> {
+        let spec = parse(body)?;
+        let old = self.cluster.catalog.services.get(&spec.name);
+        let old_origin = old.and_then(|old| old.definition.swarm.as_ref());
+        let old_spec = old.and_then(|old| old.spec.as_ref().ok());
+        let is_equal =
+            |old: &config::Service| config::Service { host: None, ..old.clone() } == spec;
+        if old_origin == Some(&origin) && old_spec.is_some_and(is_equal) {
+            return Ok(None);
+        }
+        if old_origin.is_none_or(|old| old.swarm != origin.swarm) {
+            // The same service may exist already: before protocol 2, a host owned it.
+            let here = self.switch.inventory.model().services.get(&spec.name);
+            let other = old_spec.or(here.map(|service| &*service.spec));
+            if other.is_some_and(|other| !is_same_service(other, &spec)) {
+                let origin = here.map_or(Origin::Cluster, |service| service.origin);
+                return Err(Error::Exists { kind: Kind::Service, name: spec.name, origin });
+            }
+        }
+        let mut service = definition(&spec, body);
+        service.swarm = Some(origin);
+        let expected = old.map(|old| old.definition.revision);
+        Ok(Some(CatalogChange::PutService { service, expected }))
+    }
+}

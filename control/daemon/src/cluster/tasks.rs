@@ -1,0 +1,154 @@
+//! The backends of swarm services. A task's host announces whether it is ready, as a record in a
+//! table that API clients cannot name. The service's definition adds what only the swarm's managers
+//! know: which tasks are about to be stopped, and the tasks of hosts that announce none.
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::IpAddr;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use config::service::{Backend, BackendTarget, State};
+use model::store::{DataKey, Edit};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{Daemon, Error};
+
+/// The table of the announcements, whose keys are the names of endpoints.
+pub(crate) const TASK_TABLE: &str = "@tasks";
+
+/// A container of a swarm service on this host.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[non_exhaustive]
+pub struct SwarmTask {
+    /// The name of its endpoint.
+    pub(super) endpoint: String,
+    /// The ID of its service.
+    pub(super) service: String,
+    /// Whether it accepts connections.
+    pub(super) state: TaskState,
+}
+
+/// Whether a task accepts connections.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum TaskState {
+    /// It has not passed its health check yet.
+    Starting,
+    /// It accepts new connections.
+    Ready,
+    /// It keeps its connections, and gets no new ones.
+    Stopping,
+}
+
+/// The value of a record.
+#[derive(Debug, Serialize, Deserialize)]
+struct Announcement {
+    service: String,
+    address: IpAddr,
+    state: TaskState,
+}
+
+/// The announcements of all hosts.
+#[derive(Debug, Default)]
+pub(super) struct AnnouncedTasks {
+    /// By VNI and address.
+    tasks: HashMap<(u32, IpAddr), Announcement>,
+    /// By VNI and service ID.
+    addresses: HashMap<(u32, String), Vec<IpAddr>>,
+}
+
+impl Daemon {
+    /// Replaces this host's announcements. Tasks without an endpoint on this host are ignored.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Store`].
+    pub fn announce_tasks(&mut self, tasks: Vec<SwarmTask>) -> Result<(), Error> {
+        let endpoints = &self.switch.inventory.model().endpoints;
+        let record = |SwarmTask { endpoint: key, service, state }| {
+            let endpoint = endpoints.get(&key).filter(|_| service.len() <= MAX_ID_BYTES)?;
+            let (network, address) = (endpoint.spec.network.clone(), endpoint.addresses.first()?);
+            let value = Announcement { service, address: address.addr(), state };
+            let id = DataKey { network, table: TASK_TABLE.to_owned(), key };
+            Some((id, serde_json::to_string(&value).ok()))
+        };
+        let own = &self.data.own;
+        let old = own.keys().filter(|id| id.table == TASK_TABLE).map(|id| (id.clone(), None));
+        let mut changes: BTreeMap<_, _> = old.collect();
+        changes.extend(tasks.into_iter().filter_map(record));
+        changes.retain(|id, value| own.get(id) != value.as_ref());
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let edits = changes.iter().map(|(id, value)| Edit::Data(id.clone(), value.clone()));
+        self.write(&[], edits.collect())?;
+        for (id, value) in changes {
+            match value {
+                Some(value) => _ = self.data.own.insert(id, value),
+                None => _ = self.data.own.remove(&id),
+            }
+        }
+        // This host refuses the clients that others send to a backend which it does not have yet.
+        self.cluster.services.unsettle();
+        self.follow_services();
+        self.tell_cluster();
+        Ok(())
+    }
+
+    pub(super) fn announced_tasks(&self) -> AnnouncedTasks {
+        let mut all = AnnouncedTasks::default();
+        // For an address that was reused, the later announcement replaces the earlier one.
+        let mut hosts: Vec<_> = self.cluster.said.iter().collect();
+        hosts.retain(|(host, _)| !self.is_dead(**host) || self.is_unreachable(**host));
+        hosts.sort_by_key(|(host, _)| !self.is_unreachable(**host));
+        for record in hosts.into_iter().flat_map(|(_, records)| records.data(TASK_TABLE)) {
+            all.insert(record.vni, &BASE64_STANDARD.decode(&record.value).unwrap_or_default());
+        }
+        let networks = &self.switch.inventory.model().networks;
+        for (id, value) in self.data.own.iter().filter(|(id, _)| id.table == TASK_TABLE) {
+            if let Some(vni) = networks.get(&id.network).and_then(|network| network.vni) {
+                all.insert(vni.to_u32(), value.as_bytes());
+            }
+        }
+        all
+    }
+}
+
+impl AnnouncedTasks {
+    /// The backends of a service: its announced tasks, and the `listed` ones of its definition that
+    /// no announcement contradicts. A task drains if either source says so.
+    pub(super) fn backends(&self, vni: u32, service: &str, listed: Vec<Backend>) -> Vec<Backend> {
+        let serves =
+            |task: &Announcement| task.service == service && task.state != TaskState::Starting;
+        let is_confirmed = |backend: &Backend| match backend.place {
+            BackendTarget::Address(address, _) => {
+                self.tasks.get(&(vni, address)).is_none_or(serves)
+            }
+            BackendTarget::Endpoint(_) => true,
+        };
+        let listed = listed.into_iter().filter(is_confirmed);
+        let mut all: BTreeMap<_, _> = listed.map(|one| (one.place.clone(), one)).collect();
+        let addresses = self.addresses.get(&(vni, service.to_owned())).into_iter().flatten();
+        let tasks = addresses.filter_map(|address| self.tasks.get(&(vni, *address)));
+        for task in tasks.filter(|task| serves(task)) {
+            let place = BackendTarget::Address(task.address, None);
+            let new = Backend { place: place.clone(), weight: 1, state: State::Active };
+            let backend = all.entry(place).or_insert(new);
+            if task.state == TaskState::Stopping && backend.state == State::Active {
+                backend.state = State::Draining;
+            }
+        }
+        all.into_values().take(MAX_BACKENDS).collect()
+    }
+
+    /// Ignores a value that this version cannot parse.
+    fn insert(&mut self, vni: u32, value: &[u8]) {
+        let Ok(task) = serde_json::from_slice::<Announcement>(value) else { return };
+        self.addresses.entry((vni, task.service.clone())).or_default().push(task.address);
+        self.tasks.insert((vni, task.address), task);
+    }
+}
+
+const MAX_ID_BYTES: usize = 64;
+/// The limit of `[[service]]`.
+const MAX_BACKENDS: usize = 1000;

@@ -1,0 +1,124 @@
+//! Announces this node's swarm tasks as backends. It follows the local engine's container events, so
+//! it needs no manager. While the engine is down, the last announcement stays in force.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use client::AsyncClient;
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+use super::driver::object_name;
+use super::engine::{Engine, EngineError};
+use super::engine_objects::{Container, Event};
+use super::swarm_api::{self, Task, TaskState};
+
+/// The label of a task's container that has the ID of its service.
+const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
+/// SIGINT, SIGQUIT, SIGKILL and SIGTERM. Other signals usually make a server reload.
+const STOP_SIGNALS: [&str; 4] = ["2", "3", "9", "15"];
+/// The interval at which containers are listed without an event.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug, thiserror::Error)]
+enum AnnounceError {
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(transparent)]
+    Api(#[from] client::Error),
+}
+
+/// Runs until the future is dropped.
+pub(super) async fn announce(engine: Engine, heddle: AsyncClient) {
+    let (mut stopping, mut reported) = (BTreeSet::new(), String::new());
+    loop {
+        match follow(&engine, &heddle, &mut stopping).await {
+            // Docker is stopping, or may be installed later.
+            Ok(()) | Err(AnnounceError::Engine(EngineError::Unreachable { .. })) => {}
+            Err(error) if error.to_string() == reported => {}
+            Err(error) => {
+                tracing::warn!(%error, "cannot announce this node's swarm tasks; retrying");
+                reported = error.to_string();
+            }
+        }
+        sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Announces the tasks after each event, until the engine ends the stream. `stopping` has the IDs of
+/// the containers that were told to stop, which the engine lists as running.
+async fn follow(
+    engine: &Engine,
+    heddle: &AsyncClient,
+    stopping: &mut BTreeSet<String>,
+) -> Result<(), AnnounceError> {
+    let actions = ["start", "health_status", "kill", "die", "pause", "unpause"];
+    let filters = json!({ "type": ["container"], "label": [SERVICE_LABEL], "event": actions });
+    let mut events = engine.events(&filters).await?;
+    let (filters, mut announced) = (json!({ "label": [SERVICE_LABEL] }), None);
+    loop {
+        let containers: Vec<Container> = engine.list("/containers/json", &filters).await?;
+        stopping.retain(|id| containers.iter().any(|container| container.id == *id));
+        let tasks: Vec<_> = containers.iter().flat_map(|one| tasks(one, stopping)).collect();
+        if announced.as_ref() != Some(&tasks) {
+            swarm_api::announce_tasks(heddle, &tasks).await?;
+            announced = Some(tasks);
+        }
+        if let Ok(batch) = timeout(RESYNC_INTERVAL, events.next()).await {
+            let Some(batch) = batch? else { return Ok(()) };
+            stopping.extend(batch.into_iter().filter(is_stop).map(|event| event.actor.id));
+        }
+    }
+}
+
+fn is_stop(event: &Event) -> bool {
+    let signal = event.actor.attributes.get("signal");
+    event.action == "die" || signal.is_some_and(|signal| STOP_SIGNALS.contains(&signal.as_str()))
+}
+
+/// One for each network of a container. The daemon ignores those of other drivers.
+fn tasks(container: &Container, stopping: &BTreeSet<String>) -> Vec<Task> {
+    let service = container.labels.as_ref().and_then(|labels| labels.get(SERVICE_LABEL));
+    let Some(service) = service else { return Vec::new() };
+    let status = &container.status;
+    let state = if status.contains("(health: starting)") {
+        TaskState::Starting
+    } else if stopping.contains(&container.id)
+        || status.contains("(unhealthy)")
+        || container.state != "running"
+    {
+        TaskState::Stopping
+    } else {
+        TaskState::Ready
+    };
+    let endpoints = container.network_settings.networks.values();
+    let task = |id: &str| Task { endpoint: object_name(id), service: service.clone(), state };
+    endpoints.map(|endpoint| task(&endpoint.id)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_is_ready_between_its_health_check_and_its_stop_signal() {
+        let state = |status: &str, signal: &str| {
+            let container = json!({
+                "Id": "c1", "Names": [], "State": "running", "Status": status,
+                "Labels": { SERVICE_LABEL: "s1" },
+                "NetworkSettings": { "Networks": { "web": { "EndpointID": "e1" } } },
+            });
+            let actor = json!({ "ID": "c1", "Attributes": { "signal": signal } });
+            let event =
+                serde_json::from_value(json!({ "Action": "kill", "Actor": actor })).unwrap();
+            let stopping = [event].into_iter().filter(is_stop).map(|one| one.actor.id).collect();
+            tasks(&serde_json::from_value(container).unwrap(), &stopping)[0].state
+        };
+        assert_eq!(state("Up 1 second (health: starting)", "1"), TaskState::Starting);
+        assert_eq!(state("Up 2 seconds (healthy)", "1"), TaskState::Ready);
+        assert_eq!(state("Up 2 seconds", "1"), TaskState::Ready);
+        assert_eq!(state("Up 2 seconds (healthy)", "15"), TaskState::Stopping);
+        assert_eq!(state("Up 2 seconds (unhealthy)", "1"), TaskState::Stopping);
+    }
+}
