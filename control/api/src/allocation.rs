@@ -35,6 +35,7 @@ impl Api {
         match (method, kind, name) {
             (&Method::POST, Kind::Network, None) => self.found(body).await,
             (&Method::DELETE, Kind::Network, Some(name)) => self.give_up(name).await,
+            (&Method::PATCH, Kind::Network, Some(name)) => self.update_network(name, body).await,
             (&Method::POST, _, None) => self.provide(kind, body).await.map(|()| None),
             (&Method::PATCH, Kind::Endpoint | Kind::Service, Some(name)) => {
                 let patched = self.daemon.borrow().patched(kind, name, body);

@@ -66,6 +66,25 @@ impl Api {
         Err(contended(kind, name))
     }
 
+    /// Returns `None` for a network that does not belong to the cluster.
+    pub(crate) async fn update_network(
+        &self,
+        name: &str,
+        patch: &Value,
+    ) -> Result<Option<ApiResponse>, ApiResponse> {
+        let kind = Kind::Network;
+        for _ in 0..MAX_ATTEMPTS {
+            let revision = self.daemon.borrow().catalog_revision(kind, name);
+            let Some(change) = self.daemon.borrow().network_update(name, patch)? else {
+                return Ok(None);
+            };
+            if self.commit(&change, (kind, name), revision).await.map_err(|e| self.refusal(&e))? {
+                return Ok(Some(ApiResponse::ok(self.daemon.borrow().inspect(kind, name)?)));
+            }
+        }
+        Err(contended(kind, name))
+    }
+
     async fn update_own_service(
         &self,
         name: &str,

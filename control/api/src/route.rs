@@ -14,6 +14,7 @@
 //! | `POST /v1/cluster/rotate-keys` | rotates the gossip keys |
 //! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
 //! | `GET /v1/swarm`; `PUT /v1/swarm/services`, `tasks` | for the swarm watcher: returns the cluster's state; replaces a swarm's services, or this host's tasks |
+//! | `PUT /v1/swarm/nodes`, `address` | for the node set-up: records the swarm node of a `host` (root only); sets the `address` that the swarm advertises |
 //! | `POST /v1/reload` | reloads the configuration file |
 //! | `POST /v1/stop` | stops the daemon; `{"detach": true}` also removes its devices |
 //! | `POST /v1/upgrade` | hot restart into `binary`, by default the path that the daemon was started from (root only) |
@@ -180,7 +181,8 @@ impl<'a> Target<'a> {
     /// Who may ask for it. What packets hold, and keys to read them, is not for who may only look.
     fn role(&self, method: &Method) -> Role {
         match self {
-            Self::Secrets | Self::Upgrade => Role::Root,
+            // A member's node can make it a manager.
+            Self::Secrets | Self::Upgrade | Self::Swarm(Some("nodes")) => Role::Root,
             Self::Topic(_)
             | Self::Objects(_)
             | Self::Object(..)
@@ -213,7 +215,9 @@ impl<'a> Target<'a> {
             (_, Some(kind), None) => Some(Self::Objects(kind)),
             (_, Some(kind), Some(name)) => Some(Self::Object(kind, name)),
             ("cluster", None, Some(action)) => Some(Self::Cluster(action)),
-            ("swarm", None, part @ (None | Some("services" | "tasks"))) => Some(Self::Swarm(part)),
+            ("swarm", None, part @ (None | Some("services" | "tasks" | "nodes" | "address"))) => {
+                Some(Self::Swarm(part))
+            }
             ("reload", None, None) => Some(Self::Reload),
             ("stop", None, None) => Some(Self::Stop),
             ("upgrade", None, None) => Some(Self::Upgrade),

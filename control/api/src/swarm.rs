@@ -1,11 +1,13 @@
 //! `/v1/swarm`: what the swarm watcher and the node set-up report to the daemon.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use cluster::GrantError;
 use cluster::ipam::allocator::AllocError;
+use cluster::state::catalog::{CatalogChange, SwarmObject};
+use cluster::{GrantError, HostId};
 use daemon::{SwarmServices, SwarmTask};
-use hyper::Method;
+use hyper::{Method, StatusCode};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -20,6 +22,20 @@ const MAX_CHANGES: usize = 64;
 #[derive(Deserialize, JsonSchema)]
 pub(crate) struct Tasks {
     tasks: Vec<SwarmTask>,
+}
+
+/// The body of `nodes`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Binding {
+    host: HostId,
+    node: SwarmObject,
+}
+
+/// The body of `address`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Address {
+    /// Null unless this host is behind NAT.
+    address: Option<IpAddr>,
 }
 
 /// The response of `services`.
@@ -46,6 +62,24 @@ impl Api {
             (&Method::PUT, Some("tasks")) => {
                 let Tasks { tasks } = body::parse(body)?;
                 self.daemon.borrow_mut().announce_tasks(tasks)?;
+            }
+            (&Method::PUT, Some("nodes")) => {
+                let Binding { host, node } = body::parse(body)?;
+                let request = CatalogChange::BindNode { host, node }.to_request();
+                self.request(request).await.map_err(|denied| match denied {
+                    GrantError::Refused(AllocError::NotHeld) => {
+                        let error = "only a manager can bind a member of the cluster to a node";
+                        ApiResponse::refusal(StatusCode::CONFLICT, error)
+                    }
+                    other => self.refusal(&other),
+                })?;
+            }
+            (&Method::PUT, Some("address")) => {
+                let Address { address } = body::parse(body)?;
+                self.daemon.borrow_mut().set_swarm_address(address).map_err(|error| {
+                    let error = format!("cannot store the swarm's address: {error}");
+                    ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, error)
+                })?;
             }
             _ => return Err(ApiResponse::method_not_allowed(method)),
         }

@@ -19,16 +19,18 @@ mod handoff;
 mod ingress_ports;
 mod local_records;
 mod members;
+mod network_updates;
 pub(crate) mod networks;
 mod objects;
 mod record_cache;
 mod services;
 pub(crate) mod swarm;
+pub(crate) mod swarm_node;
 pub(crate) mod tasks;
 mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -68,6 +70,8 @@ pub(crate) struct Cluster {
     pub(crate) known: View,
     catalog: Catalog,
     cache: RecordCache,
+    /// The address behind NAT that this host's swarm advertises.
+    pub(crate) swarm_address: Option<IpAddr>,
     /// The hosts that are in their grace period, with its cause and start.
     unreachable: BTreeMap<HostId, (Silence, Instant)>,
     /// The peers that are there because they belong to the cluster, as they were taken up.
@@ -112,6 +116,7 @@ impl Cluster {
             news: Some(news),
             catalog: Catalog::of(&known),
             cache: RecordCache::default(),
+            swarm_address: None,
             unreachable: BTreeMap::new(),
             known,
             peers,
@@ -221,7 +226,11 @@ impl Daemon {
     pub fn introduction(&self) -> Option<NodeInfo> {
         let underlay = self.switch.inventory.model().underlay.as_ref();
         let underlay = underlay.filter(|underlay| !underlay.address.is_unspecified())?;
-        let told = underlay.spec.advertise.unwrap_or(underlay.address);
+        let of_swarm = self
+            .cluster
+            .swarm_address
+            .filter(|own| self.host.swarm_setup && own.is_ipv4() == underlay.address.is_ipv4());
+        let told = underlay.spec.advertise.or(of_swarm).unwrap_or(underlay.address);
         let listen = self.config.cluster.address(underlay.address);
         // What others are told instead of the underlay's address says nothing of another one.
         let is_told = listen.ip() == underlay.address;
@@ -273,10 +282,10 @@ impl Daemon {
                              ignored"
                         ));
                     }
-                    self.hear(host, records, &awaited);
-                    if awaited.is_empty() {
+                    if awaited.is_empty() || !records.is_empty() {
                         self.end_grace(host, Silence::Unconfirmed);
                     }
+                    self.hear(host, records, &awaited);
                     holds.push(hold);
                 }
                 ClusterEvent::Liveness(host, liveness) => self.follow_liveness(host, liveness),
@@ -358,6 +367,10 @@ impl Daemon {
 
     fn follow_unheeded(&mut self) {
         let named = std::mem::take(&mut self.cluster.unheeded);
+        if named.iter().any(|(host, _)| self.is_unreachable(*host)) {
+            // Such an endpoint must be avoided from the moment that it is a backend.
+            self.cluster.services.unsettle();
+        }
         self.follow_endpoints(named);
         self.follow_services();
     }

@@ -99,10 +99,10 @@ pub enum Error {
         /// That host's name.
         host: String,
     },
-    /// All hosts of the cluster have it as it was made.
+    /// A network of the cluster cannot be changed in this way.
     #[error(
-        "the network `{0}` belongs to this host's cluster, and cluster networks cannot be \
-         modified: create another network, or change its endpoints"
+        "the network `{0}` belongs to this host's cluster: its name, addresses, VNI and encryption \
+         cannot be modified, and its other keys only when all hosts have protocol version 2"
     )]
     SharedNetwork(String),
     /// An object keeps its name.

@@ -22,7 +22,7 @@ use switch::sa::static_keys::StaticSa;
 use crate::error::list;
 use crate::{Daemon, Error, by_name};
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, swarm_node};
 use crate::hot_restart::HandoffState;
 use crate::keys::KeyExchange;
 use crate::plugin_data::PluginData;
@@ -95,6 +95,7 @@ impl Daemon {
             path_probes: Default::default(),
             ending: Rc::default(),
         };
+        daemon.cluster.swarm_address = swarm_node::load_address(&daemon.host.state);
         if daemon.switch.plane.is_heir() {
             daemon.hear_again(estate.said, estate.services);
         } else {

@@ -86,6 +86,8 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("get", "/v1/cluster/pools", "", ""),
     ("post", "/v1/cluster/pools", "", r#"{"pools": [{"base": "10.64.0.0/10", "length": 24}]}"#),
     ("post", "/v1/cluster/rotate-keys", "", ""),
+    ("put", "/v1/swarm/nodes", "", r#"{"host": 1, "node": {"swarm": "s", "id": "n"}}"#),
+    ("put", "/v1/swarm/address", "", r#"{"address": null}"#),
     ("get", "/v1/swarm", "", ""),
     ("put", "/v1/swarm/services", "", r#"{"swarm": "s", "revision": 0, "services": {"a": null}}"#),
     (

@@ -13,6 +13,7 @@ use cluster::ipam_client::local_pool::{
 };
 use cluster::{AddressBlock, GrantError, HostId, PortGrant};
 use config::Driver;
+use config::service::BackendTarget;
 use ipnet::IpNet;
 use model::{Endpoint, Model};
 use serde_json::Value;
@@ -45,6 +46,9 @@ impl Daemon {
             Kind::Network => return self.found(body),
             Kind::Endpoint => {
                 let port = config::Port::from_json(body.clone()).ok()?;
+                if self.is_addressed_by_swarm(&port) {
+                    return None;
+                }
                 let chooses = port.takes_more();
                 (port.network, port.addresses.iter().map(|a| a.ip).collect::<Vec<_>>(), chooses)
             }
@@ -162,6 +166,7 @@ impl Daemon {
             return;
         }
         self.follow_numbers();
+        self.follow_network_updates();
         self.enter_publishing();
         if !self.cluster.supplies.asked.is_empty() {
             return;
@@ -260,7 +265,16 @@ impl Daemon {
                 } else {
                     (Vec::new(), own)
                 };
-                missing.retain(|ask| may_lease || !matches!(ask, AllocRequest::Lease { .. }));
+                missing.retain(|ask| match ask {
+                    AllocRequest::Lease { .. } => may_lease,
+                    AllocRequest::Claim { address, .. } => {
+                        let owner =
+                            model.resident(network.id, &BackendTarget::Address(*address, None));
+                        let endpoint = owner.and_then(|owner| owner.endpoint);
+                        !endpoint.is_some_and(|one| self.is_addressed_by_swarm(&one.spec))
+                    }
+                    _ => true,
+                });
                 asks.extend(missing);
                 idle.extend(more);
             } else if self.definition(&network.spec.name).is_none() {

@@ -105,7 +105,7 @@ impl Daemon {
                 if let Some(origin) = &definition.swarm {
                     spec.backends = tasks.backends(vni, &origin.id, spec.backends);
                 }
-                self.drain_unreachable(network.id, &mut spec.backends);
+                self.avoid_unreachable(network.id, &mut spec.backends);
                 spec
             }))
         };
@@ -164,3 +164,6 @@ pub(super) fn definition(spec: &config::Service, body: &Value) -> ServiceDefinit
     service.body = body.to_string();
     service
 }
+
+#[cfg(test)]
+mod tests;

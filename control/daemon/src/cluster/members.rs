@@ -23,10 +23,11 @@ impl Daemon {
         self.cluster.services.retain(is_near);
         self.cluster.liveness.retain(|host, _| view.members.contains_key(host));
         self.cluster.unreachable.retain(|host, _| is_near(host));
+        let has_left_swarm = view.members.is_empty() && self.is_swarm_node();
         self.cluster.catalog.follow(&view);
         // What is on a peer that is called otherwise now goes with it, and comes again.
         let known = std::mem::replace(&mut self.cluster.known, view);
-        self.forget_networks(&known);
+        self.forget_networks(&known, has_left_swarm);
         self.cluster.are_own_others = true;
         let is_renamed = |(host, before): &(&HostId, &Member)| {
             self.cluster.known.members.get(host).is_some_and(|now| now.name != before.name)

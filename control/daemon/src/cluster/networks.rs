@@ -138,9 +138,10 @@ impl Daemon {
     }
 
     /// Forgets networks that the cluster no longer has, if nothing of this host is on them. Others are made again.
-    pub(super) fn forget_networks(&mut self, before: &View) {
+    /// A host that leaves keeps them, unless it has left a swarm: the next swarm would reuse their VNIs.
+    pub(super) fn forget_networks(&mut self, before: &View, has_left_swarm: bool) {
         self.cluster.supplies.told.clear();
-        if self.cluster.known.members.is_empty() {
+        if self.cluster.known.members.is_empty() && !has_left_swarm {
             return;
         }
         let own = &self.switch.inventory.model().networks;

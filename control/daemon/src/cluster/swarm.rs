@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::defined_services::{definition, is_same_service, parse};
+use super::swarm_node::SwarmMember;
 use crate::{Daemon, Error, Kind};
 
 /// What the cluster has recorded about swarms.
@@ -21,6 +22,8 @@ use crate::{Daemon, Error, Kind};
 pub struct SwarmStatus {
     /// The latest revision of any service. Null outside a cluster, and while a member lacks protocol 2.
     pub revision: Option<u64>,
+    /// The cluster's members.
+    members: Vec<SwarmMember>,
 }
 
 /// All services of a swarm on heddle's networks.
@@ -60,7 +63,8 @@ impl Daemon {
     /// What the cluster has recorded about swarms.
     pub fn swarm_status(&self) -> SwarmStatus {
         let revisions = self.cluster.catalog.services.values().map(|one| one.definition.revision);
-        SwarmStatus { revision: self.has_catalog().then(|| revisions.max().unwrap_or_default()) }
+        let revision = self.has_catalog().then(|| revisions.max().unwrap_or_default());
+        SwarmStatus { revision, members: self.swarm_members() }
     }
 
     /// The changes that make the catalog match a swarm's services.

@@ -1,10 +1,10 @@
 //! The grace period of a host that has just been declared dead, or that has not been heard since this
-//! host started from its cache. The cluster's services drain their backends on such a host, so
-//! established connections survive a short fault.
+//! host started from its cache. The cluster's services avoid their backends on such a host but keep
+//! them, so established connections survive a short fault.
 //!
 //! Services that belong to a host cannot do that, so their backends are removed at once.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use cluster::HostId;
@@ -73,13 +73,18 @@ impl Daemon {
         (backed.peek().is_some() || !self.is_dead(host)) && backed.all(|one| is_defined(&one.spec))
     }
 
-    pub(super) fn drain_unreachable(&self, segment: SegmentId, backends: &mut [Backend]) {
+    /// Backends on a dead host get no new connections. Those from the cache get some only if no
+    /// other backend can.
+    pub(super) fn avoid_unreachable(&self, segment: SegmentId, backends: &mut [Backend]) {
         let (model, members) = (self.switch.inventory.model(), &self.cluster.known.members);
-        let hosts = self.cluster.unreachable.keys().filter_map(|host| members.get(host));
-        let names: BTreeSet<&str> = hosts.map(|member| &*member.name).collect();
-        for backend in backends.iter_mut().filter(|backend| backend.state == State::Active) {
-            if model.host(segment, &backend.place).is_some_and(|host| names.contains(host)) {
-                backend.state = State::Draining;
+        let hosts = self.cluster.unreachable.keys();
+        let hosts: BTreeMap<&str, HostId> =
+            hosts.filter_map(|host| Some((&*members.get(host)?.name, *host))).collect();
+        for backend in backends {
+            match model.host(segment, &backend.place).and_then(|name| hosts.get(name)) {
+                Some(host) if self.is_dead(*host) => backend.weight = 0,
+                Some(_) if backend.state == State::Active => backend.state = State::Draining,
+                _ => {}
             }
         }
     }

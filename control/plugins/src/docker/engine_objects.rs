@@ -22,6 +22,8 @@ pub(super) struct SwarmInfo {
     control_available: Option<bool>,
     #[serde(rename = "NodeID")]
     pub(super) node: String,
+    /// The address that the node advertises.
+    pub(super) node_addr: String,
     pub(super) remote_managers: Option<Vec<Manager>>,
 }
 
@@ -72,6 +74,24 @@ pub(super) struct Node {
     #[serde(rename = "ID")]
     pub(super) id: String,
     pub(super) spec: NodeSpec,
+    #[serde(default)]
+    pub(super) description: NodeDescription,
+    #[serde(default)]
+    pub(super) status: NodeStatus,
+    pub(super) manager_status: Option<Manager>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct NodeDescription {
+    pub(super) hostname: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct NodeStatus {
+    pub(super) state: String,
+    pub(super) addr: String,
 }
 
 #[derive(Debug, Deserialize)]

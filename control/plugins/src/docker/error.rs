@@ -38,6 +38,8 @@ pub(super) enum DriverError {
     NetworkExists(String),
     #[error("a different network named `{0}` already exists in heddle")]
     NameConflict(String),
+    #[error("this node is not in heddle's cluster, so the task would be cut off: {0}")]
+    NotEnrolled(String),
     #[error("Docker network {0} is unknown to heddle")]
     UnknownNetwork(String),
     #[error("network `{0}` no longer exists in heddle")]

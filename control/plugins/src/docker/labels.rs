@@ -91,8 +91,8 @@ fn keys(service: &Service, is_first: bool, has_vip: bool) -> Result<Keys, SpecEr
     if !is_first {
         keys.remove("ports");
     }
-    if has_vip && !(is_first && has_label) {
-        let published = service.endpoint.ports.as_deref().filter(|_| is_first);
+    if !(is_first && has_label) {
+        let published = service.endpoint.ports.as_deref().filter(|_| is_first && has_vip);
         let listeners = listeners::all_ports(published.unwrap_or_default());
         keys.insert("ports".to_owned(), listeners.into_iter().map(Listener::to_json).collect());
     }
@@ -199,6 +199,14 @@ mod tests {
         without["Endpoint"] = json!({ "Spec": {} });
         let without = one(without).unwrap();
         assert_eq!((&without["mode"], &without["vip"]), (&json!("dnsrr"), &Value::Null));
+    }
+
+    #[test]
+    fn a_round_robin_service_needs_no_ports() {
+        let mut service = service(&json!({}));
+        service["Endpoint"] = json!({});
+        let parsed = config::Service::from_json(one(service).unwrap()).unwrap();
+        assert_eq!((parsed.mode, parsed.is_published()), (config::service::Mode::Dnsrr, false));
     }
 
     #[test]

@@ -18,6 +18,7 @@ mod ipam;
 mod labels;
 mod listeners;
 pub mod managed;
+mod membership;
 mod message;
 mod node_setup;
 mod options;

@@ -2,25 +2,27 @@
 //! the nodes of its swarm.
 //!
 //! The first manager to create a swarm config with a fixed name creates the cluster: the swarm keeps such
-//! names unique. Every other node gets a join token from a manager, by [`enrolment`].
+//! names unique. Every other node gets a join token from a manager, by [`enrolment`]. From then on,
+//! the cluster's [`membership`] follows the swarm.
 
-use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
+use std::{fs, io};
 
 use client::AsyncClient;
 use client::objects::{ClusterMember, ClusterRole};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::engine::{Engine, EngineError};
-use super::engine_objects::{Info, Node, NodeState, PluginState, SwarmConfig};
+use super::engine_objects::{Info, Node, NodeState, PluginState, Swarm, SwarmConfig};
 use super::enrolment::{self, Credentials, EnrolmentError, Invitation};
-use super::managed;
+use super::swarm::ENROLMENT_ERROR_FILE;
+use super::{managed, membership, swarm_api};
 
 /// The managed plug-in. With the tag `latest`, it would hide the local driver `heddle`.
 const PLUGIN: &str = "heddle:swarm";
@@ -28,7 +30,11 @@ const PLUGIN: &str = "heddle:swarm";
 const FOUNDER: &str = "heddle-cluster";
 /// The polling interval while something is to be done, and otherwise.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// A node has left its swarm when it was inactive in so many polls in a row.
+const LEFT_AFTER: u32 = 2;
+/// A request that the engine forwards to a failed leader would block for 20 s.
+const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits on unauthenticated clients, whose handshakes run on the control thread.
 const ACCEPT_INTERVAL: Duration = Duration::from_millis(20);
 const MAX_CLIENTS: usize = 256;
@@ -42,6 +48,10 @@ pub struct NodeSetup {
     /// The plug-in's state directory.
     state: PathBuf,
     has_plugin: bool,
+    /// Whether the daemon has the address that the running engine advertises.
+    has_address: bool,
+    /// The number of polls in a row in which the node was in no swarm.
+    inactive_polls: u32,
     /// The enrolment server, while this host is a manager of both the swarm and the cluster.
     server: JoinSet<()>,
 }
@@ -65,8 +75,9 @@ enum SetupError {
     #[error("cannot listen on TCP port {port}: {0}", port = enrolment::PORT)]
     Listen(io::Error),
     #[error(
-        "no swarm manager has sent a join token from TCP port {port} ({0}); if the node that \
-         created the cluster is lost, run `docker config rm {FOUNDER}`",
+        "no swarm manager has sent a join token from TCP port {port} ({0}). With the swarm's \
+         autolock, use `heddle cluster join`; if the node that created the cluster is lost, run \
+         `docker config rm {FOUNDER}`",
         port = enrolment::PORT
     )]
     NoInvitation(String),
@@ -79,7 +90,15 @@ impl NodeSetup {
     pub fn new(engine: &Path, api: &Path, state: &Path) -> Self {
         let peers = Rc::new(Peers { engine: Engine::at(engine), heddle: AsyncClient::at(api) });
         let (api, state) = (api.to_owned(), state.to_owned());
-        Self { peers, api, state, has_plugin: false, server: JoinSet::new() }
+        Self {
+            peers,
+            api,
+            state,
+            has_plugin: false,
+            has_address: false,
+            inactive_polls: 0,
+            server: JoinSet::new(),
+        }
     }
 
     /// Polls Docker until the future is dropped. It must run in a [`LocalSet`](tokio::task::LocalSet).
@@ -117,7 +136,11 @@ impl NodeSetup {
 
     /// Returns whether all is done.
     async fn poll(&mut self) -> Result<bool, SetupError> {
-        let state = self.peers.engine.node_state().await?;
+        let state = self.peers.engine.node_state().await;
+        self.has_address &= matches!(state, Ok(NodeState::Manager | NodeState::Worker));
+        let is_inactive = matches!(state, Ok(NodeState::Inactive));
+        self.inactive_polls = if is_inactive { self.inactive_polls.saturating_add(1) } else { 0 };
+        let state = state?;
         let plugin = if self.has_plugin { Ok(()) } else { self.install_plugin().await };
         self.has_plugin = plugin.is_ok();
         let is_done = self.form_cluster(state).await?;
@@ -146,18 +169,88 @@ impl NodeSetup {
     async fn form_cluster(&mut self, state: NodeState) -> Result<bool, SetupError> {
         let is_manager = state == NodeState::Manager;
         let is_active = is_manager || state == NodeState::Worker;
+        if is_active && !self.has_address {
+            self.report_address().await?;
+        }
+        if self.inactive_polls == LEFT_AFTER {
+            self.leave().await.inspect_err(|_| self.inactive_polls = 0)?;
+        }
         let own = if is_active { self.peers.heddle.cluster_member().await? } else { None };
-        match &own {
-            Some(own) if is_manager && own.role == ClusterRole::Manager => {
-                self.start_server(own).await?;
-            }
-            None if is_active => {
-                self.server = JoinSet::new();
-                self.join().await?;
-            }
-            _ => self.server = JoinSet::new(),
+        let leads = own.as_ref().filter(|own| own.role == ClusterRole::Manager);
+        if !is_manager || leads.is_none() {
+            self.server = JoinSet::new();
+        }
+        if is_active {
+            let joined = if own.is_some() { Ok(()) } else { self.join().await };
+            self.record_enrolment(joined.as_ref().err());
+            joined?;
+        }
+        if let Some(own) = leads {
+            let served = if is_manager { self.start_server(own).await } else { Ok(()) };
+            self.follow_nodes(is_manager).await.and(served)?;
         }
         Ok(own.is_some())
+    }
+
+    /// Tells the daemon the node's advertised address, if that is not one of this host.
+    async fn report_address(&mut self) -> Result<(), SetupError> {
+        let info: Info = self.peers.engine.fetch("/info").await?;
+        let is_foreign = |address: &IpAddr| {
+            let bound = UdpSocket::bind((*address, 0));
+            bound.is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable)
+        };
+        let address = info.swarm.node_addr.parse().ok().filter(is_foreign);
+        swarm_api::set_address(&self.peers.heddle, address).await?;
+        self.has_address = true;
+        Ok(())
+    }
+
+    async fn leave(&self) -> Result<(), SetupError> {
+        membership::leave(&self.peers.heddle).await?;
+        self.record_enrolment(None);
+        Ok(swarm_api::set_address(&self.peers.heddle, None).await?)
+    }
+
+    /// Stores why this node is not in the cluster, for the plug-in, which then refuses tasks.
+    fn record_enrolment(&self, error: Option<&SetupError>) {
+        let path = self.state.join(ENROLMENT_ERROR_FILE);
+        let (old, new) = (fs::read_to_string(&path).ok(), error.map(ToString::to_string));
+        let stored = match &new {
+            _ if old == new => Ok(()),
+            Some(text) => fs::write(&path, text),
+            None => fs::remove_file(&path),
+        };
+        if let Err(error) = stored {
+            tracing::debug!(%error, "cannot update {}", path.display());
+        }
+    }
+
+    /// Applies every change that it can, and returns the first error.
+    async fn follow_nodes(&self, is_manager: bool) -> Result<(), SetupError> {
+        let Peers { engine, heddle } = &*self.peers;
+        let status = swarm_api::status(heddle).await?;
+        if status.revision.is_none() {
+            return Ok(());
+        }
+        let actions = if is_manager {
+            let read = async {
+                let swarm: Swarm = engine.fetch("/swarm").await?;
+                // A node that was skipped as malformed would count as removed.
+                let nodes: Vec<Node> = engine.fetch("/nodes").await?;
+                Ok(membership::plan(&status.members, &swarm.id, &nodes))
+            };
+            timeout(NODES_TIMEOUT, read)
+                .await
+                .unwrap_or(Err(EngineError::Timeout(NODES_TIMEOUT)))?
+        } else {
+            let managers = engine.fetch::<Info>("/info").await?.swarm.remote_managers;
+            membership::successors(&status.members, &managers.unwrap_or_default())
+        };
+        let mut result = Ok(());
+        for action in actions {
+            result = result.and(action.apply(heddle).await);
+        }
+        Ok(result?)
     }
 
     async fn join(&self) -> Result<(), SetupError> {

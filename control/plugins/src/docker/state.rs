@@ -57,6 +57,10 @@ impl StateFile {
         Ok(Self { state: state.to_owned(), networks: RefCell::new(networks) })
     }
 
+    pub(super) fn directory(&self) -> &Path {
+        &self.state
+    }
+
     pub(super) fn find(&self, network: &str) -> Option<Entry> {
         self.networks.borrow().get(network).cloned()
     }

@@ -2,8 +2,8 @@
 //! receives the options that the allocation returned.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::env;
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
 use client::objects::Network;
 use serde_json::json;
@@ -39,6 +39,8 @@ impl Scope {
 /// are empty.
 const ALLOCATED: &str = "allocated for ";
 const FREED: &str = "freed by ";
+/// The file in the state directory in which the node set-up keeps why the node is in no cluster.
+pub(super) const ENROLMENT_ERROR_FILE: &str = "enrolment-error";
 /// Half of the engine's timeout for a request.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(15);
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -109,7 +111,14 @@ impl Driver {
         let name = requested.name.clone();
         let shared = options::entry(request, &requested)?;
         let entry = |is_made| Entry { is_made, ..shared.clone() };
-        wait_for_cluster(async || Ok(self.api().await.network(&name).await?.is_some())).await?;
+        let is_ready = async || {
+            let has_network = self.api().await.network(&name).await?.is_some();
+            Ok(has_network && self.enrolment_error().await?.is_none())
+        };
+        wait_for_cluster(is_ready).await?;
+        if let Some(reason) = self.enrolment_error().await? {
+            return Err(DriverError::NotEnrolled(reason));
+        }
         let Some(existing) = self.api().await.network(&name).await? else {
             return self.create_owned(&request.network, entry(true), &requested.keys).await;
         };
@@ -120,6 +129,13 @@ impl Driver {
             self.state.write(&request.network, Some(entry(false)))?;
         }
         Ok(())
+    }
+
+    /// Why this node is not in the cluster that it should have joined.
+    async fn enrolment_error(&self) -> Result<Option<String>> {
+        let reason = fs::read_to_string(self.state.directory().join(ENROLMENT_ERROR_FILE));
+        let Ok(reason) = reason else { return Ok(None) };
+        Ok(self.api().await.cluster_member().await?.is_none().then_some(reason))
     }
 }
 

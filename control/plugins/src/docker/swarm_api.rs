@@ -1,8 +1,9 @@
-//! Client for the daemon's `/v1/swarm`.
+//! Client for the daemon's `/v1/swarm`, and for the changes of the cluster that follow a swarm.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use client::objects::ServiceSpec;
+use client::objects::{ClusterRole, ServiceSpec};
 use client::{AsyncClient, Error};
 use hyper::Method;
 use serde::de::DeserializeOwned;
@@ -14,6 +15,34 @@ use serde_json::{Value, json};
 pub(super) struct Status {
     /// `None` if services belong to single hosts.
     pub(super) revision: Option<u64>,
+    pub(super) members: Vec<Member>,
+}
+
+/// A member of the cluster.
+#[derive(Debug, PartialEq, Deserialize)]
+pub(super) struct Member {
+    pub(super) host: u64,
+    pub(super) name: String,
+    pub(super) role: ClusterRole,
+    /// Whether it is this host.
+    pub(super) own: bool,
+    pub(super) alive: bool,
+    pub(super) addresses: Vec<IpAddr>,
+    pub(super) node: Option<SwarmObject>,
+}
+
+/// The IDs of a swarm and of one of its objects.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct SwarmObject {
+    pub(super) swarm: String,
+    pub(super) id: String,
+}
+
+impl Member {
+    /// The ID of its node, if that is one of this swarm.
+    pub(super) fn node_in(&self, swarm: &str) -> Option<&str> {
+        self.node.as_ref().filter(|node| node.swarm == swarm).map(|node| &*node.id)
+    }
 }
 
 /// A swarm service in one network.
@@ -67,6 +96,42 @@ pub(super) async fn submit_services(
 
 pub(super) async fn announce_tasks(heddle: &AsyncClient, tasks: &[Task]) -> Result<(), Error> {
     put::<Value>(heddle, "tasks", &json!({ "tasks": tasks })).await.map(drop)
+}
+
+pub(super) async fn set_address(
+    heddle: &AsyncClient,
+    address: Option<IpAddr>,
+) -> Result<(), Error> {
+    put::<Value>(heddle, "address", &json!({ "address": address })).await.map(drop)
+}
+
+pub(super) async fn bind(heddle: &AsyncClient, host: u64, node: &SwarmObject) -> Result<(), Error> {
+    put::<Value>(heddle, "nodes", &json!({ "host": host, "node": node })).await.map(drop)
+}
+
+pub(super) async fn set_role(
+    heddle: &AsyncClient,
+    host: &str,
+    role: ClusterRole,
+) -> Result<(), Error> {
+    administer(heddle, "appoint", &json!({ "host": host, "role": role })).await
+}
+
+pub(super) async fn remove(heddle: &AsyncClient, host: &str) -> Result<(), Error> {
+    administer(heddle, "dismiss", &json!({ "host": host })).await
+}
+
+pub(super) async fn rotate_token(heddle: &AsyncClient, role: ClusterRole) -> Result<(), Error> {
+    administer(heddle, "token", &json!({ "role": role, "rotate": true })).await
+}
+
+/// Leaves the cluster, also if no manager responds.
+pub(super) async fn leave(heddle: &AsyncClient) -> Result<(), Error> {
+    administer(heddle, "leave", &json!({ "force": true })).await
+}
+
+async fn administer(heddle: &AsyncClient, action: &str, body: &Value) -> Result<(), Error> {
+    heddle.call(Method::POST, &format!("/v1/cluster/{action}"), Some(body)).await.map(drop)
 }
 
 async fn put<T: DeserializeOwned>(

@@ -1,0 +1,154 @@
+//! Tests of the cluster's services, with a daemon that is handed views and records directly.
+
+use std::net::IpAddr;
+use std::time::Instant;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use cluster::ipam::allocator::NetworkDefinition;
+use cluster::raft::view::View;
+use cluster::records::{DataRecord, EndpointRecord, Item, RemoteRecords};
+use cluster::state::catalog::{CatalogEntry, SwarmObject};
+use cluster::state::members::Member;
+use cluster::{ClusterEvent, HostId, Liveness, Role};
+use config::{CLUSTER_PORT, Fingerprint};
+use serde_json::{from_value, json};
+
+use super::*;
+use crate::cluster::tasks::TASK_TABLE;
+use crate::cluster::tests::FAR;
+use crate::cluster::unreachable::GRACE_PERIOD;
+use crate::testing::TestDaemon;
+
+/// Gives the first of two hosts a view with these services.
+fn follow(world: &mut TestDaemon, services: &[ServiceDefinition]) {
+    let member = |number: u8, fingerprint| {
+        let (name, ip) = (format!("host-{number}"), IpAddr::from([192, 0, 2, number]));
+        let (role, address, underlay) = (Role::Worker, (ip, CLUSTER_PORT).into(), vec![ip]);
+        (HostId(number.into()), Member { name, role, address, underlay, fingerprint, version: 2 })
+    };
+    let members = [member(1, world.daemon.fingerprint()), member(2, Fingerprint([2; 32]))].into();
+    let (name, subnets) = ("far".to_owned(), vec!["10.9.0.0/24".parse().unwrap()]);
+    let far = NetworkDefinition { name, vni: 5000, subnets, settings: String::new() };
+    let services = services.iter().map(|one| CatalogEntry::Service(one.clone()).to_envelope());
+    let networks = services.chain([far]).collect();
+    world.daemon.follow_cluster([ClusterEvent::Cluster(View {
+        members,
+        networks,
+        ..View::default()
+    })]);
+}
+
+fn body(backends: &[(u8, &str)]) -> Value {
+    let backend =
+        |(at, state): &(u8, &str)| json!({ "address": format!("10.9.0.{at}"), "state": state });
+    let backends: Vec<_> = backends.iter().map(backend).collect();
+    json!({ "name": "web", "network": "far", "vip": "10.9.0.2", "ports": [{ "target": 80 }], "backends": backends })
+}
+
+fn of_swarm(revision: u64, backends: &[(u8, &str)]) -> ServiceDefinition {
+    let body = body(backends);
+    let mut service = definition(&parse(&body).unwrap(), &body);
+    service.revision = revision;
+    service.swarm = Some(SwarmObject::new("swarm".to_owned(), "s1".to_owned()));
+    service
+}
+
+/// The second host announces tasks, each with its address, service and state.
+fn announce(world: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
+    let records = tasks.iter().flat_map(|(at, service, state)| {
+        let (vni, name, address) = (5000, format!("task-{at}"), format!("10.9.0.{at}"));
+        let value = json!({ "service": service, "address": address, "state": state }).to_string();
+        let (table, value) = (TASK_TABLE.to_owned(), BASE64_STANDARD.encode(value));
+        let addresses = vec![format!("{address}/24").parse().unwrap()];
+        let mac = format!("02:42:0a:09:00:{at:02x}");
+        [
+            Item::Data(DataRecord { vni, table, key: name.clone(), value }),
+            Item::Endpoint(EndpointRecord { vni, name, aliases: Vec::new(), addresses, mac }),
+        ]
+    });
+    let said = RemoteRecords { records: records.collect(), ..RemoteRecords::default() };
+    world.daemon.follow_cluster([ClusterEvent::Said(HostId(2), said)]);
+}
+
+fn backends(world: &TestDaemon) -> Vec<String> {
+    let all = world.daemon.switch.inventory.model().services["web"].spec.backends.iter();
+    all.map(|one| format!("{} {}", one.place, one.state.name())).collect()
+}
+
+#[test]
+fn hosts_say_which_tasks_are_ready_and_managers_which_will_stop() {
+    let mut world = TestDaemon::new(FAR);
+    let listed = [(20, "draining"), (21, "active"), (22, "active"), (23, "active")];
+    follow(&mut world, &[of_swarm(1, &listed)]);
+    let tasks = [
+        (20, "s1", "ready"),
+        (21, "s1", "stopping"),
+        (22, "other", "ready"),
+        (24, "s1", "ready"),
+        (25, "s1", "starting"),
+    ];
+    announce(&mut world, &tasks);
+    let own = json!([{ "endpoint": "own", "service": "s1", "state": "ready" }]);
+    world.daemon.announce_tasks(from_value(own).unwrap()).unwrap();
+    let expected = ["9 active", "20 draining", "21 draining", "23 active", "24 active"];
+    assert_eq!(backends(&world), expected.map(|rest| format!("10.9.0.{rest}")));
+}
+
+#[test]
+fn the_backends_of_a_dead_host_have_no_weight_until_its_grace_period_ends() {
+    let mut world = TestDaemon::new(FAR);
+    follow(&mut world, &[of_swarm(1, &[])]);
+    announce(&mut world, &[(20, "s1", "ready"), (21, "other", "ready")]);
+    let remotes = |world: &TestDaemon| world.daemon.switch.inventory.model().remotes.len();
+    for (liveness, count, weight) in
+        [(Liveness::Dead, 1, 0), (Liveness::Alive, 2, 1), (Liveness::Dead, 1, 0)]
+    {
+        world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
+        let backend = &world.daemon.switch.inventory.model().services["web"].spec.backends[0];
+        assert_eq!((remotes(&world), backend.weight), (count, weight));
+    }
+    world.daemon.expire_grace(Instant::now() + GRACE_PERIOD);
+    world.daemon.follow_said();
+    assert_eq!((remotes(&world), backends(&world).len()), (0, 0));
+}
+
+#[test]
+fn a_handover_keeps_the_service_and_its_record() {
+    let mut world = TestDaemon::new(FAR);
+    follow(&mut world, &[]);
+    world.daemon.create(Kind::Service, body(&[(9, "active")])).unwrap();
+    let Some(CatalogChange::PutService { service, .. }) = world.daemon.service_handover("web")
+    else {
+        panic!("it is not handed over");
+    };
+    let is_advertised = |world: &TestDaemon| {
+        let records = &world.daemon.cluster.told.as_ref().unwrap().own.records;
+        records.iter().any(|record| matches!(record, Item::Service(_)))
+    };
+    follow(&mut world, &[service]);
+    assert_eq!(world.daemon.inspect(Kind::Service, "web").unwrap()["origin"], "cluster");
+    assert!(is_advertised(&world), "others may lack the definition");
+    follow(&mut world, &[]);
+    assert!(!is_advertised(&world));
+    let next = world.after_crash(FAR).unwrap();
+    assert!(next.daemon.inspect(Kind::Service, "web").is_err(), "this host has no copy");
+}
+
+#[test]
+fn a_submission_never_undoes_a_later_one_or_touches_another_swarm() {
+    let mut world = TestDaemon::new(FAR);
+    follow(&mut world, &[of_swarm(7, &[])]);
+    let submit = |swarm: &str, revision: u64, services: &Value| {
+        let submitted = json!({ "swarm": swarm, "revision": revision, "services": services });
+        let result = world.daemon.swarm_changes(&from_value(submitted).unwrap());
+        (result.changes.len(), result.is_stale)
+    };
+    let web = |backends| json!({ "web": { "id": "s1", "spec": body(backends) } });
+    for changed in [json!({}), web(&[(20, "active")])] {
+        assert_eq!(submit("swarm", 6, &changed), (0, true));
+        assert_eq!(submit("swarm", 7, &changed), (1, false));
+    }
+    assert_eq!(submit("swarm", 7, &web(&[])), (0, false));
+    assert_eq!(submit("swarm", 7, &json!({ "web": null })), (0, false));
+    assert_eq!(submit("other", 7, &json!({})), (0, false));
+}

@@ -1,0 +1,199 @@
+//! Makes the cluster's members and their roles follow the nodes of a swarm.
+//!
+//! A manager first binds a member to its node, by address or else by host name. The cluster stores
+//! that binding, so the member is removed with its node. A host that is in no swarm is never touched.
+
+use std::net::{IpAddr, SocketAddr};
+
+use client::objects::ClusterRole;
+use client::{AsyncClient, Error};
+
+use super::engine_objects::{Manager, Node};
+use super::swarm_api::{self, Member, SwarmObject};
+
+/// A change of the cluster.
+#[derive(Debug, PartialEq)]
+pub(super) enum Action<'m> {
+    Bind(&'m Member, SwarmObject),
+    Promote(&'m Member),
+    Demote(&'m Member),
+    Remove(&'m Member),
+}
+
+impl Action<'_> {
+    pub(super) async fn apply(&self, heddle: &AsyncClient) -> Result<(), Error> {
+        let (member, change) = match self {
+            Self::Bind(member, node) => return swarm_api::bind(heddle, member.host, node).await,
+            Self::Promote(member) => {
+                swarm_api::set_role(heddle, &member.name, ClusterRole::Manager).await?;
+                (member, "promoted")
+            }
+            Self::Demote(member) => {
+                swarm_api::set_role(heddle, &member.name, ClusterRole::Worker).await?;
+                (member, "demoted")
+            }
+            Self::Remove(member) => {
+                // The node may have kept a token. The removal comes last, so a failure repeats both.
+                swarm_api::rotate_token(heddle, ClusterRole::Worker).await?;
+                swarm_api::rotate_token(heddle, ClusterRole::Manager).await?;
+                swarm_api::remove(heddle, &member.name).await?;
+                (member, "removed")
+            }
+        };
+        tracing::info!(name = member.name, "cluster host {change}, as in the swarm");
+        Ok(())
+    }
+}
+
+/// Leaves the cluster, if this host is a member as a node of the swarm that it has left.
+pub(super) async fn leave(heddle: &AsyncClient) -> Result<(), Error> {
+    let members = swarm_api::status(heddle).await?.members;
+    let Some(own) = members.iter().find(|one| one.own && one.node.is_some()) else { return Ok(()) };
+    // A manager keeps voting until the others have agreed to its removal.
+    if own.role == ClusterRole::Manager {
+        let is_removed = swarm_api::remove(heddle, &own.name).await.is_ok();
+        // Hosts outside the swarm may depend on it.
+        if is_removed || members.iter().any(|member| member.node.is_none()) {
+            return Ok(());
+        }
+    }
+    swarm_api::leave(heddle).await?;
+    tracing::info!("left the cluster of the swarm");
+    Ok(())
+}
+
+/// The changes for the `nodes` of a swarm, which must have been read after the `members`. Those
+/// that add managers come first.
+pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Vec<Action<'m>> {
+    let bindings = bindings(members, swarm, nodes);
+    let is_settled = |member: &&Member| bindings.iter().all(|(other, _)| other != member);
+    let (mut promotions, mut others) = (Vec::new(), Vec::new());
+    for member in members.iter().filter(is_settled) {
+        let Some(id) = member.node_in(swarm) else { continue };
+        match (nodes.iter().find(|node| node.id == id).map(|node| node.spec.role), member.role) {
+            (None, _) => others.push(Action::Remove(member)),
+            (Some(ClusterRole::Manager), ClusterRole::Worker) => {
+                promotions.push(Action::Promote(member));
+            }
+            (Some(ClusterRole::Worker), ClusterRole::Manager) => {
+                others.push(Action::Demote(member))
+            }
+            (Some(_), _) => {}
+        }
+    }
+    let bind = |(member, node): (&'m Member, &Node)| {
+        Action::Bind(member, SwarmObject { swarm: swarm.to_owned(), id: node.id.clone() })
+    };
+    bindings.into_iter().map(bind).chain(promotions).chain(others).collect()
+}
+
+/// The promotions that a demoted node can derive from the swarm's managers. It may be the cluster's
+/// only manager, and cannot list nodes any more.
+pub(super) fn successors<'m>(members: &'m [Member], managers: &[Manager]) -> Vec<Action<'m>> {
+    let is_manager = |member: &&Member| {
+        member.node.as_ref().is_some_and(|node| managers.iter().any(|one| one.id == node.id))
+    };
+    let workers = members.iter().filter(|member| member.role == ClusterRole::Worker);
+    workers.filter(is_manager).map(Action::Promote).collect()
+}
+
+/// Pairs live members that have no ready node with ready nodes that have no member. A host that has
+/// left the swarm and joined it again is a new node at the same address.
+fn bindings<'m, 'n>(
+    members: &'m [Member],
+    swarm: &str,
+    nodes: &'n [Node],
+) -> Vec<(&'m Member, &'n Node)> {
+    let is_bound = |member: &Member, node: &Node| member.node_in(swarm) == Some(&node.id);
+    let ready = || nodes.iter().filter(|node| node.status.state == "ready");
+    let mut free_nodes: Vec<_> =
+        ready().filter(|node| !members.iter().any(|member| is_bound(member, node))).collect();
+    let mut free_members: Vec<_> = members.iter().filter(|member| member.alive).collect();
+    free_members.retain(|member| !ready().any(|node| is_bound(member, node)));
+    let mut pairs = Vec::new();
+    for matches in [has_address, has_name] {
+        free_members.retain(|member| {
+            let mut found = (0..free_nodes.len()).filter(|&at| matches(member, free_nodes[at]));
+            let (Some(only), None) = (found.next(), found.next()) else { return true };
+            pairs.push((*member, free_nodes.swap_remove(only)));
+            false
+        });
+    }
+    pairs
+}
+
+fn has_address(member: &Member, node: &Node) -> bool {
+    let manager = node.manager_status.as_ref().and_then(|one| one.addr.parse::<SocketAddr>().ok());
+    let addresses = [node.status.addr.parse::<IpAddr>().ok(), manager.map(|socket| socket.ip())];
+    addresses.iter().flatten().any(|address| member.addresses.contains(address))
+}
+
+fn has_name(member: &Member, node: &Node) -> bool {
+    member.node.is_none() && member.name == node.description.hostname
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+
+    fn member(number: u8, role: &str, node: Option<(&str, &str)>) -> Member {
+        let node = node.map(|(swarm, id)| json!({ "swarm": swarm, "id": id }));
+        let member = json!({
+            "host": number, "name": format!("host-{number}"), "role": role, "own": false,
+            "alive": true, "addresses": [format!("192.0.2.{number}")], "node": node,
+        });
+        from_value(member).unwrap()
+    }
+
+    fn node(id: &str, role: &str, (name, address): (&str, u8), state: &str) -> Node {
+        let node = json!({
+            "ID": id, "Spec": { "Role": role }, "Description": { "Hostname": name },
+            "Status": { "State": state, "Addr": format!("192.0.2.{address}") },
+        });
+        from_value(node).unwrap()
+    }
+
+    fn bind<'m>(member: &'m Member, id: &str) -> Action<'m> {
+        Action::Bind(member, SwarmObject { swarm: "s".to_owned(), id: id.to_owned() })
+    }
+
+    #[test]
+    fn only_members_of_this_swarm_follow_it() {
+        let members = [
+            member(1, "manager", Some(("s", "a"))),
+            member(2, "worker", Some(("s", "b"))),
+            member(3, "worker", Some(("s", "removed"))),
+            member(4, "manager", Some(("other", "d"))),
+            member(5, "manager", None),
+            member(6, "worker", Some(("s", "f"))),
+        ];
+        let nodes = [
+            node("a", "worker", ("", 1), "ready"),
+            node("b", "manager", ("", 2), "ready"),
+            node("f", "worker", ("", 6), "down"),
+        ];
+        let [first, second, third, ..] = &members;
+        let expected = [Action::Promote(second), Action::Demote(first), Action::Remove(third)];
+        assert_eq!(plan(&members, "s", &nodes), expected);
+    }
+
+    #[test]
+    fn a_member_is_bound_by_its_address_before_its_name() {
+        let members = [
+            member(1, "worker", None),
+            member(2, "worker", None),
+            member(3, "worker", Some(("s", "left"))),
+            member(4, "worker", None),
+        ];
+        let nodes = [
+            node("a", "worker", ("host-1", 2), "ready"),
+            node("b", "worker", ("host-1", 67), "ready"),
+            node("c", "worker", ("host-3", 3), "ready"),
+            node("d", "worker", ("host-4", 4), "down"),
+        ];
+        let expected = [bind(&members[1], "a"), bind(&members[2], "c"), bind(&members[0], "b")];
+        assert_eq!(plan(&members, "s", &nodes), expected);
+    }
+}
