@@ -30,13 +30,13 @@ fn alone(text: &str) -> String {
 }
 
 /// Nothing but how it is reached.
-fn bare(text: &str) -> String {
+pub(super) fn bare(text: &str) -> String {
     let tells = |table: &&str| !["[[network]]", "[[port]]"].iter().any(|of| table.contains(of));
     alone(text).split("\n\n").filter(tells).collect::<Vec<_>>().join("\n\n")
 }
 
 /// What a command prints.
-fn run(sites: &Sites, host: usize, words: &[&str]) -> String {
+pub(super) fn run(sites: &Sites, host: usize, words: &[&str]) -> String {
     let output = sites.command(host, words).output().unwrap();
     assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).unwrap()
@@ -51,12 +51,12 @@ fn members(sites: &Sites, host: usize) -> usize {
 }
 
 /// What one host takes another one for.
-fn state(sites: &Sites, host: usize, of: usize) -> String {
+pub(super) fn state(sites: &Sites, host: usize, of: usize) -> String {
     status(sites, host)["members"][of]["state"].as_str().unwrap().to_owned()
 }
 
 /// Has every host join the first one's cluster, and waits until all know each other.
-fn gather(sites: &Sites, hosts: usize, manager: IpAddr) {
+pub(super) fn gather(sites: &Sites, hosts: usize, manager: IpAddr) {
     run(sites, 0, &["cluster", "init"]);
     let token = run(sites, 0, &["cluster", "token"]);
     for host in 1..hosts {
@@ -171,7 +171,7 @@ fn containers_of_a_host_that_joins_get_other_addresses_once() {
 }
 
 /// A container on a network, by a command on its host; answers its address.
-fn plug(sites: &Sites, (host, member): (usize, usize), network: &str) -> IpAddr {
+pub(super) fn plug(sites: &Sites, (host, member): (usize, usize), network: &str) -> IpAddr {
     let (name, netns) = (format!("app-{member}"), sites.container(member).netns_name());
     let all = ["--alias", "all"];
     let words =
@@ -181,7 +181,7 @@ fn plug(sites: &Sites, (host, member): (usize, usize), network: &str) -> IpAddr 
     address.parse().unwrap()
 }
 
-fn wait_for_network(sites: &Sites, host: usize, name: &str) {
+pub(super) fn wait_for_network(sites: &Sites, host: usize, name: &str) {
     let is_known = || run(sites, host, &["network", "ls"]).contains(name).then_some(());
     eventually("the network is known", PATIENCE, is_known);
 }
@@ -426,7 +426,7 @@ fn a_service_of_one_host_is_the_clusters() {
 }
 
 /// Why a command is refused.
-fn refusal(sites: &Sites, host: usize, words: &[&str]) -> String {
+pub(super) fn refusal(sites: &Sites, host: usize, words: &[&str]) -> String {
     let output = sites.command(host, words).output().unwrap();
     assert!(!output.status.success(), "{words:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()

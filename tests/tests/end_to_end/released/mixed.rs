@@ -55,6 +55,16 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
             replicate(&hosts);
         }
     }
+
+    // The owner's next change hands the service over to the cluster, and then any host can change it.
+    retry("the handover", || {
+        hosts[0].run("service update front --drain 47s");
+        let listed = hosts[1].run("service inspect front");
+        listed.contains("\"host\": \"*\"").then_some(()).ok_or(listed)
+    });
+    hosts[1].run("service update front --drain 43s");
+    speak(&mut stream);
+    through_hosts.iter_mut().for_each(speak);
 }
 
 /// Makes both hosts managers. Each change then needs both versions to accept it into the Raft log.

@@ -1,0 +1,89 @@
+//! A client of each node's published port, which records the result of every request.
+
+use std::collections::BTreeSet;
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::{Arc, Mutex, Weak};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use dataplane::device::netns::Netns;
+use tests::eventually;
+
+use super::swarm::{HOSTS, address};
+
+const INTERVAL: Duration = Duration::from_millis(100);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// So many requests in a row show that a node works.
+const STREAK: usize = 20;
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+
+/// The start of each request, and the task that served it.
+type Log = Mutex<Vec<(Instant, io::Result<String>)>>;
+
+/// The clients end when this is dropped.
+pub(super) struct Clients([Arc<Log>; 3]);
+
+impl Clients {
+    pub(super) fn start(router: &Netns) -> Self {
+        Self(HOSTS.map(|host| {
+            let (log, netns) = (Arc::default(), Netns::open(router.path()).unwrap());
+            let server = format!("{}:8080", address(host)).parse().unwrap();
+            let own = Arc::downgrade(&log);
+            thread::spawn(move || netns.run(|| run(server, &own)).unwrap());
+            log
+        }))
+    }
+
+    /// Waits until new requests to each of the hosts succeed, and reach exactly these tasks.
+    pub(super) fn wait_for(&self, hosts: &[usize], tasks: impl Fn() -> Option<BTreeSet<String>>) {
+        let begun = Instant::now();
+        eventually("every node serves all tasks", RECOVERY_TIMEOUT, || {
+            thread::sleep(5 * INTERVAL);
+            let tasks = tasks()?;
+            let serves = |host: &usize| {
+                let log = self.0[*host].lock().unwrap();
+                let recent = log.iter().rev().take(STREAK).filter(|(time, _)| *time > begun);
+                let served: Vec<_> = recent.filter_map(|(_, task)| task.as_ref().ok()).collect();
+                served.len() == STREAK && BTreeSet::from_iter(served).into_iter().eq(&tasks)
+            };
+            hosts.iter().all(serves).then_some(())
+        });
+    }
+
+    /// The requests to these hosts that failed, with their start after `since`.
+    pub(super) fn failures(&self, hosts: &[usize], since: Instant) -> Vec<(Duration, String)> {
+        let mut failures = Vec::new();
+        for host in hosts {
+            for (time, result) in self.0[*host].lock().unwrap().iter() {
+                if let (Some(after), Err(error)) = (time.checked_duration_since(since), result) {
+                    failures.push((after, format!("host {host}: {error}")));
+                }
+            }
+        }
+        failures
+    }
+}
+
+fn run(server: SocketAddr, log: &Weak<Log>) {
+    while let Some(log) = log.upgrade() {
+        let result = (Instant::now(), fetch(server));
+        log.lock().unwrap().push(result);
+        thread::sleep(INTERVAL);
+    }
+}
+
+/// The host name of the task that serves a request.
+fn fetch(server: SocketAddr) -> io::Result<String> {
+    let (mut stream, mut response) =
+        (TcpStream::connect_timeout(&server, REQUEST_TIMEOUT)?, String::new());
+    stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    stream.read_to_string(&mut response)?;
+    let (task, _) = response
+        .lines()
+        .last()
+        .and_then(|line| line.split_once(' '))
+        .ok_or(io::ErrorKind::InvalidData)?;
+    Ok(task.to_owned())
+}

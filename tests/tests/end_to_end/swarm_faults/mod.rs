@@ -1,0 +1,196 @@
+//! A swarm of three real engines under faults and maintenance, with a client on every node. No test
+//! runs a `heddle` command that changes anything. `HEDDLE_SEED` selects the order of the faults and
+//! their hosts.
+
+mod clients;
+mod membership;
+mod swarm;
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use tests::hostile::Random;
+
+use clients::Clients;
+use swarm::{HOSTS, Swarm, name};
+
+/// A task is healthy once it listens, and finishes its requests when it is stopped. Its host name is
+/// its ID.
+const SERVICE: &str = "docker service create --detach --no-resolve-image --name frontend \
+    --network mynet --replicas 3 --publish 8080:80 --hostname '{{.Task.ID}}' --restart-delay 1s \
+    --update-parallelism 0 --update-order start-first --update-failure-action continue \
+    --update-monitor 1s --health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s --health-retries 30 \
+    web sh -c 'trap \"sleep 2; exit\" TERM; httpd -f -p 0.0.0.0:80 -h /www & wait'";
+
+#[derive(Debug, Clone, Copy)]
+enum Fault {
+    PowerLoss,
+    /// The engine and heddle are stopped first.
+    Reboot,
+    /// All hosts lose power.
+    ColdStart,
+    Partition,
+    EngineStop,
+    /// Planned: demotion and promotion.
+    RoleChange,
+    /// Planned: the node is drained, leaves, is removed and joins again.
+    Removal,
+}
+
+/// The swarm of three managers, with the service `frontend` on an encrypted network.
+struct Scenario {
+    clients: Clients,
+    swarm: Swarm,
+}
+
+#[test]
+fn a_service_survives_the_loss_of_a_manager() {
+    Scenario::start().fail(Fault::PowerLoss, random().choose(&HOSTS));
+}
+
+#[test]
+#[ignore = "it takes several minutes: tests/run swarm-faults"]
+fn a_service_survives_every_fault_in_random_order() {
+    use Fault::*;
+    let (mut scenario, mut random) = (Scenario::start(), random());
+    let mut faults = vec![PowerLoss, Reboot, ColdStart, Partition, EngineStop, RoleChange, Removal];
+    while !faults.is_empty() {
+        scenario.inject(faults.swap_remove(random.below(faults.len())), random.choose(&HOSTS));
+    }
+}
+
+fn random() -> Random {
+    let seed = std::env::var("HEDDLE_SEED").map_or(67, |seed| seed.parse().expect("a number"));
+    println!("HEDDLE_SEED={seed}");
+    Random::new(seed)
+}
+
+fn others(host: usize) -> [usize; 2] {
+    [(host + 1) % 3, (host + 2) % 3]
+}
+
+impl Scenario {
+    fn start() -> Self {
+        let scenario = Self::deploy(Swarm::start("manager"));
+        scenario.wait_for_service(&HOSTS);
+        scenario
+    }
+
+    fn deploy(swarm: Swarm) -> Self {
+        swarm.host(0).run("docker network create --driver heddle:swarm --opt encrypted mynet");
+        swarm.host(0).run(SERVICE);
+        Self { clients: Clients::start(swarm.router.netns()), swarm }
+    }
+
+    /// Causes a fault during a rolling update, and then repairs it.
+    fn inject(&mut self, fault: Fault, host: usize) {
+        let begun = Instant::now();
+        println!("{fault:?} of host {host}");
+        match fault {
+            Fault::RoleChange => self.change_role(host),
+            Fault::Removal => self.remove_and_join(host),
+            Fault::ColdStart => {
+                self.update(host);
+                HOSTS.into_iter().for_each(|host| self.swarm.power_off(host));
+                self.swarm.power_on(&HOSTS);
+            }
+            Fault::PowerLoss | Fault::Reboot => {
+                self.fail(fault, host);
+                self.swarm.power_on(&[host]);
+            }
+            Fault::Partition => {
+                self.fail(fault, host);
+                self.swarm.set_connected(host, true);
+            }
+            Fault::EngineStop => {
+                self.fail(fault, host);
+                self.swarm.host(host).start_docker();
+            }
+        }
+        self.swarm.wait_for_cluster(host, 3, 3);
+        self.swarm
+            .host(host)
+            .retry("docker node ls | grep Ready | grep -c 'Leader\\|Reachable' | grep 3");
+        self.wait_for_service(&HOSTS);
+        if matches!(fault, Fault::RoleChange) {
+            assert_eq!(self.clients.failures(&HOSTS, begun), []);
+        }
+        println!("figure: {fault:?} and its repair take {:.0?}", begun.elapsed());
+    }
+
+    /// A host fails during an update. The others must recover, and fail no request in the next update.
+    fn fail(&mut self, fault: Fault, host: usize) {
+        let begun = Instant::now();
+        self.update(others(host)[0]);
+        match fault {
+            Fault::Partition => self.swarm.set_connected(host, false),
+            Fault::EngineStop => self.swarm.host(host).signal("dockerd", "TERM"),
+            Fault::Reboot => {
+                ["dockerd", "heddle"]
+                    .iter()
+                    .for_each(|one| self.swarm.host(host).signal(one, "TERM"));
+                self.swarm.power_off(host);
+            }
+            _ => self.swarm.power_off(host),
+        }
+        self.wait_for_service(&others(host));
+        let failures = self.clients.failures(&others(host), begun);
+        let last = failures.iter().map(|(after, _)| *after).max().unwrap_or_default();
+        println!("figure: {fault:?}: {} requests fail, the last after {last:.1?}", failures.len());
+
+        let (begun, manager) = (Instant::now(), others(host)[0]);
+        self.update(manager);
+        self.swarm.host(manager).retry("docker service inspect frontend | grep '\"completed\"'");
+        self.wait_for_service(&others(host));
+        assert_eq!(self.clients.failures(&others(host), begun), []);
+    }
+
+    fn change_role(&self, host: usize) {
+        let manager = others(host)[0];
+        self.update(manager);
+        for (command, voters) in [("demote", 2), ("promote", 3)] {
+            self.swarm.host(manager).retry(&format!("docker node {command} {}", name(host)));
+            self.swarm.wait_for_cluster(manager, 3, voters);
+        }
+    }
+
+    fn remove_and_join(&self, host: usize) {
+        let (begun, [manager, _], node) = (Instant::now(), others(host), name(host));
+        let machine = self.swarm.host(manager);
+        self.update(manager);
+        machine.retry(&format!("docker node update --availability drain {node}"));
+        machine.retry(&format!("docker node demote {node}"));
+        self.swarm.host(host).retry("[ -z \"$(docker ps --quiet)\" ] && docker swarm leave");
+        machine.retry(&format!("docker node rm {node}"));
+        self.swarm.wait_for_cluster(manager, 2, 2);
+        self.wait_for_service(&others(host));
+        self.swarm.join(host, "manager", manager);
+        self.swarm.wait_for_cluster(manager, 3, 3);
+        assert_eq!(self.clients.failures(&others(host), begun), []);
+    }
+
+    /// Starts to replace every task.
+    fn update(&self, manager: usize) {
+        let update = "docker service update --detach --no-resolve-image --force frontend";
+        self.swarm.host(manager).retry(update);
+    }
+
+    /// Waits until the service's tasks all run on these hosts, and each of the hosts serves them all. An
+    /// update that a fault interrupts can leave the swarm with more than three tasks.
+    fn wait_for_service(&self, hosts: &[usize]) {
+        let list = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
+                    --format '{{.ID}} {{.Node}} {{.CurrentState}}' frontend";
+        let running = |line: &str| match line.split(' ').collect::<Vec<_>>()[..] {
+            [id, node, "Running", ..] if hosts.iter().any(|host| name(*host) == node) => {
+                Some(id.to_owned())
+            }
+            _ => None,
+        };
+        self.clients.wait_for(hosts, || {
+            let output = self.swarm.host(hosts[0]).try_run(list).stdout;
+            let tasks: Option<BTreeSet<_>> =
+                String::from_utf8_lossy(&output).lines().map(running).collect();
+            tasks.filter(|tasks| tasks.len() >= 3)
+        });
+    }
+}

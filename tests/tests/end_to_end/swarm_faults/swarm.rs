@@ -1,0 +1,133 @@
+//! Three hosts with heddle and Docker Engine in one swarm, whose power and links a test controls.
+
+use std::process::Command;
+use std::thread;
+
+use dataplane::device::netns::Netns;
+use perf::lab::Cancel;
+use perf::lab::host::{Container, Lab};
+use tempfile::TempDir;
+use tests::{Machine, Turn};
+
+pub(super) const HOSTS: [usize; 3] = [0, 1, 2];
+
+pub(super) struct Swarm {
+    /// `None` while a host has no power.
+    hosts: [Option<(Machine, Container)>; 3],
+    pub(super) router: Container,
+    disks: TempDir,
+    lab: Lab,
+    _turn: Turn,
+}
+
+pub(super) fn name(host: usize) -> String {
+    format!("host-{host}")
+}
+
+pub(super) fn address(host: usize) -> String {
+    format!("192.0.2.{}", 11 + host)
+}
+
+impl Swarm {
+    /// Installs heddle and Docker on all hosts. None is in a swarm yet.
+    pub(super) fn install() -> Self {
+        let turn = Turn::take();
+        let (lab, disks) = (Lab::new(Cancel::new()).unwrap(), tempfile::tempdir().unwrap());
+        let router = lab.container("router").unwrap();
+        let mut swarm = Self { hosts: Default::default(), router, disks, lab, _turn: turn };
+        swarm.ip("link add lan address 02:00:00:00:02:01 up type bridge");
+        swarm.ip("address add 192.0.2.1/24 dev lan");
+        HOSTS.into_iter().for_each(|host| swarm.boot(host));
+        swarm.on_each(&HOSTS, |machine| {
+            machine.run("heddle setup");
+            machine.start_heddle();
+            machine.start_docker();
+            machine.retry("docker plugin ls | grep true");
+        });
+        swarm
+    }
+
+    /// The same, with the other hosts in the swarm of the first, in a role.
+    pub(super) fn start(role: &str) -> Self {
+        let swarm = Self::install();
+        swarm.host(0).run("docker swarm init --dispatcher-heartbeat 2s");
+        [1, 2].into_iter().for_each(|host| swarm.join(host, role, 0));
+        swarm.wait_for_cluster(0, 3, if role == "manager" { 3 } else { 1 });
+        swarm
+    }
+
+    pub(super) fn host(&self, host: usize) -> &Machine {
+        &self.hosts[host].as_ref().expect("the host has power").0
+    }
+
+    pub(super) fn join(&self, host: usize, role: &str, manager: usize) {
+        let token = self.host(manager).retry(&format!("docker swarm join-token --quiet {role}"));
+        self.host(host).run(&format!("docker swarm join --token {token} {}", address(manager)));
+    }
+
+    /// Waits until heddle's cluster has so many live members and voters, and no other members.
+    pub(super) fn wait_for_cluster(&self, host: usize, members: usize, voters: usize) {
+        let counts =
+            [("\"fingerprint\"", members), ("\"alive\"", members), ("\"decides\": true", voters)];
+        let checks =
+            counts.map(|(text, count)| format!("[ $(grep -c '{text}' <<< $all) = {count} ]"));
+        let checks = checks.join(" && ").replace("$all", "\"$all\"");
+        self.host(host).retry(&format!("all=$(heddle cluster status --json) && {checks}"));
+    }
+
+    pub(super) fn power_off(&mut self, host: usize) {
+        self.ip(&format!("link delete {}", name(host)));
+        let (machine, container) = self.hosts[host].take().expect("the host has power");
+        drop(machine);
+        Netns::remove(container.netns_name()).unwrap();
+    }
+
+    pub(super) fn power_on(&mut self, hosts: &[usize]) {
+        hosts.iter().for_each(|host| self.boot(*host));
+        self.on_each(hosts, |machine| {
+            machine.start_heddle();
+            machine.start_docker();
+        });
+    }
+
+    pub(super) fn set_connected(&self, host: usize, is_connected: bool) {
+        let master = if is_connected { "master lan" } else { "nomaster" };
+        self.ip(&format!("link set {} {master}", name(host)));
+    }
+
+    fn boot(&mut self, host: usize) {
+        let (name, container) = (name(host), self.lab.container(&name(host)).unwrap());
+        let peer = format!("eth0 address 02:00:00:00:02:1{host} netns {}", container.netns_name());
+        self.ip(&format!("link add {name} up master lan type veth peer name {peer}"));
+        let machine = Machine::boot(&container, &self.disks.path().join(name));
+        machine.run(&format!(
+            "ip link set eth0 up && ip address add {}/24 dev eth0 && ip route add default via 192.0.2.1",
+            address(host)
+        ));
+        self.hosts[host] = Some((machine, container));
+    }
+
+    fn on_each(&self, hosts: &[usize], work: impl Fn(&Machine) + Sync) {
+        thread::scope(|scope| {
+            for machine in hosts.iter().map(|host| self.host(*host)) {
+                scope.spawn(|| work(machine));
+            }
+        });
+    }
+
+    /// Runs `ip` on the router.
+    fn ip(&self, words: &str) {
+        let run = || Command::new("ip").args(words.split(' ')).output();
+        let output = self.router.netns().run(run).unwrap().unwrap();
+        assert!(output.status.success(), "ip {words}: {output:?}");
+    }
+}
+
+impl Drop for Swarm {
+    fn drop(&mut self) {
+        if !thread::panicking() {
+            let running: Vec<_> = HOSTS.into_iter().filter(|h| self.hosts[*h].is_some()).collect();
+            self.on_each(&running, Machine::remove_containers);
+        }
+    }
+}
