@@ -16,6 +16,8 @@
 //! | `GET /v1/cluster/health` | returns what `heddle doctor` checks of the host's membership, disk and Docker Engine |
 //! | `POST /v1/cluster/backup`, `recover` | returns the replicated state; makes this host the only manager, with its own state or a `backup` (root only) |
 //! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
+//! | `GET /v1/swarm`; `PUT /v1/swarm/services`, `tasks` | for the swarm watcher: returns the cluster's state; replaces a swarm's services, or this host's tasks |
+//! | `PUT /v1/swarm/nodes`, `address` | for the node set-up: records the swarm node of a `host` (root only); sets the `address` that the swarm advertises |
 //! | `POST /v1/reload` | reloads the configuration file |
 //! | `POST /v1/stop` | stops the daemon; `{"detach": true}` also removes its devices |
 //! | `POST /v1/upgrade` | hot restart into `binary`, by default the path that the daemon was started from (root only) |
@@ -50,6 +52,8 @@ enum Target<'a> {
     Records(RecordPath<'a>),
     /// What is asked of the cluster.
     Cluster(&'a str),
+    /// The rest of the path after `/v1/swarm`.
+    Swarm(Option<&'a str>),
     Reload,
     Stop,
     Upgrade,
@@ -96,6 +100,16 @@ impl Api {
         };
         let done = match target {
             Target::Cluster(action) => self.cluster(&head.method, action, body, role).await,
+            Target::Swarm(part) => self.swarm(&head.method, part, body).await,
+            Target::Objects(Kind::Service) if head.method == Method::POST => {
+                self.create_service(body).await
+            }
+            Target::Object(Kind::Service, name) if head.method == Method::PATCH => {
+                self.update_service(name, body).await
+            }
+            Target::Object(Kind::Service, name) if head.method == Method::DELETE => {
+                self.remove_service(name).await
+            }
             Target::Explain if head.method == Method::POST => self.explain(body).await,
             Target::Doctor if head.method == Method::GET => self.setup().await,
             Target::Doctor if head.method == Method::POST => Ok(self.probe_paths().await),
@@ -171,13 +185,14 @@ impl<'a> Target<'a> {
     /// Who may ask for it. What packets hold, and keys to read them, is not for who may only look.
     fn role(&self, method: &Method) -> Role {
         match self {
-            Self::Secrets | Self::Upgrade | Self::Cluster("backup" | "recover" | "rotate-ca") => {
-                Role::Root
-            }
+            // A member's node can make it a manager.
+            Self::Secrets | Self::Upgrade | Self::Swarm(Some("nodes")) => Role::Root,
+            Self::Cluster("backup" | "recover" | "rotate-ca") => Role::Root,
             Self::Topic(_)
             | Self::Objects(_)
             | Self::Object(..)
             | Self::Cluster(_)
+            | Self::Swarm(_)
             | Self::Doctor
                 if method == Method::GET =>
             {
@@ -212,6 +227,9 @@ impl<'a> Target<'a> {
             (_, Some(kind), None) => Some(Self::Objects(kind)),
             (_, Some(kind), Some(name)) => Some(Self::Object(kind, name)),
             ("cluster", None, Some(action)) => Some(Self::Cluster(action)),
+            ("swarm", None, part @ (None | Some("services" | "tasks" | "nodes" | "address"))) => {
+                Some(Self::Swarm(part))
+            }
             ("reload", None, None) => Some(Self::Reload),
             ("stop", None, None) => Some(Self::Stop),
             ("upgrade", None, None) => Some(Self::Upgrade),

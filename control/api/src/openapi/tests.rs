@@ -89,6 +89,16 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("get", "/v1/cluster/health", "", ""),
     ("post", "/v1/cluster/rotate-ca", "", ""),
     ("post", "/v1/cluster/backup", "", ""),
+    ("put", "/v1/swarm/nodes", "", r#"{"host": 1, "node": {"swarm": "s", "id": "n"}}"#),
+    ("put", "/v1/swarm/address", "", r#"{"address": null}"#),
+    ("get", "/v1/swarm", "", ""),
+    ("put", "/v1/swarm/services", "", r#"{"swarm": "s", "revision": 0, "services": {"a": null}}"#),
+    (
+        "put",
+        "/v1/swarm/tasks",
+        "",
+        r#"{"tasks": [{"endpoint": "e", "service": "a", "state": "ready"}]}"#,
+    ),
     ("post", "/v1/cluster/leave", "", r#"{"force": true}"#),
     ("post", "/v1/stop", "", r#"{"detach": false}"#),
 ];

@@ -1,7 +1,7 @@
 //! Turns the state of a backup or of a surviving manager into the first state of a new epoch.
 //!
 //! That state may be older than what hosts know and use, so their knowledge takes precedence: the
-//! newest view for members and networks, and each host's own list for its addresses and ports.
+//! newest view for members, networks and services, and each host's own list for its addresses and ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,6 +10,7 @@ use base::secret_string::SecretString;
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use super::catalog::CatalogEntry;
 use super::members::{Change, Member, MembershipError};
 use crate::ipam_client::grants::HeldGrants;
 use crate::raft::view::View;
@@ -44,7 +45,7 @@ pub(crate) struct Holdings {
 }
 
 impl State {
-    /// Takes the members, networks and gossip keys of a view, if that is newer.
+    /// Takes the members, networks, catalog and gossip keys of a view, if that is newer.
     pub(crate) fn catch_up_with(&mut self, view: &View) {
         if view.revision <= self.told {
             return;
@@ -55,7 +56,12 @@ impl State {
             self.release(host, self.clock.now);
         }
         self.roster.restore(view.members.clone());
-        self.allocations.restore_networks(&view.networks, self.clock.now);
+        let (envelopes, networks): (Vec<_>, Vec<_>) =
+            view.networks.iter().cloned().partition(CatalogEntry::is_in);
+        self.allocations.restore_networks(&networks, self.clock.now);
+        let entries = envelopes.iter().filter_map(CatalogEntry::of);
+        let newest = self.catalog.restore(entries, &mut self.allocations, self.clock.now);
+        self.revision = self.revision.max(newest);
         // The tokens may have been revoked meanwhile.
         for role in [Role::Worker, Role::Manager] {
             let secret = SecretString::random::<16>();

@@ -8,8 +8,13 @@
 //! would store it without the new part. A new command, or the use of a new field in an existing
 //! one, needs a new version. The managers log no such command until all hosts support it, and admit
 //! no older host afterwards. The effect of an existing command never changes.
+//!
+//! | version | adds |
+//! |---|---|
+//! | 2 | the [catalog](super::catalog) |
 
 use super::RaftOperation;
+use super::catalog::{CATALOG_VERSION, CatalogChange};
 use super::members::Change;
 use crate::ipam::allocator::AllocRequest;
 
@@ -32,6 +37,7 @@ pub(crate) fn since(wish: &RaftOperation) -> u32 {
 
 fn since_ask(ask: &AllocRequest) -> u32 {
     match ask {
+        _ if CatalogChange::of(ask).is_some() => CATALOG_VERSION,
         AllocRequest::Review
         | AllocRequest::Attend { .. }
         | AllocRequest::CreateNetwork { .. }

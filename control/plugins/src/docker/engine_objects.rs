@@ -22,6 +22,8 @@ pub(super) struct SwarmInfo {
     control_available: Option<bool>,
     #[serde(rename = "NodeID")]
     pub(super) node: String,
+    /// The address that the node advertises.
+    pub(super) node_addr: String,
     pub(super) remote_managers: Option<Vec<Manager>>,
 }
 
@@ -72,6 +74,24 @@ pub(super) struct Node {
     #[serde(rename = "ID")]
     pub(super) id: String,
     pub(super) spec: NodeSpec,
+    #[serde(default)]
+    pub(super) description: NodeDescription,
+    #[serde(default)]
+    pub(super) status: NodeStatus,
+    pub(super) manager_status: Option<Manager>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct NodeDescription {
+    pub(super) hostname: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub(super) struct NodeStatus {
+    pub(super) state: String,
+    pub(super) addr: String,
 }
 
 #[derive(Debug, Deserialize)]
@@ -183,4 +203,55 @@ pub(super) struct TaskStatus {
 pub(super) struct Attachment {
     pub(super) network: Network,
     pub(super) addresses: Option<Vec<String>>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct Swarm {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
+}
+
+/// An entry of the list of containers.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Container {
+    #[serde(default)]
+    pub(super) id: String,
+    pub(super) names: Vec<String>,
+    #[serde(default)]
+    pub(super) labels: Option<BTreeMap<String, String>>,
+    #[serde(default)]
+    pub(super) state: String,
+    /// Such as `Up 2 seconds (healthy)`. No other field of the list has the health.
+    #[serde(default)]
+    pub(super) status: String,
+    pub(super) network_settings: NetworkSettings,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct NetworkSettings {
+    pub(super) networks: BTreeMap<String, ContainerEndpoint>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(super) struct ContainerEndpoint {
+    #[serde(rename = "EndpointID")]
+    pub(super) id: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Event {
+    pub(super) action: String,
+    pub(super) actor: Actor,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct Actor {
+    #[serde(rename = "ID")]
+    pub(super) id: String,
+    #[serde(default)]
+    pub(super) attributes: BTreeMap<String, String>,
 }

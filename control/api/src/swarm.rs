@@ -1,0 +1,111 @@
+//! `/v1/swarm`: what the swarm watcher and the node set-up report to the daemon.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use cluster::ipam::allocator::AllocError;
+use cluster::state::catalog::{CatalogChange, SwarmObject};
+use cluster::{GrantError, HostId};
+use daemon::{SwarmServices, SwarmTask};
+use hyper::{Method, StatusCode};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::response::ApiResponse;
+use super::{Api, body};
+
+/// The most services that one request changes, so that it ends within the client's timeout.
+const MAX_CHANGES: usize = 64;
+
+/// The body of `tasks`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Tasks {
+    tasks: Vec<SwarmTask>,
+}
+
+/// The body of `nodes`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Binding {
+    host: HostId,
+    node: SwarmObject,
+}
+
+/// The body of `address`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct Address {
+    /// Null unless this host is behind NAT.
+    address: Option<IpAddr>,
+}
+
+/// The response of `services`.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct Submitted {
+    /// False if the services have to be read and submitted again.
+    complete: bool,
+    /// Why services were not defined, by name.
+    errors: BTreeMap<String, String>,
+}
+
+impl Api {
+    pub(crate) async fn swarm(
+        &self,
+        method: &Method,
+        part: Option<&str>,
+        body: Value,
+    ) -> Result<ApiResponse, ApiResponse> {
+        match (method, part) {
+            (&Method::GET, None) => {
+                return Ok(ApiResponse::ok(self.daemon.borrow().swarm_status()));
+            }
+            (&Method::PUT, Some("services")) => return self.submit(&body::parse(body)?).await,
+            (&Method::PUT, Some("tasks")) => {
+                let Tasks { tasks } = body::parse(body)?;
+                self.daemon.borrow_mut().announce_tasks(tasks)?;
+            }
+            (&Method::PUT, Some("nodes")) => {
+                let Binding { host, node } = body::parse(body)?;
+                let request = CatalogChange::BindNode { host, node }.to_request();
+                self.request(request).await.map_err(|denied| match denied {
+                    GrantError::Refused(AllocError::NotHeld) => {
+                        let error = "only a manager can bind a member of the cluster to a node";
+                        ApiResponse::refusal(StatusCode::CONFLICT, error)
+                    }
+                    other => self.refusal(&other),
+                })?;
+            }
+            (&Method::PUT, Some("address")) => {
+                let Address { address } = body::parse(body)?;
+                self.daemon.borrow_mut().set_swarm_address(address).map_err(|error| {
+                    let error = format!("cannot store the swarm's address: {error}");
+                    ApiResponse::refusal(StatusCode::INTERNAL_SERVER_ERROR, error)
+                })?;
+            }
+            _ => return Err(ApiResponse::method_not_allowed(method)),
+        }
+        Ok(ApiResponse::ok(json!({})))
+    }
+
+    async fn submit(&self, services: &SwarmServices) -> Result<ApiResponse, ApiResponse> {
+        let planned = self.daemon.borrow().swarm_changes(services);
+        let errors = planned.errors.iter().map(|(name, error)| (name.clone(), error.to_string()));
+        let mut response = Submitted { complete: !planned.is_stale, errors: errors.collect() };
+        let mut applied = 0;
+        for (name, change) in planned.changes {
+            if applied == MAX_CHANGES {
+                response.complete = false;
+                break;
+            }
+            match self.request(change.to_request()).await {
+                Ok(_) => applied += 1,
+                // Another manager's watcher was first.
+                Err(GrantError::Refused(AllocError::NotHeld)) => response.complete = false,
+                Err(GrantError::Refused(refusal)) => {
+                    response.errors.insert(name, self.daemon.borrow().reason(&refusal));
+                }
+                Err(unanswered) => return Err(self.refusal(&unanswered)),
+            }
+        }
+        Ok(ApiResponse::ok(response))
+    }
+}
