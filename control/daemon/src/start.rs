@@ -96,9 +96,8 @@ impl Daemon {
             ending: Rc::default(),
         };
         daemon.cluster.swarm_address = swarm_node::load_address(&daemon.host.state);
-        if daemon.switch.plane.is_heir() {
-            daemon.hear_again(estate.said, estate.services);
-        } else {
+        daemon.hear_again(estate.said, estate.services);
+        if !daemon.switch.plane.is_heir() {
             daemon.load_record_cache();
         }
         daemon.take_up(kept, estate.register)?;
