@@ -36,6 +36,10 @@ impl Daemon {
         let mut unplaced = Vec::new();
         loop {
             let (mut desired, mut skipped) = Desired::new(config, &wished);
+            if let Some(underlay) = &config.underlay {
+                let advertise = underlay.advertise.or(self.swarm_address());
+                desired.set_underlay(config::Underlay { advertise, ..underlay.clone() });
+            }
             desired.number(&self.numbers());
             desired.route(&self.routings);
             desired.lead_out(&config.outside, &mut skipped);

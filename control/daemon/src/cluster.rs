@@ -226,11 +226,9 @@ impl Daemon {
     pub fn introduction(&self) -> Option<NodeInfo> {
         let underlay = self.switch.inventory.model().underlay.as_ref();
         let underlay = underlay.filter(|underlay| !underlay.address.is_unspecified())?;
-        let of_swarm = self
-            .cluster
-            .swarm_address
-            .filter(|own| self.host.swarm_setup && own.is_ipv4() == underlay.address.is_ipv4());
-        let told = underlay.spec.advertise.or(of_swarm).unwrap_or(underlay.address);
+        let told =
+            underlay.spec.advertise.filter(|own| own.is_ipv4() == underlay.address.is_ipv4());
+        let told = told.unwrap_or(underlay.address);
         let listen = self.config.cluster.address(underlay.address);
         // What others are told instead of the underlay's address says nothing of another one.
         let is_told = listen.ip() == underlay.address;

@@ -90,7 +90,7 @@ impl Devices {
     ) -> Result<(), Error> {
         // udev replaces the address of a new device, and network managers set unknown ones down.
         if link.mac != device.mac {
-            netlink.set_mac(link.index, device.mac)?;
+            restore_mac(netlink, device, link.index)?;
         }
         if !link.up {
             netlink.set_up(link.index)?;
@@ -169,6 +169,18 @@ impl Devices {
         }
         Ok(())
     }
+}
+
+/// Endpoints may have learned the other address, so the kernel announces this one.
+fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Result<(), Error> {
+    let announce = |value| {
+        forwarding::set_of_device(true, &device.name, "arp_notify", value)?;
+        forwarding::set_of_device(false, &device.name, "ndisc_notify", value)
+    };
+    announce("1")?;
+    let restored = netlink.set_mac(index, device.mac);
+    announce("0")?;
+    Ok(restored?)
 }
 
 fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::Result<()> {

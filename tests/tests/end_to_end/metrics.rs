@@ -34,8 +34,8 @@ fn a_scraper_reads_what_show_says() {
         assert!(!family[2].as_str().unwrap().is_empty() && family[3][0].is_array(), "{family}");
     }
     let ports = world.show("ports");
-    for port in ports["ports"].as_array().unwrap().iter().filter(|port| port["name"] != "_outside")
-    {
+    let is_of_container = |port: &&Value| !port["name"].as_str().unwrap().starts_with('_');
+    for port in ports["ports"].as_array().unwrap().iter().filter(is_of_container) {
         let name = port["name"].as_str().unwrap();
         let of = |family: &str| value(&families, family, &[("port", name), ("network", "web")]);
         let received = of("heddle_port_received_packets_total");

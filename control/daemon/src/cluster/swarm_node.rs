@@ -41,7 +41,7 @@ impl Daemon {
     ///
     /// # Errors
     ///
-    /// If it cannot be stored.
+    /// If it cannot be stored or applied.
     pub fn set_swarm_address(&mut self, address: Option<IpAddr>) -> io::Result<()> {
         if address != self.cluster.swarm_address {
             match address {
@@ -51,8 +51,13 @@ impl Daemon {
                 None => fs::remove_file(self.host.state.join(ADDRESS_FILE))?,
             }
             self.cluster.swarm_address = address;
+            self.plan_again().map_err(|error| io::Error::other(error.to_string()))?;
         }
         Ok(())
+    }
+
+    pub(crate) fn swarm_address(&self) -> Option<IpAddr> {
+        self.cluster.swarm_address.filter(|_| self.host.swarm_setup)
     }
 
     pub(super) fn swarm_members(&self) -> Vec<SwarmMember> {

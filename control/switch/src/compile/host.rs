@@ -47,7 +47,7 @@ fn put_station(tables: &mut Tables, model: &Model, network: &Network, routes: Ho
         && routes.addresses(&network.spec).next().is_some();
     // One that is still to be added has no row yet.
     match (is_on_link && tables.port(port.id).bars.is_host_port(), tables.stations.find(key)) {
-        (true, found) if found != Some(port.id) => _ = tables.stations.insert(key, port.id),
+        (true, found) if found != Some(port.id) => tables.stations.insert(key, port.id),
         (false, Some(found)) if found == port.id => _ = tables.stations.remove(key),
         _ => {}
     }
@@ -73,7 +73,8 @@ pub(crate) fn dnat_target(model: &Model, slot: u32, is_v4: bool) -> Option<IpAdd
     Some(Frontend::target(slot, is_v4, own.into()).into())
 }
 
-/// Peers know this host by its underlay addresses, and by their aliases. Released peers lack the
+/// Peers know this host by its underlay addresses, or by the advertised one, and by their aliases.
+/// Released peers lack the
 /// aliases, so those are used only where an address cannot be.
 fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     let target = Address::from(dnat_target(model, 0, is_v4)?);
@@ -83,8 +84,10 @@ fn entry(model: &Model, is_v4: bool) -> Option<Entry> {
     // A peer that is known by one address probably knows this host by one.
     let knows_one = |peer: &Arc<model::Peer>| peer.spec.other.is_none();
     let other = underlay.other.filter(|_| !model.peers.values().any(knows_one));
-    let mut own = [underlay.address].into_iter().chain(other);
+    let first = underlay.spec.advertise.filter(|own| own.is_ipv4() == underlay.address.is_ipv4());
+    let first = first.unwrap_or(underlay.address);
+    let mut own = [first].into_iter().chain(other);
     let own = own.find(|own| own.is_ipv4() == is_v4 && !underlay.spec.direct_return);
-    let address = own.map_or_else(|| alias(underlay.address.into(), is_v4), Address::from);
+    let address = own.map_or_else(|| alias(first.into(), is_v4), Address::from);
     Some(Entry { target, address })
 }

@@ -44,7 +44,7 @@ fn voters_clocks_certificates_and_the_disk_are_checked() {
 }
 
 #[test]
-fn nat_without_an_advertised_address_is_named() {
+fn a_host_behind_nat_is_named_until_it_advertises_and_then_serves_published_ports() {
     let site = start::<2>();
     let [a, b] = &site.hosts;
     // To the other host, the second one is 198.51.100.12.
@@ -62,6 +62,12 @@ fn nat_without_an_advertised_address_is_named() {
     b.run(&format!("echo '{line}' >> /etc/heddle/heddle.toml && heddle reload"));
     expect(b, "ok", "nat this host", "advertises 198.51.100.12");
     a.retry("heddle cluster status | grep 'alive.* 198.51.100.12'");
+
+    a.run("heddle network create web --driver overlay --subnet 10.0.9.0/24");
+    super::plug(a, "web-0", "web");
+    super::plug(b, "web-1", "web");
+    a.run("heddle service create frontend --network web --port 8080:80 --backend web-0 --backend web-1");
+    [a, b].iter().for_each(|host| super::wait_for_backends(host, 2));
 }
 
 #[test]
