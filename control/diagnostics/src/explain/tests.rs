@@ -107,7 +107,7 @@ fn packets_are_followed_to_their_end() {
             "web-2",
             "kernel DNATs 203.0.113.1:8080 to 10.0.9.2:80",
         ),
-        ("tcp 10.0.9.1 10.0.9.66:80", "web-2", "  route    to "),
+        ("tcp 10.0.9.1 10.0.9.66:80", "web-2", "_host.web in web"),
         ("icmp web-1 10.0.9.1", "web-1", "  answer   gateway replies (ip)"),
         ("udp web-1 10.0.9.255:67", "web-2", "  verdict  flood web"),
         ("tcp lan-1 192.168.10.9:22", "eth8", "lan-1 in lan"),
