@@ -94,7 +94,7 @@ impl Machine {
         command.arg(format!("--pid=/proc/{pid}/ns/pid_for_children"));
         command.arg("timeout").arg(TIMEOUT.as_secs().to_string());
         command.args(["bash", "-o", "pipefail", "-c", line]);
-        let path = search_path("/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        let path = format!("/usr/local/bin:{}", search_path("/usr/sbin:/usr/bin:/sbin:/bin"));
         command.env_clear().env("PATH", path).env("HOME", "/tmp").output().unwrap()
     }
 
