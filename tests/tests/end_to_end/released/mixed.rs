@@ -45,7 +45,11 @@ fn upgrade_in_order(release: &Release, order: [usize; 2]) {
     for upgraded in order {
         let before = hosts[0].objects().unwrap();
         let restarted = hosts[upgraded].upgrade(&heddle());
-        assert!(restarted.is_empty(), "not taken over: {restarted:?}");
+        // A release has a packet socket on a named bridge, where heddle now has a TAP as a port.
+        let bridges = release.objects.iter().filter_map(|object| object.body["bridge"].as_str());
+        let reopened =
+            |name| format!("port `{name}` (af_packet) is reopened: packets are lost meanwhile");
+        assert_eq!(restarted, Vec::from_iter(bridges.filter(|_| upgraded == 0).map(reopened)));
         speak(&mut stream);
         speak(&mut site.connect());
         through_hosts.iter_mut().chain(&mut site.connect_through_hosts()).for_each(speak);
