@@ -5,6 +5,7 @@ use std::process::Command;
 
 use dataplane::device::netns::Netns;
 use perf::lab::overlay::{self, HostKind};
+use perf::lab::traffic::ping::ping;
 use perf::lab::underlay::Underlay;
 use serde_json::Value;
 use tests::{DEVICE, Engine, Family, PATIENCE, Plan, Sites, World, eventually};
@@ -19,9 +20,11 @@ fn shell(netns: &Netns, script: &str) {
 /// Gives a container a further address, and sends five datagrams from it to the gateway.
 fn send_from_second_address(world: &World, port: &str, (network, host): (u8, u8), family: Family) {
     let (netns, address) = (world.netns(port), Plan::address_of(network, host, family));
+    let gateway = world.plan().gateway(network, family);
+    // Without a neighbour entry, the kernel would send three solicitations in place of the datagrams.
+    assert_eq!(ping(netns, gateway, 1, 56, world.cancel()).unwrap().lost(), 0);
     let flags = if address.is_ipv6() { "nodad" } else { "" };
     shell(netns, &format!("ip address replace {address} dev {DEVICE} {flags}"));
-    let gateway = world.plan().gateway(network, family);
     let socket = netns.run(|| UdpSocket::bind((address, 0))).unwrap().unwrap();
     for _ in 0..5 {
         socket.send_to(b"67", (gateway, 9)).unwrap();
