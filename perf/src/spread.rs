@@ -37,6 +37,23 @@ impl fmt::Display for Spread {
     }
 }
 
+/// The 95 % confidence interval of the median of independent values, from their order statistics. It assumes no
+/// distribution, and needs at least six values.
+pub(crate) fn median_interval(values: impl IntoIterator<Item = f64>) -> Option<(f64, f64)> {
+    let mut sorted: Vec<f64> = values.into_iter().collect();
+    sorted.sort_unstable_by(f64::total_cmp);
+    let count = sorted.len();
+    // The number of values below the median is binomial. Logarithms keep 2^-count from underflowing.
+    let (mut ln_probability, mut tail) = (count as f64 * 0.5_f64.ln(), 0.0);
+    let outside = (0..count).take_while(|&below| {
+        tail += ln_probability.exp();
+        ln_probability += ((count - below) as f64 / (below + 1) as f64).ln();
+        tail <= 0.025
+    });
+    let rank = outside.last()?;
+    Some((sorted[rank], sorted[count - 1 - rank]))
+}
+
 /// Repeated measurements, one by one.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Repeats {
@@ -66,6 +83,17 @@ mod tests {
         assert_eq!(Spread::of([9.0, 1.0, 2.0]), Some(three));
         let two = Spread { median: 2.0, low: 1.0, high: 3.0 };
         assert_eq!(Spread::of([3.0, 1.0]), Some(two));
+    }
+
+    #[test]
+    fn the_confidence_interval_has_the_ranks_of_the_sign_test() {
+        let ranks = |count: u16| median_interval((1..=count).rev().map(f64::from));
+        assert_eq!(ranks(0), None);
+        assert_eq!(ranks(5), None);
+        assert_eq!(ranks(6), Some((1.0, 6.0)));
+        assert_eq!(ranks(20), Some((6.0, 15.0)));
+        assert_eq!(ranks(100), Some((40.0, 61.0)));
+        assert_eq!(ranks(10_000), Some((4902.0, 5099.0)));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! `heddle perf`: options and output of the benchmarks, which the `perf` crate implements.
 
 use std::fmt;
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -77,6 +78,10 @@ pub(super) struct Compare {
     /// Measure briefly and once, as a smoke test: the figures are not reliable.
     #[arg(long)]
     pub(super) quick: bool,
+    /// In the tables of TCP, compare only heddle's default settings with the main baseline, in N pairs of 50 ms.
+    /// 200 pairs give a confidence interval of about 2 % on each side.
+    #[arg(long, value_name = "N", conflicts_with = "quick")]
+    pub(super) pairs: Option<NonZeroUsize>,
     #[command(flatten)]
     pub(super) output: Output,
 }
@@ -188,9 +193,12 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
 
 /// Measures heddle beside its peers, and shows what came out.
 pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
-    let Compare { tables, binary, quick, output } = arguments;
+    let Compare { tables, binary, quick, pairs, output } = arguments;
     let options = compare::Options { heddle: binary.map_or_else(own_path, Ok)?, tables, quick };
-    measure(compare::run, &options, &output)
+    let run = |options: &_, cancel: &_, document: &mut _| {
+        compare::run_pairs(options, pairs, cancel, document)
+    };
+    measure(run, &options, &output)
 }
 
 /// Measures rate limits and shows the figures; fails if one misses its target.
@@ -211,7 +219,7 @@ pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
 
 /// Runs a benchmark that a signal can cancel, and shows its report.
 fn measure<T>(
-    benchmark: fn(&compare::Options, &Cancel, &mut Document) -> Result<T, lab::Error>,
+    benchmark: impl FnOnce(&compare::Options, &Cancel, &mut Document) -> Result<T, lab::Error>,
     options: &compare::Options,
     output: &Output,
 ) -> Result<T, Failure> {

@@ -33,12 +33,11 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
     let mut subjects =
         vec![(HEDDLE, heddle.pair(0, 1, Family::V4)), (KERNEL, kernel.pair(0, 1, Family::V4))];
     subjects.extend(tunnel.as_ref().map(|tunnel| (wireguard::PROGRAM, tunnel.pair(false))));
+    subjects.retain(|(name, _)| lineup.includes(name, KERNEL));
     for work in WORKLOADS {
-        for _ in 0..lineup.effort.repeats {
-            for (name, pair) in &subjects {
-                lineup.begin(&format!("{}: {name}", work.name()));
-                work.add(pair, (name, table), (lineup.effort, lineup.cancel))?;
-            }
+        for turn in lineup.turns(subjects.len()) {
+            let (name, pair) = &subjects[turn];
+            work.add(pair, (name, table), lineup)?;
         }
     }
     table.target(ONE_STREAM.name(), THROUGHPUT, KERNEL, 0.9);

@@ -32,29 +32,31 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
          disabled. CPU seconds cover both hosts.",
     );
     let (heddle, veth, off) = (HostKind::Heddle, Variant::Default, Variant::OffloadOff);
-    let mut contestants = vec![
-        (HEDDLE, start(lineup, "ours", (heddle, veth), None)?),
-        (off.name(), start(lineup, "off", (heddle, off), None)?),
-        (Variant::Taps.name(), start(lineup, "taps", (heddle, Variant::Taps), None)?),
-        (KERNEL, start(lineup, "kernel", (HostKind::Kernel, veth), None)?),
-        (
-            HEDDLE_ENCRYPTED,
-            start(lineup, "secret", (heddle, Variant::Taps), Some(Encryption::Agreed))?,
-        ),
+    let subjects = [
+        (HEDDLE, "ours", (heddle, veth), None),
+        (off.name(), "off", (heddle, off), None),
+        (Variant::Taps.name(), "taps", (heddle, Variant::Taps), None),
+        (KERNEL, "kernel", (HostKind::Kernel, veth), None),
+        (HEDDLE_ENCRYPTED, "secret", (heddle, Variant::Taps), Some(Encryption::Agreed)),
     ];
-    let sealed = start(lineup, "sealed", (HostKind::Kernel, veth), None)?;
-    match esp::seal(&sealed) {
-        Ok(()) => contestants.push((KERNEL_ESP, sealed)),
-        Err(error) => table.lacks(KERNEL_ESP, format!("cannot configure kernel ESP: {error}")),
+    let mut contestants = Vec::new();
+    for (subject, name, kind, encryption) in subjects {
+        if lineup.includes(subject, KERNEL) {
+            contestants.push((subject, start(lineup, name, kind, encryption)?));
+        }
+    }
+    if lineup.includes(KERNEL_ESP, KERNEL) {
+        let sealed = start(lineup, "sealed", (HostKind::Kernel, veth), None)?;
+        match esp::seal(&sealed) {
+            Ok(()) => contestants.push((KERNEL_ESP, sealed)),
+            Err(error) => table.lacks(KERNEL_ESP, format!("cannot configure kernel ESP: {error}")),
+        }
     }
     for work in SocketWorkload::ALL {
-        for _ in 0..lineup.effort.repeats {
-            for (name, topology) in &contestants {
-                lineup.begin(&format!("{}: {name}", work.name()));
-                let family = if work.is_v6() { Family::V6 } else { Family::V4 };
-                let pair = topology.pair(0, 1, family);
-                work.add(&pair, (name, table), (lineup.effort, lineup.cancel))?;
-            }
+        for turn in lineup.turns(contestants.len()) {
+            let (name, topology) = &contestants[turn];
+            let family = if work.is_v6() { Family::V6 } else { Family::V4 };
+            work.add(&topology.pair(0, 1, family), (name, table), lineup)?;
         }
     }
     for (workload, ratio) in TARGETS {

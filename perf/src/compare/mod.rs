@@ -12,6 +12,7 @@ mod table;
 mod tcp;
 mod vpp;
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use indicatif::ProgressBar;
 
-use crate::document::{Better, Document, Figure, Key};
+use crate::document::{Better, Document, Figure, HEDDLE, Key};
 use crate::lab::host::Lab;
 use crate::lab::peers::{Connection, Subject, Testbed};
 use crate::lab::{Cancel, Error};
@@ -71,8 +72,22 @@ pub fn tables() -> impl Iterator<Item = &'static str> {
 /// # Errors
 /// If the lab can't be made, heddle fails, or `cancel` was set. A peer that can't be had is in the document.
 pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<(), Error> {
+    run_pairs(options, None, cancel, document)
+}
+
+/// As [`run`]. With `pairs`, the tables of TCP compare only heddle's default with their main baseline, in that many
+/// short pairs of measurements.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_pairs(
+    options: &Options,
+    pairs: Option<NonZeroUsize>,
+    cancel: &Cancel,
+    document: &mut Document,
+) -> Result<(), Error> {
     let lab = Lab::new(cancel.clone())?;
-    let lineup = Comparison::new(&lab, options)?;
+    let lineup = Comparison { pairs, ..Comparison::new(&lab, options)? };
     for (name, heading, measure) in TABLES.into_iter().filter(|(name, ..)| options.selects(name)) {
         measure(&lineup, &mut Table::new(heading, document))?;
         cancel.check()?;
@@ -150,6 +165,9 @@ fn missed_target(figure: &Figure) -> Option<String> {
 /// The table of the pipeline alone, which has no peer here.
 const PIPELINE: &str = "pipeline";
 
+/// Short, because the speed of a virtual machine changes within seconds.
+const TIME_IN_PAIRS: Duration = Duration::from_millis(50);
+
 /// The number and duration of measurements.
 #[derive(Clone, Copy, Debug)]
 struct RunLength {
@@ -213,6 +231,8 @@ struct Comparison<'a> {
     lab: &'a Lab,
     options: &'a Options,
     effort: RunLength,
+    /// See [`run_pairs`].
+    pairs: Option<NonZeroUsize>,
     cancel: &'a Cancel,
     /// For testers, and for who is measured; the same one twice where there is no other.
     cores: [usize; 2],
@@ -228,11 +248,31 @@ impl<'a> Comparison<'a> {
             lab,
             options,
             effort: if options.quick { RunLength::QUICK } else { RunLength::FULL },
+            pairs: None,
             cancel: lab.cancel(),
             cores: measure::pair(last)?,
             bar: crate::progress::spinner("{spinner} {elapsed} {msg}"),
             sites: AtomicU32::new(0),
         })
+    }
+
+    /// Whether a table of TCP with this main baseline measures a subject.
+    fn includes(&self, subject: &str, baseline: &str) -> bool {
+        self.pairs.is_none() || [HEDDLE, baseline].contains(&subject)
+    }
+
+    /// The indices of the subjects in the order of their measurements. Every second repeat is reversed, so that a
+    /// drift of the machine's speed favours none.
+    fn turns(&self, subjects: usize) -> impl Iterator<Item = usize> + use<> {
+        let repeats = self.pairs.map_or(self.effort.repeats, NonZeroUsize::get);
+        (0..repeats).flat_map(move |repeat| {
+            (0..subjects).map(move |turn| if repeat % 2 == 0 { turn } else { subjects - 1 - turn })
+        })
+    }
+
+    /// The duration of one measurement of TCP.
+    fn time(&self) -> Duration {
+        self.pairs.map_or(self.effort.time, |_| TIME_IN_PAIRS)
     }
 
     /// A name that no site has.

@@ -1,9 +1,10 @@
 //! Benchmarks with the containers' kernel sockets: TCP throughput, connection rate and UDP
 //! round-trip time, directly, through a virtual IP, and through the host's NAT.
 
+use super::Comparison;
 use super::table::{Reading, Table};
-use super::{Comparison, RunLength};
 use crate::document::{Better, Cost, PERCENTILE, Point};
+use crate::lab::Error;
 use crate::lab::cpu::{self, Meter};
 use crate::lab::peers::{
     BareVeth, BigTcpBridge, Direction, DockerBridge, HostNat, Interface, LinuxBridge, OpenVSwitch,
@@ -11,7 +12,6 @@ use crate::lab::peers::{
 };
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
-use crate::lab::{Cancel, Error};
 
 /// What heddle is to reach beside the Linux bridge.
 const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.0), ("TCP v4, 8 streams", 1.0)];
@@ -42,7 +42,7 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
         &DockerBridge,
         &OpenVSwitch(Interface::System),
     ];
-    run_interleaved(lineup, table, &peers, &SocketWorkload::ALL)?;
+    run_interleaved(lineup, table, (&peers, LinuxBridge.name()), &SocketWorkload::ALL)?;
     for (workload, ratio) in TARGETS {
         table.target(workload, THROUGHPUT, LinuxBridge.name(), ratio);
     }
@@ -62,7 +62,7 @@ pub(super) fn services(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result
         &VirtualIp::Ipvs,
     ];
     let works = [&THROUGH_NAT[..], &[SocketWorkload::RoundTrips]].concat();
-    run_interleaved(lineup, table, &peers, &works)?;
+    run_interleaved(lineup, table, (&peers, VirtualIp::Nftables.name()), &works)?;
     set_targets(table, VirtualIp::Nftables.name());
     Ok(())
 }
@@ -91,7 +91,8 @@ pub(super) fn parent(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(
     table.note("The parent is a veth with its default offloads. The container sends.");
     let [veths, taps] = [Variant::Default, Variant::Taps].map(Parent::Sockets);
     let works = [&THROUGH_NAT[..], &[SocketWorkload::RoundTrips]].concat();
-    run_interleaved(lineup, table, &[&veths, &taps, &Parent::AfXdp, &Parent::Macvlan], &works)
+    let peers: [&dyn Subject; 4] = [&veths, &taps, &Parent::AfXdp, &Parent::Macvlan];
+    run_interleaved(lineup, table, (&peers, Parent::Macvlan.name()), &works)
 }
 
 fn run_host_nat(
@@ -106,7 +107,7 @@ fn run_host_nat(
     let baseline = HostNat::Nftables(direction);
     let [veths, taps] =
         [Variant::Default, Variant::Taps].map(|one| HostNat::Heddle(one, direction));
-    run_interleaved(lineup, table, &[&veths, &taps, &baseline], &THROUGH_NAT)?;
+    run_interleaved(lineup, table, (&[&veths, &taps, &baseline], baseline.name()), &THROUGH_NAT)?;
     set_targets(table, baseline.name());
     Ok(())
 }
@@ -122,11 +123,11 @@ fn set_targets(table: &mut Table<'_>, baseline: &str) {
 fn run_interleaved(
     lineup: &Comparison<'_>,
     table: &mut Table<'_>,
-    peers: &[&dyn Subject],
+    (peers, baseline): (&[&dyn Subject], &str),
     works: &[SocketWorkload],
 ) -> Result<(), Error> {
     let mut contestants = Vec::new();
-    for peer in peers {
+    for peer in peers.iter().filter(|peer| lineup.includes(peer.name(), baseline)) {
         let connected = table.available(peer.name(), lineup.connect(*peer, "kernel"))?;
         if let Some((site, mut connection)) = connected {
             connection.rest(true)?;
@@ -134,15 +135,13 @@ fn run_interleaved(
         }
     }
     for work in works {
-        for _ in 0..lineup.effort.repeats {
-            for (name, site, connection) in &mut contestants {
-                lineup.begin(&format!("{}: {name}", work.name()));
-                connection.rest(false)?;
-                let pair = site.pair(work.is_v6());
-                let address = connection.address().unwrap_or(pair.address);
-                work.add(&Pair { address, ..pair }, (name, table), (lineup.effort, lineup.cancel))?;
-                connection.rest(true)?;
-            }
+        for turn in lineup.turns(contestants.len()) {
+            let (name, site, connection) = &mut contestants[turn];
+            connection.rest(false)?;
+            let pair = site.pair(work.is_v6());
+            let address = connection.address().unwrap_or(pair.address);
+            work.add(&Pair { address, ..pair }, (name, table), lineup)?;
+            connection.rest(true)?;
         }
     }
     Ok(())
@@ -193,13 +192,15 @@ impl SocketWorkload {
         self,
         pair: &Pair<'_>,
         (subject, table): (&str, &mut Table<'_>),
-        (effort, cancel): (RunLength, &Cancel),
+        lineup: &Comparison<'_>,
     ) -> Result<(), Error> {
+        lineup.begin(&format!("{}: {subject}", self.name()));
+        let (time, cancel) = (lineup.time(), lineup.cancel);
         let mut add = |reading| table.add(self.name(), subject, reading);
         match self {
             Self::Bulk { streams, .. } => {
                 let meter = Meter::start(None);
-                let done = tcp::bulk(pair, &Bulk::throughput(streams, effort.time), cancel)?;
+                let done = tcp::bulk(pair, &Bulk::throughput(streams, time), cancel)?;
                 let seconds = cpu::per_gigabit(meter.read().busy_seconds, done.bytes);
                 let value = done.bits_per_second() / 1e9;
                 add(Reading {
@@ -208,11 +209,11 @@ impl SocketWorkload {
                 });
             }
             Self::Connections => {
-                let made = tcp::connections(pair, effort.time, cancel)?;
+                let made = tcp::connections(pair, time, cancel)?;
                 add(Reading::new(CONNECTIONS, "/s", Better::Higher, made.per_second()));
             }
             Self::RoundTrips => {
-                let trips = udp::round_trips(pair, 64, effort.time, cancel)?;
+                let trips = udp::round_trips(pair, 64, time, cancel)?;
                 for (percentile, value) in
                     [(50.0, trips.p50_us), (99.0, trips.p99_us), (99.9, trips.p999_us)]
                 {

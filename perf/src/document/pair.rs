@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::number::{label, number, spread};
 use super::{Better, Conditions, Document, Figure, HEDDLE, Key};
-use crate::spread::Spread;
+use crate::spread::{Spread, median_interval};
 
 /// heddle's figure and a peer's of the same work; at least one of them is there.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -49,13 +49,17 @@ impl<'a> Pair<'a> {
     /// heddle's values by the peer's, one by one. `None` where one is missing or disturbed, or
     /// where they were not measured by turns.
     pub fn ratio(self) -> Option<Spread> {
+        Spread::of(self.ratios()?)
+    }
+
+    fn ratios(self) -> Option<Vec<f64>> {
         let (heddle, peer) = (self.heddle?, self.peer?);
         let by_turns = heddle.values.len() == peer.values.len();
         if !by_turns || heddle.disturbed.is_some() || peer.disturbed.is_some() {
             return None;
         }
         let ratios = heddle.values.iter().zip(&peer.values).map(|(ours, theirs)| ours / theirs);
-        Spread::of(ratios).filter(|ratio| ratio.low.is_finite() && ratio.high.is_finite())
+        ratios.map(|ratio| ratio.is_finite().then_some(ratio)).collect()
     }
 
     /// heddle's figure, or else the peer's.
@@ -67,6 +71,7 @@ impl<'a> Pair<'a> {
     pub(super) fn cells(self) -> [String; HEADINGS.len()] {
         let Some(figure) = self.any() else { return Default::default() };
         let value = |figure: Option<&Figure>| figure.map_or(String::new(), Figure::shown);
+        let interval = self.ratios().and_then(median_interval);
         let reference =
             figure.reference.as_ref().map(|other| format!("{} {}", other.subject, other.value));
         [
@@ -77,6 +82,7 @@ impl<'a> Pair<'a> {
             self.peer.map_or(String::new(), |peer| peer.key.subject.clone()),
             value(self.peer),
             self.ratio().map_or(String::new(), |ratio| format!("{ratio:.2}")),
+            interval.map_or(String::new(), |(low, high)| format!("{low:.3}-{high:.3}")),
             self.target(),
             reference.unwrap_or_default(),
             self.cpu(),
@@ -131,7 +137,7 @@ impl<'a> Pair<'a> {
 }
 
 /// What a table of pairs has in its columns.
-pub(super) const HEADINGS: [&str; 12] = [
+pub(super) const HEADINGS: [&str; 13] = [
     "workload",
     "quantity",
     "heddle",
@@ -139,6 +145,7 @@ pub(super) const HEADINGS: [&str; 12] = [
     "baseline",
     "baseline value",
     "ratio",
+    "95 % CI",
     "target",
     "reference",
     "CPU seconds",
@@ -222,6 +229,6 @@ mod tests {
         let disturbed = Figure { disturbed: Some("load".to_owned()), ..peer };
         assert_eq!(ratio(&heddle, &disturbed), None);
         let cells = Pair { heddle: Some(&heddle), peer: Some(&disturbed) }.cells();
-        assert_eq!((&*cells[5], &*cells[11]), ("disturbed", "peer: load"));
+        assert_eq!((&*cells[5], &*cells[12]), ("disturbed", "peer: load"));
     }
 }
