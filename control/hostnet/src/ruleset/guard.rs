@@ -31,24 +31,27 @@ pub(crate) fn guard(
         ("bridges".to_owned(), Set::DevicePairs(bridges.collect())),
     ];
     let accept = |condition| Rule::new([condition], Action::Accept);
-    let allowed = || {
+    let allowed = |conditions: Vec<Match>| {
         let by_device =
             [(Key::Input, "networks"), (Key::Output, "networks"), (Key::InputAndOutput, "bridges")];
         let by_device = by_device.map(|(key, set)| Rule::new([], Action::Accept).if_in(key, set));
-        [KNOWN, Match::Status(status::DNAT)].map(accept).into_iter().chain(by_device)
+        conditions.into_iter().map(accept).chain(by_device)
     };
     let version = |is_v4: &bool| Match::IsIpv4(*is_v4);
-    let forward = allowed()
+    let forward = allowed(vec![KNOWN, Match::Status(status::DNAT)])
         .chain(VIRTUAL.map(Match::InputKind).map(accept))
         .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
-    // Some of the host's own packets have an input device here, such as those of tunnels.
-    let exempt = [Match::Status(status::SNAT), Match::State(state::UNTRACKED)];
+    let exempt = vec![
+        Match::State(state::ESTABLISHED | state::RELATED | state::UNTRACKED),
+        Match::Status(status::DNAT | status::SNAT),
+        // Some of the host's own packets have an input device here, such as those of tunnels.
+        Match::FromLocal,
+    ];
     let routed = VIRTUAL.into_iter().flat_map(|kind| {
         let conditions = move |is_v4| [Match::InputKind(kind), version(is_v4), Match::ToUnicast];
-        let drop = move |is_v4| Rule::new(conditions(is_v4), Action::Drop).unless(Match::FromLocal);
-        versions.iter().map(drop)
+        versions.iter().map(move |is_v4| Rule::new(conditions(is_v4), Action::Drop))
     });
-    let postrouting = allowed().chain(exempt.map(accept)).chain(routed);
+    let postrouting = allowed(exempt).chain(routed);
     let chain = |name, hook, priority, rules| Chain {
         name,
         kind: ChainKind::Filter,

@@ -83,6 +83,10 @@ pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
         sets.add_subnets("masqueraded", (networks, is_v4), translates).map(|set| (is_v4, set))
     });
     let translated: Vec<_> = translated.into_iter().flatten().collect();
+    // No later rule translates a connection from outside into a network.
+    let inbound = Rule::new([], Action::Accept).if_in(Key::Output, DEVICES);
+    let inbound = inbound.unless_in(Key::Input, DEVICES).unless(Match::Input(setup.device.clone()));
+    postrouting.insert(0, inbound.unless(Match::FromLocal));
     postrouting.extend(snat_of_link(setup));
     postrouting.extend(egress(setup, networks, &translated));
     // `route_localnet` would let endpoints reach the host's servers at 127.0.0.1.
@@ -127,6 +131,8 @@ fn forward(
         .extend(internal.map(|subnet| {
             Rule::new([input(), Match::Source(prefix(subnet.prefix))], Action::Drop)
         }));
+    // A rule with `ct status` never matches an invalid or untracked packet, so this is no exception in the drop rules.
+    rules.push(Rule::new([Match::Status(status::DNAT)], Action::Accept));
     // NAT does not apply to these, so they would leave with a private address.
     let invalid = || Match::State(state::INVALID);
     rules.push(Rule::new([input(), invalid()], Action::Drop));
@@ -159,8 +165,7 @@ fn forward(
             )
         }));
     }
-    let inward = [drop().if_in(Key::Output, DEVICES), Rule::new([output()], Action::Drop)];
-    rules.extend(inward.map(|rule| rule.unless(Match::Status(status::DNAT))));
+    rules.extend([drop().if_in(Key::Output, DEVICES), Rule::new([output()], Action::Drop)]);
     rules
 }
 

@@ -1,12 +1,47 @@
 //! The host as a member of its networks, and the isolation of those networks.
 
+use std::net::UdpSocket;
+
+use rustix::net::{AddressFamily, SocketType, ipproto};
 use serde_json::{Value, json};
-use tests::{Family, Plan, greeter};
+use tests::{Family, PATIENCE, Plan, greeter};
 
 use super::probe::Source::{Address, Host};
 use super::probe::Transport::{Tcp, Udp};
 use super::probe::probe;
 use super::site::{HOST, LOOPBACK, OUTSIDE, PORT, Site, address, compare, gateway, plan};
+
+#[test]
+fn invalid_and_untracked_packets_from_outside_do_not_enter_a_network() {
+    const FIN: u8 = 1;
+    const SYN: u8 = 2;
+    compare(|site| {
+        site.nft(
+            "table inet own { chain raw { type filter hook prerouting priority raw; \
+             tcp dport 23 notrack; }; }",
+        );
+        let open = |namespace| {
+            let open =
+                || rustix::net::socket(AddressFamily::INET, SocketType::RAW, Some(ipproto::TCP));
+            UdpSocket::from(site.netns(namespace).run(open).unwrap().unwrap())
+        };
+        let [outside, host, container] = ["outside", "host", "a"].map(open);
+        let send = |from: &UdpSocket, port: u8, flags: u8| {
+            let mut segment = [0; 20];
+            (segment[1], segment[3], segment[12], segment[13]) = (99, port, 0x50, flags);
+            from.send_to(&segment, (address(1, 2)[0], 0)).unwrap();
+        };
+        // Both neighbours are resolved after this, so the host forwards a packet before its sender continues.
+        site.check(&[probe("a", OUTSIDE, PORT).by(Udp).reaches("outside", Address(HOST))]);
+        send(&outside, 22, FIN);
+        send(&outside, 23, SYN);
+        send(&host, 24, FIN);
+        let mut packet = [0; 40];
+        container.set_read_timeout(Some(PATIENCE)).unwrap();
+        container.recv(&mut packet).unwrap();
+        assert_eq!(packet[23], 24, "the first segment is the host's");
+    });
+}
 
 #[test]
 fn the_host_is_a_member_of_each_network_and_networks_are_isolated() {
