@@ -68,14 +68,14 @@ INLINE int admit(struct flow *flow, const struct backlog *backlog, const struct 
 }
 
 /* The slot of the packet's flow, or MISS. A flow for any ports has zeroes in their place. */
-INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const struct tunnel_key *tunnel)
+INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const struct tunnel_key *tunnel, u64 now)
 {
     struct packet packet = {.key.device = device};
     if (tunnel) {
         __builtin_memcpy(packet.key.peer, tunnel->remote, 16);
         packet.key.vni = tunnel->vni | TUNNELLED;
     }
-    if (coarse_nanoseconds() > table->lease_ns || !parse(skb, &packet))
+    if (now > table->lease_ns || !parse(skb, &packet))
         return MISS;
     int is_from_container = !tunnel && !(device & ON_HOST);
     if (is_from_container && !is_checksum_in_place(skb, &packet))
@@ -118,9 +118,10 @@ INLINE int filter(struct skb *skb, u32 device)
         return 0;
     if (verdict->device & PARENT)
         *bypassed(flows, verdict->device) = verdict->device;
-    u32 slot = device & PARENT && *bypassed(flows, device) == device ? MISS : classify(skb, flows, device, 0);
+    u64 now = coarse_nanoseconds();
+    u32 slot = device & PARENT && *bypassed(flows, device) == device ? MISS : classify(skb, flows, device, 0, now);
     verdict->device = device, verdict->slot = slot;
-    verdict->stamp = ((coarse_nanoseconds() - ADDRESS_BITS) & ~(u64)ADDRESS_BITS) | address_bits(skb);
+    verdict->stamp = ((now - ADDRESS_BITS) & ~(u64)ADDRESS_BITS) | address_bits(skb);
     return slot == MISS ? -1 : 0;
 }
 
@@ -131,10 +132,10 @@ INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device)
     if (!verdict)
         return MISS;
     struct verdict copy = *verdict;
-    int is_current = copy.device == device && (copy.stamp & ADDRESS_BITS) == address_bits(skb) &&
-                     coarse_nanoseconds() - copy.stamp < VERDICT_LIFETIME_NS;
+    u64 now = coarse_nanoseconds();
+    int is_current = copy.device == device && (copy.stamp & ADDRESS_BITS) == address_bits(skb) && now - copy.stamp < VERDICT_LIFETIME_NS;
     verdict->device = 0;
-    return is_current ? copy.slot : classify(skb, flows, device, 0);
+    return is_current ? copy.slot : classify(skb, flows, device, 0, now);
 }
 
 /* The socket filter of a veth's near end. */
@@ -200,7 +201,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
     u32 difference = 0;
     for (int word = 0; word < 4; word++)
         difference |= key.local[word] ^ flows->underlay.address[word];
-    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key);
+    u32 slot = difference ? MISS : classify(skb, flows, skb->ifindex & ~PARENT, &key, coarse_nanoseconds());
     if (slot == MISS)
         return restore_outer(skb, &flows->underlay, &key) ? TC_DROP : redirect(flows->underlay.tap, 0);
     const struct flow *flow = flow_at(flows, slot);
@@ -211,7 +212,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
 SECTION("classifier") int heddle_host(struct skb *skb)
 {
     struct table *flows = only(&table);
-    u32 slot = flows ? classify(skb, flows, (skb->ifindex & ~PARENT) | ON_HOST, 0) : MISS;
+    u32 slot = flows ? classify(skb, flows, (skb->ifindex & ~PARENT) | ON_HOST, 0, coarse_nanoseconds()) : MISS;
     if (slot == MISS)
         return TC_NEXT;
     const struct flow *flow = flow_at(flows, slot);

@@ -55,8 +55,9 @@ INLINE int parse(struct skb *skb, struct packet *packet)
 {
     struct frame frame = {};
     u32 length = skb->len, ip_length, headers, jumbo = 0, offset_and_flags, option;
+    /* A GSO packet has its payload in other pages, which are slower to read than its headers. */
+    u64 loaded = skb->protocol == ETHERTYPE_V4 && length > ETHERNET + sizeof frame.v4 ? ETHERNET + sizeof frame.v4 : length;
     /* Keeps the verifier from losing the bounds in a copy. */
-    u64 loaded = length;
     asm volatile("" : "+r"(loaded));
     if (loaded > sizeof frame - 2)
         loaded = sizeof frame - 2;
