@@ -1,7 +1,7 @@
 //! Docker Engine killed in the middle of whatever it asks of heddle: with the next one everything is there once, or never.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use dataplane::device::netlink::Netlink;
 use perf::lab::overlay::{HostKind, Plan};
@@ -25,6 +25,13 @@ const RUN: &Step = &[
     "run --detach --name server --network app --ip 10.67.0.67 --publish 8080:80 busybox sleep 3600",
 ];
 const END: &Step = &["rm --force server"];
+
+const MOMENTS: [Moment; 3] = [Moment::After, Moment::During, Moment::Before];
+
+/// How many of the moments each call gets. The short form of `tests/run` gives it one.
+fn rounds() -> usize {
+    if std::env::var_os("HEDDLE_FEW_SEEDS").is_some() { 1 } else { MOMENTS.len() }
+}
 
 /// Does a step as far as the engine lives.
 fn take(engine: &Engine, step: &Step) {
@@ -68,8 +75,9 @@ fn survive(sites: &Sites, engine: &mut Engine, step: &Step, back: &Step) -> usiz
     assert_ne!(before, after);
     take(engine, back);
     let mut killed = 0;
-    for moment in [Moment::Before, Moment::During, Moment::After] {
+    for first in 0..rounds() {
         for calls in 0.. {
+            let moment = MOMENTS[(first + calls) % MOMENTS.len()];
             engine.doom(calls, moment);
             take(engine, step);
             let is_spared = engine.calls().spare();
@@ -96,6 +104,7 @@ fn expect(sites: &Sites, expected: &BTreeSet<String>, case: &str) {
     let deadline = Instant::now() + PATIENCE;
     while is_so().is_none() {
         assert!(Instant::now() < deadline, "{case}: {:#?}, not {expected:#?}", holdings(sites));
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
 

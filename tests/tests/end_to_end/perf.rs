@@ -210,6 +210,16 @@ fn everything_that_is_there_is_compared_and_written_down() {
 }
 
 #[test]
+fn pairs_compare_only_with_the_main_baseline() {
+    let _turn = Turn::take();
+    let report = document(&["compare", "egress", "--pairs", "6", "--json"]);
+    let subjects: Vec<_> = report.figures.iter().map(|figure| &*figure.key.subject).collect();
+    assert_eq!(subjects, [HEDDLE, "Linux bridge, nftables"].repeat(3), "{report}");
+    assert!(report.figures.iter().all(|figure| figure.values.len() == 6), "{report}");
+    assert!(report.to_string().contains("95 % CI"), "{report}");
+}
+
+#[test]
 fn limits_are_measured_and_shown_with_their_targets() {
     let _turn = Turn::take();
     let report = document(&["limits", "--quick", "--json"]);
