@@ -306,7 +306,8 @@ fn show_service(f: &mut fmt::Formatter<'_>, service: &crate::Service) -> fmt::Re
         None => port.to_string(),
     };
     let ports: Vec<_> = spec.ports.iter().map(port).collect();
-    let (ports, backends) = (joined(&ports), counted(spec.backends.len(), "backend"));
+    let ports = if ports.is_empty() { "no ports".to_owned() } else { joined(&ports) };
+    let backends = counted(spec.backends.len(), "backend");
     let (vips, automatic) =
         (joined(&service.vips), if spec.is_allocated() { " (automatic)" } else { "" });
     let place = match spec.mode {

@@ -233,7 +233,8 @@ fn target(
 ) -> Option<Target> {
     let protocol = if rule.check == Check::Udp { protocol::UDP } else { protocol::TCP };
     let ports = &service.spec.ports;
-    let port = ports.iter().find(|port| port.protocol == protocol).or_else(|| ports.first())?.port;
+    let listener = ports.iter().find(|port| port.protocol == protocol).or_else(|| ports.first());
+    let port = listener.map(|listener| listener.port).or(rule.port)?;
     let network = model.networks.get(&service.spec.network)?;
     let mut at = [true, false].into_iter().filter_map(|v4| {
         let (mut at, resident) = model.backend(service.segment, backend, (v4, port))?;

@@ -316,7 +316,7 @@ fn the_time_until_a_first_packet_gets_through_is_measured() {
 }
 
 /// What a name stands for in a container, as a server says.
-fn resolve(sites: &Sites, member: usize, server: &str, words: &str) -> BTreeSet<String> {
+pub(super) fn resolve(sites: &Sites, member: usize, server: &str, words: &str) -> BTreeSet<String> {
     let mut dig = Command::new("dig");
     dig.args([&format!("@{server}"), "+short", "+tries=1", "+time=5"]).args(words.split(' '));
     let output = sites.container(member).netns().run(|| dig.output()).unwrap().unwrap();

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tests::greeter::{connect, greeted, serve, speak};
 use tests::{End, PATIENCE, Sites, eventually};
 
-use super::cluster::{bare, gather, plug, refusal, run, state, wait_for_network};
+use super::cluster::{bare, gather, plug, refusal, resolve, run, state, wait_for_network};
 
 const ELECTION: Duration = Duration::from_secs(60);
 
@@ -159,4 +159,33 @@ fn a_network_is_updated_on_every_host() {
     let fixed =
         refusal(&cluster.sites, 0, &["network", "update", "app", "--subnet", "10.67.0.0/24"]);
     assert!(fixed.contains("cannot be modified"), "{fixed}");
+}
+
+#[test]
+fn a_round_robin_service_without_ports_resolves_on_every_host() {
+    let cluster = Cluster::start();
+    let create = "service create names --network app --mode dnsrr --backend app-0 --backend app-1";
+    cluster.run(0, create);
+    let address = |host: usize| {
+        let endpoint = cluster.inspect(host, "endpoint", &format!("app-{host}"));
+        endpoint["address"][0].as_str().unwrap().split_once('/').unwrap().0.to_owned()
+    };
+    let wait_for_names = |expected: &[String]| {
+        for host in 0..3 {
+            eventually("the name resolves to the backends", PATIENCE, || {
+                let found = resolve(&cluster.sites, host, "127.0.0.11", "names");
+                (found == expected.iter().cloned().collect()).then_some(())
+            });
+        }
+    };
+    wait_for_names(&[address(0), address(1)]);
+    assert_eq!(cluster.inspect(2, "service", "names")["host"], "*");
+    let table = cluster.run(2, "show services");
+    let rows: Vec<_> = table.lines().filter(|line| line.contains("names")).collect();
+    assert!(rows.len() == 2 && rows[0].contains(&format!(" {} ", address(0))), "{table}");
+
+    // No backend listens on that port.
+    cluster.run(2, "service update names --health tcp,port=81,interval=100ms");
+    serve(cluster.sites.container(1).netns(), 81, 1);
+    wait_for_names(&[address(1)]);
 }

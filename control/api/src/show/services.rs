@@ -18,6 +18,9 @@ use super::table::{Align, Table, or_dash};
 
 /// The most ports of a range that are checked for a local program.
 const MAX_CHECKED_PORTS: usize = 128;
+/// Gives a service without ports its rows.
+const NO_PORT: service::Listener =
+    service::Listener { port: 0, protocol: 0, published: None, count: 1 };
 
 /// The body of `/v1/services`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -53,7 +56,7 @@ pub struct Listener {
     /// The local program that already listens on the published port and keeps it.
     #[serde(default)]
     pub taken_by: Option<String>,
-    /// `tcp` or `udp`.
+    /// `tcp`, `udp` or `sctp`; `any` for a service without ports, whose backends have the port 0.
     pub protocol: String,
     /// The configured backends and the removed ones that drain, except those of the other IP version.
     pub backends: Vec<Backend>,
@@ -203,6 +206,7 @@ impl Listener {
     pub fn with_range(&self, first: SocketAddr) -> String {
         match self.port_count {
             Some(_) => format!("{first}-{}", self.last_port(first)),
+            None if first.port() == NO_PORT.port => first.ip().to_string(),
             None => first.to_string(),
         }
     }
@@ -265,10 +269,12 @@ impl ViewBuilder<'_> {
                 port_count: Some(port.count).filter(|count| *count > 1),
                 published: published.map(|published| published.mode().to_owned()),
                 taken_by: published.and_then(|_| self.program_at(port)),
-                protocol: protocol_name(port.protocol).to_owned(),
+                protocol: if *port == NO_PORT { "any" } else { protocol_name(port.protocol) }
+                    .to_owned(),
                 backends: self.backends(service, port, v4, published),
             };
-        let listeners = service.ports.iter().flat_map(|port| {
+        let ports = if service.ports.is_empty() { &[NO_PORT] } else { &service.ports[..] };
+        let listeners = ports.iter().flat_map(|port| {
             let inside = places.iter().map(|&(v4, vip)| {
                 let address = vip.map(|vip| SocketAddr::new(vip, port.port));
                 listener(port, (v4, address), None)

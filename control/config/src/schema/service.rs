@@ -25,8 +25,11 @@ pub const SERVICE: Schema = Schema::new(
              networks.",
         )
         .or("[]"),
-        Key::new("ports", Shape::Tables(&SERVICE_PORT), "Ports of the service, at least one.")
-            .needed(),
+        Key::new(
+            "ports",
+            Shape::Tables(&SERVICE_PORT),
+            "Ports of the service: at least one, unless the mode is dnsrr.",
+        ),
         Key::new("backends", Shape::Tables(&BACKEND), "Backends of the service, at most 1000.")
             .or("[]"),
         Key::new("drain", TIME, "How long a draining backend keeps its connections.").or("\"30s\""),

@@ -45,7 +45,7 @@ pub struct Service {
     /// The requested virtual IP addresses; if empty, heddle allocates them.
     #[serde(rename = "vip", skip_serializing_if = "Vec::is_empty")]
     pub vips: Vec<IpAddr>,
-    /// The ports that it listens on.
+    /// The ports that it listens on. With DNS round robin there may be none.
     #[serde(serialize_with = "listeners")]
     pub ports: Vec<Listener>,
     /// The backends that serve its connections.
@@ -155,7 +155,7 @@ impl Service {
             Listener::expand,
             Listener::read,
         );
-        if ports.is_empty() && fields.problems() == before {
+        if ports.is_empty() && mode == Mode::Vip && fields.problems() == before {
             fields.missing("ports", "the service's ports, such as [{ target = 80 }]");
         }
         let backends = fields.tables("backends", &schema::BACKEND, Backend::read);
@@ -168,6 +168,10 @@ impl Service {
         let drain = fields.optional("drain", interval).unwrap_or(Interval::from_secs(30));
         let health = fields.table("health", &schema::HEALTH);
         let health = health.and_then(|mut fields| Health::read(&mut fields));
+        let lacks_port = ports.is_empty() && health.as_ref().is_some_and(|own| own.port.is_none());
+        if lacks_port && fields.problems() == before {
+            fields.missing("ports", "a port to check, here or as `port` in `health`");
+        }
         let sharing = BalancingPolicy::read(&mut fields);
         let sound = fields.problems() == before;
         let vips = vips.into_iter().map(|(_, vip)| vip).collect();
@@ -190,6 +194,7 @@ impl Service {
     /// Whether it only publishes ports of one container, as a runtime's `-p` does. There is nothing to balance then.
     pub fn is_container_port(&self) -> bool {
         self.mode == Mode::Dnsrr
+            && self.is_published()
             && self.backends.len() == 1
             && self.health.is_none()
             && self.sharing == BalancingPolicy::default()

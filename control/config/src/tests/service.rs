@@ -83,6 +83,19 @@ fn what_a_service_needs_is_missed() {
 }
 
 #[test]
+fn a_round_robin_service_needs_a_port_only_for_its_health_check() {
+    let text = |more: &str| {
+        service(&format!("mode = \"dnsrr\"\nbackends = [{{ endpoint = \"b\" }}]\n{more}"))
+    };
+    for more in ["", "ports = []", "health = { check = \"tcp\", port = 81 }"] {
+        let service = parse(&text(more)).unwrap().services.remove(0);
+        assert!(service.ports.is_empty() && !service.is_container_port());
+        assert_eq!(Service::from_stored(service.to_json()).unwrap(), service);
+    }
+    refused(&text("health = { check = \"tcp\" }"), 5, 1, "service[0].ports", Kind::MissingKey);
+}
+
+#[test]
 fn a_service_needs_no_address_of_its_own() {
     let parsed = |more: &str| parse(&service(&format!("{PORTS}\n{more}"))).unwrap();
     assert!(parsed("").services[0].is_allocated());

@@ -26,7 +26,7 @@ impl Daemon {
         let is_for_cluster = service.origin == Origin::Api
             && self.has_catalog()
             && self.shared(&service.spec.network).is_some()
-            && !service.ports.iter().all(is_local)
+            && (service.ports.is_empty() || !service.ports.iter().all(is_local))
             && !self.cluster.catalog.services.contains_key(name);
         let body = self.stored.get(&(Kind::Service, name.to_owned())).filter(|_| is_for_cluster)?;
         let service = definition(&service.spec, body.body());
