@@ -74,6 +74,8 @@ pub(crate) struct Cluster {
     pub(crate) swarm_address: Option<IpAddr>,
     /// The hosts that are in their grace period, with its cause and start.
     unreachable: BTreeMap<HostId, (Silence, Instant)>,
+    /// Since when hosts are suspect. One that was never alive is not: only UDP may be blocked.
+    suspected: BTreeMap<HostId, Instant>,
     /// The peers that are there because they belong to the cluster, as they were taken up.
     peers: BTreeMap<String, Value>,
     /// Those that did not fit.
@@ -118,6 +120,7 @@ impl Cluster {
             cache: RecordCache::default(),
             swarm_address: None,
             unreachable: BTreeMap::new(),
+            suspected: BTreeMap::new(),
             known,
             peers,
             missing,
@@ -348,6 +351,7 @@ impl Daemon {
 
     /// Has the endpoints and services of other hosts that these have said otherwise, and those for which that makes room.
     fn follow_said(&mut self) {
+        self.avoid_unreachable(Instant::now());
         if std::mem::take(&mut self.cluster.are_networks_others) {
             self.heed_anew(self.cluster.said.keys().copied().collect());
             self.cluster.services.unsettle();
@@ -365,10 +369,6 @@ impl Daemon {
 
     fn follow_unheeded(&mut self) {
         let named = std::mem::take(&mut self.cluster.unheeded);
-        if named.iter().any(|(host, _)| self.is_unreachable(*host)) {
-            // Such an endpoint must be avoided from the moment that it is a backend.
-            self.cluster.services.unsettle();
-        }
         self.follow_endpoints(named);
         self.follow_services();
     }

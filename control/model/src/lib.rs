@@ -12,6 +12,7 @@
 //! |---|---|
 //! | `network`, `endpoint`, `overlay`, `service`, `uplink`, `origin` | the objects of a [`Model`] |
 //! | `address_index`, `service_index` | lookups between services and their backends |
+//! | `avoidance` | peers whose backends get no new connections |
 //! | `diff` | the [`Change`]s between two models |
 //! | `desired` | the file's objects merged with those created at run time |
 //! | `ids`, `id_table` | allocation of port and segment IDs, and their form in a hot restart |
@@ -22,6 +23,7 @@
 #![forbid(unsafe_code)]
 
 mod address_index;
+mod avoidance;
 pub mod check;
 mod desired;
 pub mod device_location;
@@ -50,6 +52,7 @@ use config::{OUTSIDE, Outside, Routing, Routings};
 use dataplane::ids::{PortId, SegmentId};
 
 pub use address_index::{AddressIndex, EndpointRef};
+pub use avoidance::Avoidance;
 pub use desired::{Desired, Skipped, Stored};
 pub use diff::Change;
 pub use endpoint::Endpoint;
@@ -93,6 +96,8 @@ pub struct Model {
     backings: Map<(SegmentId, BackendTarget, String), ()>,
     /// By network, unless it has the defaults.
     routings: Arc<Routings>,
+    /// By the name of the peer.
+    avoided: Arc<BTreeMap<String, Avoidance>>,
 }
 
 impl Model {

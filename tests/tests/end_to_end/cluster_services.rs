@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;
+use std::process::Command;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -81,6 +82,16 @@ impl Cluster {
         });
     }
 
+    /// Isolated ports of the bridge between the hosts do not reach each other.
+    fn isolate(&self, hosts: &[usize], state: &str) {
+        let middle = self.sites.topology().wire().middle().unwrap();
+        for host in hosts {
+            let mut command = Command::new("bridge");
+            command.args(["link", "set", "dev", &format!("PORT{host}"), "isolated", state]);
+            assert!(middle.netns().run(|| command.status()).unwrap().unwrap().success());
+        }
+    }
+
     fn wait_for_state(&self, host: usize, of: usize, expected: &str) {
         eventually(expected, PATIENCE, || (state(&self.sites, host, of) == expected).then_some(()));
     }
@@ -122,7 +133,52 @@ fn a_service_outlives_the_host_that_created_it() {
 
 #[test]
 fn connections_survive_a_host_that_is_unreachable_for_six_seconds() {
+    survive_a_short_fault(&Cluster::start());
+}
+
+#[test]
+#[ignore = "the same with a service of the cluster runs by default"]
+fn connections_of_a_service_in_a_file_survive_that_too() {
+    let mut cluster = Cluster::start();
+    let vip = cluster.inspect(0, "service", "web")["vip"].clone();
+    let subnets = cluster.inspect(0, "network", "app")["subnets"].clone();
+    cluster.run(0, "service rm web");
+    let tables = format!(
+        "[[network]]\nname = 'app'\ndriver = 'overlay'\nsubnets = {subnets}\n\
+         [[service]]\nname = 'file'\nnetwork = 'app'\nvip = {vip}\nports = ['8080:80']\n\
+         backends = [{{ endpoint = 'app-0' }}, {{ endpoint = 'app-1' }}, {{ endpoint = 'app-2' }}]"
+    );
+    cluster.sites.reconfigure(0, |text| format!("{}\n{tables}", bare(&text)));
+    (0..3).for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
+    assert_eq!(cluster.inspect(2, "service", "file")["host"], "host-1");
+    survive_a_short_fault(&cluster);
+}
+
+#[test]
+#[ignore = "it waits for probes to time out"]
+fn hosts_avoid_backends_that_only_others_reach() {
     let cluster = Cluster::start();
+    let to_last = || cluster.connect(1).filter(|(_, backend)| *backend == 2);
+    let (mut stream, _) = eventually("a connection over the path", PATIENCE, to_last);
+    cluster.wait_for_state(1, 2, "alive");
+    cluster.wait_for_state(2, 1, "alive");
+
+    cluster.isolate(&[1, 2], "on");
+    for (host, backends) in [(1, [0, 1]), (2, [0, 2])] {
+        eventually("a backend has no weight", PATIENCE, || {
+            cluster.run(host, "show services --json").contains("\"weight\": 0").then_some(())
+        });
+        assert_eq!(cluster.backends(host), Some(backends.into()));
+        assert_eq!(state(&cluster.sites, host, 3 - host), "suspect");
+    }
+    cluster.wait_for_backends(0, &[0, 1, 2]);
+
+    cluster.isolate(&[1, 2], "off");
+    speak(&mut stream);
+    [1, 2].into_iter().for_each(|host| cluster.wait_for_backends(host, &[0, 1, 2]));
+}
+
+fn survive_a_short_fault(cluster: &Cluster) {
     let to_last = || cluster.connect(0).filter(|(_, backend)| *backend == 2);
     let (mut to_last, _) = eventually("a connection to the last host", PATIENCE, to_last);
     let from_last = || cluster.connect(2).filter(|(_, backend)| *backend == 0);

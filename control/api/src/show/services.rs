@@ -69,7 +69,7 @@ pub struct Backend {
     pub backend: String,
     /// The backend's address; null while it is unresolved.
     pub address: Option<SocketAddr>,
-    /// The relative weight; zero means no new connections.
+    /// The relative weight; zero means no new connections. It is zero on a host that is unreachable.
     pub weight: u16,
     /// `active`, `draining`, `drained`, `down`, or `missing` if no endpoint has its name.
     pub state: String,
@@ -309,9 +309,9 @@ impl ViewBuilder<'_> {
         published: Option<Published>,
     ) -> Vec<Backend> {
         let segment = service.segment;
-        let all = service.backends().zip(&service.standings);
-        let backend = |((backend, share), standing): (
-            (&service::Backend, BackendEligibility),
+        let all = self.model.weighted_backends(service).zip(&service.standings);
+        let backend = |((backend, share, weight), standing): (
+            (&service::Backend, BackendEligibility, u16),
             &BackendStatus,
         )| {
             let resident = self.model.backend(segment, &backend.place, (v4, port.port));
@@ -328,7 +328,7 @@ impl ViewBuilder<'_> {
             Some(Backend {
                 backend: backend.place.to_string(),
                 address: at,
-                weight: backend.weight,
+                weight,
                 state: if share == BackendEligibility::Rest {
                     "drained"
                 } else if at.is_none() && backend.state == service::State::Active {
@@ -346,7 +346,7 @@ impl ViewBuilder<'_> {
             let state = service::State::Draining;
             let spec = service::Backend { place: place.clone(), weight: 0, state };
             let status = BackendStatus { drains_since: Some(*since), ..BackendStatus::default() };
-            let row = backend(((&spec, BackendEligibility::Old), &status));
+            let row = backend(((&spec, BackendEligibility::Old, 0), &status));
             row.filter(|row| row.address.is_some())
         });
         all.filter_map(backend).chain(removed).collect()

@@ -153,6 +153,21 @@ impl MessageHeader {
         let (sequence, incarnation) = (U64::ZERO, incarnation.into());
         Self { from, sequence, incarnation, to, opinion, kind: HELLO, probe: 0, other: to }
     }
+
+    /// A direct probe, before it is sent.
+    pub(super) fn ping(from: GossipId, incarnation: u16, to: GossipId) -> Self {
+        Self { kind: PING, ..Self::hello(from, incarnation, to) }
+    }
+
+    /// Whether it is the reply to a direct probe.
+    pub(super) fn is_ack(&self) -> bool {
+        self.kind == ACK
+    }
+
+    /// The host that it asks its receiver to probe, if it does.
+    pub(super) fn indirect_target(&self) -> Option<HostId> {
+        (self.kind == PING_REQ).then(|| self.other.host())
+    }
 }
 
 /// Takes a message apart.

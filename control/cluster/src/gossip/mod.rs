@@ -14,12 +14,15 @@
 //! - A host discounts time during which it was not running itself.
 //! - Every message carries the sender's view of the receiver, which can refute it at once.
 //!
+//! A host that answers only indirect probes stays suspect here, and alive for the others: see [`direct`].
+//!
 //! The timing assumes round trips below 100 ms. Above [`PROBE_INTERVAL`], no host is declared dead because
 //! of the delay, but hosts are suspected intermittently and traffic increases.
 //!
 //! Replayed messages are ignored: each names the boot epochs of sender and receiver and has a
 //! sequence number. Dead hosts are never forgotten.
 
+mod direct;
 mod message;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +40,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::HostId;
 use crate::raft::types::Random;
+use direct::PathChecks;
 use message::{GossipCodec, GossipId, MemberState, MessageHeader, Update};
 
 /// The interval between probes.
@@ -144,6 +148,7 @@ struct Effects {
     is_news: bool,
     /// How often this host has said that it is not dead.
     incarnation: u16,
+    paths: PathChecks,
 }
 
 impl Runtime<GossipId> for Effects {
@@ -154,6 +159,7 @@ impl Runtime<GossipId> for Effects {
     fn send_to(&mut self, to: GossipId, message: &[u8]) {
         if let Ok((head, _)) = MessageHeader::ref_from_prefix(message) {
             self.incarnation = head.incarnation.get();
+            head.indirect_target().into_iter().for_each(|host| self.paths.start(host, self.now));
         }
         self.sent.push((to.host(), message.to_vec()));
     }
@@ -214,6 +220,7 @@ impl Detector {
             self.introduce(head.from, head.to);
         } else {
             sender.take(head)?;
+            self.effects.is_news |= head.is_ack() && self.effects.paths.stop(head.from.host());
             let is_dead = sender.liveness == Liveness::Dead && sender.name == head.from;
             let opinion = head.opinion.of(own).map_err(|_| MessageRejection::Nonsense)?;
             let is_doubted = opinion.state() != State::Alive;
@@ -241,7 +248,8 @@ impl Detector {
     /// When [`pass`](Self::pass) is to be called.
     pub(crate) fn due(&self) -> Duration {
         let first = self.effects.timers.first_key_value().map(|((due, _), _)| *due);
-        self.missed + first.map_or(self.greeting, |first| first.min(self.greeting))
+        self.missed
+            + first.into_iter().chain(self.effects.paths.due()).fold(self.greeting, Ord::min)
     }
 
     /// Does what is due.
@@ -251,6 +259,7 @@ impl Detector {
             // What it says is that it was late, or about whom nobody cares any more.
             let _ = self.foca.handle_timer(timer, &mut self.effects);
         }
+        self.check_paths();
         self.settle();
         if self.greeting <= self.effects.now {
             self.greeting = self.effects.now + HELLO_INTERVAL;
@@ -317,6 +326,20 @@ impl Detector {
         }
     }
 
+    /// Sends the direct probes that are due.
+    fn check_paths(&mut self) {
+        let Self { foca, hosts, effects, .. } = self;
+        while let Some(id) = effects.paths.next_probe(effects.now) {
+            let Some(host) = hosts.get(&id).filter(|host| host.liveness != Liveness::Dead) else {
+                effects.paths.stop(id);
+                continue;
+            };
+            let head = MessageHeader::ping(*foca.identity(), effects.incarnation, host.name);
+            effects.sent.push((id, head.as_bytes().to_vec()));
+            effects.is_news |= host.liveness == Liveness::Alive && effects.paths.is_broken(id);
+        }
+    }
+
     /// Ends whatever was done.
     fn settle(&mut self) {
         // Only this begins to probe when there is somebody, and ends it.
@@ -329,14 +352,18 @@ impl Detector {
     /// Notes what has become of the others. Who was never heard stays suspect: perhaps something lets no datagrams through
     /// between them, and all else.
     fn look_around(&mut self) {
-        let Self { foca, hosts, changes, .. } = self;
+        let Self { foca, hosts, changes, effects, .. } = self;
         for member in foca.iter_membership_state() {
             let name = *member.id();
             let Some(host) = hosts.get_mut(&name.host()) else { continue };
             let has_restarted = host.name != name && host.name.start != 0;
             host.name = name;
             host.opinion = MemberState::new(member.state(), member.incarnation());
+            if has_restarted || member.state() == State::Down {
+                effects.paths.stop(name.host());
+            }
             let liveness = match member.state() {
+                State::Alive if effects.paths.is_broken(name.host()) => Liveness::Suspect,
                 State::Alive => Liveness::Alive,
                 State::Suspect => Liveness::Suspect,
                 State::Down => Liveness::Dead,

@@ -29,6 +29,8 @@ struct World {
     loss: u32,
     /// Between these hosts and the others, nothing passes.
     island: BTreeSet<HostId>,
+    /// Nothing passes from the first of these hosts to the second.
+    broken: Option<(HostId, HostId)>,
     /// When, who, and of whom.
     noticed: Vec<(Duration, HostId, Change)>,
     sent: u64,
@@ -50,9 +52,10 @@ enum Event {
 impl World {
     /// As many hosts, who know each other.
     fn new(number: u64, loss: u32) -> Self {
-        let (events, island, noticed) = Default::default();
+        let (events, island, broken, noticed) = Default::default();
         let (now, hosts) = (Duration::ZERO, BTreeMap::new());
-        let mut world = Self { now, hosts, events, serial: 0, loss, island, noticed, sent: 0 };
+        let mut world =
+            Self { now, hosts, events, serial: 0, loss, island, broken, noticed, sent: 0 };
         let ids: BTreeSet<_> = (1..=number).map(HostId).collect();
         for &id in &ids {
             // They have not started at the same time.
@@ -142,7 +145,7 @@ impl World {
             assert!(message.len() <= MAX_MESSAGE_BYTES);
             self.sent += 1;
             let is_cut = self.island.contains(&id) != self.island.contains(&to);
-            if !is_cut && Random.gen_range(0..1_000) >= self.loss {
+            if !is_cut && self.broken != Some((id, to)) && Random.gen_range(0..1_000) >= self.loss {
                 let way = Duration::from_micros(Random.gen_range(LATENCY_US));
                 self.add(self.now + way, Event::Arrival(to, message));
             }
@@ -258,6 +261,35 @@ fn a_link_that_is_cut_for_two_seconds_kills_nobody() {
             assert!(world.has_lost_nobody(), "{number} hosts, seed {history}");
             // Hosts that object make others object.
             assert!(world.sent < number * 9 * 100, "{number} hosts: {} messages", world.sent);
+        }
+    }
+}
+
+#[test]
+fn only_the_ends_of_a_broken_path_keep_suspecting_each_other() {
+    for (number, loss) in [(3, 0), (12, 10)] {
+        let round = PROBE_INTERVAL * u32::try_from(number).unwrap();
+        for history in 0..20 {
+            seed(history);
+            let mut world = World::new(number, loss);
+            let liveness = |world: &World| {
+                let of = |host, other| {
+                    world.hosts[&HostId(host)].detector.hosts[&HostId(other)].liveness
+                };
+                [of(1, 2), of(2, 1), of(3, 1), of(1, 3)]
+            };
+            world.pass(SECOND);
+            world.broken = Some((HostId(1), HostId(2)));
+            world.pass(2 * round + 2 * SECOND);
+            let (suspect, alive) = (Liveness::Suspect, Liveness::Alive);
+            for _ in 0..10 {
+                assert_eq!(liveness(&world), [suspect, suspect, alive, alive], "seed {history}");
+                world.pass(SECOND);
+            }
+            world.broken = None;
+            world.pass(3 * SECOND);
+            assert_eq!(liveness(&world), [alive; 4], "seed {history}");
+            assert!(world.has_lost_nobody(), "{number} hosts, seed {history}");
         }
     }
 }

@@ -99,13 +99,12 @@ impl Daemon {
         let has_swarm = services.values().any(|one| one.definition.swarm.is_some());
         let tasks = if has_swarm { self.announced_tasks() } else { Default::default() };
         let place = |DefinedService { definition, spec }: &DefinedService| {
-            let network = model.networks.get(&definition.network)?;
+            model.networks.get(&definition.network)?;
             let vni = self.shared(&definition.network)?.vni;
             Some(spec.clone().map(|mut spec| {
                 if let Some(origin) = &definition.swarm {
                     spec.backends = tasks.backends(vni, &origin.id, spec.backends);
                 }
-                self.avoid_unreachable(network.id, &mut spec.backends);
                 spec
             }))
         };

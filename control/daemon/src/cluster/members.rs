@@ -23,6 +23,7 @@ impl Daemon {
         self.cluster.services.retain(is_near);
         self.cluster.liveness.retain(|host, _| view.members.contains_key(host));
         self.cluster.unreachable.retain(|host, _| is_near(host));
+        self.cluster.suspected.retain(|host, _| view.members.contains_key(host));
         let has_left_swarm = view.members.is_empty() && self.is_swarm_node();
         self.cluster.catalog.follow(&view);
         // What is on a peer that is called otherwise now goes with it, and comes again.
@@ -121,7 +122,14 @@ impl Daemon {
         if was_dead && liveness == Liveness::Suspect {
             return;
         }
-        self.cluster.liveness.insert(host, (liveness, Instant::now()));
+        let now = Instant::now();
+        match (self.cluster.liveness.insert(host, (liveness, now)), liveness) {
+            (Some((Liveness::Alive, _)), Liveness::Suspect) => {
+                self.cluster.suspected.insert(host, now);
+            }
+            (_, Liveness::Suspect) => {}
+            _ => _ = self.cluster.suspected.remove(&host),
+        }
         match liveness {
             Liveness::Dead => {
                 tracing::warn!(name, %address, "cluster host is dead: no response to UDP probes");

@@ -1,21 +1,23 @@
-//! The grace period of a host that has just been declared dead, or that has not been heard since this
-//! host started from its cache. The cluster's services avoid their backends on such a host but keep
-//! them, so established connections survive a short fault.
+//! Hosts that this one cannot reach. Services avoid their backends but keep them, so established
+//! connections survive a short fault.
 //!
-//! Services that belong to a host cannot do that, so their backends are removed at once.
+//! A host that has just been declared dead, or that has not been heard since this host started from
+//! its cache, is kept for a grace period. One that stays suspect is kept for as long as that lasts.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use cluster::HostId;
 use cluster::records::{EndpointRecord, Item};
-use config::service::{Backend, BackendTarget, State};
-use dataplane::ids::SegmentId;
+use config::service::BackendTarget;
+use model::Avoidance;
 
-use super::catalog::is_defined;
+use super::Cluster;
 use crate::Daemon;
 
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(15);
+/// A host is avoided when it has been suspect for this long. Most suspicions are refuted sooner.
+pub(super) const SUSPICION_DELAY: Duration = Duration::from_secs(1);
 
 /// Why a host is in its grace period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,23 +71,24 @@ impl Daemon {
         };
         let (model, network) = (self.switch.inventory.model(), self.numbered(endpoint.vni));
         let services = network.into_iter().flat_map(|network| model.services_of(network.id));
-        let mut backed = services.filter(|service| service.targets().any(is_it)).peekable();
-        (backed.peek().is_some() || !self.is_dead(host)) && backed.all(|one| is_defined(&one.spec))
+        !self.is_dead(host) || services.flat_map(|service| service.targets()).any(is_it)
     }
 
-    /// Backends on a dead host get no new connections. Those from the cache get some only if no
-    /// other backend can.
-    pub(super) fn avoid_unreachable(&self, segment: SegmentId, backends: &mut [Backend]) {
-        let (model, members) = (self.switch.inventory.model(), &self.cluster.known.members);
-        let hosts = self.cluster.unreachable.keys();
-        let hosts: BTreeMap<&str, HostId> =
-            hosts.filter_map(|host| Some((&*members.get(host)?.name, *host))).collect();
-        for backend in backends {
-            match model.host(segment, &backend.place).and_then(|name| hosts.get(name)) {
-                Some(host) if self.is_dead(*host) => backend.weight = 0,
-                Some(_) if backend.state == State::Active => backend.state = State::Draining,
-                _ => {}
-            }
+    /// Backends on a dead host get no new connections. Those on a suspect host, and those from the
+    /// cache, get some only if no other backend can.
+    pub(super) fn avoid_unreachable(&mut self, now: Instant) {
+        let Cluster { suspected, unreachable, known, .. } = &self.cluster;
+        let is_lasting = |since: Instant| now.saturating_duration_since(since) >= SUSPICION_DELAY;
+        let suspected = suspected.iter().filter(|(_, since)| is_lasting(**since));
+        let hosts = suspected.map(|(host, _)| host).chain(unreachable.keys());
+        let peers = hosts.filter_map(|host| {
+            let when = if self.is_dead(*host) { Avoidance::Always } else { Avoidance::IfPossible };
+            Some((known.members.get(host)?.name.clone(), when))
+        });
+        let Some(plan) = self.switch.inventory.avoid(peers.collect()) else { return };
+        let done = self.switch.carry_out(plan);
+        if let Err(error) = self.followed(done) {
+            tracing::error!(%error, "cannot avoid the backends of unreachable hosts");
         }
     }
 }

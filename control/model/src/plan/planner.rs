@@ -40,7 +40,8 @@ pub(crate) struct Planner<'a> {
 impl<'a> Planner<'a> {
     pub(super) fn new(current: &'a Inventory) -> Self {
         let Inventory { ids, ipam, vnis, drains, published, .. } = current.clone();
-        let next = Inventory { ids, ipam, vnis, drains, published, ..Inventory::default() };
+        let model = Model { avoided: Arc::clone(&current.model.avoided), ..Model::default() };
+        let next = Inventory { model, ids, ipam, vnis, drains, published, ..Inventory::default() };
         let (records, vnis, drains, published, addresses) = Default::default();
         let (underlay_is_measured, errors, old) = (false, Vec::new(), &current.model);
         let given_up = HashSet::new();

@@ -310,16 +310,15 @@ pub fn list(model: &Model) -> impl Iterator<Item = (String, String, Vec<IpAddr>)
 
 /// The backends of a service that take new connections.
 fn backends(model: &Model, service: &Service, port: u16) -> impl Iterator<Item = SrvTarget> {
-    let all = service.backends();
-    let serving =
-        all.filter(|(backend, share)| *share == BackendEligibility::All && backend.weight > 0);
-    serving.filter_map(move |(backend, _)| {
+    let all = model.weighted_backends(service);
+    let serving = all.filter(|(_, share, weight)| *share == BackendEligibility::All && *weight > 0);
+    serving.filter_map(move |(backend, _, weight)| {
         let at = |v4| Some(model.backend(service.segment, &backend.place, (v4, port))?.0);
         let at: Vec<SocketAddr> = [true, false].into_iter().filter_map(at).collect();
         let first = at.first()?;
         let target = resident(model, service.segment, first.ip()).map(str::to_owned);
         let addresses = at.iter().map(SocketAddr::ip).collect();
-        Some(SrvTarget { target, addresses, port: first.port(), weight: backend.weight })
+        Some(SrvTarget { target, addresses, port: first.port(), weight })
     })
 }
 

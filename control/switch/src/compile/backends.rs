@@ -17,13 +17,13 @@ pub(super) fn backends(
     wanted: (bool, u16),
     is_local: bool,
 ) -> Vec<Backend> {
-    let place = |(backend, share): (&config::service::Backend, BackendEligibility)| {
+    let place = |(backend, share, weight): (&config::service::Backend, BackendEligibility, u16)| {
         let (at, resident) = model.backend(service.segment, &backend.place, wanted)?;
         let (socket, is_here) = (Socket::from(at), resident.endpoint.is_some());
-        let backend = Backend { socket, station: resident.mac, weight: backend.weight };
+        let backend = Backend { socket, station: resident.mac, weight };
         (is_here || !is_local).then_some((share, is_here, backend))
     };
-    let there: Vec<_> = service.backends().filter_map(place).collect();
+    let there: Vec<_> = model.weighted_backends(service).filter_map(place).collect();
     let is_open = |(share, _, one): &(BackendEligibility, bool, Backend)| {
         *share == BackendEligibility::All && one.weight > 0
     };

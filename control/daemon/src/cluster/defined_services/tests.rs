@@ -104,8 +104,9 @@ fn the_backends_of_a_dead_host_have_no_weight_until_its_grace_period_ends() {
         [(Liveness::Dead, 1, 0), (Liveness::Alive, 2, 1), (Liveness::Dead, 1, 0)]
     {
         world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(2), liveness)]);
-        let backend = &world.daemon.switch.inventory.model().services["web"].spec.backends[0];
-        assert_eq!((remotes(&world), backend.weight), (count, weight));
+        let model = world.daemon.switch.inventory.model();
+        let (.., found) = model.weighted_backends(&model.services["web"]).next().unwrap();
+        assert_eq!((remotes(&world), found), (count, weight));
     }
     world.daemon.expire_grace(Instant::now() + GRACE_PERIOD);
     world.daemon.follow_said();

@@ -1,11 +1,12 @@
 //! Tests of services across hosts, with daemons that are handed each other's records directly.
 
 use std::net::IpAddr;
+use std::time::Instant;
 
 use cluster::raft::view::View;
 use cluster::records::{EndpointRecord, Item, Records};
 use cluster::state::members::Member;
-use cluster::{ClusterEvent, Role};
+use cluster::{ClusterEvent, Liveness, Role};
 use config::{CLUSTER_PORT, Fingerprint};
 use dataplane::alloc::allocations;
 use model::Model;
@@ -18,6 +19,7 @@ use switch::compile::testing::{SEED, print_tables};
 use super::*;
 use crate::cluster::local_records::PublishedRecords;
 use crate::cluster::tests::FAR;
+use crate::cluster::unreachable::{GRACE_PERIOD, SUSPICION_DELAY};
 use crate::testing::TestDaemon;
 
 /// The configuration of a host with an endpoint `web-NUMBER` at 10.9.0.NUMBER0.
@@ -242,6 +244,61 @@ fn a_backend_that_fails_on_its_host_is_nowhere_asked() {
     first.daemon.remove(Kind::Service, "frontend").unwrap();
     hear(&mut second, (1, &first));
     assert_eq!(told(&second).failing().count(), 0);
+}
+
+/// The first two hosts. The first one's file has a service with a backend on each.
+fn with_service_in_file() -> [TestDaemon; 2] {
+    let service = "[[service]]\nname = \"web\"\nnetwork = \"far\"\nvip = \"10.9.0.200\"\nports = [80]\n\
+                   backends = [{ endpoint = \"web-1\" }, { endpoint = \"web-2\" }]";
+    let [mut first, mut second] = [member(1, &format!("{}\n{service}", file(1))), host(2)];
+    hear(&mut second, (1, &first));
+    hear(&mut first, (2, &second));
+    [first, second]
+}
+
+fn turn(world: &mut TestDaemon, host: u64, liveness: Liveness) {
+    world.daemon.follow_cluster([ClusterEvent::Liveness(HostId(host), liveness)]);
+}
+
+#[test]
+fn a_service_of_a_file_keeps_the_backends_of_a_dead_host_for_the_grace_period() {
+    let [mut first, mut second] = with_service_in_file();
+    let advertised = told(&first).clone();
+    turn(&mut first, 2, Liveness::Dead);
+    first.daemon.plan_again().unwrap();
+    assert_eq!(backends(&first), ["1 10.9.0.10", "0 10.9.0.20"]);
+    assert_eq!(*told(&first), advertised, "other hosts may reach it");
+    turn(&mut first, 2, Liveness::Alive);
+    assert_eq!(backends(&first), ["1 10.9.0.10", "1 10.9.0.20"]);
+
+    turn(&mut second, 1, Liveness::Dead);
+    assert_eq!(backends(&second), ["0 10.9.0.10", "1 10.9.0.20"]);
+    second.daemon.expire_grace(Instant::now() + GRACE_PERIOD);
+    second.daemon.follow_said();
+    assert_eq!(backends(&second), ["1 10.9.0.20"]);
+}
+
+#[test]
+fn a_host_that_stays_suspect_is_avoided_while_there_are_other_backends() {
+    let [mut first, _] = with_service_in_file();
+    let later = |world: &mut TestDaemon| {
+        world.daemon.avoid_unreachable(Instant::now() + SUSPICION_DELAY);
+        backends(world)
+    };
+    turn(&mut first, 2, Liveness::Suspect);
+    assert_eq!(later(&mut first), ["1 10.9.0.10", "1 10.9.0.20"], "it was never heard");
+    turn(&mut first, 2, Liveness::Alive);
+    turn(&mut first, 2, Liveness::Suspect);
+    assert_eq!(later(&mut first), ["1 10.9.0.10", "0 10.9.0.20"]);
+
+    let mut third = host(3);
+    hear(&mut third, (2, &host(2)));
+    let mut only = body("only", 201, 8080);
+    only["backends"] = json!([{ "endpoint": "web-2" }, { "endpoint": "missing" }]);
+    say(&mut third, 4, &[only]);
+    turn(&mut third, 2, Liveness::Alive);
+    turn(&mut third, 2, Liveness::Suspect);
+    assert_eq!(later(&mut third), ["1 10.9.0.20"]);
 }
 
 #[test]

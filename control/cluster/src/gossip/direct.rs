@@ -1,0 +1,61 @@
+//! Checks of the direct path to a host. SWIM counts a host as alive if any other host reaches it, but
+//! overlay traffic is not relayed.
+//!
+//! A check starts when a probe has to be repeated indirectly, and sends ordinary probes until one is
+//! acknowledged. It therefore costs nothing while all paths work, and needs nothing of the other host.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::HostId;
+
+/// The interval between probes until the path counts as broken, and from then on.
+const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// A path is broken when so many probes in a row have had no reply.
+const MAX_MISSED_PROBES: u8 = 5;
+
+/// The running checks.
+#[derive(Debug, Default)]
+pub(super) struct PathChecks(BTreeMap<HostId, Check>);
+
+#[derive(Debug)]
+struct Check {
+    probes: u8,
+    due: Duration,
+}
+
+impl PathChecks {
+    pub(super) fn start(&mut self, host: HostId, now: Duration) {
+        self.0.entry(host).or_insert(Check { probes: 0, due: now + CHECK_INTERVAL });
+    }
+
+    /// Returns whether the path was broken.
+    pub(super) fn stop(&mut self, host: HostId) -> bool {
+        self.0.remove(&host).is_some_and(|check| check.has_failed())
+    }
+
+    pub(super) fn is_broken(&self, host: HostId) -> bool {
+        self.0.get(&host).is_some_and(Check::has_failed)
+    }
+
+    /// When the next probe is due.
+    pub(super) fn due(&self) -> Option<Duration> {
+        self.0.values().map(|check| check.due).min()
+    }
+
+    /// A host that is to be probed now.
+    pub(super) fn next_probe(&mut self, now: Duration) -> Option<HostId> {
+        let (host, check) = self.0.iter_mut().find(|(_, check)| check.due <= now)?;
+        check.probes = check.probes.saturating_add(1);
+        check.due = now + if check.has_failed() { RECHECK_INTERVAL } else { CHECK_INTERVAL };
+        Some(*host)
+    }
+}
+
+impl Check {
+    /// The last probe may still be answered.
+    fn has_failed(&self) -> bool {
+        self.probes > MAX_MISSED_PROBES
+    }
+}

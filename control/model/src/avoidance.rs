@@ -1,0 +1,74 @@
+//! Peers whose backends get no new connections from this host.
+//!
+//! That is local and temporary, so it is no part of a service's specification. The backends keep their
+//! connections.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use config::service::{Backend, BackendTarget};
+
+use crate::{BackendEligibility, Change, Inventory, Model, Plan, Service};
+
+/// When the backends on a peer are avoided.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Avoidance {
+    /// While their service has a backend that is not avoided.
+    IfPossible,
+    /// In any case.
+    Always,
+}
+
+impl Model {
+    /// [`Service::backends`], each with its weight on this host.
+    pub fn weighted_backends<'m>(
+        &'m self,
+        service: &'m Service,
+    ) -> impl Iterator<Item = (&'m Backend, BackendEligibility, u16)> {
+        let is_preferred = |(backend, eligibility): (&Backend, BackendEligibility)| {
+            eligibility == BackendEligibility::All
+                && backend.weight > 0
+                && self.resident(service.segment, &backend.place).is_some()
+                && self.avoidance(service, &backend.place).is_none()
+        };
+        let has_choice = !self.avoided.is_empty() && service.backends().any(is_preferred);
+        service.backends().map(move |(backend, eligibility)| {
+            let weight = match self.avoidance(service, &backend.place) {
+                Some(Avoidance::Always) => 0,
+                Some(Avoidance::IfPossible) if has_choice => 0,
+                _ => backend.weight,
+            };
+            (backend, eligibility, weight)
+        })
+    }
+
+    fn avoidance(&self, service: &Service, backend: &BackendTarget) -> Option<Avoidance> {
+        if self.avoided.is_empty() {
+            return None;
+        }
+        self.avoided.get(self.host(service.segment, backend)?).copied()
+    }
+}
+
+impl Inventory {
+    /// Plans that exactly these peers are avoided; `None` if they are already.
+    pub fn avoid(&self, peers: BTreeMap<String, Avoidance>) -> Option<Plan> {
+        if *self.model.avoided == peers {
+            return None;
+        }
+        let mut next = self.clone();
+        next.model.avoided = Arc::new(peers);
+        let is_affected = |service: &&Arc<Service>| {
+            let differs =
+                |one| self.model.avoidance(service, one) != next.model.avoidance(service, one);
+            service.targets().any(differs)
+        };
+        let change = |one: &Arc<Service>| Change::ServiceChanged {
+            old: Arc::clone(one),
+            new: Arc::clone(one),
+        };
+        let changes = self.model.services.values().filter(is_affected).map(change).collect();
+        Some(Plan { next, changes, ..Plan::default() })
+    }
+}
