@@ -87,7 +87,7 @@ impl Cluster {
         let middle = self.sites.topology().wire().middle().unwrap();
         for host in hosts {
             let mut command = Command::new("bridge");
-            command.args(["link", "set", "dev", &format!("PORT{host}"), "isolated", state]);
+            command.args(["link", "set", "dev", &format!("port{host}"), "isolated", state]);
             assert!(middle.netns().run(|| command.status()).unwrap().unwrap().success());
         }
     }

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use crate::HostId;
 
-/// The interval between probes until the path counts as broken, and from then on.
-const CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// The least interval between probes until the path counts as broken, and from then on. Checks have
+/// no timer: the detector runs at least once per SWIM probe.
+const CHECK_INTERVAL: Duration = Duration::from_millis(150);
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A path is broken when so many probes in a row have had no reply.
 const MAX_MISSED_PROBES: u8 = 5;
@@ -37,11 +38,6 @@ impl PathChecks {
 
     pub(super) fn is_broken(&self, host: HostId) -> bool {
         self.0.get(&host).is_some_and(Check::has_failed)
-    }
-
-    /// When the next probe is due.
-    pub(super) fn due(&self) -> Option<Duration> {
-        self.0.values().map(|check| check.due).min()
     }
 
     /// A host that is to be probed now.

@@ -147,6 +147,10 @@ impl MemberState {
 }
 
 impl MessageHeader {
+    pub(super) fn is_ack(&self) -> bool {
+        self.kind == ACK
+    }
+
     /// A message that only says who sends it, before it is sent.
     pub(super) fn hello(from: GossipId, incarnation: u16, to: GossipId) -> Self {
         let opinion = MemberState::new(State::Alive, 0);
@@ -157,11 +161,6 @@ impl MessageHeader {
     /// A direct probe, before it is sent.
     pub(super) fn ping(from: GossipId, incarnation: u16, to: GossipId) -> Self {
         Self { kind: PING, ..Self::hello(from, incarnation, to) }
-    }
-
-    /// Whether it is the reply to a direct probe.
-    pub(super) fn is_ack(&self) -> bool {
-        self.kind == ACK
     }
 
     /// The host that it asks its receiver to probe, if it does.

@@ -248,8 +248,7 @@ impl Detector {
     /// When [`pass`](Self::pass) is to be called.
     pub(crate) fn due(&self) -> Duration {
         let first = self.effects.timers.first_key_value().map(|((due, _), _)| *due);
-        self.missed
-            + first.into_iter().chain(self.effects.paths.due()).fold(self.greeting, Ord::min)
+        self.missed + first.map_or(self.greeting, |first| first.min(self.greeting))
     }
 
     /// Does what is due.

@@ -90,7 +90,7 @@ fn a_round_robin_service_needs_a_port_only_for_its_health_check() {
     for more in ["", "ports = []", "health = { check = \"tcp\", port = 81 }"] {
         let service = parse(&text(more)).unwrap().services.remove(0);
         assert!(service.ports.is_empty() && !service.is_container_port());
-        assert_eq!(Service::from_stored(service.to_json()).unwrap(), service);
+        assert_eq!(Service::from_stored(service.to_json()).unwrap(), *service);
     }
     refused(&text("health = { check = \"tcp\" }"), 5, 1, "service[0].ports", Kind::MissingKey);
 }

@@ -309,7 +309,11 @@ pub fn list(model: &Model) -> impl Iterator<Item = (String, String, Vec<IpAddr>)
 }
 
 /// The backends of a service that take new connections.
-fn backends(model: &Model, service: &Service, port: u16) -> impl Iterator<Item = SrvTarget> {
+fn backends<'m>(
+    model: &'m Model,
+    service: &'m Service,
+    port: u16,
+) -> impl Iterator<Item = SrvTarget> {
     let all = model.weighted_backends(service);
     let serving = all.filter(|(_, share, weight)| *share == BackendEligibility::All && *weight > 0);
     serving.filter_map(move |(backend, _, weight)| {
