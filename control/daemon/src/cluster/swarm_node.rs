@@ -8,6 +8,7 @@ use std::{fs, io};
 use base::files::write_private;
 use cluster::state::catalog::SwarmObject;
 use cluster::{HostId, Liveness, Role};
+use config::Fingerprint;
 use schemars::JsonSchema;
 use serde::Serialize;
 
@@ -25,6 +26,10 @@ pub(super) struct SwarmMember {
     name: String,
     /// Its role.
     role: Role,
+    /// Whether it is a Raft voter.
+    votes: bool,
+    /// That of its certificate.
+    fingerprint: Fingerprint,
     /// Whether it is this host.
     own: bool,
     /// Whether it answers probes.
@@ -67,6 +72,8 @@ impl Daemon {
                 host,
                 name: member.name.clone(),
                 role: member.role,
+                votes: self.cluster.known.deciding.contains(&host),
+                fingerprint: member.fingerprint,
                 own,
                 alive: own || matches!(self.liveness(host), Some((Liveness::Alive, _))),
                 addresses: member.underlay.iter().copied().chain([member.address.ip()]).collect(),

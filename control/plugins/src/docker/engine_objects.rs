@@ -2,6 +2,7 @@
 //! lists and maps, or sends `null` for them.
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use client::objects::ClusterRole;
@@ -66,6 +67,13 @@ pub(super) struct Manager {
     #[serde(rename = "NodeID")]
     pub(super) id: String,
     pub(super) addr: String,
+    pub(super) leader: bool,
+}
+
+impl Manager {
+    pub(super) fn address(&self) -> Option<IpAddr> {
+        Some(self.addr.parse::<SocketAddr>().ok()?.ip())
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -78,6 +86,7 @@ pub(super) struct Node {
     pub(super) description: NodeDescription,
     #[serde(default)]
     pub(super) status: NodeStatus,
+    /// `None` unless the node is in the swarm's Raft group, reachable or not.
     pub(super) manager_status: Option<Manager>,
 }
 

@@ -1,7 +1,7 @@
 //! Passes heddle's join token from a swarm manager to another node, over TLS that both authenticate
-//! with their swarm certificates.
+//! with their swarm certificates. A swarm manager also says which member of the cluster it is.
 //!
-//! The node sends one line of JSON with its ID, and the manager replies with one line.
+//! The node sends a [`Request`] as one line of JSON, and the manager replies with one line.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use config::Fingerprint;
 use rustls::client::verify_server_name;
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::{self, PemObject};
@@ -29,6 +30,15 @@ pub(super) const PORT: u16 = 7951;
 const MANAGER_NAME: &str = "swarm-manager";
 const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_LINE_BYTES: u64 = 4096;
+
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Request {
+    /// An [`Invitation`] for the node with this ID.
+    Invite(String),
+    /// The fingerprint of the manager's heddle.
+    Identify {},
+}
 
 /// What a node needs to join the cluster. It has no `Debug`, so that the token is never logged.
 #[derive(Serialize, Deserialize)]
@@ -103,29 +113,44 @@ impl Credentials {
         manager: IpAddr,
         node: &str,
     ) -> Result<Invitation, EnrolmentError> {
-        let exchange = async { self.ask(TcpStream::connect((manager, PORT)).await?, node).await };
+        self.call(manager, &Request::Invite(node.to_owned())).await
+    }
+
+    /// Asks the manager at an address for its fingerprint in the cluster.
+    pub(super) async fn identify(&self, manager: IpAddr) -> Result<Fingerprint, EnrolmentError> {
+        self.call(manager, &Request::Identify {}).await
+    }
+
+    async fn call<T: DeserializeOwned>(
+        &self,
+        manager: IpAddr,
+        request: &Request,
+    ) -> Result<T, EnrolmentError> {
+        let exchange =
+            async { self.ask(TcpStream::connect((manager, PORT)).await?, request).await };
         timeout(TIMEOUT, exchange).await.map_err(|_| EnrolmentError::Timeout)?
     }
 
-    async fn ask(
+    async fn ask<T: DeserializeOwned>(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
-        node: &str,
-    ) -> Result<Invitation, EnrolmentError> {
+        request: &Request,
+    ) -> Result<T, EnrolmentError> {
         let config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
             .with_protocol_versions(&[&TLS13])?
             .with_root_certificates(Arc::clone(&self.roots))
             .with_client_auth_cert(self.chain.clone(), self.key.clone_key())?;
         let name = ServerName::try_from(MANAGER_NAME).map_err(io::Error::other)?;
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await?;
-        send(&mut stream, &node).await?;
-        receive::<Result<Invitation, String>>(&mut stream).await?.map_err(EnrolmentError::Refused)
+        send(&mut stream, request).await?;
+        receive::<Result<T, String>>(&mut stream).await?.map_err(EnrolmentError::Refused)
     }
 
     /// Serves one connection. `invite` gets the ID of the authenticated node.
     pub(super) async fn respond(
         &self,
         stream: impl AsyncRead + AsyncWrite + Unpin,
+        own: Fingerprint,
         invite: impl AsyncFnOnce(&str) -> Result<Invitation, String>,
     ) -> Result<(), EnrolmentError> {
         let provider = Arc::new(default_provider());
@@ -137,7 +162,9 @@ impl Credentials {
             .with_single_cert(self.chain.clone(), self.key.clone_key())?;
         let exchange = async {
             let mut stream = TlsAcceptor::from(Arc::new(config)).accept(stream).await?;
-            let node: String = receive(&mut stream).await?;
+            let Request::Invite(node) = receive(&mut stream).await? else {
+                return send(&mut stream, &Ok::<_, String>(own)).await;
+            };
             let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             if !shown.is_some_and(|certificate| is_of_node(certificate, &node)) {
                 return Err(EnrolmentError::OtherNode(node));
@@ -192,13 +219,37 @@ mod tests {
         Credentials::parse(&trusted.pem(), &certificate.pem(), &key).unwrap()
     }
 
-    /// The token that a client gets, which is the ID that the server has authenticated.
-    async fn enrol(server: &Credentials, client: &Credentials, claimed: &str) -> Option<String> {
+    const OWN: Fingerprint = Fingerprint([67; 32]);
+
+    async fn exchange<T: DeserializeOwned>(
+        server: &Credentials,
+        client: &Credentials,
+        request: Request,
+    ) -> Option<T> {
         let (near, far) = tokio::io::duplex(1 << 16);
         let manager = ([192, 0, 2, 1], 7950).into();
         let invite = async |node: &str| Ok(Invitation { token: node.to_owned(), manager });
-        let (_, received) = tokio::join!(server.respond(near, invite), client.ask(far, claimed));
-        received.ok().map(|invitation| invitation.token)
+        tokio::join!(server.respond(near, OWN, invite), client.ask(far, &request)).1.ok()
+    }
+
+    /// The token that a client gets, which is the ID that the server has authenticated.
+    async fn enrol(server: &Credentials, client: &Credentials, claimed: &str) -> Option<String> {
+        let received = exchange(server, client, Request::Invite(claimed.to_owned())).await;
+        received.map(|invitation: Invitation| invitation.token)
+    }
+
+    #[tokio::test]
+    async fn only_a_manager_of_the_swarm_can_identify_itself() {
+        let (swarm, other) = (authority(), authority());
+        let client = node(&swarm, &swarm, ["swarm-worker", "w1"]);
+        for (issuer, name, expected) in [
+            (&swarm, MANAGER_NAME, Some(OWN)),
+            (&swarm, "swarm-worker", None),
+            (&other, MANAGER_NAME, None),
+        ] {
+            let server = node(&swarm, issuer, [name, "n2"]);
+            assert_eq!(exchange(&server, &client, Request::Identify {}).await, expected);
+        }
     }
 
     #[tokio::test]

@@ -2,8 +2,11 @@
 //!
 //! A manager first binds a member to its node, by address or else by host name. The cluster stores
 //! that binding, so the member is removed with its node. A host that is in no swarm is never touched.
+//!
+//! A node counts as a manager while it has that role and is in the swarm's Raft group.
+//! `docker swarm init --force-new-cluster` takes the other managers out of the group, but leaves their role.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 
 use client::objects::ClusterRole;
 use client::{AsyncClient, Error};
@@ -15,7 +18,8 @@ use super::swarm_api::{self, Member, SwarmObject};
 #[derive(Debug, PartialEq)]
 pub(super) enum Action<'m> {
     Bind(&'m Member, SwarmObject),
-    Promote(&'m Member),
+    /// With the address of the swarm manager that has to confirm that it is this member.
+    Promote(&'m Member, IpAddr),
     Demote(&'m Member),
     Remove(&'m Member),
 }
@@ -24,7 +28,7 @@ impl Action<'_> {
     pub(super) async fn apply(&self, heddle: &AsyncClient) -> Result<(), Error> {
         let (member, change) = match self {
             Self::Bind(member, node) => return swarm_api::bind(heddle, member.host, node).await,
-            Self::Promote(member) => {
+            Self::Promote(member, _) => {
                 swarm_api::set_role(heddle, &member.name, ClusterRole::Manager).await?;
                 (member, "promoted")
             }
@@ -47,13 +51,13 @@ impl Action<'_> {
 
 /// Leaves the cluster, if this host is a member as a node of the swarm that it has left.
 pub(super) async fn leave(heddle: &AsyncClient) -> Result<(), Error> {
-    let members = swarm_api::status(heddle).await?.members;
-    let Some(own) = members.iter().find(|one| one.own && one.node.is_some()) else { return Ok(()) };
+    let status = swarm_api::status(heddle).await?;
+    let Some(own) = status.own().filter(|own| own.node.is_some()) else { return Ok(()) };
     // A manager keeps voting until the others have agreed to its removal.
     if own.role == ClusterRole::Manager {
         let is_removed = swarm_api::remove(heddle, &own.name).await.is_ok();
         // Hosts outside the swarm may depend on it.
-        if is_removed || members.iter().any(|member| member.node.is_none()) {
+        if is_removed || status.members.iter().any(|member| member.node.is_none()) {
             return Ok(());
         }
     }
@@ -63,22 +67,25 @@ pub(super) async fn leave(heddle: &AsyncClient) -> Result<(), Error> {
 }
 
 /// The changes for the `nodes` of a swarm, which must have been read after the `members`. Those
-/// that add managers come first.
+/// that add managers come first, and dead members go before live ones, which keeps the quorum.
 pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Vec<Action<'m>> {
     let bindings = bindings(members, swarm, nodes);
     let is_settled = |member: &&Member| bindings.iter().all(|(other, _)| other != member);
     let (mut promotions, mut others) = (Vec::new(), Vec::new());
-    for member in members.iter().filter(is_settled) {
+    let mut settled: Vec<_> = members.iter().filter(is_settled).collect();
+    settled.sort_by_key(|member| member.alive);
+    for member in settled {
         let Some(id) = member.node_in(swarm) else { continue };
-        match (nodes.iter().find(|node| node.id == id).map(|node| node.spec.role), member.role) {
-            (None, _) => others.push(Action::Remove(member)),
-            (Some(ClusterRole::Manager), ClusterRole::Worker) => {
-                promotions.push(Action::Promote(member));
-            }
-            (Some(ClusterRole::Worker), ClusterRole::Manager) => {
-                others.push(Action::Demote(member))
-            }
-            (Some(_), _) => {}
+        let Some(node) = nodes.iter().find(|node| node.id == id) else {
+            others.push(Action::Remove(member));
+            continue;
+        };
+        let manager =
+            node.manager_status.as_ref().filter(|_| node.spec.role == ClusterRole::Manager);
+        match (manager, member.role) {
+            (Some(manager), ClusterRole::Worker) => promotions.extend(promotion(member, manager)),
+            (None, ClusterRole::Manager) => others.push(Action::Demote(member)),
+            _ => {}
         }
     }
     let bind = |(member, node): (&'m Member, &Node)| {
@@ -90,11 +97,29 @@ pub(super) fn plan<'m>(members: &'m [Member], swarm: &str, nodes: &[Node]) -> Ve
 /// The promotions that a demoted node can derive from the swarm's managers. It may be the cluster's
 /// only manager, and cannot list nodes any more.
 pub(super) fn successors<'m>(members: &'m [Member], managers: &[Manager]) -> Vec<Action<'m>> {
-    let is_manager = |member: &&Member| {
-        member.node.as_ref().is_some_and(|node| managers.iter().any(|one| one.id == node.id))
+    let promote = |member: &'m Member| {
+        let node = member.node.as_ref()?;
+        promotion(member, managers.iter().find(|manager| manager.id == node.id)?)
     };
-    let workers = members.iter().filter(|member| member.role == ClusterRole::Worker);
-    workers.filter(is_manager).map(Action::Promote).collect()
+    members.iter().filter(|member| member.role == ClusterRole::Worker).filter_map(promote).collect()
+}
+
+/// Whether this host has to recover the cluster: it leads the swarm, and so many voters are both silent
+/// and out of the swarm's Raft group that the others are no majority. A partition or a failure takes
+/// no node out of that group; only an operator does.
+pub(super) fn needs_recovery(members: &[Member], swarm: &str, nodes: &[Node]) -> bool {
+    let in_raft = |id: &str| nodes.iter().find(|node| node.id == id)?.manager_status.as_ref();
+    let own = members.iter().find(|member| member.own).and_then(|own| own.node_in(swarm));
+    let is_lost = |member: &&Member| {
+        !member.alive && member.node_in(swarm).is_some_and(|id| in_raft(id).is_none())
+    };
+    let voters = members.iter().filter(|member| member.votes);
+    let lost = voters.clone().filter(is_lost).count();
+    own.and_then(in_raft).is_some_and(|own| own.leader) && lost > 0 && 2 * lost >= voters.count()
+}
+
+fn promotion<'m>(member: &'m Member, manager: &Manager) -> Option<Action<'m>> {
+    Some(Action::Promote(member, manager.address()?))
 }
 
 /// Pairs live members that have no ready node with ready nodes that have no member. A host that has
@@ -123,8 +148,8 @@ fn bindings<'m, 'n>(
 }
 
 fn has_address(member: &Member, node: &Node) -> bool {
-    let manager = node.manager_status.as_ref().and_then(|one| one.addr.parse::<SocketAddr>().ok());
-    let addresses = [node.status.addr.parse::<IpAddr>().ok(), manager.map(|socket| socket.ip())];
+    let manager = node.manager_status.as_ref().and_then(Manager::address);
+    let addresses = [node.status.addr.parse::<IpAddr>().ok(), manager];
     addresses.iter().flatten().any(|address| member.addresses.contains(address))
 }
 
@@ -142,7 +167,7 @@ mod tests {
         let node = node.map(|(swarm, id)| json!({ "swarm": swarm, "id": id }));
         let member = json!({
             "host": number, "name": format!("host-{number}"), "role": role, "own": false,
-            "alive": true, "addresses": [format!("192.0.2.{number}")], "node": node,
+            "votes": role == "manager", "alive": true, "addresses": [format!("192.0.2.{number}")], "node": node,
         });
         from_value(member).unwrap()
     }
@@ -151,6 +176,8 @@ mod tests {
         let node = json!({
             "ID": id, "Spec": { "Role": role }, "Description": { "Hostname": name },
             "Status": { "State": state, "Addr": format!("192.0.2.{address}") },
+            "ManagerStatus": (role == "manager")
+                .then(|| json!({ "Addr": format!("192.0.2.{address}:2377"), "Leader": address == 1 })),
         });
         from_value(node).unwrap()
     }
@@ -175,8 +202,48 @@ mod tests {
             node("f", "worker", ("", 6), "down"),
         ];
         let [first, second, third, ..] = &members;
-        let expected = [Action::Promote(second), Action::Demote(first), Action::Remove(third)];
+        let promotion = Action::Promote(second, [192, 0, 2, 2].into());
+        let expected = [promotion, Action::Demote(first), Action::Remove(third)];
         assert_eq!(plan(&members, "s", &nodes), expected);
+    }
+
+    /// Three managers, of which this host is the first, and leads the swarm.
+    fn managers() -> ([Member; 3], [Node; 3]) {
+        let all = [(1, "a"), (2, "b"), (3, "c")];
+        let member = |(at, id)| Member { own: at == 1, ..member(at, "manager", Some(("s", id))) };
+        (all.map(member), all.map(|(at, id)| node(id, "manager", ("", at), "ready")))
+    }
+
+    #[test]
+    fn a_recovery_needs_silent_voters_that_the_swarm_has_given_up() {
+        let (mut members, mut nodes) = managers();
+        (members[1].alive, members[2].alive) = (false, false);
+        assert!(!needs_recovery(&members, "s", &nodes), "a partition");
+        nodes[1].manager_status = None;
+        assert!(!needs_recovery(&members, "s", &nodes), "the third may return");
+        nodes[2].manager_status = None;
+        assert!(needs_recovery(&members, "s", &nodes));
+        assert!(needs_recovery(&members, "s", &nodes[..1]), "their nodes were removed already");
+        assert!(!needs_recovery(&members, "other", &nodes));
+
+        members[2].alive = true;
+        assert!(!needs_recovery(&members, "s", &nodes), "there is a quorum");
+        (members[2].alive, members[2].node) = (false, None);
+        assert!(!needs_recovery(&members, "s", &nodes), "a voter outside the swarm");
+        assert!(needs_recovery(&members[..2], "s", &nodes), "one of two");
+        nodes[0].manager_status.as_mut().unwrap().leader = false;
+        assert!(!needs_recovery(&members[..2], "s", &nodes), "another node leads");
+    }
+
+    #[test]
+    fn managers_outside_the_swarms_raft_group_become_and_stay_workers() {
+        let (mut members, mut nodes) = managers();
+        (nodes[1].manager_status, nodes[2].manager_status) = (None, None);
+        members[2].alive = false;
+        let dead_first = [Action::Demote(&members[2]), Action::Demote(&members[1])];
+        assert_eq!(plan(&members, "s", &nodes), dead_first);
+        (members[1].role, members[2].role) = (ClusterRole::Worker, ClusterRole::Worker);
+        assert_eq!(plan(&members, "s", &nodes), []);
     }
 
     #[test]

@@ -9,19 +9,22 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
-use std::{fs, io};
+use std::{fs, io, mem};
 
 use client::AsyncClient;
-use client::objects::{ClusterMember, ClusterRole};
+use client::objects::ClusterRole;
+use config::Fingerprint;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::engine::{Engine, EngineError};
-use super::engine_objects::{Info, Node, NodeState, PluginState, Swarm, SwarmConfig};
+use super::engine_objects::{Info, Manager, Node, NodeState, PluginState, Swarm, SwarmConfig};
 use super::enrolment::{self, Credentials, EnrolmentError, Invitation};
+use super::membership::Action;
 use super::swarm::ENROLMENT_ERROR_FILE;
+use super::swarm_api::Member;
 use super::{managed, membership, swarm_api};
 
 /// The managed plug-in. With the tag `latest`, it would hide the local driver `heddle`.
@@ -33,6 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A node has left its swarm when it was inactive in so many polls in a row.
 const LEFT_AFTER: u32 = 2;
+/// The cluster is recovered when it has needed that in so many polls in a row.
+const RECOVER_AFTER: u32 = 3;
 /// A request that the engine forwards to a failed leader would block for 20 s.
 const NODES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limits on unauthenticated clients, whose handshakes run on the control thread.
@@ -52,7 +57,11 @@ pub struct NodeSetup {
     has_address: bool,
     /// The number of polls in a row in which the node was in no swarm.
     inactive_polls: u32,
-    /// The enrolment server, while this host is a manager of both the swarm and the cluster.
+    /// The same for polls in which the cluster needed a recovery.
+    lost_polls: u32,
+    /// Whether this node's key was encrypted when it last was a manager.
+    has_autolock: bool,
+    /// The enrolment server, while this host is a swarm manager and a member of the cluster.
     server: JoinSet<()>,
 }
 
@@ -83,6 +92,12 @@ enum SetupError {
     NoInvitation(String),
     #[error("node {0} is not in the swarm")]
     UnknownNode(String),
+    #[error(
+        "member `{member}` is not promoted: the swarm manager at {address} has not confirmed on TCP \
+         port {port} that it is this member ({reason})",
+        port = enrolment::PORT
+    )]
+    Unconfirmed { member: String, address: IpAddr, reason: String },
 }
 
 impl NodeSetup {
@@ -97,6 +112,8 @@ impl NodeSetup {
             has_plugin: false,
             has_address: false,
             inactive_polls: 0,
+            lost_polls: 0,
+            has_autolock: false,
             server: JoinSet::new(),
         }
     }
@@ -176,8 +193,8 @@ impl NodeSetup {
             self.leave().await.inspect_err(|_| self.inactive_polls = 0)?;
         }
         let own = if is_active { self.peers.heddle.cluster_member().await? } else { None };
-        let leads = own.as_ref().filter(|own| own.role == ClusterRole::Manager);
-        if !is_manager || leads.is_none() {
+        let serves = is_manager && own.is_some();
+        if !serves {
             self.server = JoinSet::new();
         }
         if is_active {
@@ -185,11 +202,11 @@ impl NodeSetup {
             self.record_enrolment(joined.as_ref().err());
             joined?;
         }
-        if let Some(own) = leads {
-            let served = if is_manager { self.start_server(own).await } else { Ok(()) };
-            self.follow_nodes(is_manager).await.and(served)?;
+        let served = if serves { self.start_server().await } else { Ok(()) };
+        if own.as_ref().is_some_and(|own| own.role == ClusterRole::Manager) {
+            self.follow_nodes(is_manager).await?;
         }
-        Ok(own.is_some())
+        served.map(|()| own.is_some())
     }
 
     /// Tells the daemon the node's advertised address, if that is not one of this host.
@@ -226,31 +243,71 @@ impl NodeSetup {
     }
 
     /// Applies every change that it can, and returns the first error.
-    async fn follow_nodes(&self, is_manager: bool) -> Result<(), SetupError> {
+    async fn follow_nodes(&mut self, is_manager: bool) -> Result<(), SetupError> {
+        let lost_polls = mem::take(&mut self.lost_polls);
         let Peers { engine, heddle } = &*self.peers;
         let status = swarm_api::status(heddle).await?;
         if status.revision.is_none() {
             return Ok(());
         }
+        let mut result = Ok(());
         let actions = if is_manager {
             let read = async {
                 let swarm: Swarm = engine.fetch("/swarm").await?;
                 // A node that was skipped as malformed would count as removed.
                 let nodes: Vec<Node> = engine.fetch("/nodes").await?;
-                Ok(membership::plan(&status.members, &swarm.id, &nodes))
+                Ok((swarm.id, nodes))
             };
-            timeout(NODES_TIMEOUT, read)
-                .await
-                .unwrap_or(Err(EngineError::Timeout(NODES_TIMEOUT)))?
+            let read = timeout(NODES_TIMEOUT, read).await;
+            let (swarm, nodes) = read.unwrap_or(Err(EngineError::Timeout(NODES_TIMEOUT)))?;
+            if membership::needs_recovery(&status.members, &swarm, &nodes) {
+                if lost_polls + 1 < RECOVER_AFTER {
+                    self.lost_polls = lost_polls + 1;
+                    return Ok(());
+                }
+                match swarm_api::recover(heddle).await {
+                    Ok(()) => {
+                        tracing::warn!(
+                            "recovered the cluster: the swarm has dropped its lost managers"
+                        );
+                        return Ok(());
+                    }
+                    // The cluster may have a quorum, if only gossip is blocked.
+                    Err(error) => result = Err(error.into()),
+                }
+            }
+            membership::plan(&status.members, &swarm, &nodes)
         } else {
             let managers = engine.fetch::<Info>("/info").await?.swarm.remote_managers;
             membership::successors(&status.members, &managers.unwrap_or_default())
         };
-        let mut result = Ok(());
         for action in actions {
-            result = result.and(action.apply(heddle).await);
+            result = result.and(self.apply(&action).await);
         }
-        Ok(result?)
+        result
+    }
+
+    async fn apply(&self, action: &Action<'_>) -> Result<(), SetupError> {
+        if let Action::Promote(member, address) = action {
+            self.confirm(member, *address).await?;
+        }
+        Ok(action.apply(&self.peers.heddle).await?)
+    }
+
+    /// Checks that a member is the swarm manager at an address. It was bound to that node by what it
+    /// reports of itself. With autolock, no manager can use its certificate for this.
+    async fn confirm(&self, member: &Member, address: IpAddr) -> Result<(), SetupError> {
+        let info: Info = self.peers.engine.fetch("/info").await?;
+        let credentials = Credentials::read(&info.docker_root_dir);
+        if self.has_autolock || matches!(credentials, Err(EnrolmentError::Locked)) {
+            return Ok(());
+        }
+        let reason = match credentials?.identify(address).await {
+            Ok(found) if Some(found) == member.fingerprint => return Ok(()),
+            Ok(found) => format!("its fingerprint is {found}"),
+            Err(error) => error.to_string(),
+        };
+        Err(SetupError::Unconfirmed { member: member.name.clone(), address, reason })
     }
 
     async fn join(&self) -> Result<(), SetupError> {
@@ -258,14 +315,14 @@ impl NodeSetup {
         let heddle = &self.peers.heddle;
         let mut errors = Vec::new();
         let others = swarm.remote_managers.iter().flatten().filter(|one| one.id != swarm.node);
-        for address in others.filter_map(|one| one.addr.parse::<SocketAddr>().ok()) {
-            match Credentials::read(docker_root_dir)?.request(address.ip(), &swarm.node).await {
+        for address in others.filter_map(Manager::address) {
+            match Credentials::read(docker_root_dir)?.request(address, &swarm.node).await {
                 Ok(Invitation { token, manager }) => {
                     heddle.join_cluster(&token, manager).await?;
                     tracing::info!(%manager, "joined the cluster of the swarm");
                     return Ok(());
                 }
-                Err(error) => errors.push(format!("{}: {error}", address.ip())),
+                Err(error) => errors.push(format!("{address}: {error}")),
             }
         }
         if swarm.state() != NodeState::Manager || self.founder(&swarm.node).await? != swarm.node {
@@ -291,22 +348,26 @@ impl NodeSetup {
         Ok(own.to_owned())
     }
 
-    async fn start_server(&mut self, own: &ClusterMember) -> Result<(), SetupError> {
+    async fn start_server(&mut self) -> Result<(), SetupError> {
         if !self.server.is_empty() {
             return Ok(());
         }
         let info: Info = self.peers.engine.fetch("/info").await?;
         // Also for a cluster that was created by hand, so that no manager creates a second one.
         self.founder(&info.swarm.node).await?;
-        Credentials::read(&info.docker_root_dir)?;
+        let credentials = Credentials::read(&info.docker_root_dir);
+        self.has_autolock = matches!(credentials, Err(EnrolmentError::Locked));
+        credentials?;
+        let status = swarm_api::status(&self.peers.heddle).await?;
+        let Some(own) = status.own().and_then(|own| own.fingerprint) else { return Ok(()) };
         let addresses: [SocketAddr; 2] = [
             (Ipv6Addr::UNSPECIFIED, enrolment::PORT).into(),
             (Ipv4Addr::UNSPECIFIED, enrolment::PORT).into(),
         ];
         let listener = TcpListener::bind(&addresses[..]).await.map_err(SetupError::Listen)?;
         let (peers, root) = (Rc::clone(&self.peers), info.docker_root_dir);
-        self.server.spawn_local(peers.serve(listener, root.into()));
-        tracing::debug!(address = %own.address, "inviting swarm nodes to the cluster");
+        self.server.spawn_local(peers.serve(listener, root.into(), own));
+        tracing::debug!("inviting swarm nodes to the cluster");
         Ok(())
     }
 }
@@ -317,21 +378,21 @@ async fn find_plugin(engine: &Engine) -> Result<Option<PluginState>, EngineError
 }
 
 impl Peers {
-    async fn serve(self: Rc<Self>, listener: TcpListener, docker_root: Rc<Path>) {
+    async fn serve(self: Rc<Self>, listener: TcpListener, docker_root: Rc<Path>, own: Fingerprint) {
         let mut clients = JoinSet::new();
         loop {
             sleep(ACCEPT_INTERVAL).await;
             let Ok((stream, _)) = listener.accept().await else { continue };
             while clients.try_join_next().is_some() {}
             if clients.len() < MAX_CLIENTS {
-                clients.spawn_local(Rc::clone(&self).respond(stream, Rc::clone(&docker_root)));
+                clients.spawn_local(Rc::clone(&self).respond(stream, Rc::clone(&docker_root), own));
             }
         }
     }
 
-    async fn respond(self: Rc<Self>, stream: TcpStream, docker_root: Rc<Path>) {
+    async fn respond(self: Rc<Self>, stream: TcpStream, docker_root: Rc<Path>, own: Fingerprint) {
         let invite = async |node: &str| self.invite(node).await.map_err(|error| error.to_string());
-        let served = async { Credentials::read(&docker_root)?.respond(stream, invite).await };
+        let served = async { Credentials::read(&docker_root)?.respond(stream, own, invite).await };
         if let Err(error) = served.await {
             tracing::debug!(%error, "an enrolment failed");
         }

@@ -10,6 +10,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use client::AsyncClient;
+use client::objects::ClusterRole;
 use serde_json::json;
 use tokio::time::timeout;
 
@@ -27,6 +28,8 @@ use crate::Error;
 const ALL: &str = "the swarm's services";
 /// The interval at which unchanged services are submitted again: a user may have changed one.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(10);
+/// The cluster follows a promotion in the swarm within this time.
+const PROMOTION_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Why services are not in sync, by name.
 pub(super) type Failures = BTreeMap<String, String>;
@@ -44,6 +47,11 @@ pub(super) enum SyncError {
     NameConflict,
     #[error("Docker did not respond in time; retrying")]
     Timeout,
+    #[error(
+        "this swarm manager is a worker of heddle's cluster, so its services are ignored. After \
+         `docker swarm init --force-new-cluster` on another node, leave the swarm and join it again"
+    )]
+    NotPromoted,
 }
 
 /// Synchronizes heddle's services with the services of a swarm.
@@ -52,6 +60,8 @@ pub struct Watcher {
     heddle: AsyncClient,
     own: HostServices,
     submitted: Option<Submission>,
+    /// Since when the node is a manager of the swarm only.
+    unpromoted: Option<Instant>,
     /// The errors that have been logged.
     reported: Failures,
 }
@@ -71,6 +81,9 @@ struct Snapshot {
     /// The swarm's ID, which is empty unless the node is a manager.
     swarm: String,
     desired: Desired,
+    /// Whether the node is a swarm manager, and the cluster follows it as a worker. It may belong to
+    /// the stale side of a swarm that was split by `--force-new-cluster`.
+    is_unpromoted: bool,
 }
 
 impl Watcher {
@@ -79,7 +92,14 @@ impl Watcher {
     pub fn open(engine: &Path, api: &Path, state: &Path) -> Result<Self, Error> {
         let (engine, heddle) = (Engine::at(engine), AsyncClient::at(api));
         let own = HostServices::open(api, state)?;
-        Ok(Self { engine, heddle, own, submitted: None, reported: Failures::new() })
+        Ok(Self {
+            engine,
+            heddle,
+            own,
+            submitted: None,
+            unpromoted: None,
+            reported: Failures::new(),
+        })
     }
 
     /// Follows Docker until the future is dropped.
@@ -112,7 +132,7 @@ impl Watcher {
 
     async fn poll(&self) -> Result<Snapshot, SyncError> {
         let state = self.engine.node_state().await?;
-        let revision = swarm_api::status(&self.heddle).await?.revision;
+        let status = swarm_api::status(&self.heddle).await?;
         // The engine of any other node would log an error for every request.
         let (swarm, desired) = match state {
             NodeState::Manager => {
@@ -120,7 +140,9 @@ impl Watcher {
             }
             _ => Default::default(),
         };
-        Ok(Snapshot { state, revision, swarm, desired })
+        let own = status.own().filter(|own| own.node_in(&swarm).is_some());
+        let is_unpromoted = own.is_some_and(|own| own.role == ClusterRole::Worker);
+        Ok(Snapshot { state, revision: status.revision, swarm, desired, is_unpromoted })
     }
 
     async fn fetch_services(&self) -> Result<Desired, SyncError> {
@@ -149,6 +171,15 @@ impl Watcher {
 
     async fn reconcile(&mut self, snapshot: Snapshot) -> Result<Failures, SyncError> {
         let (mut services, mut failures) = (Services::new(), Failures::new());
+        self.unpromoted =
+            self.unpromoted.or(Some(Instant::now())).filter(|_| snapshot.is_unpromoted);
+        match self.unpromoted {
+            Some(since) if since.elapsed() > PROMOTION_TIMEOUT => {
+                return Err(SyncError::NotPromoted);
+            }
+            Some(_) => return Ok(failures),
+            None => {}
+        }
         for (name, service) in snapshot.desired {
             let report =
                 |error: labels::SpecError| failures.insert(name.clone(), error.to_string());

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use client::objects::{ClusterRole, ServiceSpec};
 use client::{AsyncClient, Error};
+use config::Fingerprint;
 use hyper::Method;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,9 @@ pub(super) struct Member {
     pub(super) host: u64,
     pub(super) name: String,
     pub(super) role: ClusterRole,
+    #[serde(default)]
+    pub(super) votes: bool,
+    pub(super) fingerprint: Option<Fingerprint>,
     /// Whether it is this host.
     pub(super) own: bool,
     pub(super) alive: bool,
@@ -36,6 +40,13 @@ pub(super) struct Member {
 pub(super) struct SwarmObject {
     pub(super) swarm: String,
     pub(super) id: String,
+}
+
+impl Status {
+    /// This host, if it is in a cluster.
+    pub(super) fn own(&self) -> Option<&Member> {
+        self.members.iter().find(|member| member.own)
+    }
 }
 
 impl Member {
@@ -128,6 +139,11 @@ pub(super) async fn rotate_token(heddle: &AsyncClient, role: ClusterRole) -> Res
 /// Leaves the cluster, also if no manager responds.
 pub(super) async fn leave(heddle: &AsyncClient) -> Result<(), Error> {
     administer(heddle, "leave", &json!({ "force": true })).await
+}
+
+/// Makes this host the only manager, unless it reaches a leader that has a quorum.
+pub(super) async fn recover(heddle: &AsyncClient) -> Result<(), Error> {
+    administer(heddle, "recover", &json!({})).await
 }
 
 async fn administer(heddle: &AsyncClient, action: &str, body: &Value) -> Result<(), Error> {

@@ -1,7 +1,9 @@
 //! heddle's cluster follows the nodes of its swarm.
 
+use std::time::Instant;
+
 use super::Scenario;
-use super::swarm::{HOSTS, Swarm};
+use super::swarm::{HOSTS, Swarm, address};
 
 #[test]
 fn roles_and_members_follow_the_swarm() {
@@ -53,4 +55,71 @@ fn a_node_that_cannot_enrol_refuses_tasks() {
         "docker service ps --no-trunc app | grep 'host-1.*not in heddle.s cluster.*autolock'",
     );
     assert_eq!(swarm.host(1).run("docker ps --quiet"), "");
+}
+
+#[test]
+#[ignore = "it takes minutes: tests/run swarm-faults"]
+fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
+    let mut scenario = Scenario::start();
+    let recoveries = "grep -c 'recovered the cluster as' /var/log/heddle || true";
+
+    // The swarm keeps its quorum, while the cluster has none.
+    let blocked = "nft 'table inet f { chain in { type filter hook input priority 0; \
+                   meta l4proto { tcp, udp } th dport 7950 drop; }; }'";
+    let hosts = HOSTS.map(|host| scenario.swarm.host(host));
+    hosts.iter().for_each(|host| _ = host.run(blocked));
+    hosts[0].retry("heddle cluster status | grep -c dead | grep 2");
+    // This fails after 20 s, which is several times the delay of a recovery.
+    hosts[0].run("! heddle cluster rotate-keys && docker node ls");
+    for host in hosts {
+        assert_eq!(host.run(recoveries), "0");
+        host.run("nft delete table inet f");
+    }
+    scenario.swarm.wait_for_cluster(0, 3, 3);
+
+    [1, 2].into_iter().for_each(|host| scenario.swarm.power_off(host));
+    let survivor = scenario.swarm.host(0);
+    survivor.retry("heddle cluster status | grep -c dead | grep 2");
+    survivor.run("docker swarm init --force-new-cluster");
+    let begun = Instant::now();
+    survivor.retry("heddle cluster status --json | grep -c '\"decides\": true' | grep 1");
+    println!("figure: the cluster follows --force-new-cluster after {:.1?}", begun.elapsed());
+    scenario.wait_for_service(&[0]);
+
+    // The old managers have a quorum of the old swarm, which lacks the new port.
+    survivor
+        .retry("docker service update --detach --no-resolve-image --publish-add 8081:81 frontend");
+    survivor.retry("heddle service inspect frontend | grep 8081");
+    scenario.swarm.power_on(&[1, 2]);
+    let [first, second, third] = HOSTS.map(|host| scenario.swarm.host(host));
+    scenario.swarm.wait_for_cluster(1, 3, 1);
+    second.retry("grep 'is a worker of heddle.s cluster' /var/log/heddle");
+    second.run("! docker service inspect frontend | grep 8081");
+    second.run("heddle service inspect frontend | grep 8081");
+
+    for (host, machine) in [(1, second), (2, third)] {
+        machine.run("docker swarm leave --force");
+        first.run(&format!("docker node demote host-{host} && docker node rm --force host-{host}"));
+        machine.retry("heddle cluster status | grep 'not in a cluster'");
+        scenario.swarm.join(host, "manager", 0);
+    }
+    scenario.swarm.wait_for_cluster(0, 3, 3);
+    scenario.wait_for_service(&HOSTS);
+    assert_eq!([first, second, third].map(|host| host.run(recoveries)), ["1", "0", "0"]);
+}
+
+#[test]
+#[ignore = "it waits for retries: tests/run swarm-faults"]
+fn a_member_is_not_promoted_in_place_of_a_swarm_manager() {
+    let swarm = Swarm::install();
+    let [first, second, third] = HOSTS.map(|host| swarm.host(host));
+    first.run("docker swarm init");
+    // The third host is in no swarm, and has the name of a swarm manager that runs no heddle.
+    second.signal("heddle", "TERM");
+    third.run("echo host-1 > /proc/sys/kernel/hostname");
+    let token = first.retry("heddle cluster token");
+    third.run(&format!("heddle cluster join {token} {}", address(0)));
+    swarm.join(1, "manager", 0);
+    first.retry("grep 'member `host-1` is not promoted' /var/log/heddle");
+    first.run("heddle cluster status | grep 'host-1 *worker  '");
 }

@@ -1,6 +1,6 @@
 //! A swarm of three real engines under faults and maintenance, with a client on every node. No test
-//! runs a `heddle` command that changes anything. `HEDDLE_SEED` selects the order of the faults and
-//! their hosts.
+//! repairs anything with a `heddle` command. `HEDDLE_SEED` selects the order of the faults and their
+//! hosts.
 
 mod clients;
 mod membership;
