@@ -140,8 +140,8 @@ fn connections_survive_a_host_that_is_unreachable_for_six_seconds() {
 #[ignore = "the same with a service of the cluster runs by default"]
 fn connections_of_a_service_in_a_file_survive_that_too() {
     let mut cluster = Cluster::start();
-    let vip = cluster.inspect(0, "service", "web")["vip"].clone();
     let subnets = cluster.inspect(0, "network", "app")["subnets"].clone();
+    let vip = subnets.to_string().replace(".0/24", ".250");
     cluster.run(0, "service rm web");
     let tables = format!(
         "[[network]]\nname = 'app'\ndriver = 'overlay'\nsubnets = {subnets}\n\

@@ -64,10 +64,8 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     let recoveries = "grep -c 'recovered the cluster as' /var/log/heddle || true";
 
     // The swarm keeps its quorum, while the cluster has none.
-    let blocked = "nft 'table inet f { chain in { type filter hook input priority 0; \
-                   meta l4proto { tcp, udp } th dport 7950 drop; }; }'";
     let hosts = HOSTS.map(|host| scenario.swarm.host(host));
-    hosts.iter().for_each(|host| _ = host.run(blocked));
+    hosts.iter().for_each(|host| _ = host.run(&block(7950)));
     hosts[0].retry("heddle cluster status | grep -c dead | grep 2");
     // This fails after 20 s, which is several times the delay of a recovery.
     hosts[0].run("! heddle cluster rotate-keys && docker node ls");
@@ -86,7 +84,8 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     println!("figure: the cluster follows --force-new-cluster after {:.1?}", begun.elapsed());
     scenario.wait_for_service(&[0]);
 
-    // The old managers have a quorum of the old swarm, which lacks the new port.
+    // Cut off from the new swarm, the old managers continue the old one, which lacks the new port.
+    survivor.run(&block(2377));
     survivor
         .retry("docker service update --detach --no-resolve-image --publish-add 8081:81 frontend");
     survivor.retry("heddle service inspect frontend | grep 8081");
@@ -97,12 +96,12 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     second.run("! docker service inspect frontend | grep 8081");
     second.run("heddle service inspect frontend | grep 8081");
 
-    for (host, machine) in [(1, second), (2, third)] {
+    for machine in [second, third] {
         machine.run("docker swarm leave --force");
-        first.run(&format!("docker node demote host-{host} && docker node rm --force host-{host}"));
         machine.retry("heddle cluster status | grep 'not in a cluster'");
-        scenario.swarm.join(host, "manager", 0);
     }
+    first.run("nft delete table inet f && docker node rm --force host-1 host-2");
+    [1, 2].into_iter().for_each(|host| scenario.swarm.join(host, "manager", 0));
     scenario.swarm.wait_for_cluster(0, 3, 3);
     scenario.wait_for_service(&HOSTS);
     assert_eq!([first, second, third].map(|host| host.run(recoveries)), ["1", "0", "0"]);
@@ -122,4 +121,12 @@ fn a_member_is_not_promoted_in_place_of_a_swarm_manager() {
     swarm.join(1, "manager", 0);
     first.retry("grep 'member `host-1` is not promoted' /var/log/heddle");
     first.run("heddle cluster status | grep 'host-1 *worker  '");
+}
+
+/// The command that drops what arrives at a TCP and UDP port from other hosts.
+fn block(port: u16) -> String {
+    format!(
+        "nft 'table inet f {{ chain in {{ type filter hook input priority 0; \
+         iif eth0 meta l4proto {{ tcp, udp }} th dport {port} drop; }}; }}'"
+    )
 }
