@@ -2,8 +2,9 @@
 
 use std::time::Instant;
 
-use super::Scenario;
+use super::clients::Clients;
 use super::swarm::{HOSTS, Swarm, address};
+use super::{SERVICE, Scenario};
 
 #[test]
 fn roles_and_members_follow_the_swarm() {
@@ -121,6 +122,42 @@ fn a_member_is_not_promoted_in_place_of_a_swarm_manager() {
     swarm.join(1, "manager", 0);
     first.retry("grep 'member `host-1` is not promoted' /var/log/heddle");
     first.run("heddle cluster status | grep 'host-1 *worker  '");
+}
+
+#[test]
+#[ignore = "it deploys a service five times: tests/run swarm-faults"]
+fn addresses_that_the_swarm_reuses_work_at_once() {
+    let swarm = Swarm::start("worker");
+    swarm.host(0).run("docker network create --driver heddle:swarm --subnet 10.67.0.0/28 mynet");
+    let scenario = Scenario { clients: Clients::start(swarm.router.netns()), swarm };
+    let manager = scenario.swarm.host(0);
+    // Each round takes four of 13 addresses, so those of tasks become virtual IPs and the reverse.
+    for _ in 0..5 {
+        manager.run(SERVICE);
+        scenario.wait_for_service(&HOSTS);
+        let errors = "docker service ps --no-trunc --format '{{.Error}}' frontend";
+        assert_eq!(manager.run(errors), "");
+        manager.run("docker service rm frontend");
+    }
+}
+
+#[test]
+#[ignore = "it starts three engines: tests/run swarm-faults"]
+fn a_node_behind_nat_uses_the_address_that_the_swarm_advertises() {
+    let swarm = Swarm::install();
+    let [first, second, _] = HOSTS.map(|host| swarm.host(host));
+    let (inner, outer) = (address(1), "198.51.100.67");
+    first.run(&format!("ip route add {outer} via {inner} && docker swarm init"));
+    second.run(&format!(
+        "nft 'table one_to_one {{ \
+         chain in {{ type nat hook prerouting priority -110; ip daddr {outer} dnat to {inner}; }}; \
+         chain out {{ type nat hook postrouting priority 90; oif eth0 snat to {outer}; }}; }}'"
+    ));
+    let token = first.run("docker swarm join-token --quiet worker");
+    let addresses = format!("--listen-addr eth0 --advertise-addr {outer} {}", address(0));
+    second.run(&format!("docker swarm join --token {token} {addresses}"));
+    first.retry(&format!("heddle cluster status | grep 'host-1 .*alive.* {outer}'"));
+    Scenario::deploy(swarm).wait_for_service(&[0, 1]);
 }
 
 /// The command that drops what arrives at a TCP and UDP port from other hosts.
