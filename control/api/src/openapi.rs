@@ -20,7 +20,7 @@ use super::cluster_maintenance::Recover;
 use super::records::{Event, Put, Records};
 use super::route::Stop;
 use super::secrets::Secrets;
-use super::swarm::{Address, Binding, Submitted, Tasks};
+use super::swarm::{Address, Binding, Submitted, SwarmNetwork, Tasks};
 use super::upgrade::Upgrade;
 use crate::show::{self, Topic};
 
@@ -324,6 +324,12 @@ fn of_swarm() -> Vec<Call> {
         Call::new("get", "/v1/swarm", status, schema::<SwarmStatus>()),
         put("services", services, taken::<SwarmServices>(), schema::<Submitted>()),
         put("tasks", "Replace the swarm tasks of this host.", taken::<Tasks>(), nothing()),
+        put(
+            "network",
+            "Report a network whose addresses the swarm assigns.",
+            taken::<SwarmNetwork>(),
+            nothing(),
+        ),
         put("nodes", "Record a member's swarm node. Requires root.", taken::<Binding>(), nothing()),
         put("address", "Set the address that the swarm advertises.", taken::<Address>(), nothing()),
     ]

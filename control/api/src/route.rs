@@ -18,6 +18,7 @@
 //! | `GET`, `POST /v1/cluster/pools` | returns pool usage (`taken` of `all`); replaces the subnet `pools`, each with a `base` prefix and a subnet `length` |
 //! | `GET /v1/swarm`; `PUT /v1/swarm/services`, `tasks` | for the swarm watcher: returns the cluster's state; replaces a swarm's services, or this host's tasks |
 //! | `PUT /v1/swarm/nodes`, `address` | for the node set-up: records the swarm node of a `host` (root only); sets the `address` that the swarm advertises |
+//! | `PUT /v1/swarm/network` | for the plug-in: reports the `name` of a network whose addresses the swarm assigns |
 //! | `POST /v1/reload` | reloads the configuration file |
 //! | `POST /v1/stop` | stops the daemon; `{"detach": true}` also removes its devices |
 //! | `POST /v1/upgrade` | hot restart into `binary`, by default the path that the daemon was started from (root only) |
@@ -227,9 +228,11 @@ impl<'a> Target<'a> {
             (_, Some(kind), None) => Some(Self::Objects(kind)),
             (_, Some(kind), Some(name)) => Some(Self::Object(kind, name)),
             ("cluster", None, Some(action)) => Some(Self::Cluster(action)),
-            ("swarm", None, part @ (None | Some("services" | "tasks" | "nodes" | "address"))) => {
-                Some(Self::Swarm(part))
-            }
+            (
+                "swarm",
+                None,
+                part @ (None | Some("services" | "tasks" | "nodes" | "address" | "network")),
+            ) => Some(Self::Swarm(part)),
             ("reload", None, None) => Some(Self::Reload),
             ("stop", None, None) => Some(Self::Stop),
             ("upgrade", None, None) => Some(Self::Upgrade),

@@ -1,4 +1,4 @@
-//! `/v1/swarm`: what the swarm watcher and the node set-up report to the daemon.
+//! `/v1/swarm`: what the swarm watcher, the plug-in and the node set-up report to the daemon.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -38,6 +38,12 @@ pub(crate) struct Address {
     address: Option<IpAddr>,
 }
 
+/// The body of `network`.
+#[derive(Deserialize, JsonSchema)]
+pub(crate) struct SwarmNetwork {
+    name: String,
+}
+
 /// The response of `services`.
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct Submitted {
@@ -62,6 +68,10 @@ impl Api {
             (&Method::PUT, Some("tasks")) => {
                 let Tasks { tasks } = body::parse(body)?;
                 self.daemon.borrow_mut().announce_tasks(tasks)?;
+            }
+            (&Method::PUT, Some("network")) => {
+                let SwarmNetwork { name } = body::parse(body)?;
+                self.daemon.borrow_mut().note_swarm_network(name);
             }
             (&Method::PUT, Some("nodes")) => {
                 let Binding { host, node } = body::parse(body)?;

@@ -72,6 +72,8 @@ pub(crate) struct Cluster {
     cache: RecordCache,
     /// The address behind NAT that this host's swarm advertises.
     pub(crate) swarm_address: Option<IpAddr>,
+    /// The cluster's networks that the plug-in has reported as a swarm's.
+    swarm_networks: BTreeSet<String>,
     /// The hosts that are in their grace period, with its cause and start.
     unreachable: BTreeMap<HostId, (Silence, Instant)>,
     /// Since when hosts are suspect. One that was never alive is not: only UDP may be blocked.
@@ -119,6 +121,7 @@ impl Cluster {
             catalog: Catalog::of(&known),
             cache: RecordCache::default(),
             swarm_address: None,
+            swarm_networks: BTreeSet::new(),
             unreachable: BTreeMap::new(),
             suspected: BTreeMap::new(),
             known,

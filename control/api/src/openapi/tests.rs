@@ -91,6 +91,7 @@ const TALK: &[(&str, &str, &str, &str)] = &[
     ("post", "/v1/cluster/backup", "", ""),
     ("put", "/v1/swarm/nodes", "", r#"{"host": 1, "node": {"swarm": "s", "id": "n"}}"#),
     ("put", "/v1/swarm/address", "", r#"{"address": null}"#),
+    ("put", "/v1/swarm/network", "", r#"{"name": "far"}"#),
     ("get", "/v1/swarm", "", ""),
     ("put", "/v1/swarm/services", "", r#"{"swarm": "s", "revision": 0, "services": {"a": null}}"#),
     (

@@ -24,6 +24,9 @@ impl Daemon {
         self.cluster.liveness.retain(|host, _| view.members.contains_key(host));
         self.cluster.unreachable.retain(|host, _| is_near(host));
         self.cluster.suspected.retain(|host, _| view.members.contains_key(host));
+        self.cluster
+            .swarm_networks
+            .retain(|name| view.networks.iter().any(|one| one.name == *name));
         let has_left_swarm = view.members.is_empty() && self.is_swarm_node();
         self.cluster.catalog.follow(&view);
         // What is on a peer that is called otherwise now goes with it, and comes again.

@@ -61,6 +61,13 @@ impl Daemon {
         Ok(())
     }
 
+    /// Notes that a swarm assigns a network's addresses. Only a network of the cluster is affected.
+    pub fn note_swarm_network(&mut self, name: String) {
+        if self.shared(&name).is_some() {
+            self.cluster.swarm_networks.insert(name);
+        }
+    }
+
     pub(crate) fn swarm_address(&self) -> Option<IpAddr> {
         self.cluster.swarm_address.filter(|_| self.host.swarm_setup)
     }
@@ -88,10 +95,13 @@ impl Daemon {
     }
 
     /// Whether a swarm has assigned an endpoint's addresses, so that the cluster does not allocate them.
+    /// A task may start before its service is in the catalog, and a restart forgets the plug-in's reports.
     pub(super) fn is_addressed_by_swarm(&self, endpoint: &config::Port) -> bool {
+        let mut services = self.cluster.catalog.services_in(&endpoint.network);
         endpoint.device.is_an_engines()
             && !endpoint.takes_more()
-            && self.cluster.catalog.services_in(&endpoint.network).any(|one| one.swarm.is_some())
+            && (self.cluster.swarm_networks.contains(&endpoint.network)
+                || services.any(|one| one.swarm.is_some()))
     }
 }
 

@@ -13,7 +13,8 @@ use super::message::{EndpointRequest, Interface, PortBinding};
 use super::orphans::is_unattached;
 use super::reply::{CreatedEndpoint, CreatedInterface, Joined};
 use super::state::Entry;
-use super::{ifname, options};
+use super::swarm::Scope;
+use super::{ifname, options, swarm_api};
 use crate::publish;
 
 impl Driver {
@@ -39,6 +40,13 @@ impl Driver {
             None => {
                 for net in &nets {
                     self.release_reservation(&entry.name, net.addr()).await?;
+                }
+                // An older daemon lacks the request, and claims the addresses in its cluster.
+                if self.scope == Scope::Swarm
+                    && let Err(error) =
+                        swarm_api::report_network(self.api().await, &entry.name).await
+                {
+                    tracing::debug!(%error, "cannot report a swarm network");
                 }
                 let device = device_name(&request.endpoint);
                 let spec = EndpointSpec {

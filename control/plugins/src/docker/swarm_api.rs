@@ -116,6 +116,11 @@ pub(super) async fn set_address(
     put::<Value>(heddle, "address", &json!({ "address": address })).await.map(drop)
 }
 
+/// Reports that the swarm assigns a network's addresses.
+pub(super) async fn report_network(heddle: &AsyncClient, name: &str) -> Result<(), Error> {
+    put::<Value>(heddle, "network", &json!({ "name": name })).await.map(drop)
+}
+
 pub(super) async fn bind(heddle: &AsyncClient, host: u64, node: &SwarmObject) -> Result<(), Error> {
     put::<Value>(heddle, "nodes", &json!({ "host": host, "node": node })).await.map(drop)
 }

@@ -83,6 +83,9 @@ fn a_forced_new_swarm_recovers_the_cluster_and_a_partition_does_not() {
     let begun = Instant::now();
     survivor.retry("heddle cluster status --json | grep -c '\"decides\": true' | grep 1");
     println!("figure: the cluster follows --force-new-cluster after {:.1?}", begun.elapsed());
+    // At times, Engine 28 refuses all swarm networks after that command, until it is restarted.
+    survivor.signal("dockerd", "TERM");
+    survivor.start_docker();
     scenario.wait_for_service(&[0]);
 
     // Cut off from the new swarm, the old managers continue the old one, which lacks the new port.
