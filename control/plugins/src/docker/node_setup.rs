@@ -25,7 +25,7 @@ use super::enrolment::{self, Credentials, EnrolmentError, Invitation};
 use super::membership::Action;
 use super::swarm::ENROLMENT_ERROR_FILE;
 use super::swarm_api::Member;
-use super::{managed, membership, swarm_api};
+use super::{managed, membership, swarm_api, tasks};
 
 /// The managed plug-in. With the tag `latest`, it would hide the local driver `heddle`.
 const PLUGIN: &str = "heddle:swarm";
@@ -36,6 +36,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// A node has left its swarm when it was inactive in so many polls in a row.
 const LEFT_AFTER: u32 = 2;
+/// How long such a node waits for its engine to remove its tasks.
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The cluster is recovered when it has needed that in so many polls in a row.
 const RECOVER_AFTER: u32 = 3;
 /// A request that the engine forwards to a failed leader would block for 20 s.
@@ -223,6 +225,8 @@ impl NodeSetup {
     }
 
     async fn leave(&self) -> Result<(), SetupError> {
+        // The engine is inactive before it has removed its tasks. A network that is in use would stay.
+        let _ = timeout(CLEANUP_TIMEOUT, tasks::wait_for_none(&self.peers.engine)).await;
         membership::leave(&self.peers.heddle).await?;
         self.record_enrolment(None);
         Ok(swarm_api::set_address(&self.peers.heddle, None).await?)

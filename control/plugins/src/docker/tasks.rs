@@ -72,6 +72,15 @@ async fn follow(
     }
 }
 
+/// Returns when the engine runs no task, or cannot be asked.
+pub(super) async fn wait_for_none(engine: &Engine) {
+    let filters = json!({ "label": [SERVICE_LABEL] });
+    let list = || engine.list::<Container>("/containers/json", &filters);
+    while list().await.is_ok_and(|containers| !containers.is_empty()) {
+        sleep(RETRY_INTERVAL / 10).await;
+    }
+}
+
 fn is_stop(event: &Event) -> bool {
     let signal = event.actor.attributes.get("signal");
     event.action == "die" || signal.is_some_and(|signal| STOP_SIGNALS.contains(&signal.as_str()))
