@@ -9,7 +9,7 @@ use super::Comparison;
 use super::table::{Reading, Table};
 use crate::document::{Better, HEDDLE};
 use crate::generator::{Amount, Plan, SendBackend};
-use crate::lab::network::Kind;
+use crate::lab::network::{self, Kind};
 use crate::lab::peers::{Heddle, NETWORK, Testbed};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::ping;
@@ -25,6 +25,10 @@ const RELOAD_INTERVAL: Duration = Duration::from_millis(50);
 /// Endpoints that come and go with each change. They are in memory: devices would be the kernel's work.
 const ENDPOINTS: usize = 50;
 
+/// Services of the large configuration, and the memory in MiB that the daemon may take with them.
+const SERVICES: u16 = 10_000;
+const SERVICES_TARGET: f64 = 100.0;
+
 /// Measures heddle.
 ///
 /// # Errors
@@ -39,6 +43,7 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
     for _ in 0..lineup.effort.repeats {
         blocked(lineup, table)?;
         starts(lineup, table)?;
+        services(lineup, table)?;
     }
     Ok(())
 }
@@ -97,9 +102,38 @@ fn starts(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
         ..Reading::new("time to first answer", "ms", Better::Lower, milliseconds)
     };
     table.add("start", HEDDLE, reading);
-    let memory = process::own_memory(switch.pid()).unwrap_or(0) as f64 / f64::from(1 << 20);
-    table.add("2 endpoints", HEDDLE, Reading::new("own memory", "MiB", Better::Lower, memory));
+    table.add("2 endpoints", HEDDLE, own_memory(&switch));
     switch.stop()
+}
+
+/// A start with many services. Each has other backend ports, so no two have the same Maglev table.
+fn services(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let host = lineup.lab.container(&lineup.name("services"))?;
+    let mut text = network::heading(lineup.lab, &host, &[]);
+    text += "[[network]]\nname = \"large\"\ndriver = \"bridge\"\nsubnets = [\"10.1.0.0/16\"]\n";
+    for name in ["a", "b"] {
+        text += &format!("[[port]]\nnetwork = \"large\"\nname = \"{name}\"\nkind = \"memory\"\n");
+    }
+    for port in 1..=SERVICES {
+        text += &format!(
+            "[[service]]\nname = \"s{port}\"\nnetwork = \"large\"\nports = [{port}]\n\
+             backends = [{{ endpoint = \"a\" }}, {{ endpoint = \"b\" }}]\n"
+        );
+    }
+    let started = Instant::now();
+    let switch = Switch::start(lineup.lab, &host, &lineup.options.heddle, &text)?;
+    let (workload, seconds) = (format!("{SERVICES} services"), started.elapsed().as_secs_f64());
+    table.add(&workload, HEDDLE, Reading::new("time until ready", "s", Better::Lower, seconds));
+    let memory = own_memory(&switch);
+    let quantity = memory.quantity;
+    table.add(&workload, HEDDLE, memory);
+    table.target(&workload, quantity, HEDDLE, SERVICES_TARGET);
+    switch.stop()
+}
+
+fn own_memory(switch: &Switch) -> Reading {
+    let memory = process::own_memory(switch.pid()).unwrap_or(0) as f64 / f64::from(1 << 20);
+    Reading::new("own memory", "MiB", Better::Lower, memory)
 }
 
 /// A configuration with further endpoints.

@@ -2,15 +2,27 @@
 //! load balancer, 2016, 3.4): picks a backend as a pure function of the flow and the backends. All
 //! hosts pick the same one, and adding or removing a backend moves few flows of the others.
 
+mod compact;
+
 use std::sync::Arc;
+
+use compact::Compact;
 
 /// Slots of a ring: a prime, so that every step size visits all of them. With a hundred backends
 /// each one's share is right within 1 %.
-pub const RING_SIZE: usize = 65_537;
+pub const RING_SIZE: usize = SIZE as usize;
+const SIZE: u32 = 65_537;
 
-/// Places, each of which a backend has, by its number. Copies share them.
+/// The lookup table: the number of a candidate for each slot. Copies share its memory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ring(Arc<[u16]>);
+pub struct Ring(Storage);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Storage {
+    Compact(Compact),
+    /// 128 KiB.
+    Whole(Arc<[u16]>),
+}
 
 /// What a ring is made for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,68 +33,94 @@ pub struct Candidate {
     pub weight: u16,
 }
 
-/// A candidate's order of preference over the slots: its offset and its step.
+/// A candidate's order of preference over the slots.
 struct Permutation {
-    next: usize,
-    step: usize,
+    number: u16,
+    offset: u32,
+    step: u32,
     weight: u32,
-    credit: u32,
 }
 
+const FREE: u16 = u16::MAX;
+
 impl Ring {
-    /// Gives out the places: in turn, each candidate takes the first free one on its way. `None` if nobody
-    /// has a share.
+    /// The table of these candidates; `None` if none has a share.
     pub fn new(candidates: &[Candidate]) -> Option<Self> {
-        const NOBODY: u16 = u16::MAX;
-        let heaviest = candidates.iter().map(|candidate| u32::from(candidate.weight)).max()?;
-        if heaviest == 0 || candidates.len() >= usize::from(NOBODY) {
-            return None;
-        }
+        (candidates.len() < usize::from(FREE)).then_some(())?;
+        let mut sharing: Vec<_> = (0..).zip(candidates).filter(|(_, one)| one.weight > 0).collect();
         // Turns go by identity, so that the order of the list does not matter.
-        let mut walks: Vec<_> = (0..).zip(candidates.iter().map(Permutation::of)).collect();
-        walks.sort_by_key(|(number, _): &(u16, _)| candidates[usize::from(*number)].identity);
-        let mut places = vec![NOBODY; RING_SIZE];
-        let mut free = RING_SIZE;
-        loop {
-            for (number, walk) in &mut walks {
-                // Those of less weight miss turns.
-                walk.credit += walk.weight;
-                if walk.credit < heaviest {
-                    continue;
-                }
-                walk.credit -= heaviest;
-                while places[walk.next] != NOBODY {
-                    walk.next = (walk.next + walk.step) % RING_SIZE;
-                }
-                places[walk.next] = *number;
-                free -= 1;
-                if free == 0 {
-                    return Some(Self(places.into()));
-                }
-            }
-        }
+        sharing.sort_by_key(|(_, one)| one.identity);
+        let permutations: Vec<_> = sharing.into_iter().map(Permutation::of).collect();
+        let owners = fill(&permutations)?;
+        let number = |index: &u16| permutations[usize::from(*index)].number;
+        Some(Self(match Compact::of(&permutations, &owners) {
+            Some(compact) => Storage::Compact(compact),
+            None => Storage::Whole(owners.iter().map(number).collect()),
+        }))
     }
 
     /// The number of the candidate that a flow goes to.
     #[inline(always)]
     pub fn pick(&self, flow: u64) -> usize {
-        let place = ((flow >> 32) * RING_SIZE as u64) >> 32;
-        usize::try_from(place).ok().and_then(|place| self.0.get(place)).map_or(0, |&n| n.into())
+        self.owner(below(flow, SIZE)).into()
+    }
+
+    #[inline(always)]
+    fn owner(&self, slot: u32) -> u16 {
+        match &self.0 {
+            Storage::Compact(compact) => compact.owner(slot),
+            Storage::Whole(owners) => owners.get(slot as usize).copied().unwrap_or_default(),
+        }
     }
 }
 
 impl Permutation {
-    fn of(candidate: &Candidate) -> Self {
-        let below = |hash: u64, limit: usize| {
-            usize::try_from(((hash >> 32) * limit as u64) >> 32).unwrap_or_default()
-        };
+    fn of((number, candidate): (u16, &Candidate)) -> Self {
         Self {
-            next: below(mix(candidate.identity), RING_SIZE),
-            step: 1 + below(mix(candidate.identity ^ u64::MAX), RING_SIZE - 1),
+            number,
+            offset: below(mix(candidate.identity), SIZE),
+            step: 1 + below(mix(candidate.identity ^ u64::MAX), SIZE - 1),
             weight: candidate.weight.into(),
-            credit: 0,
         }
     }
+
+    #[inline(always)]
+    fn after(&self, slot: u32) -> u32 {
+        let sum = slot + self.step;
+        sum.min(sum.wrapping_sub(SIZE))
+    }
+}
+
+/// The index of each slot's owner: in turn, each permutation takes its first free slot. `None` if there is none.
+fn fill(permutations: &[Permutation]) -> Option<Vec<u16>> {
+    let heaviest = permutations.iter().map(|one| one.weight).max()?;
+    let mut progress: Vec<_> = permutations.iter().map(|one| (one.offset, 0)).collect();
+    let (mut owners, mut free) = (vec![FREE; RING_SIZE], RING_SIZE);
+    loop {
+        for (index, (one, (next, credit))) in (0..).zip(permutations.iter().zip(&mut progress)) {
+            // Those of less weight miss turns.
+            *credit += one.weight;
+            if *credit < heaviest {
+                continue;
+            }
+            *credit -= heaviest;
+            let mut slot = *next;
+            while owners[slot as usize] != FREE {
+                slot = one.after(slot);
+            }
+            (owners[slot as usize], *next) = (index, one.after(slot));
+            free -= 1;
+            if free == 0 {
+                return Some(owners);
+            }
+        }
+    }
+}
+
+/// Maps a hash to the numbers below `limit`.
+#[inline(always)]
+fn below(hash: u64, limit: u32) -> u32 {
+    u32::try_from(((hash >> 32) * u64::from(limit)) >> 32).unwrap_or_default()
 }
 
 /// All bits depend on all (G. Steele and others: Fast splittable pseudorandom number generators,
@@ -101,9 +139,84 @@ mod tests {
         (1..=count).map(|identity| Candidate { identity, weight: 1 }).collect()
     }
 
+    fn owners(ring: &Ring) -> Vec<u16> {
+        (0..SIZE).map(|slot| ring.owner(slot)).collect()
+    }
+
+    /// The table of release 713f164, by its code.
+    fn released(candidates: &[Candidate]) -> Vec<u16> {
+        let below = |hash: u64, limit| usize::try_from(((hash >> 32) * limit) >> 32).unwrap();
+        let heaviest = candidates.iter().map(|one| u32::from(one.weight)).max().unwrap();
+        let start = |(number, one): (u16, &Candidate)| {
+            let next = below(mix(one.identity), 65_537);
+            (number, *one, next, 1 + below(mix(one.identity ^ u64::MAX), 65_536), 0)
+        };
+        let mut walks: Vec<_> = (0..).zip(candidates).map(start).collect();
+        walks.sort_by_key(|(_, one, ..)| one.identity);
+        let (mut places, mut free) = (vec![u16::MAX; 65_537], 65_537);
+        loop {
+            for (number, one, next, step, credit) in &mut walks {
+                *credit += u32::from(one.weight);
+                if *credit < heaviest {
+                    continue;
+                }
+                *credit -= heaviest;
+                while places[*next] != u16::MAX {
+                    *next = (*next + *step) % 65_537;
+                }
+                places[*next] = *number;
+                free -= 1;
+                if free == 0 {
+                    return places;
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn every_slot_has_the_owner_that_the_release_chooses() {
+        let weights: [&[u16]; 5] = [&[1], &[7], &[1, 2, 5], &[3, 0, 3], &[1, u16::MAX, 100]];
+        for (case, count) in (0..).zip([1, 2, 2, 2, 2, 3, 3, 5, 17, 32, 33, 67]) {
+            for (weights, seed) in weights.iter().zip(0..) {
+                let identities = (0..count).map(|own| mix(case) ^ seed << 32 ^ own);
+                let pairs = identities.zip(weights.iter().copied().cycle());
+                assert_released(pairs.map(|(identity, weight)| Candidate { identity, weight }));
+            }
+        }
+        // The formula cannot tell these apart.
+        for copies in [2, 3] {
+            assert_released(std::iter::repeat_n(Candidate { identity: 67, weight: 1 }, copies));
+        }
+    }
+
+    fn assert_released(candidates: impl Iterator<Item = Candidate>) {
+        let candidates: Vec<_> = candidates.collect();
+        let (ring, expected) = (Ring::new(&candidates).unwrap(), released(&candidates));
+        assert!(owners(&ring) == expected, "{candidates:?}");
+        for flow in (0..257).map(mix).chain([u64::MAX]) {
+            let slot = usize::try_from(((flow >> 32) * 65_537) >> 32).unwrap();
+            assert_eq!(ring.pick(flow), usize::from(expected[slot]), "{candidates:?}");
+        }
+    }
+
+    #[test]
+    fn tables_of_two_candidates_take_a_few_hundred_bytes() {
+        for weight in [1, 3] {
+            let bytes = |own| {
+                let pair = [(own, 1), (own + 1000, weight)];
+                match Ring::new(&pair.map(|(identity, weight)| Candidate { identity, weight })) {
+                    Some(Ring(Storage::Compact(compact))) => compact.bytes(),
+                    _ => 2 * RING_SIZE,
+                }
+            };
+            let mean = (0..67).map(bytes).sum::<usize>() / 67;
+            assert!(mean < 500, "{mean} bytes");
+        }
+    }
+
     fn shares(ring: &Ring, count: usize) -> Vec<usize> {
         let mut shares = vec![0; count];
-        ring.0.iter().for_each(|&number| shares[usize::from(number)] += 1);
+        owners(ring).iter().for_each(|&number| shares[usize::from(number)] += 1);
         shares
     }
 
@@ -129,14 +242,17 @@ mod tests {
         let all = candidates(100);
         let (before, after) = (Ring::new(&all).unwrap(), Ring::new(&all[..99]).unwrap());
         let kept = |(before, after): &(&u16, &u16)| **before == 99 || before == after;
-        let moved = RING_SIZE - before.0.iter().zip(&*after.0).filter(kept).count();
+        let moved = RING_SIZE - owners(&before).iter().zip(&owners(&after)).filter(kept).count();
         assert!(moved * 50 < RING_SIZE, "{moved} places");
     }
 
     #[test]
     fn the_order_of_the_list_does_not_matter() {
         let identities = |all: Vec<Candidate>| -> Vec<u64> {
-            Ring::new(&all).unwrap().0.iter().map(|&n| all[usize::from(n)].identity).collect()
+            owners(&Ring::new(&all).unwrap())
+                .iter()
+                .map(|&n| all[usize::from(n)].identity)
+                .collect()
         };
         let reversed = candidates(50).into_iter().rev().collect();
         assert!(identities(candidates(50)) == identities(reversed));

@@ -1,0 +1,152 @@
+//! A Maglev table of few candidates as a formula and a list of exceptions.
+//!
+//! A slot goes to the candidate that reaches it first. Candidates of equal weight advance through their
+//! permutations at nearly the same speed, so that is nearly always the one for which the slot has the lowest
+//! *rank*. With weights, a candidate has passed the share `p` of its permutation at a time proportional to
+//! `-log(1 - p) / weight`, as in weighted rendezvous hashing.
+//!
+//! The exceptions come from a comparison with the filled table, so the formula determines only the size. On average
+//! there are 14 of them for 2 candidates, 54 for 3, and 900 for 32.
+
+use std::sync::Arc;
+
+use super::{Permutation, RING_SIZE, SIZE};
+
+/// A lookup takes about ten instructions for each.
+const MAX_CANDIDATES: usize = 1 << INDEX_BITS;
+const INDEX_BITS: u32 = 5;
+/// With more, the whole table is smaller.
+const MAX_EXCEPTIONS: usize = RING_SIZE / 2;
+/// Slots whose ranks are computed together, by vector instructions.
+const LANES: u32 = 16;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Compact {
+    rankings: Arc<[Ranking]>,
+    /// Sorted. Each has a slot, and in its lowest bits the index of the owner's ranking.
+    exceptions: Arc<[u32]>,
+}
+
+/// The inverse of a [`Permutation`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Ranking {
+    number: u16,
+    /// The rank of slot 0, and what each further slot adds to it.
+    first: u32,
+    step: u32,
+    /// The lightest weight divided by its own, in 2^16ths. `None` if all weights are equal.
+    slowness: Option<u32>,
+}
+
+impl Compact {
+    /// The table `owners`, which `permutations` have filled; `None` if that is better kept whole.
+    pub(super) fn of(permutations: &[Permutation], owners: &[u16]) -> Option<Self> {
+        (permutations.len() <= MAX_CANDIDATES).then_some(())?;
+        let lightest = permutations.iter().map(|one| one.weight).min()?;
+        let is_weighted = permutations.iter().any(|one| one.weight != lightest);
+        let ranking = |one: &Permutation| {
+            let step = inverse(one.step);
+            let slowness = is_weighted.then(|| (lightest << 16) / one.weight);
+            Ranking { number: one.number, first: multiply(SIZE - one.offset, step), step, slowness }
+        };
+        let rankings: Arc<[_]> = permutations.iter().map(ranking).collect();
+        let exceptions = exceptions(&rankings, owners);
+        (exceptions.len() < MAX_EXCEPTIONS)
+            .then(|| Self { rankings, exceptions: exceptions.into() })
+    }
+
+    /// The number of the candidate that has a slot.
+    #[inline(never)]
+    pub(super) fn owner(&self, slot: u32) -> u16 {
+        let word = match self.exceptions.binary_search_by_key(&slot, |word| word >> INDEX_BITS) {
+            Ok(at) => self.exceptions[at],
+            Err(_) => {
+                let rankings = (0..).zip(&*self.rankings);
+                let arrivals = rankings.map(|(index, one)| one.arrival(one.rank(slot), index));
+                arrivals.min().unwrap_or_default()
+            }
+        };
+        self.rankings.get(index_in(word)).map_or(0, |one| one.number)
+    }
+
+    #[cfg(test)]
+    pub(super) fn bytes(&self) -> usize {
+        size_of_val(&*self.rankings) + size_of_val(&*self.exceptions)
+    }
+}
+
+impl Ranking {
+    #[inline(always)]
+    fn rank(self, slot: u32) -> u32 {
+        (self.first + multiply(slot, self.step)) % SIZE
+    }
+
+    /// The estimated time at which it reaches a rank, with `index` in the lowest bits. Below 2^31.
+    #[inline(always)]
+    fn arrival(self, rank: u32, index: u32) -> u32 {
+        let time = self.slowness.map_or(rank, |slowness| {
+            let scaled = (log2(SIZE) - log2(SIZE - rank)) * u64::from(slowness);
+            u32::try_from(scaled >> 11).unwrap_or_default()
+        });
+        time << INDEX_BITS | index
+    }
+}
+
+/// The slots whose owners are not the first to arrive by the formula.
+fn exceptions(rankings: &[Ranking], owners: &[u16]) -> Vec<u32> {
+    let mut earliest = vec![i32::MAX; RING_SIZE.next_multiple_of(LANES as usize)];
+    for (index, one) in (0..).zip(rankings) {
+        let mut slots = 0..;
+        let mut ranks = [(); LANES as usize].map(|()| slots.next().map_or(0, |at| one.rank(at)));
+        let step = multiply(LANES, one.step);
+        // Signed, because SSE2 has no unsigned comparison.
+        for times in earliest.as_chunks_mut::<{ LANES as usize }>().0 {
+            for (time, rank) in times.iter_mut().zip(&mut ranks) {
+                *time = one.arrival(*rank, index).cast_signed().min(*time);
+                *rank += step;
+                *rank -= if rank.cast_signed() >= SIZE.cast_signed() { SIZE } else { 0 };
+            }
+        }
+    }
+    let mut exceptions = Vec::new();
+    let chunks = earliest.chunks(LANES as usize).zip(owners.chunks(LANES as usize));
+    for (first, (times, owners)) in (0..).step_by(LANES as usize).zip(chunks) {
+        let pairs = || times.iter().zip(owners);
+        let differs = |(time, owner): (&i32, &u16)| {
+            time.cast_unsigned() % (1 << INDEX_BITS) != u32::from(*owner)
+        };
+        if pairs().fold(false, |any, pair| any | differs(pair)) {
+            let wrong = (first..).zip(pairs()).filter(|(_, pair)| differs(*pair));
+            exceptions.extend(
+                wrong.map(|(slot, (_, own)): (u32, _)| slot << INDEX_BITS | u32::from(*own)),
+            );
+        }
+    }
+    exceptions
+}
+
+#[inline(always)]
+const fn index_in(word: u32) -> usize {
+    word as usize % MAX_CANDIDATES
+}
+
+/// The product modulo the ring's size.
+#[inline(always)]
+fn multiply(a: u32, b: u32) -> u32 {
+    u32::try_from(u64::from(a) * u64::from(b) % u64::from(SIZE)).unwrap_or_default()
+}
+
+/// The inverse modulo the ring's size: by Fermat's little theorem, `x` to the power of 2^16 - 1.
+fn inverse(x: u32) -> u32 {
+    (1..16).fold(x, |power, _| multiply(multiply(power, power), x))
+}
+
+/// The binary logarithm in 2^16ths, within about 10 of them: linear between powers of two, with a polynomial correction.
+#[inline(always)]
+fn log2(x: u32) -> u64 {
+    const ONE: u64 = 1 << 16;
+    let exponent = x.max(1).ilog2();
+    let fraction = ((u64::from(x) * ONE) >> exponent) % ONE;
+    let factor = 28_710 - fraction * (15_512 - fraction * 5_263 / ONE) / ONE;
+    u64::from(exponent) * ONE + fraction + fraction * (ONE - fraction) / ONE * factor / ONE
+}
