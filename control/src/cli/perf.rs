@@ -1,9 +1,9 @@
 //! `heddle perf`: options and output of the benchmarks, which the `perf` crate implements.
 
-use std::fmt;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use super::Failure;
 use super::print;
@@ -14,6 +14,11 @@ use ::perf::lab::{self, Cancel};
 use ::perf::pipeline::{self, Error, Instructions, Options};
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
+use config::Config;
+use dataplane::ids::Mtu;
+use model::{Desired, Inventory, Link};
+use pipelines::tables::Tables;
+use switch::adjacency::PeerPaths;
 
 use super::generate::Generate;
 use super::lab::{cancel_on_signals, own_path};
@@ -182,6 +187,7 @@ pub(super) struct Pipeline {
 
 /// Measures the pipeline, and shows what came out.
 pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
+    pipeline::set_compiler(compile);
     if let Some(workload) = &arguments.under_callgrind {
         return Ok(pipeline::under_callgrind(workload)?);
     }
@@ -193,6 +199,7 @@ pub(super) fn pipeline(arguments: Pipeline) -> Result<(), Failure> {
 
 /// Measures heddle beside its peers, and shows what came out.
 pub(super) fn compare(arguments: Compare) -> Result<(), Failure> {
+    pipeline::set_compiler(compile);
     let Compare { tables, binary, quick, pairs, output } = arguments;
     let options = compare::Options { heddle: binary.map_or_else(own_path, Ok)?, tables, quick };
     let run = |options: &_, cancel: &_, document: &mut _| {
@@ -215,6 +222,20 @@ pub(super) fn deadlines(arguments: Deadlines) -> Result<(), Failure> {
     let options = compare::Options { heddle: own_path()?, tables: groups, quick };
     let failures = measure(compare::deadlines, &options, &output)?;
     if failures.is_empty() { Ok(()) } else { Err(Failure::failed(failures.join("\n"))) }
+}
+
+/// The tables of a daemon that has just started with a configuration: a [`pipeline::Compiler`].
+fn compile(text: &str, seed: u64) -> io::Result<Tables> {
+    let config =
+        Config::parse(text, "workload").map_err(|error| io::Error::other(error.to_string()))?;
+    let (mut desired, mut skipped) = Desired::new(&config, &[]);
+    desired.lead_out(&config.outside, &mut skipped);
+    let underlay = Link { mtu: Mtu::new(9000), ..Link::unseen() };
+    let plan = Inventory::default().plan_over(&desired, &underlay, Duration::ZERO);
+    let plan = plan.map_err(|errors| io::Error::other(format!("{errors:?}")))?;
+    let (model, mut ways) = (plan.next.model(), PeerPaths::default());
+    switch::host_network::planned(model, &mut ways);
+    Ok(switch::compile::compile_all(model, &ways, seed))
 }
 
 /// Runs a benchmark that a signal can cancel, and shows its report.

@@ -142,6 +142,16 @@ impl Table {
     /// The size of the BPF array's only value.
     pub(super) const BYTES: usize = size_of::<Shared>();
 
+    /// A table that no program reads, for benchmarks of a worker's part.
+    ///
+    /// # Errors
+    /// If there is no memory or descriptor.
+    pub fn without_programs(seed: u64) -> io::Result<Self> {
+        let file = rustix::fs::memfd_create("heddle-flows", rustix::fs::MemfdFlags::CLOEXEC)?;
+        rustix::fs::ftruncate(&file, Self::BYTES as u64)?;
+        Self::map(std::os::fd::AsFd::as_fd(&file), seed)
+    }
+
     /// Maps a BPF array. A new one gets `seed`, which must be random.
     pub(super) fn map(array: BorrowedFd<'_>, seed: u64) -> io::Result<Self> {
         let protection = ProtFlags::READ | ProtFlags::WRITE;

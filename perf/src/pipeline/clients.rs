@@ -4,6 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
+use dataplane::ids::SegmentId;
 use dataplane::shm::SharedLines;
 use dataplane::time::Tick;
 use dataplane::wire::protocol;
@@ -12,11 +13,13 @@ use pipelines::tables::conntrack::{self, Connection, Event, Lookup, Table, Targe
 use pipelines::tables::services::{Backend, Listener, Service, Services, Settings};
 
 use super::Error;
-use super::workload::{self, SEGMENT};
+use super::workload;
 
 /// Where the service is reached, and where the backend listens.
 pub(crate) const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 255, 255, 253), 80);
 pub(crate) const TARGET: u16 = 8080;
+/// The ports of the services that have no clients.
+pub(super) const IDLE_PORTS: [u16; 3] = [80, 5432, 6379];
 
 /// Connections per client address. Their ports differ in the bits that the table hashes.
 const CONNECTIONS_PER_CLIENT: u32 = 1 << 14;
@@ -50,7 +53,7 @@ pub(super) fn services() -> Arc<Services> {
 /// # Errors
 ///
 /// [`Error`](enum@Error) when there is no memory.
-pub(super) fn table(count: u32, known: u32) -> Result<Table, Error> {
+pub(super) fn table(segment: SegmentId, count: u32, known: u32) -> Result<Table, Error> {
     let capacity = usize::try_from(count).unwrap_or(usize::MAX) / 2 * 3;
     let lines = conntrack::lines_for(capacity);
     let lines = SharedLines::create("heddle-perf-connections", conntrack::LAYOUT, lines)?;
@@ -60,7 +63,7 @@ pub(super) fn table(count: u32, known: u32) -> Result<Table, Error> {
     table.collapse(usize::MAX);
     for client in (0..known).map(client).map(socket) {
         let connection = Connection {
-            segment: SEGMENT,
+            segment,
             protocol: protocol::TCP,
             client,
             source: client.port,
@@ -72,7 +75,7 @@ pub(super) fn table(count: u32, known: u32) -> Result<Table, Error> {
         // One that has no room is begun by its first packet.
         let _ = table.insert(&connection, Tick(0));
         let way = Target::ToService(connection.service);
-        let question = Lookup { segment: SEGMENT, protocol: protocol::TCP, client, way };
+        let question = Lookup { segment, protocol: protocol::TCP, client, way };
         for turn in [Event::Answered, Event::Spoken] {
             let found = table.find(&question, Tick(0));
             found.into_iter().for_each(|found| found.note(turn, Tick(0)));

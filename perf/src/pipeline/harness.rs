@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use dataplane::counters::PortCounters;
 use dataplane::engine::{Engine, Placement, Rings};
+use dataplane::flows::{self, DeviceId};
 use dataplane::ids::{PortId, WorkerId};
 use dataplane::memory::{Arena, Frame, Geometry, Packet, Pool, Size};
 use dataplane::offload::Capabilities;
@@ -16,13 +17,15 @@ use dataplane::time::Nanos;
 use pipelines::context::state::WorkerState;
 use pipelines::observe::filter::Filter;
 use pipelines::observe::trace::{TraceEvent, Tracer};
+use pipelines::offload::{Device, Devices, Installer, Prober};
 use pipelines::switch::Switch;
 use rtrb::RingBuffer;
 
 use super::Error;
 use super::overlay::PeerEncapsulator;
+use super::topology::Topology;
 use super::traffic::Traffic;
-use super::workload::{Frames, Network, Workload};
+use super::workload::{Frames, Network, SEEDS, Variant, Workload};
 
 /// Slots that frames are copied into in turn, so that none is met again while it is in a cache.
 pub const SLOTS: usize = 16_384;
@@ -41,6 +44,7 @@ pub struct Harness {
     engine: Engine<Switch>,
     traffic: Traffic,
     network: Network,
+    topology: Topology,
     /// How frames come that do so from peers.
     arriving: Option<PeerEncapsulator>,
     super_packets: bool,
@@ -72,6 +76,7 @@ pub struct SharedTables {
     fdb: Arc<pipelines::tables::fdb::Table>,
     connections: Option<Arc<pipelines::tables::conntrack::Table>>,
     pools: Vec<Pool>,
+    topology: Topology,
 }
 
 impl SharedTables {
@@ -81,13 +86,14 @@ impl SharedTables {
     ///
     /// [`Error`](enum@Error) when there is no memory.
     pub fn new(workload: &Workload, workers: u8) -> Result<Self, Error> {
-        let tables = Arc::new(workload.network.tables());
-        let publication = Arc::new(Publication::new(tables, usize::from(workers)));
+        let (topology, tables) = Topology::build(workload)?;
+        let publication = Arc::new(Publication::new(Arc::new(tables), usize::from(workers)));
         let geometry = Geometry { owners: workers.into(), small: SLOTS + RESERVE, runs: RUNS };
         let mut pools = Arena::create(geometry)?;
         pools.reverse();
-        let connections = workload.network.connections(workload.frames)?;
-        Ok(Self { publication, fdb: workload.network.fdb()?, connections, pools })
+        let connections = workload.network.connections_in(topology.segment, workload.frames)?;
+        let fdb = workload.network.fdb_in(&topology)?;
+        Ok(Self { publication, fdb, connections, pools, topology })
     }
 
     /// The rig of the next worker.
@@ -103,15 +109,19 @@ impl SharedTables {
         if let Some(connections) = &self.connections {
             state.connections = Arc::clone(connections);
         }
-        let switch = Switch::new(state, subscriber);
+        let mut switch = Switch::new(state, subscriber);
+        if workload.variant() == Variant::Veths {
+            *switch.installer() = Some(Box::new(self.installer()?));
+        }
         let number = pool.owner().0;
         let seed = u64::from(number);
         let mut engine = Engine::new(switch, pool, Rings::default());
-        let counters = (0..workload.network.ports())
-            .map(|number| {
-                let (port, counters) = (PortId(number), Arc::new(PortCounters::default()));
-                let place = match workload.network.through(port) {
-                    Some(underlay) => Placement::Through(underlay),
+        let counters = (0..)
+            .zip(&self.topology.ports)
+            .map(|(number, &port)| {
+                let counters = Arc::new(PortCounters::default());
+                let place = match workload.network.through(PortId(number)) {
+                    Some(underlay) => Placement::Through(self.topology.ports[underlay.index()]),
                     None => Placement::Here(Box::new(Sink)),
                 };
                 engine.attach(port, place, Arc::clone(&counters));
@@ -122,7 +132,8 @@ impl SharedTables {
         slots.extend((0..SLOTS).map_while(|_| engine.pool().take(Size::Small)));
         Ok(Harness {
             engine,
-            traffic: Traffic::new(workload, seed),
+            traffic: Traffic::new(workload, seed).with_gateway(self.topology.gateway_mac),
+            topology: self.topology.clone(),
             network: workload.network,
             arriving: PeerEncapsulator::new(workload.network, number),
             super_packets: workload.frames == Frames::Super,
@@ -132,6 +143,22 @@ impl SharedTables {
             now: Nanos(0),
             _publication: Arc::clone(&self.publication),
         })
+    }
+
+    /// The offload of [`Variant::Veths`].
+    fn installer(&self) -> Result<Installer, Error> {
+        let table = flows::Table::without_programs(SEEDS[0]);
+        let table = table.map_err(|source| Error::System { call: "memfd_create", source })?;
+        let pool = Arena::create(Geometry { owners: 1, small: 1, runs: 1 })?.remove(0);
+        let tables = self.publication.current();
+        let device = |(index, &port): (u32, &PortId)| {
+            let (generation, id) = (tables.port(port).generation, DeviceId::private(index));
+            Device { port, generation, id, is_open: index == 1, counters: Arc::default() }
+        };
+        let devices = (1..=2).zip(&self.topology.ports).map(device).collect();
+        let mut installer = Installer::new(Arc::new(table), Prober::new(pool));
+        installer.set_devices(Arc::new(Devices::new(devices)));
+        Ok(installer)
     }
 }
 
@@ -147,12 +174,13 @@ impl Harness {
 
     /// Copies a batch of `size` new frames in; answers the port that they come in by.
     pub fn load(&mut self, size: usize) -> PortId {
-        let port = self.traffic.next_port();
-        let tag = self.network.tag(port);
+        let number = self.traffic.next_port();
+        let port = self.topology.ports[number.index()];
+        let tag = self.network.tag(if self.topology.has_one_vlan { PortId(0) } else { number });
         for _ in 0..size {
             let Some(frame) = self.free_slot() else { break };
             let mut packet = Packet::new(frame, port);
-            let station = self.traffic.write(port, packet.room());
+            let station = self.traffic.write(number, packet.room());
             let fits = packet.set_len(self.traffic.frame_len());
             debug_assert!(fits, "the slot was chosen so");
             packet.offload = self.traffic.offload();
@@ -321,12 +349,11 @@ impl Port for Sink {
 #[cfg(test)]
 mod tests {
 
-    use super::super::workload::ALL;
     use super::*;
 
     #[test]
     fn every_workload_does_what_it_says_and_loses_nothing() {
-        for workload in ALL.iter().filter(|workload| workload.network.stations() < 5000) {
+        for workload in Workload::all().filter(|workload| workload.network.stations() < 5000) {
             let mut rig = Harness::new(workload).unwrap();
             for size in [1, 67, 256] {
                 let port = rig.load(size);

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::Error;
 use super::harness::Harness;
-use super::workload::{Frames, Network, Workload};
+use super::workload::{Frames, Network, Variant, Workload};
 
 /// What is done with the counts.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -147,7 +147,9 @@ fn per_packet(workload: &Workload, count: u64) -> f64 {
 pub fn under_callgrind(name: &str) -> Result<(), Error> {
     let workload = Workload::named(name)?;
     let mut rig = Harness::new(workload)?;
-    if matches!(workload.network, Network::Clients(_) | Network::Ruled(_)) {
+    if matches!(workload.network, Network::Clients(_) | Network::Ruled(_))
+        || workload.variant() == Variant::Mixed
+    {
         rig.warm_up(WARM_UP_BATCHES, BATCH);
     }
     work(&mut rig, workload);
@@ -174,7 +176,12 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
     }
     let mut rig = Harness::new(workload)?;
     work(&mut rig, workload);
-    Ok(work(&mut rig, workload))
+    let allocations = work(&mut rig, workload);
+    // A packet that is dropped takes fewer instructions.
+    match rig.totals().dropped {
+        0 => Ok(allocations),
+        dropped => Err(Error::Lossy { workload: workload.name, dropped }),
+    }
 }
 
 const BATCH: usize = 256;

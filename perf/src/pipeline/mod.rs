@@ -6,6 +6,7 @@
 //! ([`scaling`]). It drives the production pipeline through a worker's engine ([`harness`]).
 
 pub(crate) mod clients;
+mod configuration;
 pub mod curves;
 mod figures;
 pub mod harness;
@@ -14,6 +15,7 @@ pub mod measure;
 pub mod overlay;
 pub mod report;
 pub mod scaling;
+mod topology;
 pub mod traffic;
 pub mod workload;
 
@@ -33,12 +35,13 @@ use thiserror::Error;
 pub use crate::released::pipeline::*;
 pub use instructions::{Instructions, under_callgrind};
 pub use report::Report;
+pub use topology::{Compiler, set_compiler};
 
 use crate::document::Origin;
 use harness::Harness;
 use measure::{SampleCounts, Sweep};
 use report::{Cache, Row};
-use workload::{ALL, Workload};
+use workload::Workload;
 
 /// What to measure.
 #[derive(Clone, PartialEq, Debug)]
@@ -88,7 +91,7 @@ pub enum Error {
     /// No workload is called like this.
     #[error(
         "`{0}` is not a workload: expected one of {names}",
-        names = ALL.map(|workload| workload.name).join(", ")
+        names = Workload::all().map(|workload| workload.name).collect::<Vec<_>>().join(", ")
     )]
     UnknownWorkload(String),
     /// A batch is empty, or larger than a worker's.
@@ -213,7 +216,7 @@ fn chosen(options: &Options) -> Result<Vec<&'static Workload>, Error> {
         return Err(Error::NotCounting);
     }
     if options.workloads.is_empty() {
-        return Ok(ALL.iter().collect());
+        return Ok(Workload::all().collect());
     }
     options.workloads.iter().map(|name| Workload::named(name)).collect()
 }

@@ -82,16 +82,19 @@ pub fn fill(tables: &mut Tables, remote: u32, peers: u16) {
 
 /// Encrypts it, in both directions and for each of [`WORKERS`].
 pub fn seal(tables: &mut Tables, peers: u16) {
-    for port in (TUNNEL.0..TUNNEL.0 + peers).map(PortId) {
-        if let Role::Tunnel(tunnel) = &mut tables.ports.row_mut(port.index()).role {
-            let tunnel = Arc::make_mut(tunnel);
-            tunnel.networks.iter_mut().for_each(|network| network.sealed = true);
-            let outbound = (0..WORKERS).filter_map(|worker| outbound(port, worker));
-            tunnel.sealing = Some(Arc::new(OutboundSet::new(outbound)));
-        }
-        for (spi, key) in (0..WORKERS).filter_map(|worker| association(port, worker)) {
-            tables.inbound.insert(Arc::new(Inbound::new(spi, key, port)));
-        }
+    (TUNNEL.0..TUNNEL.0 + peers).map(PortId).for_each(|port| seal_peer(tables, port, port));
+}
+
+/// The same for the peer at `port`, with the keys of the workload's port `number`.
+pub(super) fn seal_peer(tables: &mut Tables, number: PortId, port: PortId) {
+    if let Role::Tunnel(tunnel) = &mut tables.ports.row_mut(port.index()).role {
+        let tunnel = Arc::make_mut(tunnel);
+        tunnel.networks.iter_mut().for_each(|network| network.sealed = true);
+        let outbound = (0..WORKERS).filter_map(|worker| outbound(number, worker));
+        tunnel.sealing = Some(Arc::new(OutboundSet::new(outbound)));
+    }
+    for (spi, key) in (0..WORKERS).filter_map(|worker| association(number, worker)) {
+        tables.inbound.insert(Arc::new(Inbound::new(spi, key, port)));
     }
 }
 

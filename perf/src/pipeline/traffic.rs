@@ -8,7 +8,7 @@ use dataplane::wire::checksum;
 use dataplane::wire::{arp, ethernet, icmp, ipv4, ipv6, protocol, tcp, udp};
 use zerocopy::IntoBytes;
 
-use super::workload::{self, Frames, GATEWAY, GATEWAY_MAC, Network, Workload};
+use super::workload::{self, Frames, GATEWAY, GATEWAY_MAC, Network, Variant, Workload};
 use super::{clients, overlay};
 use crate::headers::{at, over_ethernet, over_ipv4, over_ipv6, over_udp};
 
@@ -33,24 +33,36 @@ const _: () = assert!(CSUM_START as usize == L4);
 pub struct Traffic {
     network: Network,
     frames: Frames,
+    variant: Variant,
+    gateway_mac: MacAddr,
     /// A frame that is right but for its addresses.
     template: Vec<u8>,
     random: Random,
-    /// Connections that were begun.
-    begun: u32,
+    /// Frames so far.
+    written: u32,
 }
 
 impl Traffic {
     /// The workload's frames, from the first one on. Another `seed` gives other choices of who sends.
     pub fn new(workload: &Workload, seed: u64) -> Self {
-        let template = template(workload.frames);
+        let (mut template, variant) = (template(workload.frames), workload.variant());
+        if variant == Variant::Veths && workload.frames == Frames::Tcp {
+            // A veth does not pad.
+            template.truncate(L4 + tcp::HEADER_LEN);
+        }
         Self {
             network: workload.network,
             frames: workload.frames,
+            variant,
+            gateway_mac: GATEWAY_MAC,
             template,
             random: Random(0x8000_0000_0000_0001 ^ seed << 1),
-            begun: 0,
+            written: 0,
         }
+    }
+
+    pub(super) fn with_gateway(self, gateway_mac: MacAddr) -> Self {
+        Self { gateway_mac, ..self }
     }
 
     /// Bytes of each frame.
@@ -91,6 +103,7 @@ impl Traffic {
     /// Writes the next frame of a batch that comes in by `port` to the front of `room`. Answers which
     /// station it is of.
     pub fn write(&mut self, port: PortId, room: &mut [u8]) -> u32 {
+        self.written = self.written.wrapping_add(1);
         let source = self.station_behind(port);
         let destination = self.station_beyond(port);
         let frame = &mut room[..self.template.len()];
@@ -102,7 +115,7 @@ impl Traffic {
                 workload::mac(destination)
             }
             Frames::Tcp if port == PortId(1) => workload::mac(destination),
-            Frames::Echo | Frames::Tcp | Frames::Syn => GATEWAY_MAC,
+            Frames::Echo | Frames::Tcp | Frames::Syn => self.gateway_mac,
             Frames::Arp | Frames::Broadcast => MacAddr::BROADCAST,
         };
         match self.frames {
@@ -119,9 +132,12 @@ impl Traffic {
             Frames::Udp4 | Frames::Long | Frames::Super => {
                 address(frame, workload::ipv4(source), workload::ipv4(destination));
             }
-            Frames::Tcp | Frames::Syn => self.connect(port, &mut room[..FRAME_LEN]),
+            Frames::Tcp | Frames::Syn => self.connect(port, frame),
             Frames::Echo => address(frame, workload::ipv4(source), GATEWAY),
             Frames::Broadcast => address(frame, workload::ipv4(source), Ipv4Addr::BROADCAST),
+        }
+        if self.variant == Variant::Mixed && self.written % 16 == 7 {
+            at::<udp::Header>(frame, L4).destination_port = clients::IDLE_PORTS[0].into();
         }
         source
     }
@@ -129,9 +145,8 @@ impl Traffic {
     /// Makes a segment one of a connection: of its client, or of the backend.
     fn connect(&mut self, port: PortId, frame: &mut [u8]) {
         let Network::Clients(count) = self.network else { return };
-        self.begun = self.begun.wrapping_add(1);
         let is_new = self.frames == Frames::Syn;
-        let connection = if is_new { self.begun } else { self.random.below(count) };
+        let connection = if is_new { self.written } else { self.random.below(count) };
         let client = clients::client(connection);
         let (from, to) = match port {
             PortId(0) => (client, clients::VIP),

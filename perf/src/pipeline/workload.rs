@@ -13,6 +13,7 @@ use pipelines::tables::policy::{Policy, Ranges, Rule, Rules};
 use pipelines::tables::trunk::{Tagging, Trunk};
 use pipelines::tables::{Bars, Identity, Port, Role, Segment, Tables};
 
+use super::topology::Topology;
 use super::{Error, clients, overlay};
 
 /// One row of the report.
@@ -141,6 +142,36 @@ pub const ALL: [Workload; 32] = {
     ]
 };
 
+/// How a workload differs from the one with the same network and frames in [`ALL`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Variant {
+    Usual,
+    /// Its network has no idle services.
+    NoServices,
+    /// Its endpoints have offload programs, which miss all packets: the second endpoint is closed to offload.
+    Veths,
+    /// Every 16th frame is for the port of a service's backend.
+    Mixed,
+}
+
+static VARIANTS: [(Workload, Variant); 10] = {
+    use Frames::{Arp, Echo, Tcp, Udp4};
+    use Network::{Clients, Decap, Encap, Endpoints, Learned, Seal};
+    use Variant::{Mixed, NoServices, Veths};
+    [
+        (row("bridge-endpoints-2-no-services", Endpoints(2), Udp4), NoServices),
+        (row("bridge-learned-1k-no-services", Learned(1000), Udp4), NoServices),
+        (row("vxlan-encap-1-no-services", Encap(1), Udp4), NoServices),
+        (row("vxlan-decap-1-no-services", Decap(1), Udp4), NoServices),
+        (row("gateway-arp-no-services", Endpoints(2), Arp), NoServices),
+        (row("gateway-echo-no-services", Endpoints(2), Echo), NoServices),
+        (row("bridge-endpoints-2-mixed", Endpoints(2), Udp4), Mixed),
+        (row("bridge-endpoints-2-veths", Endpoints(2), Udp4), Veths),
+        (row("esp-out-64-veths", Seal(1), Udp4), Veths),
+        (row("vip-1k-veths", Clients(1000), Tcp), Veths),
+    ]
+};
+
 /// The segment that everybody is in.
 pub const SEGMENT: SegmentId = SegmentId(1);
 
@@ -160,8 +191,18 @@ impl Workload {
     ///
     /// [`Error::UnknownWorkload`] if there is none.
     pub fn named(name: &str) -> Result<&'static Self, Error> {
-        let found = ALL.iter().find(|workload| workload.name == name);
+        let found = Self::all().find(|workload| workload.name == name);
         found.ok_or_else(|| Error::UnknownWorkload(name.to_owned()))
+    }
+
+    /// [`ALL`], and then their variants.
+    pub(super) fn all() -> impl Iterator<Item = &'static Self> {
+        ALL.iter().chain(VARIANTS.iter().map(|(workload, _)| workload))
+    }
+
+    pub(super) fn variant(&self) -> Variant {
+        let found = VARIANTS.iter().find(|(workload, _)| workload.name == self.name);
+        found.map_or(Variant::Usual, |(_, variant)| *variant)
     }
 }
 
@@ -217,7 +258,7 @@ impl Network {
         (self.peers() > 0 && port >= overlay::TUNNEL).then_some(overlay::UNDERLAY)
     }
 
-    /// The configured tables.
+    /// Its tables, made without a configuration: they have no idle services and no host port.
     pub fn tables(self) -> Tables {
         let mut tables = Tables::new(SEEDS[0]);
         for number in 0..self.ports() {
@@ -251,9 +292,17 @@ impl Network {
     ///
     /// [`Error`](enum@Error) when there is no memory.
     pub fn connections(self, frames: Frames) -> Result<Option<Arc<Table>>, Error> {
+        self.connections_in(SEGMENT, frames)
+    }
+
+    pub(super) fn connections_in(
+        self,
+        segment: SegmentId,
+        frames: Frames,
+    ) -> Result<Option<Arc<Table>>, Error> {
         let Self::Clients(count) = self else { return Ok(None) };
         let known = if frames == Frames::Syn { 0 } else { count };
-        clients::table(count, known).map(|table| Some(Arc::new(table)))
+        clients::table(segment, count, known).map(|table| Some(Arc::new(table)))
     }
 
     /// A learned FDB in which every station that is to be learned has been.
@@ -262,9 +311,13 @@ impl Network {
     ///
     /// [`Error`](enum@Error) when there is no memory.
     pub fn fdb(self) -> Result<Arc<fdb::Table>, Error> {
+        self.fdb_in(&Topology::of(self))
+    }
+
+    pub(super) fn fdb_in(self, topology: &Topology) -> Result<Arc<fdb::Table>, Error> {
         let table = empty_fdb(FDB_LINES)?;
         if let Self::Learned(count) | Self::Trunks(count) = self {
-            learn(&table, count);
+            learn_in(&table, count, (topology.segment, &topology.ports));
             // As the daemon does with a table in use.
             table.collapse(usize::MAX);
         }
@@ -337,9 +390,12 @@ pub fn empty_fdb(lines: usize) -> Result<fdb::Table, Error> {
 
 /// Learns stations 0 to `count`, in turn behind the two ports.
 pub fn learn(table: &fdb::Table, count: u32) {
-    for station in 0..count {
-        let port = if station.is_multiple_of(2) { PortId(0) } else { PortId(1) };
-        if let Some(key) = Key::new(SEGMENT, mac(station)) {
+    learn_in(table, count, (SEGMENT, &[PortId(0), PortId(1)]));
+}
+
+fn learn_in(table: &fdb::Table, count: u32, (segment, ports): (SegmentId, &[PortId])) {
+    for (station, &port) in (0..count).zip(ports.iter().cycle()) {
+        if let Some(key) = Key::new(segment, mac(station)) {
             // Where both buckets are full, frames to the station are flooded, as they would be.
             let _ = table.learn(key, Entry { port, generation: GENERATION }, Tick(0), u32::MAX);
         }
@@ -347,7 +403,7 @@ pub fn learn(table: &fdb::Table, count: u32) {
 }
 
 /// The VLANs of the two trunks.
-const VIDS: [Vid; 2] = match (Vid::new(67), Vid::new(257)) {
+pub(super) const VIDS: [Vid; 2] = match (Vid::new(67), Vid::new(257)) {
     (Some(first), Some(second)) => [first, second],
     _ => unreachable!(),
 };
@@ -397,8 +453,8 @@ mod tests {
 
     #[test]
     fn names_are_unique() {
-        let names: HashSet<_> = ALL.iter().map(|workload| workload.name).collect();
-        assert_eq!(names.len(), ALL.len());
+        let names: HashSet<_> = Workload::all().map(|workload| workload.name).collect();
+        assert_eq!(names.len(), ALL.len() + VARIANTS.len());
         assert!(matches!(Workload::named("none"), Err(Error::UnknownWorkload(_))));
     }
 

@@ -1,0 +1,81 @@
+//! A workload's tables, and the numbers that its network and ports have in them.
+
+use std::io;
+use std::sync::OnceLock;
+
+use dataplane::ids::{MacAddr, PortId, SegmentId};
+use pipelines::tables::fdb::Key;
+use pipelines::tables::{Role, Tables};
+
+use super::workload::{GATEWAY, GATEWAY_MAC, Network, SEEDS, SEGMENT, Workload, mac};
+use super::{Error, configuration, overlay};
+
+/// Compiles the text of a configuration file, with a hash seed. Its underlay takes jumbo frames.
+pub type Compiler = fn(&str, u64) -> io::Result<Tables>;
+
+static COMPILER: OnceLock<Compiler> = OnceLock::new();
+
+/// Makes this process's benchmarks get their tables from the daemon's compiler, which is in a crate that this one
+/// cannot depend on. Without it they use [`Network::tables`]. Only the first call has an effect.
+pub fn set_compiler(compiler: Compiler) {
+    COMPILER.get_or_init(|| compiler);
+}
+
+#[derive(Clone)]
+pub(super) struct Topology {
+    pub(super) segment: SegmentId,
+    pub(super) gateway_mac: MacAddr,
+    /// By the numbers that the workload has for them.
+    pub(super) ports: Vec<PortId>,
+    /// Whether a VLAN has the same identifier on both trunks.
+    pub(super) has_one_vlan: bool,
+}
+
+impl Topology {
+    /// That of [`Network::tables`].
+    pub(super) fn of(network: Network) -> Self {
+        let ports = (0..network.ports()).map(PortId).collect();
+        Self { segment: SEGMENT, gateway_mac: GATEWAY_MAC, ports, has_one_vlan: false }
+    }
+
+    /// A workload's topology and tables.
+    pub(super) fn build(workload: &Workload) -> Result<(Self, Tables), Error> {
+        let network = workload.network;
+        let Some(compile) = COMPILER.get() else {
+            return Ok((Self::of(network), network.tables()));
+        };
+        let failed =
+            |source| Error::System { call: "compiling the workload's configuration", source };
+        let mut tables = compile(&configuration::text(workload), SEEDS[0]).map_err(failed)?;
+        let topology = Self::find(network, &tables);
+        let topology = topology.ok_or_else(|| failed(io::Error::other("a port is missing")))?;
+        if network.is_sealed() {
+            // Keys are not in the configuration.
+            let peers = (0..).map(PortId).zip(&topology.ports).skip(overlay::TUNNEL.index());
+            peers.for_each(|(number, port)| overlay::seal_peer(&mut tables, number, *port));
+        }
+        if let Network::Clients(_) = network {
+            // The clients are behind a router. A configuration can allow that only for a whole network.
+            tables.ports.row_mut(topology.ports[0].index()).identity = None;
+        }
+        Ok((topology, tables))
+    }
+
+    fn find(network: Network, tables: &Tables) -> Option<Self> {
+        let (segment, gateway_mac) = (0..).zip(tables.segments.iter()).find_map(|(id, row)| {
+            let gateway = row.gateway.as_ref().filter(|own| own.owns(GATEWAY.into()))?;
+            Some((SegmentId(id), gateway.mac))
+        })?;
+        // Trunks and the underlay, in the order of their numbers.
+        let mut shared = (0..).zip(tables.ports.iter()).filter_map(|(id, row)| {
+            matches!(row.role, Role::Trunk(_) | Role::Underlay(_)).then_some(PortId(id))
+        });
+        let find = |port: PortId| match configuration::station_at(network, port) {
+            Some(station) => tables.stations.find(Key::new(segment, mac(station))?),
+            None if port >= overlay::TUNNEL => tables.peers.find(overlay::address(port.0).into()),
+            None => shared.next(),
+        };
+        let ports = (0..network.ports()).map(PortId).map(find).collect::<Option<_>>()?;
+        Some(Self { segment, gateway_mac, ports, has_one_vlan: true })
+    }
+}
