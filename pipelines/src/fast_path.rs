@@ -1,6 +1,6 @@
 //! The fast path: bridges runs of ordinary unicast IP frames, one step at a time for the whole run.
 //!
-//! It serves endpoints and peers without ACLs, in networks without services. Each step returns how many
+//! It takes the packets of endpoints and peers that no [stateful](crate::stateful) stage reads. Each step returns how many
 //! packets, from the first on, it has accepted. No step drops, learns or answers, and only the last one
 //! changes a packet, so the first packet that is not accepted takes the [`walk`](crate::walk) as if there
 //! were no fast path. A step repeats its lookups only when a frame's addresses differ from the previous one's.
@@ -11,16 +11,18 @@ use dataplane::ids::{GROUP_BIT, SegmentId};
 use dataplane::memory::{Layers, Packet};
 use dataplane::offload::{Checksum, Offload};
 use dataplane::pipeline::{Egress, Verdict};
-use dataplane::wire::{ethernet, ipv4, ipv6, protocol, tcp};
+use dataplane::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
 
 use crate::bridge::Location;
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
 use crate::drops;
+use crate::nat::published::RELAY_MAC;
 use crate::overlay::decap;
 use crate::packet::address::Address;
 use crate::packet::outer::{self, Decap};
 use crate::packet::parse::{MacAddresses, plain_ipv4, plain_ipv6, split};
+use crate::stateful::{self, Ports, Selection};
 use crate::tables::fdb::{Entry, Key};
 use crate::tables::{Role, Tables};
 
@@ -48,57 +50,83 @@ impl Sender {
     const NONE: Self = Self { station: Key::NOBODY, address: Address::UNSPECIFIED };
 }
 
-/// Appends the verdicts of the first packets that come from `from`, and returns their number. `frames`
-/// is scratch space.
+/// How many packets, from the first on, have passed the first step and all steps.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Progress {
+    pub(crate) parsed: usize,
+    pub(crate) decided: usize,
+}
+
+/// Appends the verdicts of the first packets that come from `from`. `frames` is scratch space. `confirm` is
+/// the caller's own step, which gets the packets unchanged, with their verdicts.
+#[inline(always)]
 pub(crate) fn decide(
     state: &WorkerState,
     (tables, from): (&Tables, &Origin<'_>),
     (packets, frames): (&mut [Packet], &mut [Frame]),
     verdicts: &mut Vec<Verdict>,
-) -> usize {
-    if from.services.is_some() || from.port.policy.is_some() || from.segment == SegmentId::NONE {
-        return 0;
+    confirm: impl FnOnce(&[Packet], &[Verdict]) -> usize,
+) -> Progress {
+    let parsed = parse_run(state, (tables, from), packets, frames);
+    if parsed == 0 {
+        return Progress::default();
     }
-    if from.port.bars.is_host_port() || state.connections.has_local_return_paths(state.tick) {
-        return 0;
-    }
-    let parsed =
-        match (&from.port.role, decap::underlay_of(tables, from.entry()), from.outer_mark()) {
-            (Role::Endpoint(_), ..) => parse(from, packets, frames, |packet| Some(packet.data())),
-            (Role::Tunnel(_), Some((underlay, was_sealed)), Some(mark))
-                if was_sealed || !from.sealed =>
-            {
-                // One loop per IP version, in which the offsets are constants.
-                let port = underlay.port;
-                match underlay.address {
-                    IpAddr::V4(own) => parse(from, packets, frames, move |packet| {
-                        inner_frame((own.into(), port), mark, packet)
-                    }),
-                    IpAddr::V6(own) => parse(from, packets, frames, move |packet| {
-                        inner_frame((own.into(), port), mark, packet)
-                    }),
-                }
-            }
-            _ => return 0,
-        };
     prefetch(state, tables, from, &frames[..parsed]);
-    let admitted = admit(state, tables, from, &frames[..parsed]);
+    let (admitted, start) = (admit(state, tables, from, &frames[..parsed]), verdicts.len());
     let forwarded = forward(state, tables, from, &frames[..admitted], verdicts);
+    let decided = confirm(&packets[..forwarded], &verdicts[start..]);
+    verdicts.truncate(start + decided);
     if from.outer > 0 {
-        decapsulate(from, &mut packets[..forwarded]);
+        decapsulate(from, &mut packets[..decided]);
     }
-    forwarded
+    Progress { parsed, decided }
 }
 
-/// Accepts untagged unicast frames with plain IP headers, except TCP SYNs, whose MSS may have to be clamped.
+/// Chooses the loop that parses the packets of an origin.
+#[inline(always)]
+fn parse_run(
+    state: &WorkerState,
+    (tables, from): (&Tables, &Origin<'_>),
+    packets: &mut [Packet],
+    frames: &mut [Frame],
+) -> usize {
+    let selected = match stateful::selection(state, from) {
+        _ if from.segment == SegmentId::NONE => return 0,
+        Selection::All => return 0,
+        Selection::Some(ports) => Some(ports),
+        Selection::None => None,
+    };
+    let context = (state, from, selected);
+    match (&from.port.role, decap::underlay_of(tables, from.entry()), from.outer_mark()) {
+        (Role::Endpoint(_), ..) => parse(context, packets, frames, |packet| Some(packet.data())),
+        (Role::Tunnel(_), Some((underlay, was_sealed)), Some(mark))
+            if was_sealed || !from.sealed =>
+        {
+            // One loop per IP version, in which the offsets are constants.
+            let port = underlay.port;
+            match underlay.address {
+                IpAddr::V4(own) => parse(context, packets, frames, move |packet| {
+                    inner_frame((own.into(), port), mark, packet)
+                }),
+                IpAddr::V6(own) => parse(context, packets, frames, move |packet| {
+                    inner_frame((own.into(), port), mark, packet)
+                }),
+            }
+        }
+        _ => 0,
+    }
+}
+
+/// Accepts untagged frames for other stations with plain IP headers that no stateful stage reads, except TCP SYNs, whose MSS
+/// may have to be clamped.
 #[inline(never)]
 fn parse(
-    from: &Origin<'_>,
+    (state, from, selected): (&WorkerState, &Origin<'_>, Option<Ports<'_>>),
     packets: &mut [Packet],
     frames: &mut [Frame],
     bytes_of: impl Fn(&Packet) -> Option<&[u8]>,
 ) -> usize {
-    let (entry, segment) = (from.entry(), from.segment);
+    let (entry, segment, gateway) = (from.entry(), from.segment, from.gateway_mac);
     let accept = |packet: &mut Packet, frame: &mut Frame| {
         if packet.in_port != entry {
             return None;
@@ -106,35 +134,46 @@ fn parse(
         let bytes = bytes_of(packet)?;
         let (header, _) = split::<ethernet::Header>(bytes)?;
         let MacAddresses { destination, source } = MacAddresses::of(header);
-        if (destination | source) & GROUP_BIT != 0 || source == 0 {
+        if (destination | source) & GROUP_BIT != 0 || source == 0 || destination == gateway {
             return None;
         }
-        let (layers, address) = ip_header(bytes, header.ethertype.get())?;
+        let (layers, address, transport) = ip_header(bytes, header.ethertype.get())?;
         let sender = Sender { station: Key::of_unicast(segment, source), address };
         *frame =
             Frame { destination: Key::of_unicast(segment, destination), sender, len: bytes.len() };
+        let is_read = || stateful::reads_packet(state, from, bytes, layers);
+        let may_be_read = |ports| selected.is_some_and(|own| own.select(ports));
+        let is_refused = match layers.protocol {
+            protocol::TCP => {
+                let (tcp, _) = split::<tcp::Header>(transport)?;
+                tcp.has(tcp::SYN)
+                    || may_be_read([tcp.source_port, tcp.destination_port]) && is_read()
+            }
+            protocol::UDP => {
+                let (udp, _) = split::<udp::Header>(transport)?;
+                may_be_read([udp.source_port, udp.destination_port]) && is_read()
+            }
+            _ => selected.is_some() && is_read(),
+        };
         packet.layers = layers;
-        Some(())
+        (!is_refused).then_some(())
     };
     packets.iter_mut().zip(frames).map_while(|(packet, frame)| accept(packet, frame)).count()
 }
 
-/// The layers and the source address.
+/// The layers, the source address and the payload of a packet that is no fragment.
 #[inline(always)]
-fn ip_header(frame: &[u8], ethertype: u16) -> Option<(Layers, Address)> {
+fn ip_header(frame: &[u8], ethertype: u16) -> Option<(Layers, Address, &[u8])> {
     let packet = frame.get(ethernet::HEADER_LEN..)?;
-    let (layers, address, transport) = if let Some(layers) = plain_ipv4(frame, ethertype) {
-        let (ip, transport) = split::<ipv4::Header>(packet)?;
-        (layers, Address::v4(ip.source_address), transport)
+    if ethertype == ethernet::IPV4 {
+        let (ip, transport) = split::<ipv4::Header>(packet).filter(|(ip, _)| !ip.is_fragment())?;
+        Some((plain_ipv4(frame, ethertype)?, Address::v4(ip.source_address), transport))
     } else {
         let (ip, transport) = split::<ipv6::Header>(packet)?;
         // An IPv4-mapped source would pass for the IPv4 address.
         let address = Some(Address::v6(ip.source_address)).filter(|address| !address.is_v4())?;
-        (plain_ipv6(frame, ethertype)?, address, transport)
-    };
-    let is_syn = layers.protocol == protocol::TCP
-        && split::<tcp::Header>(transport).is_some_and(|(tcp, _)| tcp.has(tcp::SYN));
-    (!is_syn).then_some((layers, address))
+        Some((plain_ipv6(frame, ethertype)?, address, transport))
+    }
 }
 
 /// The frame in a VXLAN packet with this mark, if nothing but its outer headers has to be removed.
@@ -180,7 +219,9 @@ fn admit(state: &WorkerState, tables: &Tables, from: &Origin<'_>, mut frames: &[
     }
     if from.outer > 0 {
         frames = by_sender(frames, |sender| {
-            decap::has_station(tables, from, sender.station, Some(sender.address))
+            // NAT takes this address for a peer's own, even if a remote has it.
+            sender.station.mac_word() != RELAY_MAC.to_u64()
+                && decap::has_station(tables, from, sender.station, Some(sender.address))
         });
     }
     if from.port.learns {
@@ -210,12 +251,12 @@ fn forward(
     frames: &[Frame],
     verdicts: &mut Vec<Verdict>,
 ) -> usize {
-    let (fdb, gateway) = ((state.fdb.view(), state.tick, from.ageing), from.gateway_mac);
+    let fdb = (state.fdb.view(), state.tick, from.ageing);
     let (mut destination, mut location) = (Key::NOBODY, Location::NONE);
     let (mut way, mut longest) = (Egress { port: from.id, segment: from.segment }, 0);
     let mut decide = |frame: &Frame| {
         if frame.destination != destination {
-            destination = Some(frame.destination).filter(|key| key.mac_word() != gateway)?;
+            destination = frame.destination;
             let found = Location::of(tables, fdb, destination)?;
             if found != location {
                 let (port, to) = found.port(tables, from.segment)?;

@@ -11,6 +11,7 @@
 //! | [`walk`] | the steps of one packet, in order |
 //! | `fast_path` | the same decision for runs of frames that are only bridged |
 //! | [`cache`] | decisions that a worker repeats |
+//! | `stateful` | which packets each stage reads the ports or the connection of |
 //! | [`overlay`] | VXLAN decapsulation and encapsulation |
 //! | [`ipsec`] | ESP decryption and encryption |
 //! | [`acl`] | access rules and DSCP marking |
@@ -40,6 +41,7 @@ pub mod observe;
 pub mod offload;
 pub mod overlay;
 pub mod packet;
+mod stateful;
 pub mod switch;
 pub mod tables;
 pub mod walk;

@@ -20,8 +20,9 @@ use crate::observe::observers::Observers;
 use crate::observe::trace::Tracer;
 use crate::offload::Installer;
 use crate::packet::parse::MacAddresses;
+use crate::packet::rewrite::has_ports;
 use crate::tables::{Role, Tables, conntrack};
-use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, walk};
+use crate::{bridge, cache, egress, fast_path, ipsec, nat, overlay, stateful, walk};
 
 /// Packets to be walked, and behind them one whose way has ended, with those that follow it.
 type Run<'p> = (&'p mut [Packet], Option<(Verdict, &'p mut [Packet])>);
@@ -35,13 +36,18 @@ pub struct Switch {
     installer: Option<Box<Installer>>,
     /// Scratch space of the fast path.
     frames: Box<[fast_path::Frame]>,
+    /// How many packets take the walk when the fast path next refuses one. It doubles with each refusal in a row,
+    /// so that traffic which always needs the walk keeps its long runs.
+    stride: usize,
+    fast_path_packets: u64,
 }
 
 impl Switch {
     /// Decides by `tables` from now on.
     pub fn new(state: WorkerState, tables: Subscriber<Tables>) -> Self {
         let state = WorkerState { worker: tables.worker(), cache: Some(Box::default()), ..state };
-        Self { state, tables, installer: None, frames: [fast_path::Frame::NONE; BATCH].into() }
+        let frames = [fast_path::Frame::NONE; BATCH].into();
+        Self { state, tables, installer: None, frames, stride: 1, fast_path_packets: 0 }
     }
 
     /// What offloads flows to the kernel, if anything does.
@@ -52,6 +58,11 @@ impl Switch {
     /// Makes every packet take the whole walk, for comparisons.
     pub fn disable_cache(&mut self) {
         self.state.cache = None;
+    }
+
+    /// The number of packets that the fast path has decided.
+    pub fn fast_path_packets(&self) -> u64 {
+        self.fast_path_packets
     }
 
     /// Uses these conntrack tables from now on: that of NAT, and that of ACLs. Returns the previous ones.
@@ -100,7 +111,11 @@ impl Switch {
         let Some(mut installer) = self.installer.take() else { return };
         for packet in part {
             let missed = installer.before_walk(&mut self.state, self.tables.current(), packet);
-            self.open_and_walk::<T>(packet.in_port, std::slice::from_mut(packet), verdicts);
+            self.open_and_walk::<T>(
+                (packet.in_port, false),
+                std::slice::from_mut(packet),
+                verdicts,
+            );
             if let Some(verdict) = verdicts.last() {
                 installer.after_walk(
                     &mut self.state,
@@ -116,14 +131,14 @@ impl Switch {
     #[inline(always)]
     fn open_and_walk<T: Trace>(
         &mut self,
-        port: PortId,
+        (port, has_offload): (PortId, bool),
         mut part: &mut [Packet],
         verdicts: &mut Vec<Verdict>,
     ) {
         let sealed = self.tables.current().opens(port);
         loop {
             let (run, refused) = if sealed { self.open::<T>(part) } else { (part, None) };
-            self.walk::<T>(run, verdicts);
+            self.walk::<T>(has_offload.then_some(port), run, verdicts);
             let Some((verdict, rest)) = refused else { return };
             verdicts.push(verdict);
             part = rest;
@@ -148,9 +163,15 @@ impl Switch {
         (part, None)
     }
 
-    /// Decides about cleartext packets: by the fast path as far as that goes, then by the walk.
+    /// Decides about cleartext packets, by turns on the fast path and by the walk. Those that still have the port
+    /// `offloaded` have been missed by its program.
     #[inline(always)]
-    fn walk<T: Trace>(&mut self, mut part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
+    fn walk<T: Trace>(
+        &mut self,
+        offloaded: Option<PortId>,
+        mut part: &mut [Packet],
+        verdicts: &mut Vec<Verdict>,
+    ) {
         let (state, tables) = (&mut self.state, &**self.tables.current());
         // Costs 4 cycles per packet with warm caches, and saves 50 to 100 with cold ones.
         part.iter().for_each(Packet::prefetch);
@@ -159,41 +180,72 @@ impl Switch {
             // cleartext this prefetch only costs cycles.
             part.iter().for_each(Packet::prefetch_surroundings);
         }
-        let mut origin = loop {
-            let Some(first) = part.first() else { return };
+        let mut installer = self.installer.as_deref_mut().filter(|_| offloaded.is_some());
+        // The most packets that the fast path is offered. It bounds the parsing that a later refusal wastes.
+        let mut window = BATCH;
+        while let Some(first) = part.first() {
             let origin = Origin::of(tables, first);
             if T::ON {
-                break origin;
+                return walk_run::<T>(state, (tables, origin), part, verdicts);
             }
-            match fast_path::decide(state, (tables, &origin), (part, &mut self.frames), verdicts) {
-                0 => break origin,
-                decided => part = &mut part[decided..],
+            let (length, missed) = (part.len(), installer.as_deref_mut());
+            let offered = (&mut part[..window.min(length)], &mut *self.frames);
+            let confirm = |packets: &[Packet], ways: &[Verdict]| {
+                missed.map_or(packets.len(), |own| own.keep(tables, origin.id, packets, ways))
+            };
+            let fast_path::Progress { parsed, decided } =
+                fast_path::decide(state, (tables, &origin), offered, verdicts, confirm);
+            window = if parsed > decided { 2 * decided + 1 } else { BATCH.min(window + decided) };
+            if decided > 0 {
+                self.fast_path_packets += decided as u64;
+                (part, self.stride) = (&mut part[decided..], 1);
+                continue;
             }
-        };
-        let mut addresses = std::mem::take(&mut state.addresses);
-        addresses.clear();
-        addresses.extend(part.iter_mut().map(|packet| {
-            if origin.follow(tables, packet) {
-                classify::classify(state, tables, &origin, packet)
-            } else {
-                classify::classify_inside(state, tables, &origin, packet)
+            let (run, rest) = part.split_at_mut(self.stride.min(length));
+            (part, self.stride) = (rest, BATCH.min(2 * self.stride));
+            match &mut installer {
+                Some(installer) if run.iter().any(|packet| Some(packet.in_port) == offloaded) => {
+                    installer.decide(state, tables, run, verdicts);
+                }
+                _ => walk_run::<T>(state, (tables, origin), run, verdicts),
             }
-        }));
-        let is_cached = !T::ON
-            && cache::is_useful(&origin)
-            && state.cache.as_mut().is_some_and(|cache| cache.admits(part.len()));
-        let looks = !is_cached && origin.services.is_some() && !origin.has_turned();
-        if looks {
-            nat::prefetch(state, &origin, part, &addresses);
         }
-        let packets = (part, &*addresses, looks);
-        if is_cached {
-            walk_each::<T, true>(state, (tables, &mut origin), packets, verdicts);
-        } else {
-            walk_each::<T, false>(state, (tables, &mut origin), packets, verdicts);
-        }
-        state.addresses = addresses;
     }
+}
+
+/// The parse, prefetch and walk passes. `origin` is that of the first packet.
+#[inline(never)]
+fn walk_run<'t, T: Trace>(
+    state: &mut WorkerState,
+    (tables, mut origin): (&'t Tables, Origin<'t>),
+    part: &mut [Packet],
+    verdicts: &mut Vec<Verdict>,
+) {
+    let mut addresses = std::mem::take(&mut state.addresses);
+    addresses.clear();
+    addresses.extend(part.iter_mut().map(|packet| {
+        if origin.follow(tables, packet) {
+            classify::classify(state, tables, &origin, packet)
+        } else {
+            classify::classify_inside(state, tables, &origin, packet)
+        }
+    }));
+    let is_flow = |(packet, addresses): (&Packet, &MacAddresses)| {
+        has_ports(packet.layers.protocol) && !addresses.is_to_group()
+    };
+    let has_flows = part.iter().zip(&addresses).any(is_flow);
+    let is_cached = !T::ON && has_flows && cache::admits(state, &origin, part.len());
+    let looks = has_flows && !is_cached && origin.services.is_some() && !origin.has_turned();
+    if looks {
+        nat::prefetch(state, &origin, part, &addresses);
+    }
+    let packets = (part, &*addresses, looks);
+    if is_cached {
+        walk_each::<T, true>(state, (tables, &mut origin), packets, verdicts);
+    } else {
+        walk_each::<T, false>(state, (tables, &mut origin), packets, verdicts);
+    }
+    state.addresses = addresses;
 }
 
 /// Packets with what classifying has left of them, and whether hints for their connections are there.
@@ -234,8 +286,9 @@ impl Pipeline for Switch {
         self.tables.refresh();
         self.state.now = now;
         self.state.tick = now.tick();
+        let unwitnessed = stateful::unwitnessed_generation(&self.state);
         if let Some(cache) = &mut self.state.cache {
-            cache.begin(self.tables.generation(), self.state.tick);
+            cache.begin((self.tables.generation(), self.state.tick, unwitnessed));
         }
         if let Some(watch) = &mut self.state.watch {
             watch.begin();
@@ -252,12 +305,11 @@ impl Pipeline for Switch {
     fn decide<T: Trace>(&mut self, part: &mut [Packet], verdicts: &mut Vec<Verdict>) {
         // All packets of a part come in by one port.
         let Some(port) = part.first().map(|first| first.in_port) else { return };
-        match self.installer.as_mut().filter(|own| own.covers(port)) {
-            Some(_) if T::ON => self.decide_missed::<T>(part, verdicts),
-            Some(installer) => {
-                installer.decide(&mut self.state, self.tables.current(), part, verdicts)
-            }
-            None => self.open_and_walk::<T>(port, part, verdicts),
+        let has_offload = self.installer.as_ref().is_some_and(|own| own.covers(port));
+        if has_offload && T::ON {
+            self.decide_missed::<T>(part, verdicts);
+        } else {
+            self.open_and_walk::<T>((port, has_offload), part, verdicts);
         }
         if let Some(installer) = &mut self.installer {
             installer.follow_tracking(&self.state);

@@ -5,7 +5,7 @@
 //! segment. Steps only return verdicts: the worker's engine frees, copies and sends.
 //!
 //! Runs of frames that are only bridged get the same result from `fast_path`. A new step that can change or
-//! drop such a frame has to be excluded there.
+//! drop such a frame, or that reads ports or connection state, has to be declared in `stateful`.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::slice;
@@ -46,7 +46,19 @@ pub(crate) fn walk_cached(
     packet: &mut Packet,
 ) -> Step<Verdict> {
     identify::<Untraced>(state, tables, from, addresses, packet)?;
-    match cache::forward(state, from, packet) {
+    decide_cached(state, tables, from, addresses, packet)
+}
+
+/// [`decide`] with the [`cache`].
+#[inline(always)]
+pub(crate) fn decide_cached(
+    state: &mut WorkerState,
+    tables: &Tables,
+    from: &Origin<'_>,
+    addresses: MacAddresses,
+    packet: &mut Packet,
+) -> Step<Verdict> {
+    match cache::forward(state, from, packet, |_| true) {
         Some(egress) => Continue(Verdict::Forward(egress)),
         None => cache::record(state, tables, (from, addresses), packet, |state, packet| {
             decide::<Untraced, true>(state, tables, from, addresses, packet)
@@ -54,8 +66,9 @@ pub(crate) fn walk_cached(
     }
 }
 
+/// The first step of the walk. It uses no conntrack entry of a packet that goes on.
 #[inline(always)]
-fn identify<T: Trace>(
+pub(crate) fn identify<T: Trace>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,
@@ -77,8 +90,9 @@ fn identify<T: Trace>(
     }
 }
 
+/// The other steps.
 #[inline(always)]
-fn decide<T: Trace, const RULED: bool>(
+pub(crate) fn decide<T: Trace, const RULED: bool>(
     state: &mut WorkerState,
     tables: &Tables,
     from: &Origin<'_>,

@@ -9,6 +9,7 @@
 //! | addresses, ports, DSCP, ingress port | has them in its key |
 //! | the tables and the clock's second | is emptied when they change |
 //! | conntrack entries | compares their state words for every packet |
+//! | state without a witness, by the declarations in `stateful` | leaves such packets to the walk, and is emptied when there are more of them |
 //! | the length | checks the MTU for every packet |
 //! | SYN, FIN and RST; a TTL of 1; a bad IPv4 header checksum; learned MAC addresses; anything on the way to the gateway or a relay | leaves such packets to the walk |
 //!
@@ -39,7 +40,7 @@ use crate::tables::fdb::Key;
 use crate::tables::policy::Policy;
 use crate::tables::services::Listener;
 use crate::tables::{Role, Tables};
-use crate::{acl, egress};
+use crate::{acl, egress, stateful};
 
 /// The cache pauses if a third of this many lookups miss. A miss costs up to as much as a hit saves,
 /// and the conntrack prefetch.
@@ -52,8 +53,8 @@ const PAUSE: u32 = 64 * WINDOW;
 pub struct FlowCache {
     v4: Table<V4_WORDS>,
     v6: Table<V6_WORDS>,
-    /// The tables and the second that they hold for.
-    epoch: Option<(Generation, Tick)>,
+    /// The tables, the second and the [`stateful::unwitnessed_generation`] that they hold for.
+    epoch: Option<(Generation, Tick, u64)>,
     /// Of the current window.
     lookups: u32,
     misses: u32,
@@ -71,9 +72,9 @@ impl FlowCache {
 
     /// Starts a batch.
     #[inline(always)]
-    pub(crate) fn begin(&mut self, generation: Generation, now: Tick) {
-        if self.epoch != Some((generation, now)) {
-            self.epoch = Some((generation, now));
+    pub(crate) fn begin(&mut self, epoch: (Generation, Tick, u64)) {
+        if self.epoch != Some(epoch) {
+            self.epoch = Some(epoch);
             self.clear();
         }
     }
@@ -129,10 +130,12 @@ impl FlowCache {
     }
 }
 
-/// Whether the packets of an origin cost more than a lookup, and may be cached.
+/// Whether so many packets of an origin are to be looked up: they cost more than that, and may be cached.
 #[inline(always)]
-pub(crate) fn is_useful(from: &Origin<'_>) -> bool {
-    (from.services.is_some() || from.is_ruled()) && is_static(from)
+pub(crate) fn admits(state: &mut WorkerState, from: &Origin<'_>, packets: usize) -> bool {
+    stateful::has_witnessed_stage(state, from)
+        && is_static(from)
+        && state.cache.as_mut().is_some_and(|cache| cache.admits(packets))
 }
 
 #[inline(always)]
@@ -140,15 +143,19 @@ fn is_static(from: &Origin<'_>) -> bool {
     !from.port.learns && matches!(from.port.role, Role::Endpoint(_) | Role::Tunnel(_))
 }
 
-/// Rewrites a packet as the walk would and returns its way out, if its flow is cached.
+/// Rewrites a packet as the walk would and returns its way out, if its flow is cached and `takes` accepts that way.
 #[inline(always)]
 pub(crate) fn forward(
     state: &WorkerState,
     from: &Origin<'_>,
     packet: &mut Packet,
+    takes: impl FnOnce(Egress) -> bool,
 ) -> Option<Egress> {
     let context = Context::new(from.id, from.segment, None);
-    state.cache.as_ref()?.replay(context, packet, |outcome| is_current(state, outcome))
+    state
+        .cache
+        .as_ref()?
+        .replay(context, packet, |outcome| is_current(state, outcome) && takes(outcome.way))
 }
 
 /// Walks a packet that has missed, and records the decision if it can be repeated.
@@ -167,6 +174,7 @@ pub(crate) fn record(
     if let Continue(Verdict::Forward(way)) = step
         && is_static(from)
         && !published::is_from_host(from, addresses)
+        && !stateful::reads_unwitnessed(state, from, packet.data(), packet.layers)
         && configured_port(tables, way.segment, packet) == Some(way.port)
     {
         let context = Context::new(from.id, from.segment, None);

@@ -6,7 +6,7 @@ use dataplane::ids::{MacAddr, SegmentId};
 use dataplane::memory::Packet;
 use dataplane::offload::{Checksum, Offload};
 use dataplane::pipeline::{Egress, Step, Trace, Verdict};
-use dataplane::wire::{ethernet, protocol, tcp};
+use dataplane::wire::{ethernet, icmp, icmpv6, protocol, tcp};
 use zerocopy::FromBytes;
 
 use super::connect::{Request, connect};
@@ -19,7 +19,7 @@ use crate::gateway::host_port;
 use crate::observe::trace::TraceEvent;
 use crate::packet::address::Socket;
 use crate::packet::fragment::Fragment;
-use crate::packet::headers::at;
+use crate::packet::headers::{at, layer4};
 use crate::packet::parse::MacAddresses;
 use crate::packet::rewrite::{Ends, Headers, rewrite};
 use crate::tables::conntrack::{
@@ -56,7 +56,7 @@ fn in_network<T: Trace>(
     packet: &mut Packet,
 ) -> Step<MacAddresses> {
     state.translated = None;
-    if addresses.is_to_group() {
+    if addresses.is_to_group() || is_echo_request(packet) {
         return Continue(addresses);
     }
     if addresses.destination == from.gateway_mac && gateway::has_bad_ipv4_header(packet) {
@@ -65,6 +65,16 @@ fn in_network<T: Trace>(
     match Flow::of(packet) {
         Some(flow) => whole::<T>(state, (tables, services), from, (addresses, flow), packet),
         None => other::<T>(state, (tables, services), from, addresses, packet),
+    }
+}
+
+#[inline(always)]
+fn is_echo_request(packet: &Packet) -> bool {
+    let has_type = |kind| layer4::<icmp::Header>(packet).is_some_and(|(own, _)| own.kind == kind);
+    match packet.layers.protocol {
+        protocol::ICMP => has_type(icmp::ECHO),
+        protocol::ICMPV6 => has_type(icmpv6::ECHO_REQUEST),
+        _ => false,
     }
 }
 

@@ -1,7 +1,7 @@
 //! A worker's part of flow offload: installs the flows of the packets that the kernel has missed.
 
 use std::net::SocketAddr;
-use std::ops::ControlFlow;
+use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -10,17 +10,17 @@ use dataplane::flows::Admission::{AfterBacklog, AtOnce};
 use dataplane::flows::{Entry, Fields, FlowHash, Segment, Table};
 use dataplane::ids::PortId;
 use dataplane::memory::Packet;
-use dataplane::pipeline::{Egress, Untraced, Verdict};
+use dataplane::pipeline::{Egress, Step, Untraced, Verdict};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
 
 use super::devices::Devices;
 use super::flags::{SUPERSEDED, TRACKED};
 use super::observed::is_selected;
-use super::probe::{Prober, walk_one};
+use super::probe::{Prober, classify_one};
 use crate::context::state::WorkerState;
-use crate::ipsec;
 use crate::tables::Tables;
 use crate::tables::conntrack::probe;
+use crate::{cache, walk};
 
 /// One worker's access to the flow table.
 pub struct Installer {
@@ -59,7 +59,31 @@ impl Installer {
         self.devices.of(port).is_some()
     }
 
-    /// Decides about packets of such a port, one at a time, so that conntrack sees their flags in order.
+    /// Accepts the fast path's verdicts for the first packets from a port or a peer that no flow can take, and
+    /// returns their number. No flow of their replies exists either, so there is nothing to replay.
+    #[inline(never)]
+    pub(crate) fn keep(
+        &mut self,
+        tables: &Tables,
+        from: PortId,
+        packets: &[Packet],
+        verdicts: &[Verdict],
+    ) -> usize {
+        let mut last = None;
+        let kept = verdicts.iter().take_while(|verdict| {
+            let Verdict::Forward(way) = **verdict else { return false };
+            last.replace(way) == Some(way) || self.devices.check_path(tables, from, way).is_err()
+        });
+        let kept = kept.count();
+        for packet in &packets[..kept] {
+            if let Some(missed) = self.devices.arriving(tables, packet.in_port, packet.data()) {
+                self.count_unsent(&missed.fields);
+            }
+        }
+        kept
+    }
+
+    /// Decides about cleartext packets of such a port, one at a time, so that conntrack sees their flags in order.
     #[inline(never)]
     pub(crate) fn decide(
         &mut self,
@@ -69,27 +93,60 @@ impl Installer {
         verdicts: &mut Vec<Verdict>,
     ) {
         for packet in part {
-            let missed = self.before_walk(state, tables, packet);
-            let is_sealed = tables.opens(packet.in_port);
-            let refused = is_sealed.then(|| ipsec::open::<Untraced>(state, tables, packet));
-            let refused = refused.and_then(ControlFlow::break_value);
-            let verdict = refused.unwrap_or_else(|| walk_one(state, tables, packet));
+            let mut missed = self.devices.arriving(tables, packet.in_port, packet.data());
+            let (Continue(verdict) | Break(verdict)) =
+                self.walk(state, tables, &mut missed, packet);
             self.after_walk(state, tables, missed, (verdict, packet));
             verdicts.push(verdict);
         }
     }
 
-    /// Replays what the kernel has forwarded of a packet's connection, and revokes the flows that the packet
-    /// ends. Returns the packet as its program has seen it, if that has counted a miss.
-    #[inline(never)]
+    /// Takes `missed` if there is no flow to install or to revoke.
+    #[inline(always)]
+    fn walk(
+        &mut self,
+        state: &mut WorkerState,
+        tables: &Tables,
+        missed: &mut Option<Segment>,
+        packet: &mut Packet,
+    ) -> Step<Verdict> {
+        let (from, addresses) = classify_one(state, tables, packet);
+        walk::identify::<Untraced>(state, tables, &from, addresses, packet)?;
+        let is_cached = cache::admits(state, &from, 1);
+        // On such a way a probe finds no decision. The walk that was recorded has checked the replies' flows.
+        let has_obstacle = |way| self.devices.check_path(tables, from.id, way).is_err();
+        if is_cached && let Some(way) = cache::forward(state, &from, packet, has_obstacle) {
+            if let Some(missed) = missed.take() {
+                self.count_unsent(&missed.fields);
+            }
+            return Continue(Verdict::Forward(way));
+        }
+        if let Some(missed) = *missed {
+            self.replay(state, tables, missed);
+        }
+        if is_cached {
+            walk::decide_cached(state, tables, &from, addresses, packet)
+        } else {
+            walk::decide::<Untraced, true>(state, tables, &from, addresses, packet)
+        }
+    }
+
+    /// Prepares the walk of an observed packet. Returns the packet as its program has seen it, if that has counted a miss.
     pub(crate) fn before_walk(
         &mut self,
         state: &mut WorkerState,
         tables: &Tables,
         packet: &Packet,
     ) -> Option<Segment> {
-        let missed @ Segment { fields, tcp_flags, .. } =
-            self.devices.arriving(tables, packet.in_port, packet.data())?;
+        let missed = self.devices.arriving(tables, packet.in_port, packet.data())?;
+        self.replay(state, tables, missed);
+        Some(missed)
+    }
+
+    /// Replays what the kernel has forwarded of a packet's connection, and revokes the flows that the packet ends.
+    #[inline(never)]
+    fn replay(&mut self, state: &mut WorkerState, tables: &Tables, missed: Segment) {
+        let Segment { fields, tcp_flags, .. } = missed;
         let world = (tables, &*self.devices);
         let own = self.table.of_connection(&fields);
         let decision =
@@ -108,7 +165,6 @@ impl Installer {
             .into_iter()
             .chain(reverse.filter(|_| ends_connection))
             .for_each(supersede);
-        Some(missed)
     }
 
     /// Installs the flow of a missed packet.
@@ -121,11 +177,7 @@ impl Installer {
         (verdict, packet): (Verdict, &Packet),
     ) {
         let Some(Segment { fields, tcp_flags, .. }) = missed else { return };
-        if self.unsent.len() == BATCH {
-            self.flushed();
-        }
-        let hash = self.table.hash(&fields);
-        self.unsent.push(hash);
+        let hash = self.count_unsent(&fields);
         let Verdict::Forward(way) = verdict else { return };
         self.check_reply(tables, fields, way, packet);
         if tcp_flags & (FIN | RST) == 0
@@ -134,6 +186,17 @@ impl Installer {
         {
             self.install(state, tables, fields, tcp_flags);
         }
+    }
+
+    /// Notes a missed packet until it is [flushed](Self::flushed).
+    #[inline(always)]
+    fn count_unsent(&mut self, fields: &Fields) -> FlowHash {
+        if self.unsent.len() == BATCH {
+            self.flushed();
+        }
+        let hash = self.table.hash(fields);
+        self.unsent.push(hash);
+        hash
     }
 
     /// Tells the programs that the packets so far can no longer be overtaken.

@@ -12,12 +12,12 @@ use super::devices::Devices;
 use crate::context::classify::{classify, classify_inside};
 use crate::context::origin::Origin;
 use crate::context::state::WorkerState;
-use crate::packet::address::Address;
 use crate::packet::headers::HOP_LIMIT;
 use crate::packet::outer::{Ends, PerPacket, Template};
+use crate::packet::parse::MacAddresses;
+use crate::stateful::{self, Pair};
 use crate::tables::conntrack::Hint;
 use crate::tables::conntrack::probe::{self, Mode};
-use crate::tables::services::Services;
 use crate::tables::{Role, Tables};
 use crate::{egress, walk};
 
@@ -94,18 +94,20 @@ impl Prober {
     }
 }
 
-/// Decides about one packet that is not encrypted.
+/// The parse pass for one packet that is not encrypted.
 #[inline(never)]
-pub(super) fn walk_one(state: &mut WorkerState, tables: &Tables, packet: &mut Packet) -> Verdict {
+pub(super) fn classify_one<'t>(
+    state: &mut WorkerState,
+    tables: &'t Tables,
+    packet: &mut Packet,
+) -> (Origin<'t>, MacAddresses) {
     let origin = Origin::of(tables, packet);
     let addresses = match origin.outer {
         0 => classify(state, tables, &origin, packet),
         _ => classify_inside(state, tables, &origin, packet),
     };
     state.hint = Hint::NONE;
-    let (Continue(verdict) | Break(verdict)) =
-        walk::walk::<Untraced, true>(state, tables, &origin, addresses, packet);
-    verdict
+    (origin, addresses)
 }
 
 /// Gives the probe of a flow from a peer its outer headers.
@@ -124,7 +126,10 @@ fn observe(
     probe: &Segment,
     packet: &mut Packet,
 ) -> Option<Decision> {
-    let Verdict::Forward(way) = walk_one(state, tables, packet) else { return None };
+    let (origin, addresses) = classify_one(state, tables, packet);
+    let (Continue(verdict) | Break(verdict)) =
+        walk::walk::<Untraced, true>(state, tables, &origin, addresses, packet);
+    let Verdict::Forward(way) = verdict else { return None };
     devices.check_path(tables, packet.in_port, way).ok()?;
     let ports @ [from, to] = [packet.in_port, way.port].map(|port| tables.port(port));
     let [is_from_peer, is_to_peer] = ports.map(|port| matches!(port.role, Role::Tunnel(_)));
@@ -142,8 +147,7 @@ fn observe(
     })
 }
 
-/// Whether a stage on the way reads the ports or tracks the connection: NAT, ACLs, and the gateway
-/// in front of the host, which keeps some ports of its own address and of peers.
+/// Whether a stage on the way reads the ports or tracks the connection.
 fn depends_on_ports(
     state: &WorkerState,
     (tables, devices): (&Tables, &Devices),
@@ -151,21 +155,7 @@ fn depends_on_ports(
 ) -> bool {
     let ends = [&decision.matched, &decision.result].map(|end| devices.end(tables, end));
     let [Some((from, segment)), Some((to, _))] = ends else { return true };
-    let services = tables.segment(segment).and_then(|segment| segment.services.as_deref());
-    let Fields { protocol, .. } = decision.matched;
     let addresses = decision.matched.sockets().map(|socket| socket.ip().into());
-    let has_backend = |all: &Services| {
-        let had_one = |address| state.connections.has_aborted(address, state.tick);
-        addresses.into_iter().any(|one| all.has_backend_at(protocol, one) || had_one(one))
-    };
-    let destination: Address = addresses[1];
-    let gateway = tables.segment(segment).and_then(|row| row.gateway.as_deref());
-    let has_reserved_ports = gateway.is_some_and(|own| own.owns(destination.into()))
-        || tables.peers.find(destination).is_some();
-    decision.translates()
-        || addresses.iter().any(|one| state.connections.is_tracked(*one, state.tick))
-        || tables.port(to).bars.is_host_port() && has_reserved_ports
-        || services.is_some_and(has_backend)
-        || [from, to].iter().any(|port| tables.port(*port).policy.is_some())
-        || tables.exit.as_ref().is_some_and(|exit| exit.port == to)
+    let pair = Pair { ports: [from, to], segment, protocol: decision.matched.protocol, addresses };
+    decision.translates() || stateful::reads_pair(state, tables, &pair)
 }

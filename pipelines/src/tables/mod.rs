@@ -17,6 +17,7 @@ pub mod maglev;
 pub mod maps;
 pub mod pages;
 pub mod policy;
+pub(crate) mod port_filter;
 pub mod prefixes;
 pub mod published;
 pub mod rate_limit;

@@ -10,6 +10,7 @@ use dataplane::ids::MacAddr;
 use crate::packet::address::{Address, Socket};
 use crate::tables::conntrack::{Connection, IdleTimeout};
 use crate::tables::maglev::{Candidate, Ring, mix};
+use crate::tables::port_filter::PortFilter;
 use crate::tables::published::Frontend;
 
 /// What listens in one network, in order.
@@ -20,8 +21,8 @@ pub struct Services {
     published: Vec<(Frontend, Arc<Service>)>,
     /// Where backends are, in order.
     backends: Vec<Listener>,
-    /// Their ports, of which there are few: most packets are for others.
-    ports: Vec<u16>,
+    /// Their ports, with those of ranges. Most packets are for others.
+    ports: Arc<PortFilter>,
     /// The backends of port ranges, each with the number of ports after its first.
     ranges: Vec<(Listener, u16)>,
     /// Whether backends of any see the gateway in place of clients from outside.
@@ -125,15 +126,16 @@ impl Services {
         let mut backends: Vec<_> = backends.collect();
         backends.sort();
         backends.dedup();
-        let mut ports: Vec<_> = backends.iter().map(|backend| backend.socket.port).collect();
-        ports.sort_unstable();
-        ports.dedup();
         let ranges = listeners.iter().filter(|(_, service)| service.more > 0);
         let ranges = ranges.flat_map(|(Listener { protocol, .. }, service)| {
             let first = |one: &Backend| Listener { protocol: *protocol, socket: one.socket };
             service.backends.iter().map(move |backend| (first(backend), service.more))
         });
-        let ranges = ranges.collect();
+        let ranges: Vec<_> = ranges.collect();
+        let ports = Arc::<PortFilter>::default();
+        for (first, more) in backends.iter().map(|one| (*one, 0)).chain(ranges.iter().copied()) {
+            (0..=more).for_each(|offset| ports.insert(first.socket.port.wrapping_add(offset)));
+        }
         let masquerade = published.iter().any(|(_, service)| service.settings.masquerade);
         let (frontends, vips) = Default::default();
         Self { listeners, published, backends, ports, ranges, masquerade, frontends, vips }
@@ -189,9 +191,15 @@ impl Services {
     /// Whether one of the backends is there.
     #[inline(always)]
     pub(crate) fn has_backend(&self, at: Listener) -> bool {
-        self.ports.binary_search(&at.socket.port).is_ok()
-            && self.backends.binary_search(&at).is_ok()
-            || self.ranges.iter().any(|(first, more)| first.spans(*more, at))
+        self.ports.may_contain(at.socket.port)
+            && (self.backends.binary_search(&at).is_ok()
+                || self.ranges.iter().any(|(first, more)| first.spans(*more, at)))
+    }
+
+    /// The ports at which it [has a backend](Self::has_backend).
+    #[inline(always)]
+    pub(crate) fn backend_ports(&self) -> &PortFilter {
+        &self.ports
     }
 
     /// Whether a backend has this address, at any port.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use dataplane::offload::{Checksum, Offload};
 use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
+use pipelines::tables::conntrack::{Connection, Phase};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -29,12 +30,12 @@ enum Step {
     Wait(u64),
 }
 
-fn hits(bench: &mut Bench) -> u64 {
+pub(crate) fn hits(bench: &mut Bench) -> u64 {
     bench.switch().state().cache.as_ref().unwrap().hits()
 }
 
 /// Conntrack's entries with their phases, and its counters.
-fn connections(bench: &mut Bench) -> impl PartialEq + std::fmt::Debug + use<> {
+pub(crate) fn connections(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], u64, u64) {
     let (now, state) = (bench.now().tick(), bench.switch().state());
     let tables = [&state.connections, &state.flows].map(|own| own.iter(now).collect::<Vec<_>>());
     (tables, state.balancing.begun.read(), state.balancing.allowed.read())
@@ -103,7 +104,7 @@ fn a_scan_pauses_the_cache() {
 
 fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
-        200 => (frames(), 1..5_usize).prop_map(|((port, frame, offload), times)| Step::Send(port, frame, offload, times)),
+        200 => (frames(), 1..7_usize).prop_map(|((port, frame, offload), times)| Step::Send(port, frame, offload, times)),
         10 => prop::collection::vec(frames(), 1..30).prop_map(Step::Batches),
         2 => changes().prop_map(Step::Change),
         1 => Just(Step::Forget),

@@ -1,5 +1,5 @@
 //! Random batches give the same bytes, ports and counters as in a traced switch, which walks and emits
-//! each packet alone, without the fast path and the flow cache.
+//! each packet alone, without the fast path and the flow cache. So they do on ports with offload.
 
 use std::time::Duration;
 
@@ -15,11 +15,13 @@ use proptest::test_runner::TestRunner;
 use rtrb::RingBuffer;
 
 use crate::bench::{Bench, GATEWAY, UNDERLAY, mac};
+use crate::cache::connections;
 use crate::esp::{seal, secure};
 use crate::offload::differential::{Change, changes};
 use crate::offload::segment;
 use crate::overlay::{HERE, HERE6, THERE, THERE6, VNI, overlay, vxlan};
 use crate::routing::address;
+use crate::stateful::add_installer;
 
 const STEPS: usize = 4000;
 
@@ -39,6 +41,7 @@ struct Frame {
     /// Selects among the stations behind the port, and among those in its network.
     stations: [usize; 2],
     is_v6: bool,
+    ports: [u16; 2],
     flags: Option<u8>,
     payload: usize,
     checksum: Checksum,
@@ -75,7 +78,8 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
             secure(tables, hosts.0.contains(':'));
         }
     };
-    let mut benches = [(); 2].map(|()| Bench::with(tables));
+    let mut benches = [(); 3].map(|()| Bench::with(tables));
+    add_installer(&mut benches[2], false);
     let first = benches.each_ref().map(Bench::tables);
     let (events, _reader) = RingBuffer::new(1);
     benches[1].switch().follow(Some(Tracer::new(Filter::ANY, events)));
@@ -92,9 +96,10 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
                     frame.build(*port, hosts, is_encrypted.then_some(sequence_number))
                 };
                 let batch: Vec<_> = frames.map(build).collect();
-                let [fast, walked] =
+                let [fast, walked, missed] =
                     benches.each_mut().map(|bench| bench.send_batch(*port, &batch));
                 assert!(fast == walked, "step {number}: {step:?}\n{fast:02x?}\n{walked:02x?}");
+                assert!(missed == walked, "step {number}: {step:?}\n{missed:02x?}\n{walked:02x?}");
                 forwarded += fast.out.len();
             }
             Step::Change(change) => {
@@ -106,11 +111,14 @@ fn compare(hosts: Hosts, is_encrypted: bool) {
                 benches.iter_mut().for_each(|bench| bench.wait(Duration::from_secs(*seconds)));
             }
         }
-        let [fast, walked] = benches.each_ref().map(Bench::counters);
-        assert_eq!(fast, walked, "step {number}: {step:?}");
+        let [fast, walked, missed] =
+            benches.each_mut().map(|bench| (bench.counters(), connections(bench)));
+        assert_eq!([&fast, &missed], [&walked; 2], "step {number}: {step:?}");
     }
     assert!(benches[1].is_traced());
-    let [fast, _] = &benches;
+    let taken = benches.each_mut().map(|bench| bench.switch().fast_path_packets());
+    assert!(matches!(taken, [(4000..), 0, (2000..)]), "{taken:?}");
+    let [fast, ..] = &benches;
     let tunnelled =
         fast.tunnels.each_ref().map(|own| own.rx_packets.read().min(own.tx_packets.read()));
     assert!(forwarded > 4 * STEPS && tunnelled.iter().all(|count| *count > 300), "{tunnelled:?}");
@@ -128,7 +136,8 @@ impl Frame {
         let (from, to) =
             (behind[self.stations[0] % behind.len()], network[self.stations[1] % network.len()]);
         let station: MacAddr = if to == 99 && self.is_v6 { GATEWAY } else { mac(to) };
-        let ends = [(address(from, self.is_v6), 40_000), (address(to, self.is_v6), 8080)];
+        let ends =
+            [(address(from, self.is_v6), self.ports[0]), (address(to, self.is_v6), self.ports[1])];
         let mut frame = segment([mac(from), station], ends, self.flags, self.payload);
         let mut csum_start = if self.is_v6 { 54 } else { 34 };
         if is_remote {
@@ -176,11 +185,14 @@ fn frames() -> impl Strategy<Value = Frame> {
         prop::sample::select(&[Checksum::Unverified, Checksum::Verified, Checksum::Partial][..]);
     let byte = prop_oneof![any::<u8>(), 0..4_u8];
     let damage = prop::option::weighted(0.25, (0..140_usize, byte));
-    let choices = (any::<bool>(), prop::bool::weighted(0.1));
+    // Backends listen at 8080.
+    let ports = prop::sample::select(&[[40_000, 8080], [8080, 40_000], [40_000, 443]][..]);
+    let choices = (any::<bool>(), ports, prop::bool::weighted(0.1));
     ([0..6_usize, 0..6], flags, payload, checksum, damage, choices).prop_map(
-        |(stations, flags, payload, checksum, damage, (is_v6, is_clear))| Frame {
+        |(stations, flags, payload, checksum, damage, (is_v6, ports, is_clear))| Frame {
             stations,
             is_v6,
+            ports,
             flags,
             payload,
             checksum,

@@ -28,6 +28,7 @@ mod service_ingress;
 mod service_kernel;
 mod service_refused;
 mod services;
+mod stateful;
 mod tags;
 mod too_big;
 mod underlay;

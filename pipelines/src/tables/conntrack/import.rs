@@ -74,7 +74,7 @@ impl Table {
     }
 
     /// The live entries, and the ended ones that lookups still report.
-    fn entries(&self, now: Tick) -> impl Iterator<Item = (Connection, State)> {
+    pub(super) fn entries(&self, now: Tick) -> impl Iterator<Item = (Connection, State)> {
         let kept = self.slots().filter(move |(_, state)| state.is_kept(now));
         kept.filter_map(|(slot, state)| self.read_if_same(slot, state))
     }

@@ -178,6 +178,7 @@ impl Table {
         let Some(position) = self.index_room(reverse, now) else { return Inserted::Full };
         side.store((position as u64) << 16 | u64::from(connection.source), Ordering::Relaxed);
         connection.write(self.line(slot));
+        self.tracked.record_port(Kind::of_tag(reverse.tag()), connection);
         self.index(position, reverse, slot);
         self.state_word(slot).store(new(filling).0, Ordering::Release);
         Inserted::New(*connection)

@@ -186,7 +186,9 @@ impl Table {
     /// ports that share a bucket.
     pub fn new(lines: SharedLines, seed: u64) -> Self {
         lines.notes().0[notes::SEED].store(seed, Ordering::Relaxed);
-        Self::taken_over(lines)
+        let table = Self::taken_over(lines);
+        table.tracked.set_complete();
+        table
     }
 
     /// The table that is on these lines. Only one process at a time may add connections, since locks are not shared.

@@ -3,16 +3,20 @@
 //!
 //! Their flows must not be offloaded for all ports. The set is a hash filter with an expiry time per slot, so it can
 //! contain other addresses too. It is in the process's own memory, and is derived again from inherited entries.
+//!
+//! So is a filter of the backends' ports of all DNAT entries, past and present. A packet from another port is no reply.
 
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicU32, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
 
 use dataplane::time::Tick;
 
-use super::{Connection, Table};
+use super::hash::Kind;
+use super::{Connection, Table, affinity};
 use crate::nat::return_path::Entry;
 use crate::packet::address::Address;
 use crate::tables::maglev::mix;
+use crate::tables::port_filter::{self, PortFilter};
 
 const SLOT_BITS: u32 = 12;
 /// A slot is written once in so many seconds, and not for every packet.
@@ -24,6 +28,9 @@ pub(super) struct Tracked {
     between_endpoints: AtomicU32,
     /// How often a slot has become active.
     generation: AtomicU64,
+    backend_ports: Box<PortFilter>,
+    /// Whether that has the ports of inherited entries too.
+    is_complete: AtomicBool,
 }
 
 impl Default for Tracked {
@@ -32,6 +39,8 @@ impl Default for Tracked {
             until: Box::new([const { AtomicU32::new(0) }; _]),
             between_endpoints: AtomicU32::new(0),
             generation: AtomicU64::new(0),
+            backend_ports: Box::default(),
+            is_complete: AtomicBool::new(false),
         }
     }
 }
@@ -41,6 +50,18 @@ impl Tracked {
     fn slot(&self, address: Address) -> &AtomicU32 {
         let [high, low] = address.to_words();
         &self.until[(mix(high ^ low) >> (u64::BITS - SLOT_BITS)) as usize]
+    }
+
+    /// Adds the backend's port of an entry, before that becomes alive.
+    #[inline(always)]
+    pub(super) fn record_port(&self, kind: Kind, connection: &Connection) {
+        if kind == Kind::Dnat {
+            self.backend_ports.insert(connection.backend.port);
+        }
+    }
+
+    pub(super) fn set_complete(&self) {
+        self.is_complete.store(true, Release);
     }
 
     /// Adds the address of a connection that has a packet at `now`.
@@ -87,9 +108,23 @@ impl Table {
         self.tracked.generation.load(Acquire)
     }
 
-    /// Tracks the addresses of the translated entries that another process has written.
+    /// The source ports of the packets for which a lookup of a backend's reply can find a live or an ended entry.
+    #[inline(always)]
+    pub(crate) fn backend_ports(&self) -> &PortFilter {
+        let Tracked { backend_ports, is_complete, .. } = &self.tracked;
+        if is_complete.load(Acquire) { backend_ports } else { &port_filter::ALL }
+    }
+
+    /// Tracks the addresses and ports of the entries that another process has written. That must add no more.
     pub fn recall_tracked(&self, now: Tick) {
-        let translated = self.iter(now).filter(|(connection, _)| !connection.is_direct());
-        translated.for_each(|(connection, _)| self.track(&connection, now));
+        for (connection, state) in self.entries(now) {
+            self.tracked.record_port(Kind::of_tag(state.tag()), &connection);
+            let is_translated =
+                !connection.is_direct() && connection.protocol != affinity::PROTOCOL;
+            if is_translated && state.is_alive(now) {
+                self.track(&connection, now);
+            }
+        }
+        self.tracked.set_complete();
     }
 }

@@ -105,6 +105,19 @@ impl Offloaded {
         self.revalidate();
     }
 
+    /// Opens or closes port 1 to offload, as a rate limit does.
+    pub(super) fn set_open(&mut self, is_open: bool) {
+        self.sweeper.replay(&self.bench.tables(), self.bench.now());
+        let mut rows = self.sweeper.devices().rows().to_vec();
+        rows[1].is_open = is_open;
+        let devices =
+            Devices::new(rows).with_checksum_validation(self.programs.validates_checksums());
+        let devices = Arc::new(devices);
+        self.bench.switch().installer().as_mut().unwrap().set_devices(Arc::clone(&devices));
+        self.sweeper.set_devices(devices);
+        self.revalidate();
+    }
+
     /// Lets time pass, and sweeps.
     pub(super) fn sweep_after(&mut self, time: Duration) {
         self.bench.wait(time);

@@ -140,6 +140,17 @@ fn a_packet_does_not_overtake_one_that_waits_for_a_worker() {
 }
 
 #[test]
+fn packets_on_the_fast_path_leave_no_backlog() {
+    let mut offloaded = Offloaded::new(with_backends(&[(1, 1)]));
+    let frame = direct(0, 40_000, ACK);
+    offloaded.set_open(false);
+    assert!((0..67).all(|_| !offloaded.send(0, &frame)));
+    assert_eq!((offloaded.bench.switch().fast_path_packets(), offloaded.flows()), (67, 0));
+    offloaded.set_open(true);
+    assert!(!offloaded.send(0, &frame) && offloaded.send(0, &frame));
+}
+
+#[test]
 fn a_missed_packet_that_was_lost_delays_its_flow_by_two_seconds_at_most() {
     let (mut offloaded, frame) = (Offloaded::new(Bench::new()), direct(0, 40_000, ACK));
     assert_eq!(offloaded.run(0, &frame), None);

@@ -20,6 +20,7 @@ use super::differential::{Change, changes};
 use super::harness::Offloaded;
 use super::{TICK, segment};
 use crate::bench::{Bench, Fate, GATEWAY, mac};
+use crate::cache::hits;
 use crate::overlay::set_class;
 use crate::routing::{address, route};
 use crate::services::VIPS;
@@ -40,6 +41,8 @@ enum Step {
     /// Longer ones let flows and entries expire.
     Pause(Duration),
     Restart,
+    /// Whether port 1 may have flows. Without them, its packets take the fast path and the cache.
+    Open(bool),
 }
 
 struct Pair {
@@ -68,6 +71,8 @@ fn offload_changes_neither_a_packet_nor_conntrack() {
         }
     }
     assert!(pair.hits > STEPS / 8, "only {} packets were offloaded", pair.hits);
+    let taken = [pair.with.bench.switch().fast_path_packets(), hits(&mut pair.with.bench)];
+    assert!(taken.iter().all(|count| *count > 100), "fast path and cache: {taken:?}");
 }
 
 /// With large tables. Which ended entry a new one overwrites depends on their slots, and those on a restart.
@@ -115,6 +120,7 @@ impl Pair {
                 }
             }
             Step::Restart => self.with.restart(),
+            Step::Open(is_open) => self.with.set_open(is_open),
         }
         let [with, without] = [&mut self.with.bench, &mut self.without].map(conntrack);
         let differing: Vec<_> =
@@ -201,6 +207,7 @@ fn steps() -> impl Strategy<Value = Step> {
         2 => changes().prop_map(Step::Change),
         4 => milliseconds.prop_map(|time| Step::Pause(Duration::from_millis(time))),
         1 => Just(Step::Restart),
+        1 => prop::bool::weighted(0.8).prop_map(Step::Open),
     ]
 }
 

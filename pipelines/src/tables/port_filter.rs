@@ -1,0 +1,53 @@
+//! A set of transport ports that only grows, and may contain other ports too. A lookup is one load.
+
+use std::fmt;
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
+
+const SLOTS: usize = 4096;
+
+pub(crate) struct PortFilter([AtomicU8; SLOTS]);
+
+/// The filter that contains every port.
+pub(crate) static ALL: PortFilter = PortFilter([const { AtomicU8::new(1) }; SLOTS]);
+
+impl PortFilter {
+    #[inline(always)]
+    pub(crate) fn insert(&self, port: u16) {
+        // Other workers keep the cache line if nothing is stored.
+        if !self.may_contain(port) {
+            self.slot(port).store(1, Relaxed);
+        }
+    }
+
+    #[inline(always)]
+    pub(crate) fn may_contain(&self, port: u16) -> bool {
+        self.slot(port).load(Relaxed) != 0
+    }
+
+    /// Ports share a slot only within a block of 256, so well-known ports never match ephemeral ones.
+    #[inline(always)]
+    fn slot(&self, port: u16) -> &AtomicU8 {
+        &self.0[usize::from(port.swap_bytes()) % SLOTS]
+    }
+}
+
+impl Default for PortFilter {
+    fn default() -> Self {
+        Self([const { AtomicU8::new(0) }; SLOTS])
+    }
+}
+
+impl PartialEq for PortFilter {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.iter().zip(&other.0).all(|(own, other)| own.load(Relaxed) == other.load(Relaxed))
+    }
+}
+
+impl Eq for PortFilter {}
+
+impl fmt::Debug for PortFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PortFilter").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,295 @@
+//! Batches that mix plain traffic with that of services, ACLs and return paths give the same bytes, counters and
+//! conntrack entries by every shortcut as by the walk alone.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::flows::{self, DeviceId};
+use dataplane::ids::PortId;
+use dataplane::memory::{Arena, Geometry};
+use dataplane::offload::Offload;
+use dataplane::shm::SharedLines;
+use dataplane::wire::protocol::{TCP, UDP};
+use dataplane::wire::tcp::{ACK, FIN, RST, SYN};
+use pipelines::observe::filter::Filter;
+use pipelines::observe::trace::Tracer;
+use pipelines::offload::{Device, Devices, Installer, Prober};
+use pipelines::packet::address::Socket;
+use pipelines::tables::conntrack::{self, Table};
+use pipelines::tables::fdb::Key;
+use pipelines::tables::services::{Backend, Service};
+use pipelines::tables::{Bars, Tables};
+use proptest::prelude::*;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::TestRunner;
+use rtrb::RingBuffer;
+
+use crate::bench::{Bench, GATEWAY, GUARDED, mac};
+use crate::cache::{connections, hits};
+use crate::offload::segment;
+use crate::policy::{ANY, rule};
+use crate::routing::route;
+use crate::service_fragments::cut;
+use crate::service_ingress::complaint;
+use crate::services::{VIPS, offer, own, service};
+
+const STEPS: usize = 12_000;
+/// Endpoint 0 is the client, 1 is the server, and this is the host port.
+const HOST: u8 = 2;
+/// The server's ports. A service has one of the first two.
+const PORTS: [u16; 3] = [8080, 5432, 443];
+
+#[derive(Debug, Clone)]
+enum Step {
+    Requests(Vec<(Request, Packet)>),
+    /// A request that the host's kernel has translated, which needs a return path.
+    Translated(Request, Packet),
+    /// Replies to the requests that have reached the server, by their age.
+    Replies(Vec<(usize, Packet)>),
+    /// The backend's port, and whether control has ended the other port's connections yet.
+    Serve(u16, bool),
+    Rule(u8),
+    /// Removes the ACLs, and perhaps the services.
+    Clear(bool),
+    /// A new process maps the table, and has or has not read all of its entries yet.
+    TakeOver(bool),
+    Wait(u64),
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Request {
+    is_v6: bool,
+    is_tcp: bool,
+    source: u16,
+    /// `None` for the VIP.
+    destination: Option<u16>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Packet {
+    Whole(u8),
+    Fragments,
+    /// An ICMP error about a packet of the other direction.
+    Error,
+}
+
+#[test]
+fn no_shortcut_changes_a_packet_or_conntrack() {
+    let mut benches = [(); 4].map(|()| bench());
+    let (events, _reader) = RingBuffer::new(1);
+    benches[0].switch().follow(Some(Tracer::new(Filter::ANY, events)));
+    add_installer(&mut benches[2], true);
+    add_installer(&mut benches[3], false);
+    let (steps, mut runner, mut arrived) = (steps(), TestRunner::deterministic(), Vec::new());
+    let mut through_host = 0;
+    for number in 0..STEPS {
+        let step = steps.new_tree(&mut runner).unwrap().current();
+        let batch = batch(&step, &arrived);
+        let [walked, others @ ..] = benches.each_mut().map(|bench| {
+            change(bench, &step);
+            let fate = batch.as_ref().map(|(port, frames)| bench.send_batch(*port, frames));
+            let mut conntrack = connections(bench);
+            // A batch passes the sender's ACL before the receiver's, and a traced packet passes both at once. That
+            // changes which slots their entries get.
+            conntrack.0[1]
+                .sort_by_key(|(one, _)| (one.segment, one.protocol, one.client, one.service));
+            (fate, bench.counters(), conntrack)
+        });
+        for (index, other) in others.iter().enumerate() {
+            assert!(
+                *other == walked,
+                "step {number}, bench {index}: {step:?}\n{other:02x?}\n{walked:02x?}"
+            );
+        }
+        for (port, frame, _) in walked.0.into_iter().flat_map(|fate| fate.out) {
+            through_host += usize::from(port == HOST.into());
+            arrived.extend(Arrived::of(&frame).filter(|_| port == 1));
+        }
+    }
+    assert!(benches[0].is_traced() && through_host > 20, "{through_host}");
+    let taken = benches.each_mut().map(|bench| [bench.switch().fast_path_packets(), hits(bench)]);
+    // The fast path leaves a packet that the kernel could forward to the installer.
+    let [[0, 0], [(1000..), (1000..)], [0, (1000..)], [(1000..), (1000..)]] = taken else {
+        panic!("{taken:?}")
+    };
+}
+
+#[test]
+fn only_the_packets_of_a_service_leave_the_fast_path() {
+    let mut bench = bench();
+    change(&mut bench, &Step::Serve(8080, true));
+    let request = |destination| {
+        let request = Request { is_v6: false, is_tcp: true, source: 40_000, destination };
+        (request, Packet::Whole(ACK))
+    };
+    let mut fast = |requests: Vec<_>| {
+        let (port, frames) = batch(&Step::Requests(requests), &[]).unwrap();
+        let before = bench.switch().fast_path_packets();
+        assert_eq!(bench.send_batch(port, &frames).ports(), vec![1; frames.len()]);
+        bench.switch().fast_path_packets() - before
+    };
+    let [plain, direct, balanced] = [Some(443), Some(8080), None].map(request);
+    assert_eq!(fast(vec![plain; 37]), 3 * 37);
+    // Three in a row are refused: the walk takes one, and then two.
+    assert_eq!(fast([plain, direct, plain, plain, balanced, plain].repeat(7)), 3 * 4 * 7);
+    assert_eq!(fast(vec![balanced; 37]), 0);
+}
+
+fn bench() -> Bench {
+    let mut bench = Bench::with(|tables| {
+        route(tables);
+        let row = tables.ports.row_mut(HOST.into());
+        (row.identity, row.bars) = (None, Bars::HOST_PORT);
+        tables.stations.insert(Key::new(GUARDED, GATEWAY).unwrap(), PortId(HOST.into()));
+    });
+    let table = |seed| {
+        let lines = SharedLines::create("stateful", conntrack::LAYOUT, conntrack::lines_for(512));
+        Arc::new(Table::new(lines.unwrap(), seed))
+    };
+    bench.switch().set_conntrack([table(67), table(257)]);
+    bench
+}
+
+/// Gives ports 0, 1 and 8 offload programs that miss every packet. Unless port 1 `is_open`, it can have no flows.
+pub(crate) fn add_installer(bench: &mut Bench, is_open: bool) {
+    let tables = bench.tables();
+    let device = |number: u16| Device {
+        port: PortId(number),
+        generation: tables.port(PortId(number)).generation,
+        id: DeviceId::private(u32::from(number) + 1),
+        is_open: is_open || number != 1,
+        counters: Arc::default(),
+    };
+    let pool = Arena::create(Geometry { owners: 1, small: 1, runs: 1 }).unwrap().remove(0);
+    let table = Arc::new(flows::Table::without_programs(0x9e37_79b9_7f4a_7c15).unwrap());
+    let mut installer = Installer::new(table, Prober::new(pool));
+    installer.set_devices(Arc::new(Devices::new([0, 1, 8].map(device).into())));
+    *bench.switch().installer() = Some(Box::new(installer));
+}
+
+fn change(bench: &mut Bench, step: &Step) {
+    let now = bench.now().tick();
+    match *step {
+        Step::Requests(_) | Step::Translated(..) | Step::Replies(_) => {}
+        Step::Serve(port, has_ended) => {
+            bench.change(|tables| serve(tables, port));
+            let tables = bench.tables();
+            bench.switch().state().connections.abort(now, |one| !has_ended || tables.serves(one));
+        }
+        Step::Rule(port) => bench.change(|tables| rule(tables, port, &[ANY])),
+        Step::Clear(has_services) => bench.change(|tables| {
+            (0..2).for_each(|port| tables.ports.row_mut(port).policy = None);
+            tables.segments.row_mut(GUARDED.index()).services.take_if(|_| !has_services);
+        }),
+        Step::TakeOver(has_read_all) => {
+            let state = bench.switch().state();
+            let file = state.connections.file().unwrap().try_clone_to_owned().unwrap();
+            let table = Table::taken_over(SharedLines::map(file, conntrack::LAYOUT).unwrap());
+            table.recall_aborts();
+            if has_read_all {
+                table.recall_tracked(now);
+            }
+            let tables = [Arc::new(table), Arc::clone(&state.flows)];
+            bench.switch().set_conntrack(tables);
+        }
+        Step::Wait(seconds) => bench.wait(Duration::from_secs(seconds)),
+    }
+}
+
+/// Services whose backend is at this port of the server.
+fn serve(tables: &mut Tables, port: u16) {
+    let all = VIPS.into_iter().flat_map(|vip| [TCP, UDP].map(|protocol| (vip, protocol)));
+    let moved = all.map(|(vip, protocol)| {
+        let (listener, usual) = service(vip, protocol, &[(1, 1)]);
+        let one = usual.backends()[0];
+        let backend = Backend { socket: Socket { port, ..one.socket }, ..one };
+        (listener, Arc::new(Service::new(vec![backend], usual.settings())))
+    });
+    offer(tables, moved);
+}
+
+/// The client's and the server's socket, as the server has seen them, and whether the protocol is TCP.
+#[derive(Clone, Copy)]
+struct Arrived([(IpAddr, u16); 2], bool);
+
+impl Arrived {
+    fn of(frame: &[u8]) -> Option<Self> {
+        use etherparse::TransportSlice::{Tcp, Udp};
+        let packet = etherparse::SlicedPacket::from_ethernet(frame).ok()?;
+        let (source, destination, is_tcp) = match packet.transport? {
+            Tcp(tcp) => (tcp.source_port(), tcp.destination_port(), true),
+            Udp(udp) => (udp.source_port(), udp.destination_port(), false),
+            _ => return None,
+        };
+        let is_v6 = frame[12] == 0x86;
+        Some(Self([(own(0, is_v6), source), (own(1, is_v6), destination)], is_tcp))
+    }
+}
+
+type Batch = (u8, Vec<(Vec<u8>, Offload)>);
+
+fn batch(step: &Step, arrived: &[Arrived]) -> Option<Batch> {
+    let request = |sender, (Request { is_v6, is_tcp, source, destination }, packet)| {
+        let vip = (VIPS[usize::from(is_v6)].parse().unwrap(), 80);
+        let (station, to) =
+            destination.map_or((GATEWAY, vip), |port| (mac(1), (own(1, is_v6), port)));
+        frames([sender, station], [(own(0, is_v6), source), to], is_tcp, packet)
+    };
+    let reply = |&(age, packet): &(usize, Packet)| {
+        let Arrived([client, server], is_tcp) = *arrived.iter().rev().nth(age)?;
+        Some(frames([mac(1), mac(0)], [server, client], is_tcp, packet))
+    };
+    let (port, frames): (_, Vec<_>) = match step {
+        Step::Requests(all) => (0, all.iter().flat_map(|one| request(mac(0), *one)).collect()),
+        Step::Translated(one, packet) => (HOST, request(GATEWAY, (*one, *packet))),
+        Step::Replies(all) => (1, all.iter().filter_map(reply).flatten().collect()),
+        _ => return None,
+    };
+    let batch: Vec<_> = frames.into_iter().map(|frame| (frame, Offload::PLAIN)).collect();
+    (!batch.is_empty()).then_some((port, batch))
+}
+
+fn frames(
+    macs: [dataplane::ids::MacAddr; 2],
+    ends: [(IpAddr, u16); 2],
+    is_tcp: bool,
+    packet: Packet,
+) -> Vec<Vec<u8>> {
+    let whole = |ends, flags, payload| segment(macs, ends, is_tcp.then_some(flags), payload);
+    match packet {
+        Packet::Whole(flags) => vec![whole(ends, flags, 7); 3],
+        Packet::Error if ends[0].0.is_ipv4() => {
+            vec![complaint(macs, ends.map(|end| end.0), &whole([ends[1], ends[0]], ACK, 7))]
+        }
+        Packet::Fragments | Packet::Error => cut(&whole(ends, ACK, 1500), 7),
+    }
+}
+
+fn steps() -> impl Strategy<Value = Step> {
+    let request = || {
+        let destination = prop::option::weighted(0.7, prop::sample::select(&PORTS[..]));
+        (any::<[bool; 2]>(), 40_000..40_002_u16, destination).prop_map(
+            |([is_v6, is_tcp], source, destination)| Request { is_v6, is_tcp, source, destination },
+        )
+    };
+    let packet = || {
+        let edge = prop::sample::select(&[SYN, SYN | ACK, FIN | ACK, RST][..]);
+        prop_oneof![
+            12 => Just(Packet::Whole(ACK)),
+            3 => edge.prop_map(Packet::Whole),
+            1 => Just(Packet::Fragments),
+            1 => Just(Packet::Error),
+        ]
+    };
+    prop_oneof![
+        60 => prop::collection::vec((request(), packet()), 1..6).prop_map(Step::Requests),
+        60 => prop::collection::vec((0..24_usize, packet()), 1..6).prop_map(Step::Replies),
+        1 => (request(), packet()).prop_map(|(request, packet)| Step::Translated(request, packet)),
+        6 => (0..2_usize, any::<bool>()).prop_map(|(port, has_ended)| Step::Serve(PORTS[port], has_ended)),
+        2 => (0..2_u8).prop_map(Step::Rule),
+        4 => any::<bool>().prop_map(Step::Clear),
+        2 => any::<bool>().prop_map(Step::TakeOver),
+        3 => prop_oneof![3 => 0..100_u64, 1 => Just(20_000)].prop_map(Step::Wait),
+    ]
+}
