@@ -4,6 +4,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use dataplane::time::Nanos;
 
+use crate::tables::conntrack::probe;
+
 /// A rate with a burst, by the generic cell rate algorithm (ITU-T I.371, the virtual scheduling
 /// form): the time at which the next frame is due moves on by one interval per frame, and may run
 /// ahead of the clock by the burst.
@@ -25,14 +27,15 @@ impl RateLimiter {
         Self { interval_ns, tolerance_ns: interval_ns * (burst - 1), due_ns: AtomicU64::new(0) }
     }
 
-    /// Whether one more frame may pass now; it is counted if so.
+    /// Whether one more frame may pass now; it is counted if so. A probe of offload passes, and is not counted.
     pub fn admits(&self, now: Nanos) -> bool {
         let step = |due: u64| {
             let conforms = due <= now.0.saturating_add(self.tolerance_ns);
             conforms.then(|| due.max(now.0).saturating_add(self.interval_ns))
         };
         // Another worker's frame counts first when it was faster; both are counted.
-        self.due_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, step).is_ok()
+        probe::is_running()
+            || self.due_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, step).is_ok()
     }
 }
 
