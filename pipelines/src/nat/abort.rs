@@ -50,14 +50,13 @@ pub(super) fn of_backend(
 ) -> Option<Connection> {
     let Target::FromBackend(socket) = lookup.way else { return None };
     let sender = Listener { protocol: lookup.protocol, socket };
+    let is_backend = from.services?.has_backend(sender);
     // Flows of other senders may be offloaded for all ports.
-    if !from.services?.has_backend(sender)
-        && !state.connections.has_aborted(socket.address, state.tick)
-    {
+    if !is_backend && !state.connections.has_aborted(socket.address, state.tick) {
         return None;
     }
     let (connection, age) = state.connections.find_ended(lookup, state.tick)?;
-    (age <= LINGER || connection.protocol == protocol::TCP).then_some(connection)
+    (age <= LINGER || is_backend && connection.protocol == protocol::TCP).then_some(connection)
 }
 
 /// Answers a packet that [`connect`](super::connect) has refused because its connection has ended.
