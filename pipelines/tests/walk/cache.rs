@@ -18,6 +18,7 @@ use crate::routing::{address, route};
 use crate::services::VIPS;
 
 const STEPS: usize = 30_000;
+const ROUNDS: usize = 6;
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -43,12 +44,19 @@ pub(crate) fn connections(bench: &mut Bench) -> ([Vec<(Connection, Phase)>; 2], 
 
 #[test]
 fn the_cache_changes_no_result() {
+    // So many misses pause a cache, so each round has a new one.
+    let mut runner = TestRunner::deterministic();
+    let hits: u64 = (0..ROUNDS).map(|_| compare(&mut runner)).sum();
+    assert!(hits > STEPS as u64 / 10, "only {hits} hits");
+}
+
+/// Returns the number of hits.
+fn compare(runner: &mut TestRunner) -> u64 {
     let mut benches = [(); 2].map(|()| Bench::with(route));
     benches[1].switch().disable_cache();
-    let (first, mut runner) = (benches[0].tables(), TestRunner::deterministic());
-    let steps = steps();
-    for number in 0..STEPS {
-        let step = steps.new_tree(&mut runner).unwrap().current();
+    let (first, steps) = (benches[0].tables(), steps());
+    for number in 0..STEPS / ROUNDS {
+        let step = steps.new_tree(runner).unwrap().current();
         let [cached, walked] = benches.each_mut().map(|bench| {
             match &step {
                 Step::Send(port, frame, offload, times) => {
@@ -80,8 +88,7 @@ fn the_cache_changes_no_result() {
         assert_eq!(cached, walked, "step {number}: {step:02x?}");
         assert_eq!(benches[0].counters(), benches[1].counters(), "step {number}: {step:02x?}");
     }
-    let hits = hits(&mut benches[0]);
-    assert!(hits > STEPS as u64 / 10, "only {hits} hits");
+    hits(&mut benches[0])
 }
 
 #[test]
@@ -104,7 +111,7 @@ fn a_scan_pauses_the_cache() {
 
 fn steps() -> impl Strategy<Value = Step> {
     prop_oneof![
-        200 => (frames(), 1..7_usize).prop_map(|((port, frame, offload), times)| Step::Send(port, frame, offload, times)),
+        200 => (frames(), 1..5_usize).prop_map(|((port, frame, offload), times)| Step::Send(port, frame, offload, times)),
         10 => prop::collection::vec(frames(), 1..30).prop_map(Step::Batches),
         2 => changes().prop_map(Step::Change),
         1 => Just(Step::Forget),
