@@ -126,18 +126,6 @@ impl Netlink {
         let request = RouteNetlinkMessage::NewRoute(route(destination, via, index));
         self.change_at("add a route through", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
-
-    pub(super) fn change_at(
-        &mut self,
-        operation: &'static str,
-        index: u32,
-        request: RouteNetlinkMessage,
-        flags: u16,
-    ) -> Result<(), Error> {
-        let unnamed = format!("device {index}");
-        let changed = self.change(Subject { operation, device: &unnamed }, request, flags);
-        changed.map_err(|error| self.with_name(index, error))
-    }
 }
 
 /// The metric of the first offered default route.

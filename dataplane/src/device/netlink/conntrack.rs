@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL};
+use netlink_packet_core::{NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL};
 use rustix::io::Errno;
 
 use super::address::unless;
@@ -84,9 +84,7 @@ impl Conntrack {
         ];
         attributes.extend((protocol == TCP).then(established_tcp));
         let message = Message::new(NEW, family(source), attributes.concat());
-        self.0.send(subject, message, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL)?;
-        while !self.0.receive::<Message>(subject, &mut |_| ())?.finished {}
-        Ok(())
+        self.0.change(subject, message, NLM_F_CREATE | NLM_F_EXCL)
     }
 
     /// Visits every entry, and deletes those for which `keep` returns false. Returns their number.
@@ -96,16 +94,21 @@ impl Conntrack {
     pub fn retain(&mut self, mut keep: impl FnMut(&Entry) -> bool) -> Result<usize, Error> {
         let subject = Subject { operation: "update", device: "the conntrack table" };
         let mut deletions = Vec::new();
-        self.0.each(subject, Message::new(GET, ANY_FAMILY, vec![]), &mut |message| {
-            let attributes = Attributes(&message.attributes);
-            if entry(attributes).is_some_and(|entry| !keep(&entry)) {
-                // With the ID, a newer connection with the same tuple stays.
-                let tuple = nested(ORIGINAL, &[attributes.nested(ORIGINAL).0.to_vec()]);
-                let copy = |kind| attributes.bytes(kind).map(|value| attribute(kind, value));
-                let key = [Some(tuple), copy(ID), copy(ZONE)].into_iter().flatten().flatten();
-                deletions.push(Message::new(DELETE, message.family, key.collect()));
-            }
-        })?;
+        self.0.request(
+            subject,
+            Message::new(GET, ANY_FAMILY, vec![]),
+            NLM_F_DUMP,
+            &mut |message| {
+                let attributes = Attributes(&message.attributes);
+                if entry(attributes).is_some_and(|entry| !keep(&entry)) {
+                    // With the ID, a newer connection with the same tuple stays.
+                    let tuple = nested(ORIGINAL, &[attributes.nested(ORIGINAL).0.to_vec()]);
+                    let copy = |kind| attributes.bytes(kind).map(|value| attribute(kind, value));
+                    let key = [Some(tuple), copy(ID), copy(ZONE)].into_iter().flatten().flatten();
+                    deletions.push(Message::new(DELETE, message.family(), key.collect()));
+                }
+            },
+        )?;
         let count = deletions.len();
         for deletion in deletions {
             unless(Errno::NOENT, self.0.query(subject, deletion).map(drop))?;
@@ -164,10 +167,7 @@ fn entry(attributes: Attributes<'_>) -> Option<Entry> {
 fn tuple(tuple: Attributes<'_>) -> Option<[SocketAddr; 2]> {
     let (ip, transport) = (tuple.nested(1), tuple.nested(2));
     let end = |index: u16| {
-        let address = match ip.bytes(1 + index) {
-            Some(v4) => IpAddr::from(<[u8; 4]>::try_from(v4).ok()?),
-            None => IpAddr::from(<[u8; 16]>::try_from(ip.bytes(3 + index)?).ok()?),
-        };
+        let address = ip.address(1 + index).or_else(|| ip.address(3 + index))?;
         let port = transport.bytes(2 + index).and_then(|port| port.try_into().ok());
         Some(SocketAddr::new(address, port.map_or(0, u16::from_be_bytes)))
     };

@@ -3,14 +3,15 @@
 use std::net::IpAddr;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType,
+    RouteAttribute, RouteHeader, RouteMessage, RouteScope, RouteType,
 };
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rustix::io::Errno;
 
 use super::address::{Prefix, route, unless};
-use super::{Error, Netlink, Subject, paths};
+use super::route::address;
+use super::{Error, Netlink, paths};
 
 /// A unicast or local route of any table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,9 +32,10 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn host_routes(&mut self) -> Result<Vec<HostRoute>, Error> {
-        let subject = Subject { operation: "list the routes of", device: "this host" };
-        let found = self.dump(subject, &RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-        Ok(found.into_iter().filter_map(summary).collect())
+        Ok(self
+            .dump_routes(AddressFamily::Unspec)?
+            .filter_map(|route| Some(summary(&route)?.0))
+            .collect())
     }
 
     /// The unicast routes of the main table, each with its next hop if it has exactly one.
@@ -41,19 +43,9 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn main_routes(&mut self) -> Result<Vec<(HostRoute, Option<IpAddr>)>, Error> {
-        let subject = Subject { operation: "list the routes of", device: "this host" };
-        let found = self.dump(subject, &RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
-        let with_next_hop = |message: RouteNetlinkMessage| {
-            let RouteNetlinkMessage::NewRoute(route) = &message else { return None };
-            let next_hop = route.attributes.iter().find_map(|attribute| match attribute {
-                RouteAttribute::Gateway(RouteAddress::Inet(address)) => Some((*address).into()),
-                RouteAttribute::Gateway(RouteAddress::Inet6(address)) => Some((*address).into()),
-                _ => None,
-            });
-            (route.header.table == RouteHeader::RT_TABLE_MAIN).then_some(())?;
-            Some((summary(message)?, next_hop))
-        };
-        Ok(found.into_iter().filter_map(with_next_hop).collect())
+        let routes = self.dump_routes(AddressFamily::Unspec)?;
+        let main = routes.filter(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
+        Ok(main.filter_map(|route| summary(&route)).collect())
     }
 
     /// Adds a route via a next hop, on which this host's own packets have the address `source`.
@@ -125,17 +117,17 @@ fn subnet_routes(subnet: Prefix, index: u32) -> [RouteMessage; 2] {
     [main, fallback]
 }
 
-fn summary(message: RouteNetlinkMessage) -> Option<HostRoute> {
-    let RouteNetlinkMessage::NewRoute(route) = message else { return None };
-    let is_local = route.header.kind == RouteType::Local;
+/// A route and its next hop.
+fn summary(route: &RouteMessage) -> Option<(HostRoute, Option<IpAddr>)> {
+    let (is_local, mut next_hop) = (route.header.kind == RouteType::Local, None);
     let mut summary =
-        HostRoute { prefix: paths::prefix(&route)?, device: None, has_gateway: false, is_local };
+        HostRoute { prefix: paths::prefix(route)?, device: None, has_gateway: false, is_local };
     for attribute in &route.attributes {
         match attribute {
             RouteAttribute::Oif(index) => summary.device = Some(*index),
-            RouteAttribute::Gateway(_) => summary.has_gateway = true,
+            RouteAttribute::Gateway(own) => (summary.has_gateway, next_hop) = (true, address(own)),
             _ => {}
         }
     }
-    (is_local || route.header.kind == RouteType::Unicast).then_some(summary)
+    (is_local || route.header.kind == RouteType::Unicast).then_some((summary, next_hop))
 }

@@ -61,8 +61,7 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn link(&mut self, name: &str) -> Result<Option<Link>, Error> {
-        let subject = Subject { operation: "look up", device: name };
-        self.find(subject, message(0, vec![LinkAttribute::IfName(name.to_owned())]))
+        Ok(missing_as_none(self.describe(0, Some(name)))?.map(parse))
     }
 
     /// The device with this index, or `None` if the namespace has none.
@@ -70,9 +69,7 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn link_at(&mut self, index: u32) -> Result<Option<Link>, Error> {
-        let device = format!("device {index}");
-        let subject = Subject { operation: "look up", device: &device };
-        self.find(subject, message(index, vec![]))
+        Ok(missing_as_none(self.describe(index, None))?.map(parse))
     }
 
     /// The packets that a device has dropped instead of transmitting them.
@@ -80,18 +77,11 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn transmit_drops(&mut self, name: &str) -> Result<u64, Error> {
-        let subject = Subject { operation: "read the counters of", device: name };
-        let request = message(0, vec![LinkAttribute::IfName(name.to_owned())]);
-        let Some(RouteNetlinkMessage::NewLink(link)) =
-            self.query(subject, RouteNetlinkMessage::GetLink(request))?
-        else {
-            return Ok(0);
-        };
         let drops = |attribute| match attribute {
             LinkAttribute::Stats64(counters) => Some(counters.tx_dropped),
             _ => None,
         };
-        Ok(link.attributes.into_iter().find_map(drops).unwrap_or(0))
+        Ok(self.describe(0, Some(name))?.attributes.into_iter().find_map(drops).unwrap_or(0))
     }
 
     /// All devices of the namespace.
@@ -100,9 +90,7 @@ impl Netlink {
     /// [`Error::NoAnswer`] or [`Error::Unreadable`]; this and all other operations also give
     /// [`Error::Refused`] when the kernel says no.
     pub fn links(&mut self) -> Result<Vec<Link>, Error> {
-        let subject = Subject { operation: "list", device: "devices" };
-        let found = self.dump(subject, &RouteNetlinkMessage::GetLink(LinkMessage::default()))?;
-        Ok(found.into_iter().filter_map(parse).collect())
+        Ok(self.list("devices", vec![])?.map(parse).collect())
     }
 
     /// The namespace's macvlan devices in bridge mode.
@@ -110,11 +98,13 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn bridged_macvlans(&mut self) -> Result<Vec<Link>, Error> {
-        let subject = Subject { operation: "list", device: "macvlan devices" };
         // The kernel leaves out other kinds, unless the macvlan module is not loaded.
         let kind = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::MacVlan)]);
-        let found = self.dump(subject, &RouteNetlinkMessage::GetLink(message(0, vec![kind])))?;
-        Ok(found.into_iter().filter(is_bridged_macvlan).filter_map(parse).collect())
+        Ok(self
+            .list("macvlan devices", vec![kind])?
+            .filter(is_bridged_macvlan)
+            .map(parse)
+            .collect())
     }
 
     /// Sets a device up.
@@ -146,10 +136,7 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn is_promiscuous(&mut self, index: u32) -> Result<bool, Error> {
-        let subject = Subject { operation: "look up", device: &format!("device {index}") };
-        let found = self.query(subject, RouteNetlinkMessage::GetLink(message(index, vec![])))?;
-        let Some(RouteNetlinkMessage::NewLink(link)) = found else { return Ok(false) };
-        Ok(link.header.flags.contains(LinkFlags::Promisc))
+        Ok(self.describe(index, None)?.header.flags.contains(LinkFlags::Promisc))
     }
 
     /// Lets TCP send GSO packets of up to [`big_tcp::MAX_LEN`] by a device.
@@ -159,11 +146,8 @@ impl Netlink {
     pub fn enable_big_tcp(&mut self, index: u32) -> Result<(), Error> {
         let bytes = u32::try_from(big_tcp::MAX_LEN).unwrap_or(u32::MAX);
         let sizes = vec![LinkAttribute::GsoMaxSize(bytes), LinkAttribute::GsoIpv4MaxSize(bytes)];
-        self.change_link(
-            "enable BIG TCP on",
-            index,
-            RouteNetlinkMessage::SetLink(message(index, sizes)),
-        )
+        let request = RouteNetlinkMessage::SetLink(message(index, sizes));
+        self.change_at("enable BIG TCP on", index, request, 0)
     }
 
     /// Gives a device another name.
@@ -240,7 +224,7 @@ impl Netlink {
     /// As [`Netlink::links`]; `EOPNOTSUPP` for hardware.
     pub fn delete(&mut self, index: u32) -> Result<(), Error> {
         let request = RouteNetlinkMessage::DelLink(message(index, vec![]));
-        self.change_link("delete", index, request)
+        self.change_at("delete", index, request, 0)
     }
 
     /// Makes a veth: `name` here, its other end `peer` here or in `peer_netns`, each with
@@ -255,15 +239,11 @@ impl Netlink {
         queues: u32,
         peer_netns: Option<&Netns>,
     ) -> Result<(), Error> {
-        let mut far = named(peer, queues);
+        let mut far = with_queues(queues);
+        far.push(LinkAttribute::IfName(peer.to_owned()));
         far.extend(peer_netns.map(|n| LinkAttribute::NetNsFd(n.as_fd().as_raw_fd())));
         let data = InfoData::Veth(InfoVeth::Peer(message(0, far)));
-        let mut near = named(name, queues);
-        near.push(LinkAttribute::LinkInfo(vec![
-            LinkInfo::Kind(InfoKind::Veth),
-            LinkInfo::Data(data),
-        ]));
-        self.create("add veth", name, near)
+        self.create("add veth", name, InfoKind::Veth, Some(data), with_queues(queues))
     }
 
     /// Makes a bridge without spanning tree.
@@ -271,23 +251,50 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`]; `EEXIST` if the name is taken.
     pub fn add_bridge(&mut self, name: &str) -> Result<(), Error> {
-        let info = LinkAttribute::LinkInfo(vec![LinkInfo::Kind(InfoKind::Bridge)]);
-        self.create("add bridge", name, vec![LinkAttribute::IfName(name.to_owned()), info])
+        self.create("add bridge", name, InfoKind::Bridge, None, vec![])
     }
 
-    fn find(&mut self, subject: Subject<'_>, wanted: LinkMessage) -> Result<Option<Link>, Error> {
-        match self.query(subject, RouteNetlinkMessage::GetLink(wanted)) {
-            Err(error) if error.is(Errno::NODEV) => Ok(None),
-            answer => Ok(answer?.and_then(parse)),
+    /// The kernel's description of the device with this name, or else with this index.
+    pub(super) fn describe(
+        &mut self,
+        index: u32,
+        name: Option<&str>,
+    ) -> Result<LinkMessage, Error> {
+        let device = name.map_or_else(|| format!("device {index}"), str::to_owned);
+        let subject = Subject { operation: "look up", device: &device };
+        let name = name.map(|name| LinkAttribute::IfName(name.to_owned()));
+        match self
+            .query(subject, RouteNetlinkMessage::GetLink(message(index, Vec::from_iter(name))))?
+        {
+            Some(RouteNetlinkMessage::NewLink(link)) => Ok(link),
+            _ => Err(subject.unreadable("the reply contains no device")),
         }
+    }
+
+    fn list(
+        &mut self,
+        device: &str,
+        filter: Vec<LinkAttribute>,
+    ) -> Result<impl Iterator<Item = LinkMessage> + use<>, Error> {
+        let request = RouteNetlinkMessage::GetLink(message(0, filter));
+        let found = self.dump(Subject { operation: "list", device }, &request)?;
+        Ok(found.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewLink(link) => Some(link),
+            _ => None,
+        }))
     }
 
     pub(super) fn create(
         &mut self,
         operation: &'static str,
         device: &str,
-        attributes: Vec<LinkAttribute>,
+        kind: InfoKind,
+        data: Option<InfoData>,
+        mut attributes: Vec<LinkAttribute>,
     ) -> Result<(), Error> {
+        let info = [LinkInfo::Kind(kind)].into_iter().chain(data.map(LinkInfo::Data)).collect();
+        attributes
+            .extend([LinkAttribute::IfName(device.to_owned()), LinkAttribute::LinkInfo(info)]);
         let request = RouteNetlinkMessage::NewLink(message(0, attributes));
         self.change(Subject { operation, device }, request, NLM_F_CREATE | NLM_F_EXCL)
     }
@@ -299,7 +306,7 @@ impl Netlink {
         attribute: LinkAttribute,
     ) -> Result<(), Error> {
         let request = RouteNetlinkMessage::SetLink(message(index, vec![attribute]));
-        self.change_link(operation, index, request)
+        self.change_at(operation, index, request, 0)
     }
 
     fn set_flag(
@@ -312,25 +319,7 @@ impl Netlink {
         let mut request = message(index, vec![]);
         request.header.change_mask = flag;
         request.header.flags.set(flag, is_on);
-        self.change_link(operation, index, RouteNetlinkMessage::SetLink(request))
-    }
-
-    fn change_link(
-        &mut self,
-        operation: &'static str,
-        index: u32,
-        request: RouteNetlinkMessage,
-    ) -> Result<(), Error> {
-        let unnamed = format!("device {index}");
-        let refused = self.change(Subject { operation, device: &unnamed }, request, 0);
-        refused.map_err(|error| self.with_name(index, error))
-    }
-
-    /// Puts the device's name into an error, for people who know no indices.
-    pub(super) fn with_name(&mut self, index: u32, error: Error) -> Error {
-        let Error::Refused { operation, source, device } = error else { return error };
-        let named = self.link_at(index).ok().flatten().map(|link| link.name);
-        Error::Refused { operation, source, device: named.unwrap_or(device) }
+        self.change_at(operation, index, RouteNetlinkMessage::SetLink(request), 0)
     }
 }
 
@@ -341,16 +330,18 @@ fn message(index: u32, attributes: Vec<LinkAttribute>) -> LinkMessage {
     message
 }
 
-fn named(name: &str, queues: u32) -> Vec<LinkAttribute> {
-    vec![
-        LinkAttribute::IfName(name.to_owned()),
-        LinkAttribute::NumTxQueues(queues),
-        LinkAttribute::NumRxQueues(queues),
-    ]
+fn with_queues(queues: u32) -> Vec<LinkAttribute> {
+    vec![LinkAttribute::NumTxQueues(queues), LinkAttribute::NumRxQueues(queues)]
 }
 
-fn parse(message: RouteNetlinkMessage) -> Option<Link> {
-    let RouteNetlinkMessage::NewLink(message) = message else { return None };
+fn missing_as_none(found: Result<LinkMessage, Error>) -> Result<Option<LinkMessage>, Error> {
+    match found {
+        Err(error) if error.is(Errno::NODEV) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+fn parse(message: LinkMessage) -> Link {
     let flags = message.header.flags;
     let mut link = Link {
         index: message.header.index,
@@ -376,16 +367,15 @@ fn parse(message: RouteNetlinkMessage) -> Option<Link> {
             LinkAttribute::Controller(index) => link.master = Some(index),
             LinkAttribute::Link(index) if lower_is_here => link.lower = Some(index),
             LinkAttribute::LinkInfo(infos) => {
-                infos.iter().for_each(|info| describe(&mut link, info))
+                infos.iter().for_each(|info| read_info(&mut link, info))
             }
             _ => {}
         }
     }
-    Some(link)
+    link
 }
 
-fn is_bridged_macvlan(message: &RouteNetlinkMessage) -> bool {
-    let RouteNetlinkMessage::NewLink(message) = message else { return false };
+fn is_bridged_macvlan(message: &LinkMessage) -> bool {
     let is_bridged = |info: &LinkInfo| {
         matches!(info, LinkInfo::Data(InfoData::MacVlan(settings))
             if settings.contains(&InfoMacVlan::Mode(MacVlanMode::Bridge)))
@@ -395,7 +385,7 @@ fn is_bridged_macvlan(message: &RouteNetlinkMessage) -> bool {
     )
 }
 
-fn describe(link: &mut Link, info: &LinkInfo) {
+fn read_info(link: &mut Link, info: &LinkInfo) {
     match info {
         LinkInfo::Kind(kind) => link.kind = Some(kind.to_string()),
         LinkInfo::Data(InfoData::Bridge(settings)) => {

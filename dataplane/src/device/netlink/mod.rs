@@ -17,6 +17,7 @@ mod nexthop;
 pub mod nftables;
 pub mod paths;
 pub mod qdisc;
+mod raw;
 pub mod route;
 mod source;
 pub mod vxlan;
@@ -27,14 +28,12 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader,
-    NetlinkMessage, NetlinkPayload, NetlinkSerializable,
+    DecodeError, NLM_F_ACK, NLM_F_DUMP, NLM_F_DUMP_INTR, NLM_F_REQUEST, NetlinkDeserializable,
+    NetlinkHeader, NetlinkMessage, NetlinkPayload, NetlinkSerializable,
 };
-use netlink_packet_route::RouteNetlinkMessage;
 use rustix::io::Errno;
-use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, bind};
+use rustix::net::{AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType};
 use thiserror::Error;
 
 #[doc(hidden)]
@@ -119,18 +118,6 @@ trait Message: NetlinkSerializable + NetlinkDeserializable {}
 
 impl<M: NetlinkSerializable + NetlinkDeserializable> Message for M {}
 
-/// A socket that hears the news of these multicast groups, one bit each, and never waits.
-fn listen(groups: u32) -> Result<OwnedFd, Error> {
-    let open = || {
-        let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
-        let family = AddressFamily::NETLINK;
-        let socket = rustix::net::socket_with(family, SocketType::RAW, flags, None)?;
-        bind(&socket, &SocketAddrNetlink::new(0, groups))?;
-        Ok(socket)
-    };
-    open().map_err(|error: Errno| Error::Open(error.into()))
-}
-
 /// What is asked, for error messages.
 #[derive(Clone, Copy)]
 struct Subject<'a> {
@@ -161,100 +148,112 @@ impl Netlink {
     }
 
     /// Sends a request that changes something, and waits for its acknowledgement.
-    fn change(
+    fn change<M: Message>(
         &mut self,
         subject: Subject<'_>,
-        message: RouteNetlinkMessage,
+        message: M,
         flags: u16,
     ) -> Result<(), Error> {
-        self.send(subject, message, NLM_F_ACK | flags)?;
-        while !self.receive::<RouteNetlinkMessage>(subject, &mut |_| ())?.finished {}
-        Ok(())
+        self.request(subject, message, NLM_F_ACK | flags, &mut drop).map(drop)
+    }
+
+    /// The same for a device, whose name a refusal then has.
+    fn change_at<M: Message>(
+        &mut self,
+        operation: &'static str,
+        index: u32,
+        message: M,
+        flags: u16,
+    ) -> Result<(), Error> {
+        let subject = Subject { operation, device: &format!("device {index}") };
+        let mut result = self.change(subject, message, flags);
+        if let Err(Error::Refused { device, .. }) = &mut result
+            && let Ok(Some(link)) = self.link_at(index)
+        {
+            *device = link.name;
+        }
+        result
     }
 
     /// Sends a request for one object, and gives its answer.
     fn query<M: Message>(&mut self, subject: Subject<'_>, message: M) -> Result<Option<M>, Error> {
-        self.send(subject, message, NLM_F_ACK)?;
         let mut answer = None;
-        while !self.receive(subject, &mut |found| answer = Some(found))?.finished {}
+        self.request(subject, message, NLM_F_ACK, &mut |found| answer = Some(found))?;
         Ok(answer)
     }
 
     /// Asks for all objects of a kind, and gives those of one moment.
-    fn dump(
+    fn dump<M: Message + Clone>(
         &mut self,
         subject: Subject<'_>,
-        message: &RouteNetlinkMessage,
-    ) -> Result<Vec<RouteNetlinkMessage>, Error> {
+        message: &M,
+    ) -> Result<Vec<M>, Error> {
         for _ in 0..DUMP_ATTEMPTS {
-            self.send(subject, message.clone(), NLM_F_DUMP)?;
             let mut found = Vec::new();
-            let mut interrupted = false;
-            loop {
-                let progress = self.receive(subject, &mut |one| found.push(one))?;
-                interrupted |= progress.interrupted;
-                if progress.finished {
-                    break;
-                }
-            }
-            if !interrupted {
+            if self.request(subject, message.clone(), NLM_F_DUMP, &mut |one| found.push(one))? {
                 return Ok(found);
             }
         }
         Err(subject.unreadable("the dump was repeatedly interrupted by changes"))
     }
 
-    fn send<M: Message>(
+    /// [`Netlink::exchange`] for one message.
+    fn request<M: Message>(
         &mut self,
         subject: Subject<'_>,
         message: M,
         flags: u16,
-    ) -> Result<(), Error> {
-        self.sequence = self.sequence.wrapping_add(1);
-        let payload = NetlinkPayload::InnerMessage(message);
-        let mut request = NetlinkMessage::new(NetlinkHeader::default(), payload);
-        request.header.flags = NLM_F_REQUEST | flags;
-        request.header.sequence_number = self.sequence;
-        request.finalize();
-        let mut bytes = vec![0; request.buffer_len()];
-        request.serialize(&mut bytes);
-        rustix::net::send(&self.socket, &bytes, SendFlags::empty())
-            .map(drop)
-            .map_err(|errno| subject.no_answer(errno))
+        each: &mut dyn FnMut(M),
+    ) -> Result<bool, Error> {
+        let datagram = self.encode([(message, flags)]);
+        self.exchange(subject, &datagram, each)
     }
 
-    /// Receives one datagram, hands the objects in it to `each`, and says how far the answer
-    /// to the last request is.
-    fn receive<M: Message>(
+    /// The datagram of the next request. Its messages, each with its flags, have one sequence number.
+    fn encode<M: Message>(&mut self, messages: impl IntoIterator<Item = (M, u16)>) -> Vec<u8> {
+        self.sequence = self.sequence.wrapping_add(1);
+        let mut datagram = Vec::new();
+        for (message, flags) in messages {
+            let payload = NetlinkPayload::InnerMessage(message);
+            let mut message = NetlinkMessage::new(NetlinkHeader::default(), payload);
+            message.header.flags = NLM_F_REQUEST | flags;
+            message.header.sequence_number = self.sequence;
+            message.finalize();
+            let start = datagram.len();
+            datagram.resize(start + message.buffer_len(), 0);
+            message.serialize(&mut datagram[start..]);
+        }
+        datagram
+    }
+
+    /// Sends a request, and passes each object of the answer to `each`. Returns false if the objects
+    /// of a dump changed meanwhile.
+    fn exchange<M: Message>(
         &mut self,
         subject: Subject<'_>,
+        datagram: &[u8],
         each: &mut dyn FnMut(M),
-    ) -> Result<Progress, Error> {
-        let (_, received) = rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC)
-            .map_err(|errno| subject.no_answer(errno))?;
-        let Some(mut rest) = self.buffer.get(..received) else {
-            return Err(subject.unreadable("the message exceeds the receive buffer"));
-        };
-        let mut progress = Progress::default();
-        while !rest.is_empty() {
-            let message = NetlinkMessage::<M>::deserialize(rest)
-                .map_err(|e| subject.unreadable(&e.to_string()))?;
-            let (header, payload) = message.into_parts();
-            rest = rest.get(aligned(header.length)..).unwrap_or_default();
-            // Another number is the late answer to a request that was given up.
-            if header.sequence_number == self.sequence {
-                progress.interrupted |= header.flags & NLM_F_DUMP_INTR != 0;
-                progress.finished |= subject.settle(payload, each)?;
+    ) -> Result<bool, Error> {
+        let no_answer = |errno| subject.no_answer(errno);
+        rustix::net::send(&self.socket, datagram, SendFlags::empty()).map_err(no_answer)?;
+        let mut is_consistent = true;
+        loop {
+            let received = rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC);
+            let Some(answer) = self.buffer.get(..received.map_err(no_answer)?.1) else {
+                return Err(subject.unreadable("the message exceeds the receive buffer"));
+            };
+            for message in decode(answer) {
+                let message = message.map_err(|error| subject.unreadable(&error.to_string()))?;
+                // Another number is the late answer to a request that was given up.
+                if message.header.sequence_number == self.sequence {
+                    is_consistent &= message.header.flags & NLM_F_DUMP_INTR == 0;
+                    if subject.settle(message.payload, each)? {
+                        return Ok(is_consistent);
+                    }
+                }
             }
         }
-        Ok(progress)
     }
-}
-
-#[derive(Default)]
-struct Progress {
-    finished: bool,
-    interrupted: bool,
 }
 
 impl Subject<'_> {
@@ -296,7 +295,13 @@ impl Subject<'_> {
     }
 }
 
-/// The bytes up to the next message of a datagram: each starts at a multiple of four.
-fn aligned(length: u32) -> usize {
-    usize::try_from(length.next_multiple_of(4)).unwrap_or(usize::MAX)
+/// The messages of a datagram. Each starts with its length, at a multiple of four bytes (`NLMSG_ALIGN`).
+fn decode<M: Message>(
+    mut rest: &[u8],
+) -> impl Iterator<Item = Result<NetlinkMessage<M>, DecodeError>> {
+    std::iter::from_fn(move || {
+        let (message, length) = (rest, u32::from_ne_bytes(*rest.first_chunk()?) as usize);
+        rest = rest.get(length.next_multiple_of(4)..).filter(|_| length > 0).unwrap_or_default();
+        Some(NetlinkMessage::deserialize(message))
+    })
 }

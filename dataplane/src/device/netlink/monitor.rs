@@ -1,14 +1,14 @@
 //! Netlink link events: devices of a namespace that were added, changed, removed or readdressed.
 
 use std::collections::BTreeSet;
-use std::os::fd::OwnedFd;
 
-use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
+use netlink_packet_core::NetlinkPayload;
 use netlink_packet_route::RouteNetlinkMessage;
 use rustix::io::Errno;
 use rustix::net::RecvFlags;
+use rustix::net::netlink::SocketAddrNetlink;
 
-use super::{Error, RECEIVE_BYTES};
+use super::{Error, Netlink, decode};
 #[doc(hidden)]
 pub use crate::released::device::netlink::monitor::*;
 
@@ -16,12 +16,12 @@ pub use crate::released::device::netlink::monitor::*;
 /// `RTMGRP_IPV6_IFADDR`, `linux/rtnetlink.h`).
 const LINKS: u32 = 1 | 0x10 | 0x100;
 
+/// Datagrams that one call reads at most, so that it returns when events outpace it.
+const MAX_DATAGRAMS: usize = 4096;
+
 /// Hears of the devices of the namespace in which it was opened, wherever it is used.
 #[derive(Debug)]
-pub struct Monitor {
-    socket: OwnedFd,
-    buffer: Vec<u8>,
-}
+pub struct Monitor(Netlink);
 
 /// The link events since the last read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -53,55 +53,58 @@ impl Monitor {
     /// # Errors
     /// [`Error::Open`].
     pub fn open() -> Result<Self, Error> {
-        let socket = super::listen(LINKS)?;
-        Ok(Self { socket, buffer: vec![0; RECEIVE_BYTES] })
+        Netlink::subscribe(LINKS).map(Self)
     }
 
     /// What happened since the last call. It never waits.
     pub fn take(&mut self) -> LinkEvents {
+        use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
         let mut devices = BTreeSet::new();
-        loop {
-            match rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC) {
-                Ok((_, received)) => match self.buffer.get(..received) {
-                    Some(datagram) => devices.extend(indices(datagram)),
-                    None => return LinkEvents::OfAny,
+        let is_complete = self.0.read_events(|datagram| {
+            devices.extend(decode(datagram).flatten().filter_map(
+                |message| match message.payload {
+                    NetlinkPayload::InnerMessage(NewLink(link) | DelLink(link)) => {
+                        Some(link.header.index)
+                    }
+                    NetlinkPayload::InnerMessage(NewAddress(one) | DelAddress(one)) => {
+                        Some(one.header.index)
+                    }
+                    _ => None,
                 },
-                Err(Errno::AGAIN) => return LinkEvents::Of(devices),
-                Err(Errno::INTR) => {}
-                // ENOBUFS above all: messages are lost. What is left is read at the next call.
-                Err(_) => return LinkEvents::OfAny,
-            }
-        }
+            ));
+        });
+        if is_complete { LinkEvents::Of(devices) } else { LinkEvents::OfAny }
     }
 }
 
-/// The devices that a datagram's messages are about.
-fn indices(mut datagram: &[u8]) -> Vec<u32> {
-    let mut found = Vec::new();
-    while let Ok(message) = NetlinkMessage::<RouteNetlinkMessage>::deserialize(datagram) {
-        use RouteNetlinkMessage::{DelAddress, DelLink, NewAddress, NewLink};
-        if let NetlinkPayload::InnerMessage(inner) = &message.payload {
-            match inner {
-                NewLink(link) | DelLink(link) => found.push(link.header.index),
-                NewAddress(address) | DelAddress(address) => found.push(address.header.index),
-                _ => {}
+impl Netlink {
+    /// A connection that receives the events of these multicast groups, one bit each.
+    pub(super) fn subscribe(groups: u32) -> Result<Self, Error> {
+        let netlink = Self::open()?;
+        let bound = rustix::net::bind(&netlink.socket, &SocketAddrNetlink::new(0, groups));
+        bound.map(|()| netlink).map_err(|errno| Error::Open(errno.into()))
+    }
+
+    /// Passes the datagrams that have arrived to `read`, without waiting. Returns false if events were lost.
+    pub(super) fn read_events(&mut self, mut read: impl FnMut(&[u8])) -> bool {
+        let flags = RecvFlags::TRUNC | RecvFlags::DONTWAIT;
+        for _ in 0..MAX_DATAGRAMS {
+            match rustix::net::recv(&self.socket, &mut self.buffer[..], flags) {
+                Ok((_, length)) if length <= self.buffer.len() => read(&self.buffer[..length]),
+                Err(Errno::AGAIN) => break,
+                Err(Errno::INTR) => {}
+                // Usually ENOBUFS. What is left is read at the next call.
+                _ => return false,
             }
         }
-        // Messages begin on 4 bytes (`NLMSG_ALIGN`).
-        let length = usize::try_from(message.header.length).unwrap_or(usize::MAX);
-        match datagram.get(length.next_multiple_of(4)..) {
-            Some(rest) if length > 0 && !rest.is_empty() => datagram = rest,
-            _ => break,
-        }
+        true
     }
-    found
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, Instant};
 
-    use super::super::Netlink;
     use super::*;
     use crate::device::netns::tests::Guard;
 

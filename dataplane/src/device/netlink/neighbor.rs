@@ -11,7 +11,7 @@ use netlink_packet_route::neighbour::{
 use netlink_packet_route::route::RouteProtocol;
 use rustix::io::Errno;
 
-use super::address::family;
+use super::address::{family, unless};
 use super::{Error, Netlink, Subject};
 use crate::ids::MacAddr;
 #[doc(hidden)]
@@ -117,11 +117,8 @@ impl Netlink {
             }
             _ => return Ok(()),
         };
-        match self.change(subject, request, 0) {
-            // Gone by itself meanwhile.
-            Err(error) if error.is(Errno::NOENT) => Ok(()),
-            done => done,
-        }
+        // It may have expired meanwhile.
+        unless(Errno::NOENT, self.change(subject, request, 0))
     }
 
     /// All neighbours behind a device that the kernel knows of.
@@ -150,17 +147,13 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn forget_unresolved_neighbors(&mut self, index: u32) -> Result<usize, Error> {
-        let device = format!("device {index}");
         let found = self.neighbors(index)?;
         let unresolved: Vec<_> = found.into_iter().filter(is_unresolved).collect();
         let count = unresolved.len();
         for neighbor in unresolved {
-            let subject = Subject { operation: "delete a neighbour of", device: &device };
-            match self.change(subject, RouteNetlinkMessage::DelNeighbour(neighbor), 0) {
-                // Gone by itself meanwhile.
-                Err(error) if error.is(Errno::NOENT) => {}
-                done => done?,
-            }
+            let request = RouteNetlinkMessage::DelNeighbour(neighbor);
+            // It may have expired meanwhile.
+            unless(Errno::NOENT, self.change_at("delete a neighbour of", index, request, 0))?;
         }
         Ok(count)
     }
@@ -186,7 +179,7 @@ impl Netlink {
         let name = format!("{address} on device {index}");
         let subject = Subject { operation: "remove neighbour", device: &name };
         let request = RouteNetlinkMessage::DelNeighbour(message(index, address));
-        super::address::unless(Errno::NOENT, self.change(subject, request, 0))
+        unless(Errno::NOENT, self.change(subject, request, 0))
     }
 
     fn neighbors(&mut self, index: u32) -> Result<Vec<NeighbourMessage>, Error> {

@@ -1,20 +1,15 @@
 //! Resolves the next-hop objects and groups that routes refer to (`linux/nexthop.h`).
 
-use std::net::IpAddr;
-
-use netlink_packet_core::{
-    DecodeError, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable, NlaBuffer, NlasIterator,
-};
 use rustix::io::Errno;
 
+use super::raw::{Attributes, Raw, attribute};
 use super::route::{NextHop, NextHopState};
 use super::{Error, Netlink, Subject};
 
-const RTM_NEWNEXTHOP: u16 = 104;
 const RTM_GETNEXTHOP: u16 = 106;
 
-/// `struct nhmsg`: family, scope, protocol, a byte of nothing, flags.
-const HEADER_BYTES: usize = 8;
+/// A next hop or a group. Its header is `struct nhmsg`: family, scope, protocol, a reserved byte, flags.
+type Object = Raw<8>;
 
 const NHA_ID: u16 = 1;
 const NHA_GROUP: u16 = 2;
@@ -29,26 +24,17 @@ const MEMBER_BYTES: usize = 8;
 /// The flags of one that packets can't take (`RTNH_F_DEAD`, `RTNH_F_LINKDOWN`).
 const DOWN: u32 = 1 | 16;
 
-/// A next hop or a group of them; as a question only its number.
-#[derive(Debug, Default)]
-struct Object {
-    id: u32,
-    flags: u32,
-    device: Option<u32>,
-    gateway: Option<IpAddr>,
-    encapsulated: bool,
-    /// The numbers of a group's members, with their weights.
-    members: Vec<(u32, u16)>,
-}
-
 impl Netlink {
     /// The next hops behind a number that a route names: one, or those of a group. What is gone
     /// meanwhile is left out.
     pub(super) fn next_hops(&mut self, id: u32) -> Result<Vec<NextHop>, Error> {
         let Some(object) = self.next_hop(id)? else { return Ok(Vec::new()) };
-        let mut hops: Vec<_> = object.hop(1).into_iter().collect();
-        for (id, weight) in &object.members {
-            hops.extend(self.next_hop(*id)?.and_then(|member| member.hop(*weight)));
+        let mut hops = Vec::from_iter(hop(&object, 1));
+        let members = Attributes(&object.attributes).bytes(NHA_GROUP).unwrap_or_default();
+        for &[a, b, c, d, low, high, ..] in members.as_chunks::<MEMBER_BYTES>().0 {
+            let member = self.next_hop(u32::from_ne_bytes([a, b, c, d]))?;
+            let weight = u16::from_le_bytes([low, high]).saturating_add(1);
+            hops.extend(member.and_then(|member| hop(&member, weight)));
         }
         Ok(hops)
     }
@@ -56,98 +42,31 @@ impl Netlink {
     fn next_hop(&mut self, id: u32) -> Result<Option<Object>, Error> {
         let name = id.to_string();
         let subject = Subject { operation: "look up next hop", device: &name };
-        match self.query(subject, Object { id, ..Object::default() }) {
+        let attributes = attribute(NHA_ID, &id.to_ne_bytes());
+        match self.query(subject, Object { kind: RTM_GETNEXTHOP, header: [0; 8], attributes }) {
             Err(error) if error.is(Errno::NOENT) => Ok(None),
             found => found,
         }
     }
 }
 
-impl Object {
-    fn hop(&self, weight: u16) -> Option<NextHop> {
-        let standing = match (self.flags & DOWN, self.encapsulated) {
-            (0, false) => NextHopState::Usable,
-            (0, true) => NextHopState::Encapsulated,
-            _ => NextHopState::Down,
-        };
-        Some(NextHop { device: self.device?, gateway: self.gateway, weight, standing })
-    }
-
-    fn read(&mut self, attribute: &NlaBuffer<&[u8]>) -> Result<(), DecodeError> {
-        let value = attribute.value();
-        match attribute.kind() {
-            NHA_ID => self.id = number(value)?,
-            NHA_OIF => self.device = Some(number(value)?),
-            NHA_GATEWAY => self.gateway = Some(address(value)?),
-            NHA_ENCAP_TYPE => self.encapsulated = true,
-            NHA_GROUP => {
-                for member in value.chunks_exact(MEMBER_BYTES) {
-                    let weight = u16::from_le_bytes([member[4], member[5]]);
-                    self.members.push((number(&member[..4])?, weight.saturating_add(1)));
-                }
-            }
-            _ => {}
-        }
-        Ok(())
-    }
-}
-
-impl NetlinkSerializable for Object {
-    fn message_type(&self) -> u16 {
-        RTM_GETNEXTHOP
-    }
-
-    fn buffer_len(&self) -> usize {
-        HEADER_BYTES + 8
-    }
-
-    fn serialize(&self, buffer: &mut [u8]) {
-        buffer[..HEADER_BYTES].fill(0);
-        let attribute = [8u16.to_ne_bytes(), NHA_ID.to_ne_bytes()].concat();
-        buffer[HEADER_BYTES..][..4].copy_from_slice(&attribute);
-        buffer[HEADER_BYTES + 4..][..4].copy_from_slice(&self.id.to_ne_bytes());
-    }
-}
-
-impl NetlinkDeserializable for Object {
-    type Error = DecodeError;
-
-    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
-        let kind = header.message_type;
-        if kind != RTM_NEWNEXTHOP {
-            return Err(DecodeError::from(format!("a message of type {kind} is not a next hop")));
-        }
-        let (Some(flags), Some(attributes)) =
-            (payload.get(4..HEADER_BYTES), payload.get(HEADER_BYTES..))
-        else {
-            return Err(DecodeError::from(format!("{} bytes are not a next hop", payload.len())));
-        };
-        let mut object = Self { flags: number(flags)?, ..Self::default() };
-        for attribute in NlasIterator::new(attributes) {
-            object.read(&attribute?)?;
-        }
-        Ok(object)
-    }
-}
-
-fn number(bytes: &[u8]) -> Result<u32, DecodeError> {
-    let wrong = |_| DecodeError::from(format!("{bytes:02x?} is not a 32-bit number"));
-    bytes.try_into().map(u32::from_ne_bytes).map_err(wrong)
-}
-
-fn address(bytes: &[u8]) -> Result<IpAddr, DecodeError> {
-    match (<[u8; 4]>::try_from(bytes), <[u8; 16]>::try_from(bytes)) {
-        (Ok(four), _) => Ok(four.into()),
-        (_, Ok(six)) => Ok(six.into()),
-        _ => Err(DecodeError::from(format!("{bytes:02x?} is not an address"))),
-    }
+/// `None` for a group or a blackhole.
+fn hop(object: &Object, weight: u16) -> Option<NextHop> {
+    let ([.., a, b, c, d], attributes) = (object.header, Attributes(&object.attributes));
+    let is_down = u32::from_ne_bytes([a, b, c, d]) & DOWN != 0;
+    Some(NextHop {
+        device: attributes.native(NHA_OIF)?.try_into().ok()?,
+        gateway: attributes.address(NHA_GATEWAY),
+        weight,
+        standing: NextHopState::of(is_down, attributes.bytes(NHA_ENCAP_TYPE).is_some()),
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use std::fs;
 
-    use netlink_packet_core::NetlinkMessage;
+    use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
     use proptest::collection::vec;
     use proptest::prelude::*;
 
@@ -187,6 +106,8 @@ mod tests {
         guard.netns.run(work).unwrap();
     }
 
+    const RTM_NEWNEXTHOP: u16 = 104;
+
     proptest! {
         #[test]
         fn whatever_an_answer_holds_reading_it_ends(
@@ -197,6 +118,10 @@ mod tests {
             let answer = NetlinkMessage::<Object>::deserialize(&[head, content].concat());
             let long = answer.is_ok();
             prop_assert!(!long || length >= 24);
+            if let Ok(NetlinkPayload::InnerMessage(object)) = answer.map(|answer| answer.payload) {
+                // A next hop needs the attribute of its device.
+                prop_assert!(hop(&object, 1).is_none() || length >= 30);
+            }
         }
     }
 }

@@ -2,17 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 
-use netlink_packet_core::{NetlinkBuffer, NetlinkMessage, NetlinkPayload};
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage};
+use netlink_packet_core::NetlinkPayload;
+use netlink_packet_route::route::{RouteAttribute, RouteMessage};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rustix::io::Errno;
-use rustix::net::RecvFlags;
 use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 
 use super::address::Prefix;
-use super::{Error, RECEIVE_BYTES, neighbor};
+use super::{Error, Netlink, decode, neighbor, route};
 #[doc(hidden)]
 pub use crate::released::device::netlink::paths::*;
 
@@ -23,18 +21,9 @@ const GROUPS: [u32; 9] = [1, 3, 5, 7, 8, 9, 11, 19, 32];
 /// What waits between two calls at most, as the kernel counts it: some thousand messages.
 const BUFFER_BYTES: usize = 4 << 20;
 
-/// Datagrams that one call reads at most, so that it returns when events outpace it.
-const MAX_DATAGRAMS: usize = 4096;
-
-/// A change that can concern any route: next hops that are objects come (`RTM_NEWNEXTHOP`) and go.
-const NEXT_HOPS: [u16; 2] = [104, 105];
-
 /// Hears of the ways out of the namespace in which it was opened, wherever it is used.
 #[derive(Debug)]
-pub struct Monitor {
-    socket: OwnedFd,
-    buffer: Vec<u8>,
-}
+pub struct Monitor(Netlink);
 
 /// The routing events since the last read.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,58 +62,36 @@ impl Monitor {
     /// [`Error::Open`].
     pub fn open() -> Result<Self, Error> {
         let groups = GROUPS.iter().fold(0, |groups, group| groups | 1 << (group - 1));
-        let socket = super::listen(groups)?;
-        let enlarged = set_socket_recv_buffer_size_force(&socket, BUFFER_BYTES);
-        enlarged.map_err(|error| Error::Open(error.into()))?;
-        Ok(Self { socket, buffer: vec![0; RECEIVE_BYTES] })
+        let netlink = Netlink::subscribe(groups)?;
+        let enlarged = set_socket_recv_buffer_size_force(&netlink.socket, BUFFER_BYTES);
+        enlarged.map(|()| Self(netlink)).map_err(|error| Error::Open(error.into()))
     }
 
     /// What happened since the last call. It never waits; if there is very much, the rest comes
     /// with the next call.
     pub fn take(&mut self) -> RouteEvents {
         let mut changes = Changes::default();
-        for _ in 0..MAX_DATAGRAMS {
-            match rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC) {
-                Ok((_, received)) => match self.buffer.get(..received) {
-                    Some(datagram) => changes.read(datagram),
-                    None => return RouteEvents::OfAny,
-                },
-                Err(Errno::AGAIN) => break,
-                Err(Errno::INTR) => {}
-                // ENOBUFS above all: messages are lost. What is left is read at the next call.
-                Err(_) => return RouteEvents::OfAny,
-            }
-        }
-        RouteEvents::Of(changes)
+        let is_complete = self.0.read_events(|datagram| changes.read(datagram));
+        if is_complete { RouteEvents::Of(changes) } else { RouteEvents::OfAny }
     }
 }
 
 impl AsFd for Monitor {
     /// What becomes readable when there are news.
     fn as_fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
+        self.0.socket.as_fd()
     }
 }
 
 impl Changes {
-    /// Adds what a datagram's messages say. What can't be read may be about any route.
-    fn read(&mut self, mut datagram: &[u8]) {
-        while !datagram.is_empty() {
-            let Ok(message) = NetlinkBuffer::new_checked(datagram) else {
-                self.any_route = true;
-                return;
-            };
-            let length = usize::try_from(message.length()).unwrap_or(usize::MAX);
-            if NEXT_HOPS.contains(&message.message_type()) {
-                self.any_route = true;
-            } else {
-                match NetlinkMessage::<RouteNetlinkMessage>::deserialize(datagram) {
-                    Ok(message) => self.add(message.payload),
-                    Err(_) => self.any_route = true,
-                }
+    /// Adds a datagram's messages. One that cannot be decoded may concern any route, as those of
+    /// next-hop objects do (`RTM_NEWNEXTHOP`, `RTM_DELNEXTHOP`).
+    fn read(&mut self, datagram: &[u8]) {
+        for message in decode(datagram) {
+            match message {
+                Ok(message) => self.add(message.payload),
+                Err(_) => self.any_route = true,
             }
-            // Messages begin on 4 bytes (`NLMSG_ALIGN`).
-            datagram = datagram.get(length.next_multiple_of(4)..).unwrap_or_default();
         }
     }
 
@@ -156,8 +123,7 @@ impl Changes {
 pub(super) fn prefix(route: &RouteMessage) -> Option<Prefix> {
     let length = route.header.destination_prefix_length;
     let said = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(RouteAddress::Inet(address)) => Some((*address).into()),
-        RouteAttribute::Destination(RouteAddress::Inet6(address)) => Some((*address).into()),
+        RouteAttribute::Destination(address) => route::address(address),
         _ => None,
     });
     match (said, length, route.header.address_family) {
@@ -172,7 +138,6 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    use super::super::Netlink;
     use super::super::route::tests::{host, ip};
     use super::*;
 

@@ -43,15 +43,20 @@ impl Filters {
         message.attributes = attributes;
         message
     }
+}
 
-    fn qdisc(self) -> TcMessage {
-        let mut message = TcMessage::default();
-        message.header.index = self.index.cast_signed();
-        message.header.parent = TcHandle::CLSACT;
-        message.header.handle = TcHandle { major: TcHandle::CLSACT.major, minor: 0 };
-        message.attributes = vec![TcAttribute::Kind("clsact".to_owned())];
-        message
-    }
+fn qdisc(index: u32, parent: TcHandle, kind: &str) -> TcMessage {
+    let mut message = TcMessage::default();
+    message.header.index = index.cast_signed();
+    message.header.parent = parent;
+    message.attributes = vec![TcAttribute::Kind(kind.to_owned())];
+    message
+}
+
+fn clsact(index: u32) -> TcMessage {
+    let mut message = qdisc(index, TcHandle::CLSACT, "clsact");
+    message.header.handle.major = TcHandle::CLSACT.major;
+    message
 }
 
 impl Netlink {
@@ -64,7 +69,9 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn remove_queue(&mut self, index: u32) -> Result<(), Error> {
-        self.set_discipline("remove the qdisc of", index, NO_QUEUE)
+        let request =
+            RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, NO_QUEUE));
+        self.change_at("remove the qdisc of", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Has packets wait in a queue in front of a device whose driver refuses them while it is busy,
@@ -73,7 +80,8 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn add_queue(&mut self, index: u32) -> Result<(), Error> {
-        self.set_discipline("set a FIFO qdisc on", index, FIFO)
+        let request = RouteNetlinkMessage::NewQueueDiscipline(qdisc(index, TcHandle::ROOT, FIFO));
+        self.change_at("set a FIFO qdisc on", index, request, NLM_F_CREATE | NLM_F_REPLACE)
     }
 
     /// Attaches a direct-action BPF classifier to a device's ingress or egress, or replaces the one
@@ -151,7 +159,7 @@ impl Netlink {
             }
         }
         // The filter may have been on an `ingress` qdisc.
-        let qdisc = RouteNetlinkMessage::DelQueueDiscipline(own.qdisc());
+        let qdisc = RouteNetlinkMessage::DelQueueDiscipline(clsact(index));
         unless(Errno::INVAL, self.change(subject, qdisc, 0))
     }
 
@@ -162,10 +170,13 @@ impl Netlink {
         program: BorrowedFd<'_>,
         name: &str,
     ) -> Result<(), Error> {
-        let unnamed = format!("device {}", filters.index);
-        let subject = Subject { operation: "attach a tc program to", device: &unnamed };
-        let qdisc = RouteNetlinkMessage::NewQueueDiscipline(filters.qdisc());
-        unless(Errno::EXIST, self.change(subject, qdisc, NLM_F_CREATE | NLM_F_EXCL))?;
+        let mut create = |request, flags| {
+            self.change_at("attach a tc program to", filters.index, request, NLM_F_CREATE | flags)
+        };
+        unless(
+            Errno::EXIST,
+            create(RouteNetlinkMessage::NewQueueDiscipline(clsact(filters.index)), NLM_F_EXCL),
+        )?;
         let options = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
             TcFilterBpfOption::ProgName(name.to_owned()),
@@ -173,28 +184,7 @@ impl Netlink {
         ];
         let options = TcAttribute::Options(options.map(TcOption::Bpf).into());
         let filter = filters.message(handle, vec![TcAttribute::Kind("bpf".to_owned()), options]);
-        self.change(
-            subject,
-            RouteNetlinkMessage::NewTrafficFilter(filter),
-            NLM_F_CREATE | NLM_F_REPLACE,
-        )
-    }
-
-    fn set_discipline(
-        &mut self,
-        operation: &'static str,
-        index: u32,
-        kind: &str,
-    ) -> Result<(), Error> {
-        let mut message = TcMessage::default();
-        message.header.index = index.cast_signed();
-        message.header.parent = TcHandle::ROOT;
-        message.attributes = vec![TcAttribute::Kind(kind.to_owned())];
-        let unnamed = format!("device {index}");
-        let subject = Subject { operation, device: &unnamed };
-        let request = RouteNetlinkMessage::NewQueueDiscipline(message);
-        let refused = self.change(subject, request, NLM_F_CREATE | NLM_F_REPLACE);
-        refused.map_err(|error| self.with_name(index, error))
+        create(RouteNetlinkMessage::NewTrafficFilter(filter), NLM_F_REPLACE)
     }
 }
 

@@ -55,6 +55,16 @@ pub enum NextHopState {
     Encapsulated,
 }
 
+impl NextHopState {
+    pub(super) const fn of(is_down: bool, is_encapsulated: bool) -> Self {
+        match (is_down, is_encapsulated) {
+            (true, _) => Self::Down,
+            (false, true) => Self::Encapsulated,
+            (false, false) => Self::Usable,
+        }
+    }
+}
+
 /// Why a destination has no usable route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NoRoute {
@@ -105,11 +115,8 @@ impl Netlink {
         if rules.iter().any(tells_apart) {
             return Ok(None);
         }
-        let subject = Subject { operation: "list the routes of", device: "this host" };
-        let found = self.dump(subject, &RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
         let mut entries = Vec::new();
-        for message in found {
-            let RouteNetlinkMessage::NewRoute(route) = message else { continue };
+        for route in self.dump_routes(AddressFamily::Unspec)? {
             if let Some((prefix, rank)) = paths::prefix(&route).zip(rank(&route)) {
                 entries.push(Entry { prefix, rank, route: self.resolve(route)? });
             }
@@ -122,13 +129,8 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`].
     pub fn destinations(&mut self) -> Result<BTreeSet<Prefix>, Error> {
-        let subject = Subject { operation: "list the routes of", device: "this host" };
-        let found = self.dump(subject, &RouteNetlinkMessage::GetRoute(RouteMessage::default()))?;
         let is_by_source = |attribute: &RouteAttribute| matches!(attribute, RouteAttribute::Table(table) if table & !0xffff == TABLES);
-        let routes = found.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewRoute(route) => Some(route),
-            _ => None,
-        });
+        let routes = self.dump_routes(AddressFamily::Unspec)?;
         let routes = routes.filter(|route| !route.attributes.iter().any(is_by_source));
         Ok(routes.filter_map(|route| paths::prefix(&route)).collect())
     }
@@ -151,6 +153,21 @@ impl Netlink {
             Ok(_) => Err(subject.unreadable("the reply contains no route")),
             Err(error) => nowhere(&error).map(Err).ok_or(error),
         }
+    }
+
+    /// The routes of all tables.
+    pub(super) fn dump_routes(
+        &mut self,
+        family: AddressFamily,
+    ) -> Result<impl Iterator<Item = RouteMessage> + use<>, Error> {
+        let subject = Subject { operation: "list the routes of", device: "this host" };
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
+        let found = self.dump(subject, &RouteNetlinkMessage::GetRoute(request))?;
+        Ok(found.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewRoute(route) => Some(route),
+            _ => None,
+        }))
     }
 
     /// Reads a route, and looks up next hops of which it says no more than their number: they are
@@ -284,15 +301,11 @@ fn hop(
         }
     }
     let down = flags.intersects(RouteNextHopFlags::Dead | RouteNextHopFlags::Linkdown);
-    let standing = match (down, encapsulated) {
-        (true, _) => NextHopState::Down,
-        (false, true) => NextHopState::Encapsulated,
-        (false, false) => NextHopState::Usable,
-    };
+    let standing = NextHopState::of(down, encapsulated);
     Some(NextHop { device: device?, gateway, weight: u16::from(others) + 1, standing })
 }
 
-fn address(found: &RouteAddress) -> Option<IpAddr> {
+pub(super) fn address(found: &RouteAddress) -> Option<IpAddr> {
     match found {
         RouteAddress::Inet(address) => Some((*address).into()),
         RouteAddress::Inet6(address) => Some((*address).into()),

@@ -50,9 +50,7 @@ impl Netlink {
             let request = RouteNetlinkMessage::NewRoute(route);
             let flags = NLM_F_CREATE | NLM_F_REPLACE;
             self.change_at("add a source route through", index, request, flags)?;
-            let mut first = rule(source, RouteHeader::RT_TABLE_MAIN.into(), PRIORITY);
-            first.attributes.push(RuleAttribute::SuppressPrefixLen(0));
-            for rule in [first, rule(source, table, PRIORITY + 1)] {
+            for rule in rules(source, table) {
                 let request = RouteNetlinkMessage::NewRule(rule);
                 let flags = NLM_F_CREATE | NLM_F_EXCL;
                 let added = self.change_at("add a rule for", index, request, flags);
@@ -69,12 +67,8 @@ impl Netlink {
     /// earlier would slow every route lookup of containers that never get a rule.
     fn copy_local_routes(&mut self, index: u32) -> Result<Vec<RouteMessage>, Error> {
         const RT_TABLE_LOCAL: u8 = 255;
-        let mut request = RouteMessage::default();
-        request.header.address_family = AddressFamily::Inet;
-        let subject = Subject { operation: "list", device: "routes" };
         let mut copies = Vec::new();
-        for found in self.dump(subject, &RouteNetlinkMessage::GetRoute(request))? {
-            let RouteNetlinkMessage::NewRoute(mut copy) = found else { continue };
+        for mut copy in self.dump_routes(AddressFamily::Inet)? {
             if (copy.header.table, copy.header.kind) != (RT_TABLE_LOCAL, RouteType::Local) {
                 continue;
             }
@@ -116,15 +110,20 @@ impl Netlink {
                 _ => None,
             });
             let Some(source) = source.filter(|source| is_old(*source)) else { continue };
-            let mut first = rule(source, RouteHeader::RT_TABLE_MAIN.into(), PRIORITY);
-            first.attributes.push(RuleAttribute::SuppressPrefixLen(0));
-            for rule in [first, rule(source, table, PRIORITY + 1)] {
+            for rule in rules(source, table) {
                 let request = RouteNetlinkMessage::DelRule(rule);
                 unless(Errno::NOENT, self.change_at("remove a rule for", index, request, 0))?;
             }
         }
         Ok(())
     }
+}
+
+/// The rules for one source: the main table without its default route, and then `table`.
+fn rules(source: IpAddr, table: u32) -> [RuleMessage; 2] {
+    let mut first = rule(source, RouteHeader::RT_TABLE_MAIN.into(), PRIORITY);
+    first.attributes.push(RuleAttribute::SuppressPrefixLen(0));
+    [first, rule(source, table, PRIORITY + 1)]
 }
 
 /// What comes from this address is looked up in this table.

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd};
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE};
-use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkInfo};
+use netlink_packet_route::link::{InfoData, InfoKind, InfoVxlan, LinkAttribute};
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 
-use super::{Error, Netlink, Subject};
+use super::{Error, Netlink};
 use crate::device::netns::Netns;
 use crate::ids::{MacAddr, Vni};
 
@@ -38,10 +38,13 @@ impl Netlink {
             InfoVxlan::Port(port),
             InfoVxlan::Learning(false),
         ];
-        let info = vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(settings))];
-        let attributes =
-            vec![LinkAttribute::IfName(name.to_owned()), LinkAttribute::LinkInfo(info)];
-        self.create("add VXLAN device", name, attributes)
+        self.create(
+            "add VXLAN device",
+            name,
+            InfoKind::Vxlan,
+            Some(InfoData::Vxlan(settings)),
+            vec![],
+        )
     }
 
     /// Makes a VXLAN device in `netns` for all networks and peers, whose packets have a tunnel key.
@@ -63,14 +66,12 @@ impl Netlink {
             InfoVxlan::Port(port),
             InfoVxlan::Learning(false),
         ];
-        let info = vec![LinkInfo::Kind(InfoKind::Vxlan), LinkInfo::Data(InfoData::Vxlan(settings))];
         let attributes = vec![
-            LinkAttribute::IfName(name.to_owned()),
             LinkAttribute::NetNsFd(netns.as_fd().as_raw_fd()),
             LinkAttribute::GroMaxSize(65_000),
-            LinkAttribute::LinkInfo(info),
         ];
-        self.create("add VXLAN device", name, attributes)
+        let data = Some(InfoData::Vxlan(settings));
+        self.create("add VXLAN device", name, InfoKind::Vxlan, data, attributes)
     }
 
     /// Has a VXLAN device send what is for `station` to `host`, beside the hosts that it was told
@@ -93,11 +94,8 @@ impl Netlink {
             NeighbourAttribute::LinkLayerAddress(station.unwrap_or_default().0.to_vec()),
             NeighbourAttribute::Destination(NeighbourAddress::from(host)),
         ];
-        let device = format!("device {index}");
-        let subject = Subject { operation: "add an FDB entry to", device: &device };
         let request = RouteNetlinkMessage::NewNeighbour(entry);
-        self.change(subject, request, NLM_F_CREATE | NLM_F_APPEND)
-            .map_err(|error| self.with_name(index, error))
+        self.change_at("add an FDB entry to", index, request, NLM_F_CREATE | NLM_F_APPEND)
     }
 }
 

@@ -2,10 +2,9 @@
 
 use std::fmt;
 
-use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::link::{LinkAttribute, LinkMessage, LinkXdp};
 
-use super::{Error, Netlink, Subject};
+use super::{Error, Netlink};
 #[doc(hidden)]
 pub use crate::released::device::netlink::xdp::*;
 
@@ -45,17 +44,11 @@ impl Netlink {
     /// # Errors
     /// As [`Netlink::links`]; `ENODEV` if there is no such device.
     pub fn xdp(&mut self, index: u32) -> Result<Option<AttachedProgram>, Error> {
-        let mut request = LinkMessage::default();
-        request.header.index = index;
-        let device = format!("device {index}");
-        let subject = Subject { operation: "look up the XDP program of", device: &device };
-        let answer = self.query(subject, RouteNetlinkMessage::GetLink(request))?;
-        Ok(answer.and_then(occupant))
+        self.describe(index, None).map(attached)
     }
 }
 
-fn occupant(message: RouteNetlinkMessage) -> Option<AttachedProgram> {
-    let RouteNetlinkMessage::NewLink(message) = message else { return None };
+fn attached(message: LinkMessage) -> Option<AttachedProgram> {
     let nested = message.attributes.into_iter().find_map(|attribute| match attribute {
         LinkAttribute::Xdp(nested) => Some(nested),
         _ => None,

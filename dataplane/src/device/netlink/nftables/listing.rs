@@ -1,7 +1,7 @@
 //! Reads the ruleset: its generation, and the chains and rules of every table.
 
 use super::super::netfilter::{ANY_FAMILY, Attributes, INET, Message, text};
-use super::super::{DUMP_ATTEMPTS, Error, Subject};
+use super::super::{Error, Subject};
 use super::{NFTABLES, Nftables};
 
 const GET_CHAIN: u16 = NFTABLES << 8 | 4;
@@ -100,15 +100,8 @@ impl Nftables {
         request: &Message,
         read: impl Fn(u8, Attributes<'_>) -> Option<T>,
     ) -> Result<Vec<T>, Error> {
-        for _ in 0..DUMP_ATTEMPTS {
-            let mut found = Vec::new();
-            let mut each =
-                |one: Message| found.extend(read(one.family, Attributes(&one.attributes)));
-            if self.0.each(RULESET, request.clone(), &mut each)? {
-                return Ok(found);
-            }
-        }
-        Err(RULESET.unreadable("the dump was repeatedly interrupted by changes"))
+        let found = self.0.dump(RULESET, request)?;
+        Ok(found.iter().filter_map(|one| read(one.family(), Attributes(&one.attributes))).collect())
     }
 }
 

@@ -6,9 +6,7 @@ mod rule;
 mod set;
 mod table;
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST, NetlinkHeader};
-use netlink_packet_core::{NetlinkMessage, NetlinkPayload};
-use rustix::net::SendFlags;
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE};
 use rustix::net::sockopt::set_socket_send_buffer_size_force;
 
 pub use super::netfilter::Attributes;
@@ -71,34 +69,20 @@ impl Nftables {
 
     /// Sends the messages as one transaction, and waits until it is in force.
     fn commit(&mut self, subject: Subject<'_>, messages: Vec<Message>) -> Result<(), Error> {
-        // All have one sequence number, so an error about any of them answers the batch.
-        self.0.sequence = self.0.sequence.wrapping_add(1);
+        let [high, low] = NFTABLES.to_be_bytes();
         let edge =
-            |kind| (Message { resource: NFTABLES, ..Message::new(kind, ANY_FAMILY, vec![]) }, 0);
+            |kind| (Message { kind, header: [ANY_FAMILY, 0, high, low], attributes: vec![] }, 0);
         let count = messages.len();
         let changes = (1..).zip(messages).map(|(number, message)| {
             let create = if message.kind == DELETE_TABLE { 0 } else { NLM_F_CREATE | APPEND };
             (message, create | if number == count { NLM_F_ACK } else { 0 })
         });
-        let mut batch = Vec::new();
-        for (message, flags) in
-            [edge(BATCH_BEGIN)].into_iter().chain(changes).chain([edge(BATCH_END)])
-        {
-            let payload = NetlinkPayload::InnerMessage(message);
-            let mut message = NetlinkMessage::new(NetlinkHeader::default(), payload);
-            message.header.flags = NLM_F_REQUEST | flags;
-            message.header.sequence_number = self.0.sequence;
-            message.finalize();
-            let start = batch.len();
-            batch.resize(start + message.buffer_len(), 0);
-            message.serialize(&mut batch[start..]);
-        }
+        // All have one sequence number, so an error about any of them answers the batch.
+        let batch =
+            self.0.encode([edge(BATCH_BEGIN)].into_iter().chain(changes).chain([edge(BATCH_END)]));
         // A transaction is one datagram. If this fails, the send reports a batch that is too long.
         let _ = set_socket_send_buffer_size_force(&self.0.socket, batch.len() + 4096);
-        rustix::net::send(&self.0.socket, &batch, SendFlags::empty())
-            .map_err(|errno| subject.no_answer(errno))?;
-        while !self.0.receive::<Message>(subject, &mut |_| ())?.finished {}
-        Ok(())
+        self.0.exchange::<Message>(subject, &batch, &mut drop).map(drop)
     }
 }
 

@@ -1,0 +1,104 @@
+//! Messages and attributes for which `netlink-packet-route` has no types.
+
+use std::net::IpAddr;
+
+use netlink_packet_core::{DecodeError, NetlinkDeserializable, NetlinkHeader, NetlinkSerializable};
+
+/// The bits of an attribute's type that are no flags (`NLA_TYPE_MASK`).
+const TYPE_MASK: u16 = 0x3fff;
+
+/// A message's type, the `N` bytes of its protocol's header, and its encoded [`Attributes`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Raw<const N: usize> {
+    pub kind: u16,
+    pub header: [u8; N],
+    pub attributes: Vec<u8>,
+}
+
+impl<const N: usize> NetlinkSerializable for Raw<N> {
+    fn message_type(&self) -> u16 {
+        self.kind
+    }
+
+    fn buffer_len(&self) -> usize {
+        N + self.attributes.len()
+    }
+
+    fn serialize(&self, buffer: &mut [u8]) {
+        buffer[..N].copy_from_slice(&self.header);
+        buffer[N..self.buffer_len()].copy_from_slice(&self.attributes);
+    }
+}
+
+impl<const N: usize> NetlinkDeserializable for Raw<N> {
+    type Error = DecodeError;
+
+    fn deserialize(netlink: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
+        let (header, attributes) = payload.split_first_chunk().ok_or("the header is truncated")?;
+        Ok(Self { kind: netlink.message_type, header: *header, attributes: attributes.to_vec() })
+    }
+}
+
+/// Encoded attributes, for reading. Iteration yields each type and value, and ends at a malformed one.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Attributes<'a>(pub &'a [u8]);
+
+impl<'a> Attributes<'a> {
+    /// The value of the first attribute of a type.
+    pub fn bytes(mut self, kind: u16) -> Option<&'a [u8]> {
+        self.find_map(|(own, value)| (own == kind).then_some(value))
+    }
+
+    /// The attributes inside one; none if it is absent.
+    pub fn nested(self, kind: u16) -> Self {
+        Self(self.bytes(kind).unwrap_or_default())
+    }
+
+    /// A number of 16, 32 or 64 bits in the host's byte order.
+    pub(super) fn native(self, kind: u16) -> Option<u64> {
+        match self.bytes(kind)? {
+            &[a, b] => Some(u16::from_ne_bytes([a, b]).into()),
+            &[a, b, c, d] => Some(u32::from_ne_bytes([a, b, c, d]).into()),
+            value => value.try_into().map(u64::from_ne_bytes).ok(),
+        }
+    }
+
+    /// An IPv4 or IPv6 address.
+    pub(super) fn address(self, kind: u16) -> Option<IpAddr> {
+        let bytes = self.bytes(kind)?;
+        let v6 = <[u8; 16]>::try_from(bytes).map(IpAddr::from);
+        <[u8; 4]>::try_from(bytes).map(IpAddr::from).or(v6).ok()
+    }
+
+    /// A 32-bit number in network byte order.
+    pub fn number(self, kind: u16) -> Option<u32> {
+        Some(u32::from_be_bytes(self.bytes(kind)?.try_into().ok()?))
+    }
+
+    /// A string, without its terminator.
+    pub fn text(self, kind: u16) -> Option<String> {
+        let bytes = self.bytes(kind)?.split(|byte| *byte == 0).next()?;
+        Some(String::from_utf8_lossy(bytes).into_owned())
+    }
+}
+
+impl<'a> Iterator for Attributes<'a> {
+    type Item = (u16, &'a [u8]);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let [a, b, c, d] = *self.0.first_chunk()?;
+        let length = usize::from(u16::from_ne_bytes([a, b]));
+        let value = self.0.get(4..length)?;
+        self.0 = self.0.get(length.next_multiple_of(4)..).unwrap_or_default();
+        Some((u16::from_ne_bytes([c, d]) & TYPE_MASK, value))
+    }
+}
+
+/// An attribute, padded to a multiple of four bytes. Callers keep values below 64 KiB.
+pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
+    let length = u16::try_from(4 + value.len()).unwrap_or(u16::MAX);
+    let mut bytes = [length.to_ne_bytes(), kind.to_ne_bytes()].concat();
+    bytes.extend(value);
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
+}
