@@ -57,6 +57,13 @@ impl PortCounters {
         self.all().zip(others.all()).for_each(|(own, other)| own.add(other.read()));
     }
 
+    /// Counts frames that arrived and were lost before they became packets.
+    #[inline(always)]
+    pub fn count_lost(&self, reason: Reason, frames: u64) {
+        self.rx_packets.add(frames);
+        self.drops.of(reason).add(frames);
+    }
+
     fn all(&self) -> impl Iterator<Item = &Counter> {
         let Self { rx_packets, rx_bytes, tx_packets, tx_bytes, copies, segments, punted, drops } =
             self;

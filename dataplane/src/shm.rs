@@ -14,11 +14,6 @@ use std::ops::Deref;
 use std::ptr::NonNull;
 
 #[cfg(not(loom))]
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-#[cfg(not(loom))]
-use std::{io, path::Path};
-
-#[cfg(not(loom))]
 pub use mapped::SharedError;
 
 use crate::sync::AtomicU64;
@@ -97,89 +92,12 @@ impl fmt::Debug for SharedLines {
 }
 
 #[cfg(not(loom))]
-impl SharedLines {
-    /// `count` zeroed lines on a new memfd; `name` is for people, in `/proc/PID/maps`.
-    ///
-    /// # Errors
-    ///
-    /// [`SharedError::TooLarge`] if the size in bytes overflows, [`SharedError::System`] if the
-    /// kernel refuses.
-    pub fn create(name: &str, layout: Layout, count: usize) -> Result<Self, SharedError> {
-        mapped::Mapping::create(name, layout, count).map(|mapping| Self::over(mapping, count))
-    }
-
-    /// `count` zeroed lines in a new BPF array. All of them are resident, in small pages.
-    ///
-    /// # Errors
-    ///
-    /// As [`SharedLines::create`].
-    pub fn create_array(layout: Layout, count: usize) -> Result<Self, SharedError> {
-        mapped::Mapping::create_array(layout, count).map(|mapping| Self::over(mapping, count))
-    }
-
-    /// Whether they are in a BPF array.
-    pub fn is_array(&self) -> bool {
-        matches!(&self.backing, Backing::Mapped(mapping) if mapping.is_array())
-    }
-
-    /// Pins their array on a BPF file system, in place of what is at the path.
-    ///
-    /// # Errors
-    ///
-    /// The kernel's, which refuses lines that are not in an array.
-    pub fn pin(&self, path: &Path) -> io::Result<()> {
-        match &self.backing {
-            Backing::Heap { .. } => Err(io::ErrorKind::InvalidInput.into()),
-            Backing::Mapped(mapping) => mapping.pin(path),
-        }
-    }
-
-    /// The lines that are pinned at a path.
-    ///
-    /// # Errors
-    ///
-    /// As [`SharedLines::map`].
-    pub fn open_pinned(path: &Path, layout: Layout) -> Result<Self, SharedError> {
-        mapped::Mapping::open_pinned(path, layout)
-            .map(|(mapping, count)| Self::over(mapping, count))
-    }
-
-    /// The lines that another process, or this one, created with the same layout.
-    ///
-    /// # Errors
-    ///
-    /// The variant of [`SharedError`] for whatever in the file is not as
-    /// [`SharedLines::create`] left it.
-    pub fn map(file: OwnedFd, layout: Layout) -> Result<Self, SharedError> {
-        mapped::Mapping::open(file, layout).map(|(mapping, count)| Self::over(mapping, count))
-    }
-
-    /// The file that a successor maps; `None` for lines on the heap.
-    pub fn fd(&self) -> Option<BorrowedFd<'_>> {
-        match &self.backing {
-            Backing::Heap { .. } => None,
-            Backing::Mapped(mapping) => Some(mapping.file.as_fd()),
-        }
-    }
-
-    /// Moves up to so many more parts of 2 MiB into huge pages, whatever `shmem_enabled` says except `deny`.
-    /// Each part becomes resident, and a thread that uses it waits while it is copied.
-    pub fn collapse(&self, huge_pages: usize) {
-        if let Backing::Mapped(mapping) = &self.backing {
-            mapping.collapse(huge_pages);
-        }
-    }
-
-    fn over(mapping: mapped::Mapping, count: usize) -> Self {
-        Self { lines: mapping.lines(), count, backing: Backing::Mapped(mapping) }
-    }
-}
-
-#[cfg(not(loom))]
 mod mapped;
 
 #[cfg(all(test, not(loom)))]
 mod tests {
+    use std::os::fd::OwnedFd;
+
     use std::sync::atomic::Ordering;
 
     use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, fstat, ftruncate, memfd_create};

@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, AsRawFd};
 
 use libc::{sock_filter, sock_fprog, socklen_t};
 use rustix::io::Errno;
+use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 
 // SAFETY: all zeroes is a value of this plain C struct.
 pub(crate) const NO_MESSAGE: libc::mmsghdr = unsafe { std::mem::zeroed() };
@@ -57,6 +58,15 @@ pub fn deafen(socket: impl AsFd) -> Result<(), Errno> {
 pub fn hear(socket: impl AsFd) -> Result<(), Errno> {
     // SAFETY: the value is not looked at.
     unsafe { set(socket, libc::SOL_SOCKET, libc::SO_DETACH_FILTER, &0) }
+}
+
+/// Packets are never fragmented, not even where a path is known to be narrow: the kernel refuses what
+/// is too long for the device, and the path's routers report the rest.
+pub(crate) fn never_fragment(socket: impl AsFd, v4: bool) -> Result<(), Errno> {
+    if v4 {
+        return sockopt::set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::PROBE);
+    }
+    sockopt::set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::PROBE)
 }
 
 /// Lets only messages of these types come to a raw socket for ICMP, or for ICMPv6

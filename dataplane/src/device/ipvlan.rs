@@ -8,16 +8,11 @@ use zerocopy::{Immutable, IntoBytes};
 
 use super::netlink::{Link, Netlink};
 pub use super::tc::Error;
-use super::tc::Programs;
-use crate::bpf;
+use crate::bpf::Object;
 use crate::ids::MacAddr;
 use crate::wire::vlan::Vid;
 
-static PROGRAMS: Programs = Programs {
-    object: include_bytes_aligned!("../../xdp/ipvlan.o"),
-    egress: "heddle_to_lan",
-    ingress: "heddle_from_lan",
-};
+static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/ipvlan.o");
 
 /// An endpoint or a gateway whose MAC address is translated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,7 +45,8 @@ pub fn attach(
     stations: &[Station],
 ) -> Result<(), Error> {
     let entries: Vec<_> = stations.iter().flat_map(|own| own.entries(parent.mac)).collect();
-    PROGRAMS.attach(netlink, parent.index, handle, &bpf::hash_map(&entries)?)
+    let object = Object::with_entries(OBJECT, &entries)?;
+    super::tc::attach(netlink, parent.index, handle, &object, ["heddle_to_lan", "heddle_from_lan"])
 }
 
 impl Station {

@@ -6,18 +6,13 @@ use zerocopy::{Immutable, IntoBytes};
 
 use super::netlink::Netlink;
 pub use super::tc::Error;
-use super::tc::Programs;
-use crate::bpf;
+use crate::bpf::Object;
 use crate::ids::MacAddr;
 
 /// The most macvlan devices of one parent that receive the stations' multicast.
 pub const MAX_DEVICES: u16 = 64;
 
-static PROGRAMS: Programs = Programs {
-    object: include_bytes_aligned!("../../xdp/macvlan.o"),
-    egress: "heddle_macvlan",
-    ingress: "heddle_no_echo",
-};
+static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/macvlan.o");
 
 /// In the map, in place of a device's index.
 const STATION: u32 = 0;
@@ -46,5 +41,6 @@ pub fn attach(
     let list = (1..=MAX_DEVICES).zip(devices);
     let list = list.map(|(position, (index, _))| (Key { mac: [0; 6], position }, *index));
     let entries: Vec<_> = owners.chain(list).collect();
-    PROGRAMS.attach(netlink, parent, handle, &bpf::hash_map(&entries)?)
+    let object = Object::with_entries(OBJECT, &entries)?;
+    super::tc::attach(netlink, parent, handle, &object, ["heddle_macvlan", "heddle_no_echo"])
 }

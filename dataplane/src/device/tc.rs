@@ -1,19 +1,17 @@
 //! Loads a pair of tc programs that share one constant hash map, and attaches them to a device.
 
-use std::collections::HashSet;
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::AsFd;
 
-use aya_obj::Object;
 use rustix::io::Errno;
 use thiserror::Error;
 
 use super::netlink::{self, Netlink};
-use crate::bpf::{self, Instruction, ProgramType};
+use crate::bpf::Object;
 
 /// Why the tc programs of a parent are not attached.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The embedded object cannot be read.
+    /// Not returned: a damaged object gives `ENOEXEC`.
     #[error("the tc programs are damaged: {0}")]
     Object(String),
     /// The kernel refused a program or its map.
@@ -24,35 +22,17 @@ pub enum Error {
     Netlink(#[from] netlink::Error),
 }
 
-/// An object file with one map, and the names of its programs.
-pub(super) struct Programs {
-    pub object: &'static [u8],
-    pub egress: &'static str,
-    pub ingress: &'static str,
-}
-
-impl Programs {
-    /// Attaches both to the device with this index, in place of the filters with the same `handle`.
-    pub(super) fn attach(
-        &self,
-        netlink: &mut Netlink,
-        index: u32,
-        handle: u32,
-        map: &OwnedFd,
-    ) -> Result<(), Error> {
-        let mut object =
-            Object::parse(self.object).map_err(|error| Error::Object(error.to_string()))?;
-        let maps = std::mem::take(&mut object.maps);
-        let descriptors = maps.iter().map(|(name, own)| (name.as_str(), map.as_raw_fd(), own));
-        let relocated = object.relocate_maps(descriptors, &HashSet::new());
-        relocated.map_err(|error| Error::Object(error.to_string()))?;
-        for (is_ingress, name) in [(false, self.egress), (true, self.ingress)] {
-            let function = object.functions.values().find(|function| function.name == name);
-            let function = function.ok_or_else(|| Error::Object(name.to_owned()))?;
-            let code: Vec<_> = function.instructions.iter().map(Instruction::from).collect();
-            let program = bpf::load(ProgramType::Classifier, name, &code)?;
-            netlink.set_last_classifier((index, is_ingress), handle, program.as_fd(), name)?;
-        }
-        Ok(())
+/// Attaches the programs for egress and ingress to a device, in place of the filters with the same `handle`.
+pub(super) fn attach(
+    netlink: &mut Netlink,
+    index: u32,
+    handle: u32,
+    object: &Object,
+    [egress, ingress]: [&str; 2],
+) -> Result<(), Error> {
+    for (is_ingress, name) in [(false, egress), (true, ingress)] {
+        let program = object.load(name, &[]).map_err(|error| error.source)?;
+        netlink.set_last_classifier((index, is_ingress), handle, program.as_fd(), name)?;
     }
+    Ok(())
 }

@@ -8,6 +8,7 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 use crate::ids::{MacAddr, Vni};
 use crate::wire::checksum::Sum;
 use crate::wire::ethernet::TAG_LEN;
+use crate::wire::ipv6::mapped;
 use crate::wire::vlan::Tag;
 use crate::wire::{ethernet, ipv4, ipv6, protocol, tcp, udp};
 
@@ -355,14 +356,6 @@ impl Decision {
     pub(super) fn decode(words: [u64; DECISION_WORDS]) -> Self {
         let Encoded { matched, result, mtu, mss, flags, .. } = zerocopy::transmute!(words);
         Self { matched, result, mtu, mss, decrements_ttl: flags & DECREMENTS_TTL != 0 }
-    }
-}
-
-/// An address as IPv6.
-pub(super) const fn mapped(address: IpAddr) -> [u8; 16] {
-    match address {
-        IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
-        IpAddr::V6(address) => address.octets(),
     }
 }
 

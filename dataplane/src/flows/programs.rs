@@ -3,27 +3,22 @@
 //! Their maps are pinned, and a tc filter stays on its device, so flows outlive the process. The
 //! next process loads its own programs over the same maps.
 //!
-//! `aya`'s loader is not used: it decodes all of the kernel's BTF first, which delays a restart by 0.1 s.
 //! The verifier takes 10 to 20 ms for each larger program, so each is loaded on its first use.
 
-use std::collections::{HashMap, HashSet};
-use std::ffi::CString;
+use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use aya::include_bytes_aligned;
-use aya_obj::Object;
-use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use thiserror::Error;
 
 use super::btf::Btf;
 use super::table::Table;
-use crate::bpf::{self, Instruction, ProgramType};
+use crate::bpf::{self, Object};
 use crate::device::netlink::{self, Netlink};
 use crate::device::xdp::Pins;
 use crate::time::Nanos;
@@ -44,20 +39,14 @@ static OBJECT: &[u8] = include_bytes_aligned!("../../xdp/flows.o");
 /// The loaded programs and their table.
 #[derive(Debug)]
 pub struct Programs {
-    programs: HashMap<String, Program>,
-    /// The maps that the programs' code refers to.
-    _maps: Vec<OwnedFd>,
+    object: Object,
+    /// By name.
+    loaded: HashMap<String, OnceLock<Result<OwnedFd, Errno>>>,
     table: Arc<Table>,
     /// The bit offsets of [`SKB_MEMBERS`], if programs can read them.
     skb_layout: Option<[i32; 3]>,
-    /// Keeps [`Pins::sweep`] from removing the pins. Both processes of a hot restart hold it.
+    /// See [`Pins::share`].
     _lock: Option<File>,
-}
-
-#[derive(Debug)]
-struct Program {
-    code: Vec<Instruction>,
-    loaded: OnceLock<Result<OwnedFd, Errno>>,
 }
 
 /// Where a tc program runs.
@@ -80,7 +69,7 @@ pub enum Hook {
 /// Why flows cannot be offloaded.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// The embedded object lacks this part, or it cannot be read.
+    /// The embedded object lacks this part.
     #[error("the offload programs are damaged: {0}")]
     Object(String),
     /// The kernel refused a program.
@@ -102,33 +91,21 @@ impl Programs {
     /// [`enum@Error`].
     pub fn load(pins: Option<&Pins>, seed: u64) -> Result<Self, Error> {
         let directory = pins.map(|pins| pins.path().join(DIRECTORY));
-        let lock = directory.as_deref().map(lock).transpose()?;
+        let lock = pins.map(|pins| pins.share(DIRECTORY)).transpose()?;
         // A map of commit 713f164.
         let _ = directory.as_ref().map(|directory| fs::remove_file(directory.join("paths")));
-        let mut object = Object::parse(OBJECT).map_err(|error| Error::Object(error.to_string()))?;
-        let mut maps = HashMap::new();
-        for (name, map) in std::mem::take(&mut object.maps) {
-            let pin = directory.as_ref().map(|directory| directory.join(&name));
-            maps.insert(name, (open_map(&map, pin.as_deref())?, map));
-        }
-        let descriptors = maps.iter().map(|(name, (fd, map))| (name.as_str(), fd.as_raw_fd(), map));
-        let relocated = object.relocate_maps(descriptors, &HashSet::new());
-        relocated.map_err(|error| Error::Object(error.to_string()))?;
-        let prepare = |function: &aya_obj::Function| {
-            let code = function.instructions.iter().map(Instruction::from).collect();
-            (function.name.clone(), Program { code, loaded: OnceLock::new() })
-        };
-        let (array, _) = maps.get(TABLE).ok_or_else(|| Error::Object(TABLE.to_owned()))?;
+        let object = Object::open(OBJECT, directory.as_deref()).map_err(io::Error::from)?;
+        let array = object.maps.get(TABLE).ok_or_else(|| Error::Object(TABLE.to_owned()))?;
         let mut programs = Self {
-            programs: object.functions.values().map(prepare).collect(),
+            loaded: object.programs().map(|name| (name.clone(), OnceLock::new())).collect(),
             table: Arc::new(Table::map(array.as_fd(), seed)?),
-            _maps: maps.into_values().map(|(fd, _)| fd).collect(),
+            object,
             skb_layout: skb_layout(),
             _lock: lock,
         };
         // With `lockdown=confidentiality`, the kernel refuses programs that read its memory.
         if programs.socket_filter().is_err() && programs.skb_layout.take().is_some() {
-            programs.programs.values_mut().for_each(|program| drop(program.loaded.take()));
+            programs.loaded.values_mut().for_each(|program| drop(program.take()));
         }
         programs.socket_filter()?;
         Ok(programs)
@@ -156,7 +133,7 @@ impl Programs {
     /// [`enum@Error`].
     pub fn discard(pins: &Path) -> Result<(), Error> {
         if Self::are_pinned(pins) {
-            let array = bpf::open_pinned(&c_path(&pinned_table(pins))?).map_err(io::Error::from)?;
+            let array = bpf::open_pinned(&pinned_table(pins)).map_err(io::Error::from)?;
             Table::map(array.as_fd(), 0)?.lease(Nanos(0));
             fs::remove_dir_all(pins.join(DIRECTORY))?;
         }
@@ -220,22 +197,13 @@ impl Programs {
     }
 
     fn program(&self, name: &str) -> Result<BorrowedFd<'_>, Error> {
-        let program = self.programs.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
-        let is_filter = [FILTER, PARENT_FILTER].contains(&name);
-        let kind = if is_filter { ProgramType::SocketFilter } else { ProgramType::Classifier };
-        let loaded = program.loaded.get_or_init(|| bpf::load(kind, name, &self.relocate(program)));
+        let loaded = self.loaded.get(name).ok_or_else(|| Error::Object(name.to_owned()))?;
+        let loaded = loaded.get_or_init(|| {
+            let offsets = self.skb_layout.unwrap_or_default();
+            let replacements = [0, 1, 2].map(|index| (SKB_MEMBERS[index].1, offsets[index]));
+            self.object.load(name, &replacements).map_err(|error| error.source)
+        });
         loaded.as_ref().map(AsFd::as_fd).map_err(|errno| Error::Program(name.to_owned(), *errno))
-    }
-
-    /// A program's code with this kernel's offsets of [`SKB_MEMBERS`].
-    fn relocate(&self, program: &Program) -> Vec<Instruction> {
-        let (mut code, offsets) = (program.code.clone(), self.skb_layout.unwrap_or_default());
-        for constant in code.iter_mut().filter_map(Instruction::constant_mut) {
-            if let Some(index) = SKB_MEMBERS.iter().position(|(_, own)| own == constant) {
-                *constant = offsets[index];
-            }
-        }
-        code
     }
 }
 
@@ -263,29 +231,4 @@ fn skb_layout() -> Option<[i32; 3]> {
 
 fn pinned_table(pins: &Path) -> PathBuf {
     pins.join(DIRECTORY).join(TABLE)
-}
-
-/// Creates the directory of the pins, and takes a shared lock on it.
-fn lock(directory: &Path) -> io::Result<File> {
-    fs::create_dir_all(directory)?;
-    let file = File::open(directory)?;
-    flock(&file, FlockOperation::LockShared)?;
-    Ok(file)
-}
-
-/// The map at a pin, or a new one that is pinned there.
-fn open_map(map: &aya_obj::Map, pin: Option<&Path>) -> io::Result<OwnedFd> {
-    let Some(pin) = pin.map(c_path).transpose()? else { return Ok(bpf::create_map(map)?) };
-    match bpf::open_pinned(&pin) {
-        Err(Errno::NOENT) => {
-            let created = bpf::create_map(map)?;
-            bpf::pin(created.as_fd(), &pin)?;
-            Ok(created)
-        }
-        opened => Ok(opened?),
-    }
-}
-
-fn c_path(path: &Path) -> io::Result<CString> {
-    Ok(CString::new(path.as_os_str().as_bytes())?)
 }

@@ -23,8 +23,9 @@ use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
 
-use super::decision::{DECISION_WORDS, Decision, Fields, mapped};
+use super::decision::{DECISION_WORDS, Decision, Fields};
 use crate::time::Nanos;
+use crate::wire::ipv6::mapped;
 
 /// The most flows that the table holds.
 pub const SLOTS: usize = 1 << 16;

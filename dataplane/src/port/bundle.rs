@@ -19,6 +19,8 @@ pub struct Bundle {
     last_active: usize,
     /// Selects the packets that the last queue transmits instead; and room for them.
     diversion: Option<(Selector, Vec<Packet>)>,
+    /// What every queue that transmits can do.
+    capabilities: Capabilities,
 }
 
 type Selector = fn(&Packet) -> bool;
@@ -32,12 +34,20 @@ impl Bundle {
     pub fn new(queues: impl Into<Vec<Box<dyn Port>>>) -> Self {
         let queues = queues.into();
         assert!(!queues.is_empty(), "a bundle needs a queue to transmit by");
-        Self { queues, next: 0, last_active: 0, diversion: None }
+        Self {
+            capabilities: queues[0].capabilities(),
+            queues,
+            next: 0,
+            last_active: 0,
+            diversion: None,
+        }
     }
 
     /// The same, with the last queue transmitting the packets that `selects` returns true for.
+    /// That is a UDP socket, which completes no offload.
     pub(super) fn diverting(self, selects: Selector) -> Self {
-        Self { diversion: Some((selects, Vec::with_capacity(BATCH))), ..self }
+        let diversion = Some((selects, Vec::with_capacity(BATCH)));
+        Self { diversion, capabilities: Capabilities::default(), ..self }
     }
 }
 
@@ -91,8 +101,7 @@ impl Port for Bundle {
     }
 
     fn capabilities(&self) -> Capabilities {
-        // A diverted packet must not leave unfinished work to a queue that cannot do it.
-        self.queues[if self.diversion.is_some() { self.queues.len() - 1 } else { 0 }].capabilities()
+        self.capabilities
     }
 
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {

@@ -1,9 +1,8 @@
-//! The memfd or BPF array behind [`SharedLines`](super::SharedLines): its header, mapping and seals.
+//! The memfd or BPF array behind [`SharedLines`]: its header, mapping and seals.
 
-use std::ffi::{CString, c_int, c_void};
+use std::ffi::{c_int, c_void};
 use std::io;
-use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::Path;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +13,7 @@ use rustix::fs::{
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, munmap};
 use thiserror::Error;
 
-use super::{Layout, Line};
+use super::{Backing, Layout, Line, SharedLines};
 use crate::bpf;
 use crate::memory::HUGE_PAGE;
 
@@ -27,6 +26,10 @@ const HEADER_VERSION: u64 = 1;
 
 /// Linux 6.1 and later (`asm-generic/mman-common.h`).
 const MADV_COLLAPSE: c_int = 25;
+
+/// `BPF_MAP_TYPE_ARRAY` and `BPF_F_MMAPABLE` (`linux/bpf.h`).
+const ARRAY: u32 = 2;
+const MMAPABLE: u32 = 1 << 10;
 
 /// A file's size can't change any more, and neither can that.
 const SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW).union(SealFlags::SEAL);
@@ -85,10 +88,10 @@ pub enum SharedError {
 
 /// A mapped file, unmapped when dropped.
 pub(super) struct Mapping {
-    pub(super) file: OwnedFd,
+    file: OwnedFd,
     base: NonNull<u8>,
     bytes: usize,
-    /// Bytes from the start that [`Mapping::collapse`] has tried.
+    /// Bytes from the start that [`SharedLines::collapse`] has tried.
     collapsed: AtomicUsize,
 }
 
@@ -102,63 +105,122 @@ struct Header {
 
 const _: () = assert!(size_of::<Header>() <= HEADER_BYTES && size_of::<Line>() == 64);
 
-impl Mapping {
-    pub(super) fn create(name: &str, layout: Layout, count: usize) -> Result<Self, SharedError> {
+impl SharedLines {
+    /// `count` zeroed lines on a new memfd; `name` is for people, in `/proc/PID/maps`.
+    ///
+    /// # Errors
+    ///
+    /// [`SharedError::TooLarge`] if the size in bytes overflows, [`SharedError::System`] if the
+    /// kernel refuses.
+    pub fn create(name: &str, layout: Layout, count: usize) -> Result<Self, SharedError> {
         let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
-        let size = u64::try_from(bytes).map_err(|_| SharedError::TooLarge(count))?;
         let refused = |call| move |source| system(call, bytes, source);
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = memfd_create(name, flags).map_err(refused("memfd_create"))?;
-        ftruncate(&file, size).map_err(refused("ftruncate"))?;
+        ftruncate(&file, bytes as u64).map_err(refused("ftruncate"))?;
         fcntl_add_seals(&file, SEALS).map_err(refused("fcntl(F_ADD_SEALS)"))?;
-        let mapping = Self::map(file, bytes)?;
-        mapping.header().write(layout, count as u64);
-        Ok(mapping)
+        Ok(Self::initialize(Mapping::new(file, bytes)?, layout, count))
     }
 
-    pub(super) fn create_array(layout: Layout, count: usize) -> Result<Self, SharedError> {
+    /// `count` zeroed lines in a new BPF array. All of them are resident, in small pages.
+    ///
+    /// # Errors
+    ///
+    /// As [`SharedLines::create`].
+    pub fn create_array(layout: Layout, count: usize) -> Result<Self, SharedError> {
         let bytes = file_bytes(count).ok_or(SharedError::TooLarge(count))?;
         let lines =
             u32::try_from(bytes / size_of::<Line>()).map_err(|_| SharedError::TooLarge(count))?;
-        let array = bpf::mappable_array(64, lines)
+        let array = bpf::create_map("heddle_lines", [ARRAY, 4, 64, lines, MMAPABLE])
             .map_err(|source| system("BPF_MAP_CREATE", bytes, source))?;
-        let mapping = Self::map(array, bytes)?;
-        mapping.header().write(layout, count as u64);
-        Ok(mapping)
+        Ok(Self::initialize(Mapping::new(array, bytes)?, layout, count))
     }
 
-    pub(super) fn is_array(&self) -> bool {
-        bpf::mappable_array_bytes(self.file.as_fd()).is_ok()
+    /// Whether they are in a BPF array.
+    pub fn is_array(&self) -> bool {
+        self.fd().and_then(array_size).is_some()
     }
 
-    /// Replaces an earlier pin in one step.
-    pub(super) fn pin(&self, path: &Path) -> io::Result<()> {
+    /// Pins their array on a BPF file system, and replaces what is at the path in one step.
+    ///
+    /// # Errors
+    ///
+    /// The kernel's, which refuses lines that are not in an array.
+    pub fn pin(&self, path: &Path) -> io::Result<()> {
         let mut temporary = path.as_os_str().to_owned();
         temporary.push("-new");
         let _ = std::fs::remove_file(&temporary);
-        bpf::pin(self.file.as_fd(), &CString::new(temporary.as_bytes())?)?;
+        bpf::pin(self.fd().ok_or(io::ErrorKind::InvalidInput)?, temporary.as_ref())?;
         std::fs::rename(temporary, path)
     }
 
-    pub(super) fn open_pinned(path: &Path, layout: Layout) -> Result<(Self, usize), SharedError> {
-        let path = CString::new(path.as_os_str().as_bytes()).map_err(|_| rustix::io::Errno::INVAL);
-        let array = path.and_then(|path| bpf::open_pinned(&path));
-        Self::open(array.map_err(|source| system("BPF_OBJ_GET", 0, source))?, layout)
+    /// The lines that are pinned at a path.
+    ///
+    /// # Errors
+    ///
+    /// As [`SharedLines::map`].
+    pub fn open_pinned(path: &Path, layout: Layout) -> Result<Self, SharedError> {
+        Self::map(
+            bpf::open_pinned(path).map_err(|source| system("BPF_OBJ_GET", 0, source))?,
+            layout,
+        )
     }
 
-    pub(super) fn open(file: OwnedFd, layout: Layout) -> Result<(Self, usize), SharedError> {
-        let size = bpf::mappable_array_bytes(file.as_fd()).or_else(|_| sealed_size(&file))?;
+    /// The lines that another process, or this one, created with the same layout.
+    ///
+    /// # Errors
+    ///
+    /// The variant of [`SharedError`] for whatever in the file is not as
+    /// [`SharedLines::create`] left it.
+    pub fn map(file: OwnedFd, layout: Layout) -> Result<Self, SharedError> {
+        let size = array_size(file.as_fd()).map_or_else(|| sealed_size(&file), Ok)?;
         let bytes = usize::try_from(size).ok().filter(|&bytes| bytes >= HEADER_BYTES);
-        let mapping = Self::map(file, bytes.ok_or(SharedError::Short(size))?)?;
+        let mapping = Mapping::new(file, bytes.ok_or(SharedError::Short(size))?)?;
         let lines = mapping.header().check(layout)?;
         let count = usize::try_from(lines).ok().filter(|&n| file_bytes(n) == Some(mapping.bytes));
-        let count = count.ok_or(SharedError::Geometry { lines, bytes: size })?;
-        Ok((mapping, count))
+        Ok(Self::over(mapping, count.ok_or(SharedError::Geometry { lines, bytes: size })?))
     }
 
+    /// The file that a successor maps; `None` for lines on the heap.
+    pub fn fd(&self) -> Option<BorrowedFd<'_>> {
+        match &self.backing {
+            Backing::Heap { .. } => None,
+            Backing::Mapped(mapping) => Some(mapping.file.as_fd()),
+        }
+    }
+
+    /// Moves up to so many more parts of 2 MiB into huge pages, whatever `shmem_enabled` says except `deny`.
+    /// Each part becomes resident, and a thread that uses it waits while it is copied.
+    pub fn collapse(&self, huge_pages: usize) {
+        let Backing::Mapped(Mapping { base, bytes, collapsed, .. }) = &self.backing else { return };
+        for _ in 0..huge_pages {
+            let offset = collapsed.load(Ordering::Relaxed);
+            if bytes - offset < HUGE_PAGE {
+                return;
+            }
+            collapsed.store(offset + HUGE_PAGE, Ordering::Relaxed);
+            // SAFETY: the range is inside the mapping, and the advice changes no contents. If the
+            // kernel refuses it, the small pages remain.
+            unsafe { libc::madvise(base.add(offset).as_ptr().cast(), HUGE_PAGE, MADV_COLLAPSE) };
+        }
+    }
+
+    fn initialize(mapping: Mapping, layout: Layout, count: usize) -> Self {
+        mapping.header().write(layout, count as u64);
+        Self::over(mapping, count)
+    }
+
+    fn over(mapping: Mapping, count: usize) -> Self {
+        // SAFETY: every mapping has at least `HEADER_BYTES`, checked before it is made.
+        let lines = unsafe { mapping.base.add(HEADER_BYTES) }.cast();
+        Self { lines, count, backing: Backing::Mapped(mapping) }
+    }
+}
+
+impl Mapping {
     /// Maps the whole file, to be populated lazily, with huge pages where shared memory has
     /// them (`/sys/kernel/mm/transparent_hugepage/shmem_enabled`).
-    fn map(file: OwnedFd, bytes: usize) -> Result<Self, SharedError> {
+    fn new(file: OwnedFd, bytes: usize) -> Result<Self, SharedError> {
         let protection = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::NORESERVE;
         // SAFETY: without `MAP_FIXED`, a new mapping overlaps nothing.
@@ -172,27 +234,6 @@ impl Mapping {
         Ok(Self { file, base, bytes, collapsed: AtomicUsize::new(0) })
     }
 
-    pub(super) fn collapse(&self, huge_pages: usize) {
-        for _ in 0..huge_pages {
-            let offset = self.collapsed.load(Ordering::Relaxed);
-            if self.bytes - offset < HUGE_PAGE {
-                return;
-            }
-            self.collapsed.store(offset + HUGE_PAGE, Ordering::Relaxed);
-            // SAFETY: the range is inside the mapping, and the advice changes no contents. If the
-            // kernel refuses it, the small pages remain.
-            unsafe {
-                libc::madvise(self.base.add(offset).as_ptr().cast(), HUGE_PAGE, MADV_COLLAPSE)
-            };
-        }
-    }
-
-    /// Where the lines begin.
-    pub(super) fn lines(&self) -> NonNull<Line> {
-        // SAFETY: every mapping has at least `HEADER_BYTES`, checked before it is made.
-        unsafe { self.base.add(HEADER_BYTES) }.cast()
-    }
-
     pub(super) fn notes(&self) -> &Line {
         &self.header().notes
     }
@@ -202,6 +243,12 @@ impl Mapping {
         // shrink and lives as long as `self`; any bytes are a valid `Header` of atomics.
         unsafe { self.base.cast().as_ref() }
     }
+}
+
+/// The size of a BPF array that can be mapped.
+fn array_size(file: BorrowedFd<'_>) -> Option<u64> {
+    let Ok([ARRAY, _, value, entries, MMAPABLE]) = bpf::shape_of(file) else { return None };
+    Some(u64::from(value) * u64::from(entries))
 }
 
 /// The size of a memfd that cannot shrink.
@@ -231,7 +278,7 @@ fn aligned_hint(bytes: usize) -> *mut c_void {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        // SAFETY: the range was mapped by `map`, and references into it borrow from the owner
+        // SAFETY: the range was mapped by `new`, and references into it borrow from the owner
         // of this mapping. Failure would leave the range mapped, which harms nobody.
         let _ = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) };
     }

@@ -1,7 +1,7 @@
 //! The internet protocol, version 6 (RFC 8200), and its mappings to and from MAC addresses.
 
 use std::fmt;
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use zerocopy::byteorder::network_endian::{U16, U32};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
@@ -187,6 +187,14 @@ pub const fn is_extension(protocol: u8) -> bool {
 pub const fn solicited_node(address: Ipv6Addr) -> Ipv6Addr {
     let [.., a, b, c] = address.octets();
     Ipv6Addr::from_octets([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c])
+}
+
+/// An IPv6 address, or an IPv4 address as an IPv4-mapped one (RFC 4291, 2.5.5.2).
+pub(crate) const fn mapped(address: IpAddr) -> [u8; 16] {
+    match address {
+        IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
+        IpAddr::V6(address) => address.octets(),
+    }
 }
 
 /// The link-local address that a station makes of its MAC (RFC 4291, 2.5.6 and appendix A).

@@ -11,12 +11,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 
 use rustix::io::Errno;
-use rustix::net::sockopt::{Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
 use thiserror::Error;
 use zerocopy::{FromZeros, IntoBytes};
 
-use crate::sockopt::filter_icmp;
+use crate::sockopt::{filter_icmp, never_fragment};
 use crate::wire::checksum::Sum;
 use crate::wire::{icmp, icmpv6, ipv4, ipv6};
 
@@ -163,14 +162,6 @@ impl AsRawFd for Socket {
 const PASSED_V4: [u8; 2] = [icmp::ECHO_REPLY, icmp::DESTINATION_UNREACHABLE];
 const PASSED_V6: [u8; 3] =
     [icmpv6::ECHO_REPLY, icmpv6::DESTINATION_UNREACHABLE, icmpv6::PACKET_TOO_BIG];
-
-/// Packets are never cut, and what is known of the path keeps none from being sent.
-fn never_fragment(fd: &OwnedFd, v4: bool) -> Result<(), Errno> {
-    if v4 {
-        return sockopt::set_ip_mtu_discover(fd, Ipv4PathMtuDiscovery::PROBE);
-    }
-    sockopt::set_ipv6_mtu_discover(fd, Ipv6PathMtuDiscovery::PROBE)
-}
 
 /// The ICMP message of a probe; `None` if it has no room for header and token. The checksum of
 /// ICMPv6, which covers addresses, is the kernel's to write.

@@ -58,8 +58,8 @@ impl Program {
             }
         };
         // What is attached needs no descriptor of ours; what isn't a map of its goes.
-        self.ebpf = None;
-        self.pins.keep(self.object.maps.iter().map(|map| map.name))?;
+        self.loaded = None;
+        self.pins.keep(&self.maps)?;
         Ok(attached)
     }
 

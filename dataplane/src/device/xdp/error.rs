@@ -5,6 +5,7 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
+use rustix::io::Errno;
 use thiserror::Error;
 
 use super::{BadRules, Mode};
@@ -115,7 +116,10 @@ pub struct Cause(Box<dyn StdError + Send + Sync>);
 impl Cause {
     /// The number in `errno.h` with which a system call failed, if that is at the bottom of it.
     pub fn errno(&self) -> Option<i32> {
-        self.chain().find_map(|e| e.downcast_ref::<io::Error>()).and_then(io::Error::raw_os_error)
+        self.chain().find_map(|error| match error.downcast_ref::<Errno>() {
+            Some(errno) => Some(errno.raw_os_error()),
+            None => error.downcast_ref::<io::Error>()?.raw_os_error(),
+        })
     }
 
     fn chain(&self) -> impl Iterator<Item = &(dyn StdError + 'static)> {

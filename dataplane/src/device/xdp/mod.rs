@@ -13,7 +13,6 @@ mod attach;
 mod device;
 mod error;
 mod inherited;
-mod object;
 mod pins;
 mod rule;
 mod tables;
@@ -24,9 +23,10 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::os::fd::{AsFd, AsRawFd};
 
-use aya::Ebpf;
+use aya::include_bytes_aligned;
 use aya::maps::{MapData, PerCpuArray, XskMap};
 use aya::programs::{ProgramError, Xdp};
+use aya_obj::programs::XdpAttachType;
 use rustix::io::Errno;
 
 pub use self::attach::{Adoption, Attached};
@@ -42,9 +42,15 @@ pub use super::netlink::xdp::Mode;
 pub use crate::released::device::xdp::*;
 
 use self::device::Device;
-use self::object::{Object, take_map};
 use self::rule::Compiled;
-use self::tables::Tables;
+use self::tables::{Tables, take_map};
+use crate::bpf::{self, Object};
+
+/// An object file, and the name of its program.
+type Source = (&'static [u8], &'static str);
+
+static EVERYTHING: Source = (include_bytes_aligned!("../../../xdp/everything.o"), "heddle_all");
+static RULES: Source = (include_bytes_aligned!("../../../xdp/rules.o"), "heddle_rules");
 
 /// What a program did with frames since it was first attached.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -67,10 +73,11 @@ pub struct Counters {
 /// heddle's program for one device. Dropping it leaves an attached one where it is.
 pub struct Program {
     device: Device,
-    object: &'static Object,
+    /// The names of its maps.
+    maps: Vec<String>,
     pins: pins::LockedDir,
     /// What is loaded, until it is attached.
-    ebpf: Option<Ebpf>,
+    loaded: Option<Xdp>,
     sockets: XskMap<MapData>,
     counters: PerCpuArray<MapData, [u64; 6]>,
     tables: Option<Tables>,
@@ -85,7 +92,7 @@ impl Program {
     /// [`Error::NoDevice`]; [`Error::InUse`]; [`Error::Refused`] if the kernel doesn't take the
     /// program; [`Error::Pins`].
     pub fn load(pins: &Pins, index: u32) -> Result<Self, Error> {
-        Self::load_object(&object::EVERYTHING, pins, index)
+        Self::load_object(EVERYTHING, pins, index)
     }
 
     /// Loads the program that takes what rules say; there are none at first, and they can be
@@ -95,10 +102,7 @@ impl Program {
     /// # Errors
     /// As [`Program::load`].
     pub fn load_with_rules(pins: &Pins, index: u32) -> Result<Self, Error> {
-        let mut program = Self::load_object(&object::RULES, pins, index)?;
-        let tables = program.ebpf.as_mut().map(Tables::take).transpose();
-        program.tables = tables.map_err(program.device.refused("read the XDP rules"))?;
-        Ok(program)
+        Self::load_object(RULES, pins, index)
     }
 
     /// Checks that the kernel accepts the program with rules. Nothing is pinned or attached.
@@ -106,21 +110,33 @@ impl Program {
     /// # Errors
     /// The [`Cause`] of the refusal.
     pub fn check_support() -> Result<(), Cause> {
-        object::RULES.load_unpinned()
+        let (bytes, name) = RULES;
+        Object::open(bytes, None)?.load(name, &[])?;
+        Ok(())
     }
 
-    fn load_object(object: &'static Object, pins: &Pins, index: u32) -> Result<Self, Error> {
+    fn load_object((bytes, name): Source, pins: &Pins, index: u32) -> Result<Self, Error> {
         let device = Device::look_up(index)?;
-        let held = pins.hold(&device)?;
+        let (pins, refused) = (pins.hold(&device)?, device.refused("load the XDP program"));
         let load = || -> Result<_, Cause> {
-            let mut ebpf = object.load(pins, &held)?;
-            let (sockets, counters) =
-                (take_map(&mut ebpf, "sockets")?, take_map(&mut ebpf, "counters")?);
-            Ok((ebpf, sockets, counters))
+            let mut object = Object::open(bytes, Some(&pins.path))?;
+            // `aya` takes a program of another loader only from a pin.
+            pins.unpin(name)?;
+            bpf::pin(object.load(name, &[])?.as_fd(), &pins.file(name))?;
+            let loaded = Xdp::from_pin(pins.file(name), XdpAttachType::Interface)?;
+            pins.unpin(name)?;
+            Ok(Self {
+                maps: object.maps.keys().cloned().collect(),
+                loaded: Some(loaded),
+                sockets: take_map(&mut object, "sockets")?,
+                counters: take_map(&mut object, "counters")?,
+                tables: (name == RULES.1).then(|| Tables::take(&mut object)).transpose()?,
+                rules: BTreeSet::new(),
+                device,
+                pins,
+            })
         };
-        let (ebpf, sockets, counters) = load().map_err(device.refused("load the XDP program"))?;
-        let (tables, rules) = (None, BTreeSet::new());
-        Ok(Self { device, object, pins: held, ebpf: Some(ebpf), sockets, counters, tables, rules })
+        load().map_err(refused)
     }
 
     /// Whether an earlier heddle has left a program on the device, which drops what is heddle's.
@@ -221,14 +237,16 @@ impl Program {
     }
 
     fn xdp(&mut self) -> Result<&mut Xdp, Cause> {
-        self.object.program(self.ebpf.as_mut().ok_or(ProgramError::AlreadyAttached)?)
+        Ok(self.loaded.as_mut().ok_or(ProgramError::AlreadyAttached)?)
     }
 }
 
 impl fmt::Debug for Program {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut shown = f.debug_struct("Program");
-        shown.field("device", &self.device).field("name", &self.object.name);
-        shown.field("rules", &self.rules.len()).finish_non_exhaustive()
+        shown
+            .field("device", &self.device)
+            .field("rules", &self.rules.len())
+            .finish_non_exhaustive()
     }
 }

@@ -7,10 +7,8 @@
 
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock};
 use std::{fs, io};
 
-use aya::EbpfLoader;
 use rustix::fs::{FlockOperation, flock, fstat, statfs};
 use rustix::io::Errno;
 use rustix::mount::{MountFlags, mount};
@@ -34,8 +32,6 @@ const BPF_FS_MAGIC: u64 = 0xcafe_4a11;
 #[derive(Clone, Debug)]
 pub struct Pins {
     root: PathBuf,
-    /// It reads the kernel's types when it is made, which takes longer than all else in loading.
-    loader: Arc<OnceLock<Mutex<EbpfLoader<'static>>>>,
 }
 
 impl Pins {
@@ -50,16 +46,26 @@ impl Pins {
         create_directory(mount_point).map_err(refused("create", mount_point))?;
         mount_if_missing(mount_point)
             .map_err(refused("mount a BPF file system at", mount_point))?;
-        let ours = mount_point.join(OURS);
-        create_directory(&ours).map_err(refused("create", &ours))?;
-        let root = ours.join(owner);
+        let root = mount_point.join(OURS).join(owner);
         create_directory(&root).map_err(refused("create", &root))?;
-        Ok(Self { root, loader: Arc::default() })
+        Ok(Self { root })
     }
 
     /// The directory of this heddle's pins.
     pub fn path(&self) -> &Path {
         &self.root
+    }
+
+    /// Creates a directory for pins that belong to no device. [`Pins::sweep`] leaves it while the
+    /// result is open. Both processes of a hot restart can hold it.
+    ///
+    /// # Errors
+    /// The kernel's.
+    pub fn share(&self, name: &str) -> io::Result<fs::File> {
+        fs::create_dir_all(self.root.join(name))?;
+        let directory = fs::File::open(self.root.join(name))?;
+        flock(&directory, FlockOperation::LockShared)?;
+        Ok(directory)
     }
 
     /// Removes what nobody holds: the pins of devices that are gone, and, once a starting heddle
@@ -102,16 +108,12 @@ impl Pins {
         let in_use = || Error::InUse { device: device.name.clone(), path: path.clone() };
         LockedDir::create(path.clone())?.ok_or_else(in_use)
     }
-
-    pub(super) fn loader(&self) -> &Mutex<EbpfLoader<'static>> {
-        self.loader.get_or_init(|| Mutex::new(EbpfLoader::new()))
-    }
 }
 
 /// The directory of one device, locked.
 #[derive(Debug)]
 pub(super) struct LockedDir {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     _lock: fs::File,
     removed: bool,
 }
@@ -158,13 +160,11 @@ impl LockedDir {
     }
 
     /// Removes the pins of all maps but those that are named.
-    pub(super) fn keep<'a>(&self, maps: impl Iterator<Item = &'a str>) -> Result<(), Error> {
-        let kept: Vec<_> = maps.chain([LINK]).collect();
+    pub(super) fn keep(&self, maps: &[String]) -> Result<(), Error> {
         for entry in fs::read_dir(&self.path).map_err(refused("list", &self.path))? {
             let name = entry.map_err(refused("list", &self.path))?.file_name();
-            if !kept.iter().any(|kept| name == *kept) {
-                let file = self.path.join(name);
-                fs::remove_file(&file).map_err(refused("remove", &file))?;
+            if name != LINK && !maps.iter().any(|map| name == **map) {
+                self.unpin(&name.to_string_lossy())?;
             }
         }
         Ok(())
@@ -172,9 +172,7 @@ impl LockedDir {
 
     /// Removes all pins and the directory: what nobody else holds ends.
     pub(super) fn remove(&mut self) -> Result<(), Error> {
-        self.keep([].into_iter())?;
-        self.unpin(LINK)?;
-        fs::remove_dir(&self.path).map_err(refused("remove", &self.path))?;
+        fs::remove_dir_all(&self.path).map_err(refused("remove", &self.path))?;
         self.removed = true;
         Ok(())
     }

@@ -10,6 +10,7 @@ use zerocopy::byteorder::network_endian::{U16, U32};
 use zerocopy::{Immutable, IntoBytes, transmute};
 
 use crate::ids::{MacAddr, Vni};
+use crate::wire::ipv6::mapped;
 use crate::wire::protocol;
 use crate::wire::vlan::Vid;
 
@@ -242,7 +243,7 @@ impl Compiled {
 
     fn add_tunnel(&mut self, address: IpAddr, port: u16, vni: Vni) {
         for vni in [vni.to_u32() << 8, ANY_VNI] {
-            let (address, vni, port) = (octets(address), U32::new(vni), U16::new(port));
+            let (address, vni, port) = (mapped(address), U32::new(vni), U16::new(port));
             self.tunnels.insert(transmute!(Tunnel { address, vni, port, zero: [0; 2] }), PRESENT);
         }
     }
@@ -251,7 +252,7 @@ impl Compiled {
         let PortRange { first, last } = ports;
         for number in first / BLOCK_PORTS..=last / BLOCK_PORTS {
             let key = Block {
-                address: octets(address),
+                address: mapped(address),
                 protocol: transport.number(),
                 number: number.to_le_bytes()[0],
                 zero: [0; 2],
@@ -288,15 +289,7 @@ impl Transport {
 }
 
 fn local(locals: &mut BTreeMap<[u8; 16], Local>, address: IpAddr) -> &mut Local {
-    locals.entry(octets(address)).or_default()
-}
-
-/// `struct address`.
-fn octets(address: IpAddr) -> [u8; 16] {
-    match address {
-        IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
-        IpAddr::V6(v6) => v6.octets(),
-    }
+    locals.entry(mapped(address)).or_default()
 }
 
 fn within(what: &'static str, count: usize, most: usize) -> Result<(), BadRules> {

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use aya::Ebpf;
-use aya::maps::{Array, HashMap, MapData, MapError};
+use aya::maps::{Array, HashMap, Map, MapData, MapError};
 
 use super::Cause;
-use super::object::take_map;
 use super::rule::Compiled;
+use crate::bpf::Object;
 
 /// The maps that say what is heddle's.
 pub(super) struct Tables {
@@ -20,13 +19,13 @@ pub(super) struct Tables {
 
 impl Tables {
     /// Takes the maps of a loaded program, with what an earlier heddle left in them.
-    pub(super) fn take(ebpf: &mut Ebpf) -> Result<Self, Cause> {
+    pub(super) fn take(object: &mut Object) -> Result<Self, Cause> {
         Ok(Self {
-            kinds: take_map(ebpf, "kinds")?,
-            stations: Table::take(ebpf, "stations")?,
-            addresses: Table::take(ebpf, "addresses")?,
-            tunnels: Table::take(ebpf, "tunnels")?,
-            ports: Table::take(ebpf, "ports")?,
+            kinds: take_map(object, "kinds")?,
+            stations: Table::take(object, "stations")?,
+            addresses: Table::take(object, "addresses")?,
+            tunnels: Table::take(object, "tunnels")?,
+            ports: Table::take(object, "ports")?,
         })
     }
 
@@ -54,8 +53,8 @@ struct Table<const K: usize, const V: usize> {
 }
 
 impl<const K: usize, const V: usize> Table<K, V> {
-    fn take(ebpf: &mut Ebpf, name: &str) -> Result<Self, Cause> {
-        let map: HashMap<MapData, _, _> = take_map(ebpf, name)?;
+    fn take(object: &mut Object, name: &str) -> Result<Self, Cause> {
+        let map: HashMap<MapData, _, _> = take_map(object, name)?;
         let entries = map.iter().collect::<Result<_, MapError>>()?;
         Ok(Self { map, entries })
     }
@@ -78,4 +77,13 @@ impl<const K: usize, const V: usize> Table<K, V> {
         }
         Ok(())
     }
+}
+
+/// Takes a map out of an object whose programs are loaded.
+pub(super) fn take_map<M>(object: &mut Object, name: &str) -> Result<M, Cause>
+where
+    M: TryFrom<Map, Error = MapError>,
+{
+    let map = object.maps.remove(name).ok_or(MapError::ElementNotFound)?;
+    Ok(Map::from_map_data(MapData::from_fd(map)?)?.try_into()?)
 }

@@ -73,10 +73,7 @@ impl Queue {
         counters: &PortCounters,
     ) -> Result<Taken, Errno> {
         let Self { port, socket, landings, .. } = self;
-        let lost = |reason| {
-            counters.rx_packets.add(1);
-            counters.drops.of(reason).add(1);
-        };
+        let lost = |reason| counters.count_lost(reason, 1);
         let taken = landings.take(socket.as_fd(), *port, most, pool, batch, lost)?;
         self.unaudited += taken.frames;
         if self.link == Link::Down {
@@ -88,8 +85,7 @@ impl Queue {
     /// Counts the frames that the kernel had no room for since it was last asked.
     fn audit(&mut self, counters: &PortCounters) {
         let lost = system::take_drops(self.socket.as_fd()).unwrap_or(0);
-        counters.rx_packets.add(u64::from(lost));
-        counters.drops.of(drops::QUEUE_FULL).add(u64::from(lost));
+        counters.count_lost(drops::QUEUE_FULL, u64::from(lost));
         self.unaudited = 0;
     }
 
@@ -99,8 +95,7 @@ impl Queue {
             Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,
             // A frame is gone from the socket that is to be cut in a way that no header tells.
             Errno::INVAL => {
-                counters.rx_packets.add(1);
-                counters.drops.of(drops::BAD_OFFLOAD).add(1);
+                counters.count_lost(drops::BAD_OFFLOAD, 1);
                 ReceiveStatus::More
             }
             // Said once, in front of the frames that still wait.

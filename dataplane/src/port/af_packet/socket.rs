@@ -4,6 +4,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use rustix::io::Errno;
+use rustix::net::sockopt::{set_socket_recv_buffer_size_force, set_socket_send_buffer_size_force};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use thiserror::Error;
 
@@ -156,8 +157,10 @@ fn bound(index: u32, options: &Options) -> Result<Socket, SocketError> {
     describe_frames(&socket).map_err(failed("PACKET_VNET_HDR"))?;
     system::set_packet_option(&socket, libc::PACKET_IGNORE_OUTGOING, 1)
         .map_err(failed("PACKET_IGNORE_OUTGOING"))?;
-    system::set_receive_bytes(&socket, options.receive_bytes).map_err(failed("SO_RCVBUFFORCE"))?;
-    system::set_send_bytes(&socket, options.send_bytes).map_err(failed("SO_SNDBUFFORCE"))?;
+    // The kernel doubles what it is given, and counts its overhead.
+    let [receive, send] = [options.receive_bytes, options.send_bytes].map(|all| all as usize / 2);
+    set_socket_recv_buffer_size_force(&socket, receive).map_err(failed("SO_RCVBUFFORCE"))?;
+    set_socket_send_buffer_size_force(&socket, send).map_err(failed("SO_SNDBUFFORCE"))?;
     sockopt::deafen(&socket).map_err(failed("SO_ATTACH_FILTER"))?;
     system::bind(&socket, index).map_err(failed("bind"))?;
     join(&socket, index, options.membership).map_err(failed("PACKET_ADD_MEMBERSHIP"))?;

@@ -163,31 +163,6 @@ pub(super) fn packet_option(socket: impl AsFd, option: c_int) -> Result<c_int, E
     Ok(value)
 }
 
-/// Sets how much may wait to be received, beyond the system's usual limit.
-///
-/// # Errors
-///
-/// The kernel's, without `CAP_NET_ADMIN`.
-pub(super) fn set_receive_bytes(socket: impl AsFd, bytes: u32) -> Result<(), Errno> {
-    set_buffer(socket, libc::SO_RCVBUFFORCE, bytes)
-}
-
-/// Sets how much may be on its way to a receiver, beyond the system's usual limit.
-///
-/// # Errors
-///
-/// The kernel's, without `CAP_NET_ADMIN`.
-pub(super) fn set_send_bytes(socket: impl AsFd, bytes: u32) -> Result<(), Errno> {
-    set_buffer(socket, libc::SO_SNDBUFFORCE, bytes)
-}
-
-/// The kernel doubles what it is given, and counts its overhead.
-fn set_buffer(socket: impl AsFd, option: c_int, bytes: u32) -> Result<(), Errno> {
-    let half = c_int::try_from(bytes / 2).map_err(|_| Errno::INVAL)?;
-    // SAFETY: an int holds no address.
-    unsafe { set(socket, libc::SOL_SOCKET, option, &half) }
-}
-
 /// Asks the device for frames that are not for its own address, until the socket goes.
 ///
 /// # Errors

@@ -369,8 +369,7 @@ impl AfXdp {
     fn audit(&mut self, counters: &PortCounters) {
         let lost = meter::ask_receiver(&self.socket.ends).lost();
         let new = lost.saturating_sub(self.lost);
-        counters.rx_packets.add(new);
-        counters.drops.of(drops::QUEUE_FULL).add(new);
+        counters.count_lost(drops::QUEUE_FULL, new);
         (self.lost, self.unaudited) = (self.lost.max(lost), 0);
     }
 

@@ -128,10 +128,7 @@ impl AfXdp {
         match chain {
             chain if continues => self.chain = Some(chain),
             Chain::Landed(packet) => batch.push(self.known(packet)),
-            Chain::Lost(reason) => {
-                counters.rx_packets.add(1);
-                counters.drops.of(reason).add(1);
-            }
+            Chain::Lost(reason) => counters.count_lost(reason, 1),
         }
     }
 

@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::marker::PhantomData;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::Arc;
 
@@ -17,10 +17,12 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 use super::ring::{Backing, Consumer, Descriptor, Producer, Ring};
 use super::{Error, Queue};
+use crate::sockopt::set;
 use crate::sync::{AtomicU32, AtomicU64};
 
 /// Descriptors that one call sends, where the kernel lets us choose (6.17 and later): a batch.
 const TX_BUDGET: u32 = 256;
+const XDP_MAX_TX_SKB_BUDGET: libc::c_int = 9;
 
 /// Bytes that may wait in sent packets that the device still has. The kernel's default holds
 /// fewer than a batch of full frames.
@@ -124,7 +126,8 @@ impl Socket {
     /// Sets what may be set, and reads back what the device does.
     fn tuned(self) -> Result<Self, Errno> {
         // Older kernels have no such option, and 32 as the only value.
-        let _ = set_tx_budget(self.ends.send.as_fd(), TX_BUDGET);
+        // SAFETY: the value holds no address.
+        let _ = unsafe { set(&self.ends.send, libc::SOL_XDP, XDP_MAX_TX_SKB_BUDGET, &TX_BUDGET) };
         // Without the right to it the default stays, and longer batches take more calls.
         let _ = sockopt::set_socket_send_buffer_size_force(&self.ends.send, SEND_BUFFER);
         self.known()
@@ -174,19 +177,6 @@ fn bind(fd: BorrowedFd<'_>, queue: Queue, memory: Memory<'_>) -> Result<(), Errn
             let addr = address(SocketAddrXdpFlags::XDP_SHARED_UMEM);
             rustix::net::bind(fd, &SocketAddrXdpWithSharedUmem { addr, shared_umem_fd })
         }
-    }
-}
-
-fn set_tx_budget(fd: BorrowedFd<'_>, descriptors: u32) -> Result<(), Errno> {
-    /// `XDP_MAX_TX_SKB_BUDGET`.
-    const OPTION: libc::c_int = 9;
-    #[expect(clippy::cast_possible_truncation, reason = "four bytes")]
-    let length = size_of::<u32>() as libc::socklen_t;
-    let value = (&raw const descriptors).cast();
-    // SAFETY: the kernel reads four bytes, which outlive the call.
-    match unsafe { libc::setsockopt(fd.as_raw_fd(), libc::SOL_XDP, OPTION, value, length) } {
-        0 => Ok(()),
-        _ => Err(Errno::NOPROTOOPT),
     }
 }
 

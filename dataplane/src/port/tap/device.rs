@@ -15,6 +15,7 @@ use thiserror::Error;
 
 use crate::port::steering::{self, Layer};
 use crate::port::uso;
+use crate::sockopt::outcome;
 use crate::wire::vnet::HEADER_LEN;
 
 /// Why a TAP device can't be opened or set up.
@@ -150,12 +151,4 @@ fn set(queue: impl AsFd, request: libc::Ioctl, value: c_ulong) -> Result<(), Err
 fn set_by_pointer(queue: impl AsFd, request: libc::Ioctl, value: c_int) -> Result<(), Errno> {
     // SAFETY: the kernel reads one int from the address, which outlives the call.
     outcome(unsafe { libc::ioctl(queue.as_fd().as_raw_fd(), request, &raw const value) })
-}
-
-fn outcome(answer: c_int) -> Result<(), Errno> {
-    if answer >= 0 {
-        return Ok(());
-    }
-    let code = std::io::Error::last_os_error().raw_os_error();
-    Err(code.map_or(Errno::IO, Errno::from_raw_os_error))
 }

@@ -15,7 +15,6 @@ use rustix::io::Errno;
 use super::scatter::{BATCH_BYTES, ScatterBuffer};
 use super::{Port, ReceiveStatus, Refused, coalesce, uso};
 use crate::counters::PortCounters;
-use crate::drops::Reason;
 use crate::ids::PortId;
 use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
@@ -33,27 +32,6 @@ impl Tap {
     pub fn new(port: PortId, queue: OwnedFd) -> Self {
         Self { port, queue, capabilities: uso::capabilities() }
     }
-
-    /// Reads one frame.
-    fn take(&self, pool: &mut Pool) -> Result<Packet, Miss> {
-        let landing = ScatterBuffer::new(pool, self.port);
-        let mut landing = landing.ok_or(Miss::System(Errno::NOBUFS))?;
-        match rustix::io::readv(&self.queue, &mut landing.vectors()) {
-            Ok(read) => landing.settle(read, pool).map_err(Miss::Lost),
-            Err(error) => {
-                landing.abandon(pool);
-                Err(Miss::System(error))
-            }
-        }
-    }
-}
-
-/// Why a read gave no packet.
-enum Miss {
-    /// The device said so.
-    System(Errno),
-    /// The frame is lost, for this reason.
-    Lost(Reason),
 }
 
 impl Port for Tap {
@@ -65,24 +43,7 @@ impl Port for Tap {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
-        let mut bytes = 0;
-        for _ in 0..budget {
-            match self.take(pool) {
-                Ok(packet) => {
-                    bytes += packet.len();
-                    batch.push(packet);
-                }
-                Err(Miss::Lost(reason)) => {
-                    counters.rx_packets.add(1);
-                    counters.drops.of(reason).add(1);
-                }
-                Err(Miss::System(error)) => return intake_after(error),
-            }
-            if bytes >= BATCH_BYTES {
-                break;
-            }
-        }
-        ReceiveStatus::More
+        receive(self.queue.as_fd(), self.port, pool, batch, budget, counters)
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -105,6 +66,40 @@ impl Port for Tap {
     fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {}
 }
 
+/// [`Port::receive`] on a queue of a TAP.
+#[inline]
+pub(super) fn receive(
+    queue: BorrowedFd<'_>,
+    port: PortId,
+    pool: &mut Pool,
+    batch: &mut Vec<Packet>,
+    budget: usize,
+    counters: &PortCounters,
+) -> ReceiveStatus {
+    let mut bytes = 0;
+    for _ in 0..budget {
+        let Some(mut buffer) = ScatterBuffer::new(pool, port) else { break };
+        let read = match rustix::io::readv(queue, &mut buffer.vectors()) {
+            Ok(read) => read,
+            Err(error) => {
+                buffer.abandon(pool);
+                return status_after(error);
+            }
+        };
+        match buffer.settle(read, pool) {
+            Ok(packet) => {
+                bytes += packet.len();
+                batch.push(packet);
+            }
+            Err(reason) => counters.count_lost(reason, 1),
+        }
+        if bytes >= BATCH_BYTES {
+            break;
+        }
+    }
+    ReceiveStatus::More
+}
+
 /// Writes the first of some messages: a TAP takes one with each call.
 fn write(queue: BorrowedFd<'_>, messages: &[&[IoSlice<'_>]]) -> Result<usize, Errno> {
     let first = messages.first().copied().unwrap_or_default();
@@ -112,7 +107,7 @@ fn write(queue: BorrowedFd<'_>, messages: &[&[IoSlice<'_>]]) -> Result<usize, Er
 }
 
 /// What an error of a read means: nothing there, or the device is gone.
-fn intake_after(error: Errno) -> ReceiveStatus {
+fn status_after(error: Errno) -> ReceiveStatus {
     match error {
         Errno::INTR | Errno::NOBUFS => ReceiveStatus::More,
         // The namespace and the device with it are deleted, or the queue was detached.

@@ -9,8 +9,11 @@
 //! bytes and writes no inner headers). The outer UDP checksum is always sent, since GRO needs it,
 //! and the kernel has verified it on receive. The inner checksum of a received packet may be
 //! [partial], which the socket does not report.
+//!
+//! For flow offload, a kernel VXLAN device has the UDP port. Workers then still send by sockets, and
+//! read from a TAP what the device's program has not forwarded. Those packets have their outer
+//! headers, and may be GSO packets.
 
-mod behind_device;
 mod outer;
 mod receive;
 pub mod socket;
@@ -19,12 +22,13 @@ mod system;
 mod tests;
 mod transmit;
 
+use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::io::Errno;
 
 use super::scatter::BATCH_BYTES;
-use super::{Port, ReceiveStatus, Refused};
+use super::{Port, ReceiveStatus, Refused, tap};
 use crate::counters::PortCounters;
 use crate::drops::{self, Reason};
 use crate::ids::PortId;
@@ -32,8 +36,7 @@ use crate::memory::{Frame, Packet, Pool};
 use crate::offload::Capabilities;
 use crate::time::Nanos;
 use crate::wire::{esp, partial};
-use behind_device::BehindDevice;
-use outer::{Address, Writer};
+use outer::Address;
 use receive::ReceiveBuffers;
 use socket::Sockets;
 use transmit::Sender;
@@ -64,8 +67,10 @@ pub fn beside(raw: Box<dyn Port>, clear: Box<dyn Port>) -> Box<dyn Port> {
 #[derive(Debug)]
 pub struct Queue {
     receiving: OwnedFd,
+    /// The port's number, if `receiving` is a queue of the TAP behind a VXLAN device.
+    tap: Option<PortId>,
     landings: ReceiveBuffers,
-    writer: Writer,
+    here: SocketAddr,
     sender: Sender,
     /// Messages received since the kernel was last asked how many it had lost.
     unaudited: usize,
@@ -75,11 +80,7 @@ pub struct Queue {
 
 /// The port on one worker's sockets, new or taken over, whether it receives by a socket or a TAP.
 pub fn port(id: PortId, sockets: Sockets) -> Box<dyn Port> {
-    if super::tap::device::is_there(sockets.receiving.as_fd()) {
-        Box::new(BehindDevice::new(id, sockets))
-    } else {
-        Box::new(Queue::taken_over(id, sockets))
-    }
+    Box::new(Queue::taken_over(id, sockets))
 }
 
 impl Queue {
@@ -87,15 +88,18 @@ impl Queue {
     pub fn new(port: PortId, sockets: Sockets) -> Self {
         let Sockets { here, receiving, sending } = sockets;
         let mut sender = Sender::new(sending);
-        if here.port() == esp::UDP_PORT
+        let tap = tap::device::is_there(receiving.as_fd()).then_some(port);
+        if tap.is_none()
+            && here.port() == esp::UDP_PORT
             && let Ok(socket) = receiving.try_clone()
         {
             sender.keep_port(here.port(), socket);
         }
         Self {
             receiving,
+            tap,
             landings: ReceiveBuffers::new(port),
-            writer: Writer::new(here),
+            here,
             sender,
             unaudited: 0,
             lost: 0,
@@ -117,7 +121,7 @@ impl Queue {
             Ok(found) => found,
             Err(reason) => return Some(Err(reason)),
         };
-        if self.writer.write(&mut packet, message).is_some() {
+        if outer::prepend(self.here, &mut packet, message).is_some() {
             if let Some(offload) = partial::recognise_in_tunnel(packet.data()) {
                 packet.offload = offload;
             }
@@ -133,8 +137,7 @@ impl Queue {
         if self.unaudited >= DROP_POLL_MESSAGES {
             let lost = system::drops(self.receiving.as_fd()).unwrap_or(self.lost);
             let more = u64::from(lost.wrapping_sub(self.lost));
-            counters.rx_packets.add(more);
-            counters.drops.of(drops::QUEUE_FULL).add(more);
+            counters.count_lost(drops::QUEUE_FULL, more);
             (self.unaudited, self.lost) = (0, lost);
         }
         Ok(())
@@ -150,6 +153,9 @@ impl Port for Queue {
         _now: Nanos,
         counters: &PortCounters,
     ) -> ReceiveStatus {
+        if let Some(port) = self.tap {
+            return tap::receive(self.receiving.as_fd(), port, pool, batch, budget, counters);
+        }
         let (mut left, mut bytes) = (budget, 0);
         while left > 0 && bytes < BATCH_BYTES {
             match self.next(pool) {
@@ -158,10 +164,7 @@ impl Port for Queue {
                     left -= 1;
                     batch.push(packet);
                 }
-                Some(Err(reason)) => {
-                    counters.rx_packets.add(1);
-                    counters.drops.of(reason).add(1);
-                }
+                Some(Err(reason)) => counters.count_lost(reason, 1),
                 None => match self.fill(left, pool, counters) {
                     Ok(()) => {}
                     Err(Errno::AGAIN) => return ReceiveStatus::Empty,
@@ -195,10 +198,7 @@ impl Port for Queue {
         for _ in 0..budget {
             match self.next(pool) {
                 Some(Ok(packet)) => batch.push(packet),
-                Some(Err(reason)) => {
-                    counters.rx_packets.add(1);
-                    counters.drops.of(reason).add(1);
-                }
+                Some(Err(reason)) => counters.count_lost(reason, 1),
                 None => return,
             }
         }

@@ -78,45 +78,32 @@ impl Address {
     }
 }
 
-/// Writes outer headers: those of datagrams that were sent to one address and port.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Writer {
-    here: SocketAddr,
-}
-
-impl Writer {
-    /// For a socket that is bound to `here`.
-    pub(super) fn new(here: SocketAddr) -> Self {
-        Self { here }
-    }
-
-    /// Puts the headers in front of a payload. `None` if it lacks the headroom or is longer than
-    /// any datagram.
-    ///
-    /// MAC addresses and the UDP checksum are zero: the kernel has verified what was there. A zero
-    /// says so to whoever verifies checksums, over IPv6 too.
-    #[inline]
-    pub(super) fn write(&self, packet: &mut Packet, of: &Received) -> Option<()> {
-        let length = udp::HEADER_LEN + packet.len();
-        let udp = udp::Header {
-            source_port: of.source.port,
-            destination_port: U16::new(self.here.port()),
-            length: U16::new(u16::try_from(length).ok()?),
-            checksum: U16::ZERO,
-        };
-        match self.here.ip() {
-            IpAddr::V4(here) => {
-                packet.push_front(V4_LEN_U16)?;
-                let total = u16::try_from(ipv4::HEADER_LEN + length).ok()?;
-                let mut ip = ipv4_header(of, here.octets(), total);
-                ipv4::fill_checksum(ip.as_mut_bytes());
-                lay(packet, ethernet::IPV4, &ip, &udp)
-            }
-            IpAddr::V6(here) => {
-                packet.push_front(V6_LEN_U16)?;
-                let ip = ipv6_header(of, here.octets(), udp.length);
-                lay(packet, ethernet::IPV6, &ip, &udp)
-            }
+/// Puts the headers in front of a payload that was sent to `here`. `None` if it lacks the headroom or is longer than
+/// any datagram.
+///
+/// MAC addresses and the UDP checksum are zero: the kernel has verified what was there. A zero
+/// says so to whoever verifies checksums, over IPv6 too.
+#[inline]
+pub(super) fn prepend(here: SocketAddr, packet: &mut Packet, of: &Received) -> Option<()> {
+    let length = udp::HEADER_LEN + packet.len();
+    let udp = udp::Header {
+        source_port: of.source.port,
+        destination_port: U16::new(here.port()),
+        length: U16::new(u16::try_from(length).ok()?),
+        checksum: U16::ZERO,
+    };
+    match here.ip() {
+        IpAddr::V4(here) => {
+            packet.push_front(V4_LEN_U16)?;
+            let total = u16::try_from(ipv4::HEADER_LEN + length).ok()?;
+            let mut ip = ipv4_header(of, here.octets(), total);
+            ipv4::fill_checksum(ip.as_mut_bytes());
+            lay(packet, ethernet::IPV4, &ip, &udp)
+        }
+        IpAddr::V6(here) => {
+            packet.push_front(V6_LEN_U16)?;
+            let ip = ipv6_header(of, here.octets(), udp.length);
+            lay(packet, ethernet::IPV6, &ip, &udp)
         }
     }
 }

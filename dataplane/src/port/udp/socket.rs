@@ -4,12 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 
 use rustix::io::Errno;
-use rustix::net::sockopt::{Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use thiserror::Error;
 
 use super::system;
-use crate::sockopt::{CLOSED, attach_filter};
+use crate::sockopt::{CLOSED, attach_filter, never_fragment};
 
 /// How sockets are to be opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -129,8 +128,6 @@ fn receiving(options: &Options, shared: bool) -> Result<OwnedFd, Error> {
     sockopt::set_socket_reuseport(&socket, shared).map_err(failed("SO_REUSEPORT"))?;
     sockopt::set_socket_recv_buffer_size_force(&socket, options.receive_bytes / 2)
         .map_err(failed("SO_RCVBUFFORCE"))?;
-    sockopt::set_socket_send_buffer_size_force(&socket, options.send_bytes / 2)
-        .map_err(failed("SO_SNDBUFFORCE"))?;
     system::take_trains(&socket).map_err(failed("UDP_GRO"))?;
     if options.address.is_ipv4() {
         sockopt::set_ip_recvtos(&socket, true).map_err(failed("IP_RECVTOS"))?;
@@ -146,14 +143,11 @@ fn sender(options: &Options) -> Result<OwnedFd, Error> {
     let socket = socket(options)?;
     let failed = |step| refused(options, step);
     attach_filter(&socket, &CLOSED).map_err(failed("SO_ATTACH_FILTER"))?;
-    sockopt::set_socket_send_buffer_size_force(&socket, options.send_bytes / 2)
-        .map_err(failed("SO_SNDBUFFORCE"))?;
     bind(&socket, SocketAddr::new(options.address, 0))?;
     Ok(socket)
 }
 
-/// A socket whose datagrams are never cut into fragments, not even where a path is known to be
-/// narrow: what is too long for the device is refused, and of the rest the path's routers tell.
+/// A socket with the options that both kinds have.
 fn socket(options: &Options) -> Result<OwnedFd, Error> {
     let failed = |step| refused(options, step);
     let v4 = options.address.is_ipv4();
@@ -161,14 +155,12 @@ fn socket(options: &Options) -> Result<OwnedFd, Error> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let socket = rustix::net::socket_with(family, SocketType::DGRAM, flags, None)
         .map_err(failed("socket"))?;
-    if v4 {
-        sockopt::set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)
-            .map_err(failed("IP_MTU_DISCOVER"))?;
-    } else {
+    if !v4 {
         sockopt::set_ipv6_v6only(&socket, true).map_err(failed("IPV6_V6ONLY"))?;
-        sockopt::set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)
-            .map_err(failed("IPV6_MTU_DISCOVER"))?;
     }
+    never_fragment(&socket, v4).map_err(failed("IP_MTU_DISCOVER"))?;
+    sockopt::set_socket_send_buffer_size_force(&socket, options.send_bytes / 2)
+        .map_err(failed("SO_SNDBUFFORCE"))?;
     Ok(socket)
 }
 
