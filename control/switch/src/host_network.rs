@@ -176,12 +176,12 @@ impl Switch {
         }
         self.host_network.follow_neighbors(changes, [self.inventory.model(), model]);
         if concerns_host(changes, model) {
-            self.ports.share_with_swarm(setup::swarm_ports(model).collect());
+            self.ports.reserved.shared_with_swarm = setup::swarm_ports(model).collect();
             let forwards = networks::forwards(model, self.host_network.routes());
             if changes.iter().any(|change| matches!(change, Change::NetworkRemoved(_))) {
                 self.host_network.host.withdraw(&forwards);
             }
-            self.ports.publish(forwards);
+            self.ports.reserved.hold(forwards);
             self.choose_bypassed(model);
         }
     }
@@ -219,11 +219,11 @@ impl Switch {
         let seen @ HostDevices { has_link: is_there, is_raw, .. } = self.host_devices();
         let desired = self.host_network.desired(model, |port| self.has_device(port));
         let setup = desired.map(|(mut setup, networks)| {
-            setup.exempt = self.ports.exempt();
-            setup.redirected = self.ports.redirected();
+            setup.exempt = self.ports.reserved.exempt();
+            setup.redirected = self.ports.reserved.redirected();
             if is_raw {
                 let port = |&(protocol, port): &PublishedPort| (protocol, port..=port);
-                setup.bypassed.extend(self.ports.bypassed().iter().map(port));
+                setup.bypassed.extend(self.ports.bypassed.iter().map(port));
             }
             (setup, networks)
         });
@@ -240,7 +240,7 @@ impl Switch {
         }
         let is_due = self.host_network.next_bypass.is_some_and(|next| now >= next);
         let has_changed =
-            self.ports.retry_published(now) || self.host_network.seen != self.host_devices();
+            self.ports.reserved.retry(now) || self.host_network.seen != self.host_devices();
         if has_changed || is_due {
             self.choose_bypassed(&model);
         }
@@ -259,7 +259,7 @@ impl Switch {
         self.host_network.host.begin_handover();
         self.plane.publish(tables)?;
         self.end_handover();
-        self.ports.publish(networks::forwards(model, self.host_network.routes()));
+        self.ports.reserved.hold(networks::forwards(model, self.host_network.routes()));
         Ok(())
     }
 
@@ -311,15 +311,17 @@ impl Switch {
     /// Chooses the published ports that AF_XDP takes. The XDP program cannot tell a client from a
     /// reply to a connection that has the same port, so a port waits until conntrack has none.
     fn choose_bypassed(&mut self, model: &Model) {
-        let wanted = model.underlay.as_ref().map(|underlay| self.ports.bypassable(underlay));
-        let wanted = wanted.unwrap_or_default();
-        let new = wanted.difference(self.ports.bypassed());
+        // They bypass the host's firewall, which only direct server return needs.
+        let is_needed = model.underlay.as_ref().is_some_and(|underlay| underlay.spec.direct_return);
+        let wanted: BTreeSet<_> =
+            self.ports.reserved.held_everywhere().filter(|_| is_needed).collect();
+        let new = wanted.difference(&self.ports.bypassed);
         let new: Vec<_> = new.map(|&(protocol, port)| (protocol, port..=port)).collect();
         let host = &mut self.host_network.host;
         let in_use = if new.is_empty() { BTreeSet::new() } else { host.ports_in_use(&new) };
         self.host_network.next_bypass =
             (!in_use.is_empty()).then(|| Instant::now() + BYPASS_INTERVAL);
-        self.ports.bypass(&wanted - &in_use);
+        self.ports.bypassed = &wanted - &in_use;
     }
 
     fn host_devices(&self) -> HostDevices {

@@ -210,7 +210,7 @@ impl Switch {
     /// [`SwitchError`] when a worker is gone.
     pub fn remove_devices(&mut self) -> Result<(), SwitchError> {
         self.host_network.close();
-        self.ports.publish(Vec::new());
+        self.ports.reserved.hold(Vec::new());
         let all: Vec<_> = self.ports.iter().map(|(id, _)| *id).collect();
         for port in all {
             self.ports.detach(&self.plane, port)?;

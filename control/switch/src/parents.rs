@@ -6,31 +6,35 @@ mod filters;
 mod ipvlan;
 mod macvlan;
 
+use std::collections::BTreeSet;
 use std::path::Path;
 
+use base::hash::fnv1a;
 use model::Model;
 
 use crate::Switch;
 use bridge::Bridges;
 pub(crate) use bridge::taken_bridges;
-use ipvlan::Translations;
+use filters::Filters;
 use macvlan::Macvlans;
 
 /// The bridges and translations that are in place.
 #[derive(Debug)]
 pub(crate) struct Parents {
     bridges: Bridges,
-    translations: Translations,
+    translations: Filters<ipvlan::Translation>,
     macvlans: Macvlans,
 }
 
 impl Parents {
     pub(crate) fn new(instance: &str, state: &Path) -> Self {
-        Self {
-            bridges: Bridges::new(instance),
-            translations: Translations::new(instance, state),
-            macvlans: Macvlans::new(instance, state),
-        }
+        let hash = u32::try_from(fnv1a(instance.bytes()) >> 34).unwrap_or_default();
+        let translations =
+            Filters { handle: hash << 2 | 2, records: state.join("ipvlan"), applied: None };
+        let filters =
+            Filters { handle: (hash | 1) << 2, records: state.join("macvlan"), applied: None };
+        let macvlans = Macvlans { filters, bypassed: BTreeSet::new() };
+        Self { bridges: Bridges::new(instance), translations, macvlans }
     }
 }
 
@@ -42,7 +46,7 @@ impl Switch {
         if !self.plane.is_heir() {
             self.parents.bridges.follow(model, has_link_events);
         }
-        self.parents.translations.follow(model);
+        ipvlan::follow(&mut self.parents.translations, model);
         self.parents.macvlans.follow(model, &self.ports);
     }
 }

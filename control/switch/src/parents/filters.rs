@@ -1,49 +1,63 @@
-//! Records which parents have tc filters of one kind, so that a later process can remove them.
+//! Keeps the tc filters of one kind on parents. Each parent is recorded, so that a later process can remove them.
 
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fs;
 use std::path::PathBuf;
-use std::{fs, io};
 
 use dataplane::device::ipvlan;
-use dataplane::device::netlink::{self, Netlink};
+use dataplane::device::netlink::Netlink;
 
-/// One instance's filters of one kind.
+/// One instance's filters of one kind, each parent's with settings of type `T`.
 #[derive(Debug)]
-pub(super) struct Filters {
+pub(super) struct Filters<T> {
     /// Their tc handle. It is even, and those of offload are odd.
     pub(super) handle: u32,
     /// The directory with an empty file for each parent that has them, named like the device.
     pub(super) records: PathBuf,
+    /// By parent; `None` until the filters of an earlier process have been looked for.
+    pub(super) applied: Option<BTreeMap<String, T>>,
 }
 
-#[derive(Debug, thiserror::Error)]
-pub(super) enum Error {
-    #[error(transparent)]
-    Program(#[from] ipvlan::Error),
-    #[error(transparent)]
-    Netlink(#[from] netlink::Error),
-    #[error(transparent)]
-    Record(#[from] io::Error),
-}
-
-impl Filters {
-    /// Records a parent. Call it before the filters are attached.
-    pub(super) fn record(&self, parent: &str) -> io::Result<()> {
-        fs::create_dir_all(&self.records)?;
-        fs::write(self.records.join(parent), "")
+impl<T: PartialEq> Filters<T> {
+    /// Removes the filters of parents that are not wanted, and attaches those that have changed.
+    /// `attach` gets the handle, and `consequence` is logged if it fails.
+    pub(super) fn apply(
+        &mut self,
+        wanted: BTreeMap<String, T>,
+        consequence: &str,
+        attach: impl Fn(&mut Netlink, u32, &T) -> Result<(), ipvlan::Error>,
+    ) {
+        let before = self.applied.take();
+        if before.as_ref().is_none_or(|before| !before.keys().eq(wanted.keys())) {
+            self.retain(&wanted);
+        }
+        for (parent, settings) in &wanted {
+            let record_and_attach = || -> Result<(), Box<dyn Error>> {
+                fs::create_dir_all(&self.records)?;
+                fs::write(self.records.join(parent), "")?;
+                Ok(attach(&mut Netlink::open()?, self.handle, settings)?)
+            };
+            if before.as_ref().and_then(|before| before.get(parent)) != Some(settings)
+                && let Err(error) = record_and_attach()
+            {
+                tracing::error!(parent, %error, "{consequence}");
+            }
+        }
+        self.applied = Some(wanted);
     }
 
-    /// Removes the filters of the recorded parents that are not wanted.
-    pub(super) fn retain(&self, is_wanted: impl Fn(&str) -> bool) {
+    fn retain(&self, wanted: &BTreeMap<String, T>) {
         for record in fs::read_dir(&self.records).into_iter().flatten().flatten() {
             let parent = record.file_name().to_string_lossy().into_owned();
-            let remove = || -> Result<(), Error> {
+            let remove = || -> Result<(), Box<dyn Error>> {
                 let mut netlink = Netlink::open()?;
                 if let Some(link) = netlink.link(&parent)? {
                     netlink.remove_classifiers(link.index, self.handle)?;
                 }
                 Ok(fs::remove_file(record.path())?)
             };
-            if !is_wanted(&parent)
+            if !wanted.contains_key(&parent)
                 && let Err(error) = remove()
             {
                 tracing::warn!(parent, %error, "cannot remove the tc filters of a parent");

@@ -1,29 +1,27 @@
 //! Connects the host's macvlan devices with the endpoints on the same parent, while there are such devices.
 
-use std::collections::BTreeMap;
-use std::path::Path;
+use std::collections::{BTreeMap, BTreeSet};
 
-use base::hash::fnv1a;
 use config::ParentKind;
 use dataplane::device::macvlan;
 use dataplane::device::netlink::{self, Netlink};
 use dataplane::ids::MacAddr;
 use model::{Model, Network};
 
-use super::filters::{Error, Filters};
+use super::filters::Filters;
 use crate::plane::{Port, Ports};
 
 /// The parents on which one instance bridges to macvlan devices.
 #[derive(Debug)]
 pub(super) struct Macvlans {
-    filters: Filters,
-    /// By parent; `None` until the filters of an earlier process have been looked for.
-    applied: Option<BTreeMap<String, Members>>,
+    pub(super) filters: Filters<Members>,
+    /// Those that use AF_XDP, and have been reported.
+    pub(super) bypassed: BTreeSet<String>,
 }
 
 /// What shares one parent.
 #[derive(Debug, PartialEq, Eq)]
-struct Members {
+pub(super) struct Members {
     /// The parent's index.
     parent: u32,
     /// Whether AF_XDP drives the parent. What it transmits does not pass tc.
@@ -34,43 +32,24 @@ struct Members {
 }
 
 impl Macvlans {
-    pub(super) fn new(instance: &str, state: &Path) -> Self {
-        let handle = (u32::try_from(fnv1a(instance.bytes()) >> 34).unwrap_or_default() | 1) << 2;
-        Self { filters: Filters { handle, records: state.join("macvlan") }, applied: None }
-    }
-
     pub(super) fn follow(&mut self, model: &Model, ports: &Ports) {
-        let wanted = match wanted(model, ports) {
+        let mut wanted = match wanted(model, ports) {
             Ok(wanted) => wanted,
             Err(error) => return tracing::warn!(%error, "cannot list the host's macvlan devices"),
         };
-        if self.applied.as_ref() == Some(&wanted) {
-            return;
+        let bypassed = wanted.extract_if(.., |_, members| members.is_raw).map(|(parent, _)| parent);
+        let before = std::mem::replace(&mut self.bypassed, bypassed.collect());
+        for parent in self.bypassed.difference(&before) {
+            tracing::warn!(
+                parent,
+                "the host's macvlan devices do not reach endpoints while the parent uses AF_XDP; \
+                 set io = \"af_packet\" in its networks"
+            );
         }
-        self.filters.retain(|parent| wanted.get(parent).is_some_and(|members| !members.is_raw));
-        let before = self.applied.take().unwrap_or_default();
-        for (parent, members) in &wanted {
-            let before = before.get(parent);
-            if members.is_raw && !before.is_some_and(|before| before.is_raw) {
-                tracing::warn!(
-                    parent,
-                    "the host's macvlan devices do not reach endpoints while the parent uses AF_XDP; \
-                     set io = \"af_packet\" in its networks"
-                );
-            } else if !members.is_raw
-                && before != Some(members)
-                && let Err(error) = self.attach(parent, members)
-            {
-                tracing::error!(parent, %error, "the host's macvlan devices do not reach endpoints");
-            }
-        }
-        self.applied = Some(wanted);
-    }
-
-    fn attach(&self, name: &str, members: &Members) -> Result<(), Error> {
-        let Members { parent, stations, devices, .. } = members;
-        self.filters.record(name)?;
-        Ok(macvlan::attach(&mut Netlink::open()?, *parent, self.filters.handle, stations, devices)?)
+        let consequence = "the host's macvlan devices do not reach endpoints";
+        self.filters.apply(wanted, consequence, |netlink, handle, own| {
+            macvlan::attach(netlink, own.parent, handle, &own.stations, &own.devices)
+        });
     }
 }
 

@@ -76,7 +76,7 @@ impl Plane {
             // The previous ones are unmapped on this thread.
             drop(worker.ask(|worker| worker.engine().pipeline().set_conntrack(tables))?);
         }
-        self.share_conntrack_with_sweeper();
+        self.with_sweeper(|sweeper, _, _| sweeper.set_conntrack(self.conntrack.current()));
         Ok(())
     }
 

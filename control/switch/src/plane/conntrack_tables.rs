@@ -10,18 +10,19 @@ use std::error::Error;
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::os::fd::OwnedFd;
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use base::hash::fnv1a;
-use dataplane::device::xdp::{MOUNT_POINT, OURS, Pins};
+use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::shm::{SharedError, SharedLines};
 use dataplane::time::{Nanos, Tick};
 use model::Change;
 use pipelines::tables::conntrack::{self, LAYOUT, LAYOUT_2, OWNER_LINES};
-use rustix::fs::{FlockOperation, flock};
+
+use super::handoff::NOT_RECEIVED;
+use super::private_netns::pin_directory;
 
 /// Bytes of `host.memory` for each entry of a table. The tables' own memory comes on top of that budget.
 const BYTES_PER_ENTRY: usize = 1024;
@@ -31,7 +32,11 @@ const ORIGIN_NOTE: usize = 4;
 /// The table of NAT and that of ACLs.
 pub(super) struct ConntrackTables {
     both: [Table; 2],
-    pins: PinDirectory,
+    /// The name of heddle's directory of pins, and of the tables' own in that.
+    owner: String,
+    directory: String,
+    /// See [`Pins::share`].
+    lock: Option<File>,
     /// The origin of the workers' time, by `CLOCK_MONOTONIC`.
     origin: Duration,
 }
@@ -57,14 +62,6 @@ enum Source {
     Handed(conntrack::Table),
     /// The same in the layout of commits 147231e and 713f164.
     HandedLayout2(SharedLines),
-}
-
-struct PinDirectory {
-    /// The name of heddle's directory of pins.
-    owner: String,
-    path: PathBuf,
-    /// Keeps [`Pins::sweep`] from removing it.
-    lock: Option<File>,
 }
 
 /// The conntrack tables of NAT and of ACLs that go with a memory budget.
@@ -100,16 +97,15 @@ impl ConntrackTables {
             source: None,
             owners: BTreeMap::new(),
         };
-        let name = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
-        let path = Path::new(MOUNT_POINT).join(OURS).join(owner).join(name);
-        let pins = PinDirectory { owner: owner.to_owned(), path, lock: None };
-        Self { both: [table("nat", nat), table("acl", acl)], pins, origin }
+        let directory = format!("conntrack-{}-{:016x}", LAYOUT.version, fnv1a(instance.bytes()));
+        let both = [table("nat", nat), table("acl", acl)];
+        Self { both, owner: owner.to_owned(), directory, lock: None, origin }
     }
 
     /// Opens the tables that an earlier process has pinned, and continues its time.
     pub(super) fn open_pinned(&mut self) {
         for table in &mut self.both {
-            let path = self.pins.path.join(table.name);
+            let path = pin_directory(&self.owner).join(&self.directory).join(table.name);
             if !path.exists() {
                 continue;
             }
@@ -130,11 +126,12 @@ impl ConntrackTables {
         &mut self,
         files: [Option<OwnedFd>; 2],
         origin: Duration,
-    ) -> [Option<String>; 2] {
+    ) -> Vec<String> {
         self.origin = origin;
-        let ([nat, acl], [nat_file, acl_file]) = (&mut self.both, files);
-        [nat.take_over(nat_file), acl.take_over(acl_file)]
-            .map(|result| result.err().map(|error| error.to_string()))
+        let tables = self.both.iter_mut().zip(files).zip(["conntrack", "ACL flow"]);
+        let errors =
+            tables.filter_map(|((table, file), name)| Some((name, table.take_over(file).err()?)));
+        errors.map(|(name, error)| format!("the {name} table is reset: {error}")).collect()
     }
 
     pub(super) const fn origin(&self) -> Duration {
@@ -198,7 +195,12 @@ impl ConntrackTables {
                 if has_entries && !Arc::ptr_eq(&previous, &table.current) {
                     table.current.import(&previous, &Some, now);
                 }
-                if is_pinned { table.import(now) } else { table.touch_source() }
+                if is_pinned {
+                    table.copy_entries(now);
+                    table.source = None;
+                } else {
+                    table.touch_source();
+                }
             }
         }
         has_changed
@@ -216,10 +218,16 @@ impl ConntrackTables {
     pub(super) fn pin(&mut self) {
         for table in &mut self.both {
             table.source.take_if(|source| !matches!(source, Source::Pinned(_)));
-            let lines = table.current.memory();
-            if lines.is_array()
-                && let Err(error) =
-                    self.pins.lock().and_then(|path| Ok(lines.pin(&path.join(table.name))?))
+            let mut pin = || -> Result<(), Box<dyn Error>> {
+                let pins = Pins::open(MOUNT_POINT, &self.owner)?;
+                self.lock = Some(pins.share(&self.directory)?);
+                Ok(table
+                    .current
+                    .memory()
+                    .pin(&pins.path().join(&self.directory).join(table.name))?)
+            };
+            if table.current.memory().is_array()
+                && let Err(error) = pin()
             {
                 tracing::warn!(%error, "cannot pin the conntrack table: a restart loses its connections");
             }
@@ -228,17 +236,18 @@ impl ConntrackTables {
 
     /// Removes the pins.
     pub(super) fn discard(&mut self) {
-        if fs::remove_dir_all(&self.pins.path).is_ok() {
+        let pins = pin_directory(&self.owner);
+        if fs::remove_dir_all(pins.join(&self.directory)).is_ok() {
             // It stays if it has other pins.
-            let _ = self.pins.path.parent().map(fs::remove_dir);
+            let _ = fs::remove_dir(pins);
         }
-        self.pins.lock = None;
+        self.lock = None;
     }
 }
 
 impl Table {
     fn take_over(&mut self, file: Option<OwnedFd>) -> Result<(), Box<dyn Error>> {
-        let file = file.ok_or("its memory descriptor was not received")?;
+        let file = file.ok_or(NOT_RECEIVED)?;
         match SharedLines::map(file.try_clone()?, LAYOUT) {
             Ok(lines) if lines.is_array() => {
                 self.current = Arc::new(conntrack::Table::taken_over(lines));
@@ -285,11 +294,6 @@ impl Table {
         lines.iter().step_by(64).for_each(|line| _ = std::hint::black_box(line.0[0].load(Relaxed)));
     }
 
-    fn import(&mut self, now: Tick) {
-        self.copy_entries(now);
-        self.source = None;
-    }
-
     fn copy_entries(&self, now: Tick) {
         let lost = match &self.source {
             None => 0,
@@ -308,19 +312,5 @@ impl Table {
                 "connections of the previous process do not fit: raise `host.memory`"
             );
         }
-    }
-}
-
-impl PinDirectory {
-    /// Creates it, and takes a shared lock.
-    fn lock(&mut self) -> Result<&Path, Box<dyn Error>> {
-        if self.lock.is_none() {
-            Pins::open(MOUNT_POINT, &self.owner)?;
-            fs::create_dir_all(&self.path)?;
-            let directory = File::open(&self.path)?;
-            flock(&directory, FlockOperation::LockShared)?;
-            self.lock = Some(directory);
-        }
-        Ok(&self.path)
     }
 }

@@ -99,15 +99,12 @@ pub(super) fn change(netns: &Netns, wanted: &Wanted) -> Result<(), DeviceError> 
 ///
 /// [`DeviceError`] when the device is gone.
 pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), DeviceError> {
-    netns.run(|| {
-        let mut netlink = Netlink::open()?;
-        let deadline = Instant::now() + CARRIER_TIMEOUT;
-        let is_pending = |link: Link| link.up && !link.running;
-        while is_pending(link(&mut netlink, name)?) && Instant::now() < deadline {
-            std::thread::sleep(CARRIER_TIMEOUT / 100);
-        }
-        Ok(())
-    })?
+    let (mut netlink, deadline) = (connect(netns)?, Instant::now() + CARRIER_TIMEOUT);
+    let is_pending = |link: Link| link.up && !link.running;
+    while is_pending(link(&mut netlink, name)?) && Instant::now() < deadline {
+        std::thread::sleep(CARRIER_TIMEOUT / 100);
+    }
+    Ok(())
 }
 
 /// Has an adopted device's kernel forget neighbours for which it asked while nobody served the
@@ -117,12 +114,9 @@ pub(super) fn wait_until_running(netns: &Netns, name: &str) -> Result<(), Device
 ///
 /// [`DeviceError`] when the device is gone, or the kernel refuses.
 pub(super) fn forget_neighbors(netns: &Netns, name: &str) -> Result<(), DeviceError> {
-    netns.run(|| {
-        let mut netlink = Netlink::open()?;
-        let index = link(&mut netlink, name)?.index;
-        netlink.forget_unresolved_neighbors(index)?;
-        Ok(())
-    })?
+    let mut netlink = connect(netns)?;
+    let index = link(&mut netlink, name)?.index;
+    Ok(netlink.forget_unresolved_neighbors(index).map(drop)?)
 }
 
 /// The device that an earlier heddle has left in this namespace, if it is of this `kind`. One of
@@ -150,6 +144,18 @@ pub(super) fn earlier(
     Ok(None)
 }
 
+/// A connection to rtnetlink of a namespace, which any thread can use.
+pub(super) fn connect(netns: &Netns) -> Result<Netlink, DeviceError> {
+    Ok(netns.run(Netlink::open)??)
+}
+
+pub(super) fn delete_links(
+    netlink: &mut Netlink,
+    is_stale: impl Fn(&Link) -> bool,
+) -> Result<(), netlink::Error> {
+    netlink.links()?.into_iter().filter(is_stale).try_for_each(|link| netlink.delete(link.index))
+}
+
 pub(super) fn link(netlink: &mut Netlink, name: &str) -> Result<Link, DeviceError> {
     netlink.link(name)?.ok_or_else(|| DeviceError::Vanished(name.to_owned()))
 }
@@ -160,21 +166,16 @@ pub(super) fn link(netlink: &mut Netlink, name: &str) -> Result<Link, DeviceErro
 ///
 /// [`DeviceError`] when the namespace can't be entered, or the kernel refuses.
 pub(super) fn remove_at(site: &DeviceLocation) -> Result<(), DeviceError> {
-    let netns = match Netns::open(&site.netns) {
+    let mut netlink = match Netns::open(&site.netns) {
         // With its namespace the device is gone as well.
         Err(error) if error.is_gone() => return Ok(()),
-        netns => netns?,
+        netns => connect(&netns?)?,
     };
-    netns.run(|| {
-        let mut netlink = Netlink::open()?;
-        for link in netlink.links()? {
-            if link.alias.as_ref() == Some(&site.alias) {
-                netlink.remove_source_routes(link.index)?;
-                netlink.delete(link.index)?;
-            }
-        }
-        Ok(())
-    })?
+    for link in netlink.links()?.iter().filter(|link| link.alias.as_ref() == Some(&site.alias)) {
+        netlink.remove_source_routes(link.index)?;
+        netlink.delete(link.index)?;
+    }
+    Ok(())
 }
 
 /// Gives a device what it is to have, and nothing that it has already, and sets it up.

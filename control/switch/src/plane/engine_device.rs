@@ -3,7 +3,6 @@
 //! them up. heddle finds them again by alias, and serves TAPs through their open queues in any
 //! namespace.
 
-use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use dataplane::device::netlink::{Link, Netlink};
@@ -11,8 +10,8 @@ use dataplane::device::netns::Netns;
 use dataplane::ids::Mtu;
 use dataplane::port::tap::device;
 
-use super::device::{DeviceError, Wanted, earlier, link, prepare};
-use super::tap::Opened;
+use super::device::{DeviceError, Wanted, connect, delete_links, earlier, prepare};
+use super::tap::{self, Opened};
 
 /// A device, and where it is now.
 struct Found {
@@ -35,19 +34,9 @@ pub(super) fn open(
         let queues = found.netns.run(|| device::open(&found.link.name, queues))??;
         return Ok(Opened { queues, adopted: true });
     }
-    let mut netlink = Netlink::open()?;
-    // Somebody else's device of that name is named.
-    earlier(&mut netlink, &Netns::current()?, wanted, "tun")?;
-    let queues = device::open(&wanted.name, queues)?;
-    let made = link(&mut netlink, &wanted.name)?;
-    netlink.set_alias(made.index, &wanted.alias)?;
-    prepare(&mut netlink, &made, wanted)?;
-    // Last: until then the device goes with its queues.
-    if let Some(queue) = queues.first() {
-        let vanished = |_| DeviceError::Vanished(wanted.name.clone());
-        device::set_persistent(queue.as_fd()).map_err(vanished)?;
-    }
-    Ok(Opened { queues, adopted: false })
+    // This reports a foreign device with that name.
+    earlier(&mut Netlink::open()?, &Netns::current()?, wanted, "tun")?;
+    tap::create(&wanted.name, wanted, queues, |netlink, made| prepare(netlink, made, wanted))
 }
 
 /// Removes devices from heddle's own namespace whose aliases begin with `prefix` and go on with no endpoint's name: an
@@ -57,15 +46,11 @@ pub(super) fn open(
 ///
 /// [`DeviceError`] when the kernel refuses.
 pub fn remove_forgotten(prefix: &str, is_known: impl Fn(&str) -> bool) -> Result<(), DeviceError> {
-    let mut netlink = Netlink::open()?;
-    for link in netlink.links()? {
+    Ok(delete_links(&mut Netlink::open()?, |link| {
         let name = link.alias.as_deref().and_then(|alias| alias.strip_prefix(prefix));
         let is_made = ["tun", "veth"].map(Some).contains(&link.kind.as_deref());
-        if is_made && name.is_some_and(|name| !is_known(name)) {
-            netlink.delete(link.index)?;
-        }
-    }
-    Ok(())
+        is_made && name.is_some_and(|name| !is_known(name))
+    })?)
 }
 
 /// Gives the device another MTU, wherever it is.
@@ -75,7 +60,7 @@ pub fn remove_forgotten(prefix: &str, is_known: impl Fn(&str) -> bool) -> Result
 /// [`DeviceError`] when the kernel refuses.
 pub(super) fn resize(taken_to: Option<&Path>, alias: &str, mtu: Mtu) -> Result<(), DeviceError> {
     let Some(Found { netns, link }) = find(taken_to, alias)? else { return Ok(()) };
-    netns.run(|| Ok(Netlink::open()?.set_mtu(link.index, u32::from(mtu.bytes()))?))?
+    Ok(connect(&netns)?.set_mtu(link.index, mtu.bytes().into())?)
 }
 
 /// Removes the device, wherever it is.
@@ -85,7 +70,7 @@ pub(super) fn resize(taken_to: Option<&Path>, alias: &str, mtu: Mtu) -> Result<(
 /// [`DeviceError`] when the kernel refuses.
 pub(super) fn clear(taken_to: Option<&Path>, alias: &str) -> Result<(), DeviceError> {
     let Some(Found { netns, link }) = find(taken_to, alias)? else { return Ok(()) };
-    netns.run(|| Ok(Netlink::open()?.delete(link.index)?))?
+    Ok(connect(&netns)?.delete(link.index)?)
 }
 
 /// The device's current namespace and name.
@@ -107,14 +92,10 @@ fn find(taken_to: Option<&Path>, alias: &str) -> Result<Option<Found>, DeviceErr
             Err(error) if error.is_gone() => continue,
             netns => netns?,
         };
-        if let Some(link) = netns.run(|| link_of(alias))?? {
+        let mut links = connect(&netns)?.links()?.into_iter();
+        if let Some(link) = links.find(|link| link.alias.as_deref() == Some(alias)) {
             return Ok(Some(Found { netns, link }));
         }
     }
     Ok(None)
-}
-
-fn link_of(alias: &str) -> Result<Option<Link>, DeviceError> {
-    let links = Netlink::open()?.links()?;
-    Ok(links.into_iter().find(|link| link.alias.as_deref() == Some(alias)))
 }

@@ -57,7 +57,7 @@ impl Port {
     /// it is tried again.
     pub(super) fn take_in_esp(&mut self, plane: &Plane) -> Result<(), WorkerError> {
         let (port, workers) = (self.id(), plane.workers());
-        let PortSpec::Underlay { tunnels, .. } = &self.wish else { return Ok(()) };
+        let PortSpec::Underlay { tunnels, .. } = &self.spec else { return Ok(()) };
         let Device::Driven { drive: IoBackend::Udp { esp, .. }, .. } = &mut self.device else {
             return Ok(());
         };
@@ -83,15 +83,11 @@ impl Port {
             }
         };
         *esp = Sockets::Open;
-        for (queue, (worker, counters)) in queues.zip(workers.iter().zip(&self.counters)) {
-            let extend = |clear| Box::new(udp::both([clear, queue])) as _;
-            match worker.extend(port, Arc::clone(counters), extend) {
-                Ok(()) => {}
-                Err(error @ WorkerError::Ended(_)) => return Err(error),
-                // Opened anew as soon as it can be.
-                Err(error) => return self.lose(plane, &error.to_string()),
-            }
-        }
-        Ok(())
+        let extended =
+            queues.zip(workers).zip(&self.counters).try_for_each(|((queue, worker), counters)| {
+                worker
+                    .extend(port, Arc::clone(counters), |clear| Box::new(udp::both([clear, queue])))
+            });
+        self.lose_on_error(plane, extended)
     }
 }

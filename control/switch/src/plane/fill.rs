@@ -2,7 +2,9 @@
 //! frames.
 
 use std::num::NonZeroU32;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 /// Most frames for one queue: 4 MiB.
 const MAX_FILL_DEPTH: usize = 1024;
@@ -14,22 +16,22 @@ const MIN_FILL_DEPTH: usize = 8;
 pub(super) struct Budget {
     frames: usize,
     workers: usize,
-    given: Arc<Mutex<Granted>>,
+    given: Arc<Granted>,
 }
 
-/// Totals of frames and queues that have been granted.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// Totals of frames and queues that have been granted. Only the control thread changes them.
+#[derive(Debug, Default)]
 struct Granted {
-    frames: usize,
-    queues: usize,
+    frames: AtomicUsize,
+    queues: AtomicUsize,
 }
 
 /// The frames of one device's queues. Dropping it gives them back.
 #[derive(Debug)]
 pub struct Grant {
     depth: u32,
-    what: Granted,
-    given: Arc<Mutex<Granted>>,
+    queues: usize,
+    given: Arc<Granted>,
 }
 
 impl Budget {
@@ -47,31 +49,22 @@ impl Budget {
     /// So few queues take a burst of some super-packets' segments each, also where memory is
     /// small, and hundreds still find something.
     pub(super) fn grant(&self, queues: NonZeroU32) -> Option<Grant> {
-        let queues = usize::try_from(queues.get()).ok()?;
-        let mut given = lock(&self.given);
-        let left = self.frames.saturating_sub(given.frames);
-        let others = given.queues.div_ceil(self.workers);
+        let count = queues.get() as usize;
+        let left = self.frames.saturating_sub(self.given.frames.load(Relaxed));
+        let others = self.given.queues.load(Relaxed).div_ceil(self.workers);
         let free = left.saturating_sub(self.frames / 4);
-        let depth = (free / self.workers / (2 * others + queues.div_ceil(self.workers) + 2))
+        let depth = (free / self.workers / (2 * others + count.div_ceil(self.workers) + 2))
             .clamp(MIN_FILL_DEPTH, MAX_FILL_DEPTH);
-        let what = Granted { frames: depth.checked_mul(queues)?, queues };
-        if what.frames > left {
-            return None;
-        }
-        Some(self.give(&mut given, u32::try_from(depth).ok()?, what))
+        (depth * count <= left).then_some(())?;
+        Some(self.note(queues.get(), u32::try_from(depth).ok()?))
     }
 
     /// Notes what so many queues have already.
     pub(super) fn note(&self, queues: u32, depth: u32) -> Grant {
-        let [queues, each] = [queues, depth].map(|n| usize::try_from(n).unwrap_or(usize::MAX));
-        let what = Granted { frames: queues.saturating_mul(each), queues };
-        self.give(&mut lock(&self.given), depth, what)
-    }
-
-    fn give(&self, given: &mut Granted, depth: u32, what: Granted) -> Grant {
-        given.frames += what.frames;
-        given.queues += what.queues;
-        Grant { depth, what, given: Arc::clone(&self.given) }
+        let queues = queues as usize;
+        self.given.frames.fetch_add(queues * depth as usize, Relaxed);
+        self.given.queues.fetch_add(queues, Relaxed);
+        Grant { depth, queues, given: Arc::clone(&self.given) }
     }
 }
 
@@ -84,15 +77,9 @@ impl Grant {
 
 impl Drop for Grant {
     fn drop(&mut self) {
-        let mut given = lock(&self.given);
-        given.frames -= self.what.frames;
-        given.queues -= self.what.queues;
+        self.given.frames.fetch_sub(self.queues * self.depth as usize, Relaxed);
+        self.given.queues.fetch_sub(self.queues, Relaxed);
     }
-}
-
-/// Whoever held it has left two numbers that belong together: nothing between them can panic.
-fn lock(given: &Mutex<Granted>) -> MutexGuard<'_, Granted> {
-    given.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -132,7 +119,7 @@ mod tests {
         let all: Vec<_> = std::iter::from_fn(|| grant(&budget, 1)).collect();
         assert!(grant(&budget, 1).is_none());
         drop(all);
-        assert_eq!(*lock(&budget.given), Granted::default());
+        assert_eq!((budget.given.frames.load(Relaxed), budget.given.queues.load(Relaxed)), (0, 0));
         assert_eq!(grant(&budget, 1).map(|grant| grant.depth()), Some(67));
     }
 
@@ -153,8 +140,8 @@ mod tests {
                 } else {
                     out.extend(grant(&budget, number));
                 }
-                let sum: usize = out.iter().map(|grant| grant.what.frames).sum();
-                prop_assert_eq!(sum, lock(&budget.given).frames);
+                let sum: usize = out.iter().map(|grant| grant.queues * grant.depth as usize).sum();
+                prop_assert_eq!(sum, budget.given.frames.load(Relaxed));
                 prop_assert!(sum <= frames);
                 prop_assert!(out.iter().all(|grant| (8..=1024).contains(&grant.depth())));
             }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use config::{FIRST_FOREIGN_SPI, Io, Transport};
 use dataplane::device::xdp::{self, PortRange, Rule, SpiPrefix};
@@ -21,8 +21,8 @@ const _: () = assert!(FIRST_FOREIGN_SPI == 1 << 31);
 pub(super) enum FrameMatch<'a> {
     /// All: the device is heddle's alone.
     All(Io),
-    /// Those of stations, on a device that the host uses as well.
-    Stations(Io, &'a MacSet),
+    /// Those for these MAC addresses, on a parent. `has_veths` says that it has endpoints whose flows can be offloaded.
+    Macs { io: Io, macs: &'a MacSet, has_veths: bool },
     /// Those of peers, on a device that the host uses as well.
     Tunnels(Transport, &'a Tunnels),
 }
@@ -61,6 +61,11 @@ pub(super) enum MissingAddress {
 }
 
 impl Tunnels {
+    /// Where VXLAN arrives.
+    pub(super) fn local(&self) -> SocketAddr {
+        SocketAddr::new(self.address, self.port)
+    }
+
     /// Whether the address is not, or not yet, one of the host's: the kernel says so where sockets are
     /// bound to it, also of one that it still looks for duplicates of.
     pub(super) fn missing(&self) -> Option<MissingAddress> {
@@ -77,7 +82,7 @@ impl FrameMatch<'_> {
     /// Whether sockets of the network stack were asked for.
     pub(super) fn excludes_xdp(&self) -> bool {
         match self {
-            Self::All(io) | Self::Stations(io, _) => *io == Io::AfPacket,
+            Self::All(io) | Self::Macs { io, .. } => *io == Io::AfPacket,
             Self::Tunnels(io, _) => *io == Transport::Udp,
         }
     }
@@ -85,7 +90,7 @@ impl FrameMatch<'_> {
     /// Whether AF_XDP was asked for.
     pub(super) fn requires_xdp(&self) -> bool {
         match self {
-            Self::All(io) | Self::Stations(io, _) => *io == Io::AfXdp,
+            Self::All(io) | Self::Macs { io, .. } => *io == Io::AfXdp,
             Self::Tunnels(io, _) => *io == Transport::AfXdp,
         }
     }
@@ -94,7 +99,7 @@ impl FrameMatch<'_> {
     pub(super) fn advice(&self) -> Option<&'static str> {
         self.requires_xdp().then_some(match self {
             Self::All(_) => "set io = \"auto\" for this port",
-            Self::Stations(..) => "set io = \"auto\" in every network of this parent",
+            Self::Macs { .. } => "set io = \"auto\" in every network of this parent",
             Self::Tunnels(..) => {
                 "set io = \"auto\" in [underlay], and remove every `udp_encap` key"
             }
@@ -119,9 +124,9 @@ impl FrameMatch<'_> {
     pub(super) fn rules(&self, name: &str) -> Result<Option<Vec<Rule>>, IoBackendError> {
         match *self {
             Self::All(_) => Ok(None),
-            Self::Stations(_, None) => Err(IoBackendError::AnyStation(name.to_owned())),
-            Self::Stations(_, Some(stations)) => {
-                Ok(Some(stations.iter().copied().map(Rule::Station).collect()))
+            Self::Macs { macs: None, .. } => Err(IoBackendError::AnyStation(name.to_owned())),
+            Self::Macs { macs: Some(macs), .. } => {
+                Ok(Some(macs.iter().copied().map(Rule::Station).collect()))
             }
             Self::Tunnels(
                 _,
@@ -168,13 +173,16 @@ mod tests {
              [encryption]\nudp_encap = \"never\"\n[underlay]\ndevice = \"eth0\"\n",
             bridge.replace("bridge", "overlay")
         );
-        for (claim, text) in [
+        for (frame_match, text) in [
             (FrameMatch::All(Io::AfXdp), format!("{bridge}{port}")),
-            (FrameMatch::Stations(Io::AfXdp, &None), format!("{bridge}parent = \"eth0\"\n")),
+            (
+                FrameMatch::Macs { io: Io::AfXdp, macs: &None, has_veths: false },
+                format!("{bridge}parent = \"eth0\"\n"),
+            ),
             (FrameMatch::Tunnels(Transport::AfXdp, &tunnels), underlay),
         ] {
             Config::parse(&format!("{text}io = \"af_xdp\"\n"), "test").unwrap();
-            let advice = claim.advice().unwrap();
+            let advice = frame_match.advice().unwrap();
             let setting = advice.split(' ').skip(1).take(3).collect::<Vec<_>>().join(" ");
             let is_removed =
                 |line: &str| advice.split('`').nth(1).is_some_and(|key| line.starts_with(key));

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use base::descriptors::{FdIndex, FdList};
@@ -21,6 +21,8 @@ use super::packets::{self, PacketMemory};
 use super::port::{Device, Port};
 use super::reserved::Reservation;
 use super::{Plane, Ports};
+
+pub(super) const NOT_RECEIVED: &str = "its memory descriptor was not received";
 
 /// The state that a data plane hands over at a hot restart.
 #[derive(Debug, Serialize, Deserialize)]
@@ -82,8 +84,7 @@ impl PlaneHandoff {
     /// Packet memory, if there is any that this heddle can go on with. Otherwise what the kernel has of it can't be had
     /// either.
     pub(super) fn packets(&mut self, files: &mut FdList, wanted: Geometry) -> Option<PacketMemory> {
-        let left =
-            self.packets.take().ok_or_else(|| "the old process did not hand it over".to_owned());
+        let left = self.packets.take().ok_or("the old process did not hand it over".into());
         match left.and_then(|left| PacketMemory::take_over(&left, files, wanted)) {
             Ok(packets) => Some(packets),
             Err(error) => {
@@ -99,10 +100,11 @@ impl PlaneHandoff {
 
     /// The ports of a data plane that begins with this, still without any.
     pub(crate) fn ports(&mut self, files: &mut FdList) -> Ports {
-        let doors = std::mem::take(&mut self.doors).into_iter();
-        Ports::with_doors(
-            doors.filter_map(|(door, file)| Some((door, files.take(file)?))).collect(),
-        )
+        let (sockets, mut ports) = (self.doors.drain(..), Ports::default());
+        ports
+            .reserved
+            .inherit(sockets.filter_map(|(at, file)| Some((at, files.take(file)?))).collect());
+        ports
     }
 }
 
@@ -129,14 +131,11 @@ impl Plane {
         cores: &[Option<usize>],
         files: &mut FdList,
     ) -> Result<PlaneHandoff, PlaneHandoffError> {
-        let copy = |file: Option<BorrowedFd<'_>>| -> io::Result<OwnedFd> {
-            file.ok_or(io::ErrorKind::NotFound)?.try_clone_to_owned()
-        };
-        let learned = self.fdb.files();
-        let [addresses, counts] = [0, 1].map(|at| copy(learned.map(|files| files[at])));
-        let learned = [files.add(addresses?), files.add(counts?)];
-        let connections = files.add(copy(self.connections().file())?);
-        let flows = files.add(copy(self.flows().file())?);
+        let [addresses, counts] =
+            [0, 1].map(|at| add_copy(files, self.fdb.files().map(|both| both[at])));
+        let learned = [addresses?, counts?];
+        let connections = add_copy(files, self.connections().file())?;
+        let flows = add_copy(files, self.flows().file())?;
         let mut queues: BTreeMap<PortId, Vec<Queue<FdIndex>>> = BTreeMap::new();
         for worker in &self.workers {
             for bequest in worker.ask(|worker| worker.engine().bequests())?? {
@@ -148,6 +147,7 @@ impl Plane {
         let given = ports.iter().filter_map(|(id, port)| {
             Some((id.0, PortHandoff::of(port, queues.remove(id).unwrap_or_default())?))
         });
+        let sockets = ports.reserved.copies().collect::<io::Result<Vec<_>>>()?;
         Ok(PlaneHandoff {
             origin: self.conntrack.origin(),
             cores: cores.to_vec(),
@@ -156,7 +156,7 @@ impl Plane {
             flows,
             ports: given.collect(),
             packets: Some(self.backstage.packets(files)?),
-            doors: ports.doors(files)?,
+            doors: sockets.into_iter().map(|(at, socket)| (at, files.add(socket))).collect(),
             refused: Vec::new(),
         })
     }
@@ -172,13 +172,18 @@ impl PortHandoff {
             }
             Device::Memory(_) | Device::Waiting { .. } => return None,
         };
-        let (place, wish) = (port.wish.place()?, format!("{:?}", port.wish));
+        let (place, wish) = (port.spec.place()?, format!("{:?}", port.spec));
         let (queues, xdp_queues) =
             if port.is_raw() { (Vec::new(), queues) } else { (queues, Vec::new()) };
         let refusals = port.driven().map(IoBackend::refusals).unwrap_or_default();
         let name = port.name().to_owned();
         Some(Self { name, place, wish, driven, link, is_sealed, queues, xdp_queues, refusals })
     }
+}
+
+/// Adds a copy of a descriptor to those that the new process gets.
+pub(super) fn add_copy(files: &mut FdList, file: Option<BorrowedFd<'_>>) -> io::Result<FdIndex> {
+    Ok(files.add(file.ok_or(io::ErrorKind::NotFound)?.try_clone_to_owned()?))
 }
 
 /// The time that all processes have in common.

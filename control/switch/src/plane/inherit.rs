@@ -2,18 +2,15 @@
 
 use std::os::fd::OwnedFd;
 
-use dataplane::device::netlink::Netlink;
-use dataplane::engine::Placement;
-use dataplane::port::tap::Tap;
 use dataplane::worker::WorkerError;
 
-use super::Plane;
-use super::device::DeviceError;
+use super::device::{DeviceError, connect};
 use super::handoff::Queue;
 use super::io_backend::{self, IoBackendError};
 use super::port::{Device, Port};
 use super::port_error::PortError;
 use super::takeover::{Inherited, InheritedState};
+use super::{Plane, tap};
 
 impl Port {
     /// Goes on with queues that were left; what was not is served when the heddle before has ended. Nothing of a device
@@ -23,40 +20,36 @@ impl Port {
         plane: &Plane,
         heritage: &InheritedState,
     ) -> Result<Device, PortError> {
-        heritage.give(self.id(), &self.wish, |inherited| match inherited.link() {
+        heritage.give(self.id(), &self.spec, |inherited| match inherited.given.link {
             None => self.inherit_tap(plane, inherited.queues),
-            Some(index) => self.inherit_sockets((plane, heritage), index, inherited),
+            Some(index) => self.inherit_sockets(plane, index, inherited),
         })
     }
 
     fn inherit_tap(&self, plane: &Plane, queues: Vec<Queue<OwnedFd>>) -> Result<Device, PortError> {
-        let netns = self.wish.netns().ok_or(PortError::Held)?;
+        let netns = self.spec.netns().ok_or(PortError::Held)?;
         let queues: Vec<OwnedFd> = queues.into_iter().flat_map(|queue| queue.files).collect();
         if queues.len() != plane.workers().len() {
             return Err(PortError::Held);
         }
-        let carrier = queues.first().ok_or(PortError::Held)?.try_clone()?;
-        let here = |queue| Placement::Here(Box::new(Tap::new(self.id(), queue)));
-        self.attach(plane, queues.into_iter().map(here).collect())?;
-        Ok(Device::Tap { netns, carrier, adopted: false })
+        self.serve_tap(plane, netns, tap::Opened { queues, adopted: false })
     }
 
     fn inherit_sockets(
         &self,
-        (plane, heritage): (&Plane, &InheritedState),
+        plane: &Plane,
         index: u32,
         inherited: Inherited,
     ) -> Result<Device, PortError> {
-        let claim = self.wish.claim().ok_or(PortError::Held)?;
-        let netns = self.wish.netns().ok_or(PortError::Held)?;
+        let frame_match = self.spec.frame_match().ok_or(PortError::Held)?;
+        let netns = self.spec.netns().ok_or(PortError::Held)?;
         let home = self.home(plane).map_err(IoBackendError::from)?;
-        let link = home.run(|| Netlink::open()?.link_at(index)).map_err(DeviceError::from)??;
+        let link = connect(&home)?.link_at(index).map_err(DeviceError::from)?;
         let link = link.ok_or(PortError::Held)?;
-        let task = self.task(plane, &home, &link, claim);
-        let opened = io_backend::take_over(&task, inherited)?.ok_or(PortError::Held)?;
-        self.attach(plane, opened.places)?;
-        heritage.has_taken(self.id());
-        Ok(Device::Driven { link, netns, drive: opened.drive, adopted: false })
+        let request = self.request(plane, &home, &link, frame_match);
+        let opened = io_backend::take_over(&request, inherited)?.ok_or(PortError::Held)?;
+        self.attach(plane, opened.placements)?;
+        Ok(Device::Driven { link, netns, drive: opened.backend, adopted: false })
     }
 
     /// The heddle before this one has ended: takes up what it had for itself, and has the device follow what is wished
@@ -91,12 +84,12 @@ impl Port {
         let home = self.home(plane)?;
         let Device::Driven { link, .. } = &self.device else { return Ok(()) };
         let link = link.clone();
-        // The claim is a part of the wish, and the drive one of the device.
-        let wish = self.wish.clone();
-        let Some(claim) = wish.claim() else { return Ok(()) };
-        let task = self.task(plane, &home, &link, claim);
+        // The request borrows the spec, while the backend changes.
+        let spec = self.spec.clone();
+        let Some(frame_match) = spec.frame_match() else { return Ok(()) };
+        let request = self.request(plane, &home, &link, frame_match);
         match &mut self.device {
-            Device::Driven { drive, .. } => drive.settle_in(&task),
+            Device::Driven { drive, .. } => drive.settle_in(&request),
             _ => Ok(()),
         }
     }

@@ -2,7 +2,6 @@
 //! sockets.
 
 mod bind;
-mod clear_vxlan;
 mod error;
 mod inherit;
 mod predict;
@@ -13,15 +12,15 @@ mod stack;
 mod state;
 mod xdp_backend;
 
-use std::net::{IpAddr, SocketAddr};
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::net::IpAddr;
+use std::os::fd::BorrowedFd;
 
 use dataplane::device::netlink::{Link, netdev};
 use dataplane::device::netns::Netns;
 use dataplane::engine::Placement;
 use dataplane::ids::PortId;
 use dataplane::port::af_packet::Queue;
-use dataplane::port::af_packet::socket::{self, Frames, Membership, Options, Socket};
+use dataplane::port::af_packet::socket::{self, Frames, Membership, Options};
 use dataplane::port::af_xdp::{self, AfXdp};
 use dataplane::port::{Port, udp};
 use dataplane::wire;
@@ -33,7 +32,7 @@ pub(super) use inherit::take_over;
 pub(super) use predict::predict;
 pub(super) use state::BackendReason;
 pub use state::IoBackend;
-pub(super) use xdp_backend::{check_xdp, open_xdp};
+pub(super) use xdp_backend::{open_xdp, receivers};
 
 use super::esp;
 use super::frame_match::{FrameMatch, Tunnels};
@@ -44,7 +43,7 @@ use super::private_netns::PortResources;
 #[derive(Clone, Copy)]
 pub(super) struct OpenRequest<'a> {
     /// What all devices share.
-    pub backstage: &'a PortResources,
+    pub resources: &'a PortResources,
     /// Where the device is.
     pub netns: &'a Netns,
     /// What it is.
@@ -54,17 +53,32 @@ pub(super) struct OpenRequest<'a> {
     /// Workers, each of which is to have a queue of it.
     pub workers: &'a [Handle<Switch>],
     /// What is heddle's there.
-    pub claim: FrameMatch<'a>,
+    pub frame_match: FrameMatch<'a>,
     /// Whether heddle has made the device.
     pub made: bool,
-    /// Whether it is a parent with endpoints whose flows can be offloaded.
-    pub has_veths: bool,
 }
 
 /// Its queues, by worker, and what drives them.
 pub(super) struct Opened {
-    pub places: Vec<Placement>,
-    pub drive: IoBackend,
+    pub placements: Vec<Placement>,
+    pub backend: IoBackend,
+}
+
+impl Opened {
+    /// Packet sockets or UDP sockets, one queue for each worker.
+    fn sockets(
+        request: &OpenRequest<'_>,
+        queues: Vec<Box<dyn Port>>,
+        has_esp: bool,
+        why: BackendReason,
+    ) -> Self {
+        let esp = if has_esp { esp::Sockets::Open } else { esp::Sockets::Unwanted };
+        let backend = match request.frame_match {
+            FrameMatch::Tunnels(..) => IoBackend::Udp { why, esp, refused: None },
+            FrameMatch::All(_) | FrameMatch::Macs { .. } => IoBackend::Packet(why),
+        };
+        Self { placements: queues.into_iter().map(Placement::Here).collect(), backend }
+    }
 }
 
 /// Opens a device's queues. Frames are taken from then on, and wait for their workers.
@@ -72,20 +86,23 @@ pub(super) struct Opened {
 /// # Errors
 ///
 /// [`IoBackendError`]; nothing stays open.
-pub(super) fn open(task: &OpenRequest<'_>) -> Result<Opened, IoBackendError> {
-    match choice(task)? {
+pub(super) fn open(request: &OpenRequest<'_>) -> Result<Opened, IoBackendError> {
+    let (ledger, device) = (request.resources.ledger(), request.link.index);
+    let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
+    let has_zero_copy = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
+    match choose(&request.frame_match, request.link, || Ok(request.netns.run(has_zero_copy)??))? {
         (BackendKind::Xdp, BackendReason::Hardware) => {
-            match open_xdp(task, BackendReason::Hardware) {
+            match open_xdp(request, BackendReason::Hardware) {
                 Err(error) if !error.is_transient() => {
-                    tracing::info!(device = task.link.name, %error, "using sockets instead of AF_XDP");
-                    xdp_backend::remove_earlier(task)?;
-                    open_sockets(task, BackendReason::NoXdp(error.to_string()))
+                    tracing::info!(device = request.link.name, %error, "using sockets instead of AF_XDP");
+                    xdp_backend::remove_earlier(request)?;
+                    open_sockets(request, BackendReason::NoXdp(error.to_string()))
                 }
                 opened => opened,
             }
         }
-        (BackendKind::Xdp, why) => open_xdp(task, why),
-        (BackendKind::Sockets, why) => open_sockets(task, why),
+        (BackendKind::Xdp, why) => open_xdp(request, why),
+        (BackendKind::Sockets, why) => open_sockets(request, why),
     }
 }
 
@@ -96,22 +113,15 @@ pub(super) fn open(task: &OpenRequest<'_>) -> Result<Opened, IoBackendError> {
 ///
 /// [`IoBackendError`]; nothing stays open.
 pub(super) fn reopen_sockets(
-    task: &OpenRequest<'_>,
+    request: &OpenRequest<'_>,
     detour: Option<&IoBackendError>,
 ) -> Result<Opened, IoBackendError> {
     let why = match detour {
         Some(detour) => BackendReason::NoXdp(detour.to_string()),
         // With zero-copy, AF_XDP would have been chosen without published ports.
-        None => choose(&task.claim, task.link, task.has_veths, || Ok(false))?.1,
+        None => choose(&request.frame_match, request.link, || Ok(false))?.1,
     };
-    open_sockets(task, why)
-}
-
-fn choice(task: &OpenRequest<'_>) -> Result<(BackendKind, BackendReason), IoBackendError> {
-    let (ledger, device) = (task.backstage.ledger(), task.link.index);
-    let probe = || AfXdp::probe_zero_copy(ledger, af_xdp::Queue { device, number: 0 });
-    let has_zero_copy = || netdev::zero_copy(device).map(|reported| reported.unwrap_or_else(probe));
-    choose(&task.claim, task.link, task.has_veths, || Ok(task.netns.run(has_zero_copy)??))
+    open_sockets(request, why)
 }
 
 /// The kinds of I/O backend.
@@ -129,75 +139,59 @@ enum BackendKind {
 /// Those of `has_zero_copy`, which is asked only of hardware. In copy mode AF_XDP has neither GRO nor GSO, and
 /// reaches about a tenth of the TCP throughput of sockets.
 fn choose(
-    claim: &FrameMatch<'_>,
+    frame_match: &FrameMatch<'_>,
     link: &Link,
-    has_veths: bool,
     has_zero_copy: impl FnOnce() -> Result<bool, IoBackendError>,
 ) -> Result<(BackendKind, BackendReason), IoBackendError> {
-    Ok(match (claim, link.kind.as_deref()) {
-        (claim, _) if claim.requires_xdp() => (BackendKind::Xdp, BackendReason::Asked),
-        (claim, _) if claim.excludes_xdp() => (BackendKind::Sockets, BackendReason::Asked),
+    Ok(match (frame_match, link.kind.as_deref()) {
+        (frame_match, _) if frame_match.requires_xdp() => (BackendKind::Xdp, BackendReason::Asked),
+        (frame_match, _) if frame_match.excludes_xdp() => {
+            (BackendKind::Sockets, BackendReason::Asked)
+        }
         (_, Some("veth")) => (BackendKind::Sockets, BackendReason::Veth),
         (_, Some(_)) => (BackendKind::Sockets, BackendReason::Virtual),
-        (FrameMatch::Stations(_, None), None) => (BackendKind::Sockets, BackendReason::Stations),
-        (_, None) if has_veths => (BackendKind::Sockets, BackendReason::Offload),
+        (FrameMatch::Macs { macs: None, .. }, None) => {
+            (BackendKind::Sockets, BackendReason::Stations)
+        }
+        (FrameMatch::Macs { has_veths: true, .. }, None) => {
+            (BackendKind::Sockets, BackendReason::Offload)
+        }
         (_, None) if !has_zero_copy()? => (BackendKind::Sockets, BackendReason::Copies),
         (_, None) => (BackendKind::Xdp, BackendReason::Hardware),
     })
 }
 
-fn open_sockets(task: &OpenRequest<'_>, why: BackendReason) -> Result<Opened, IoBackendError> {
-    match task.claim {
-        FrameMatch::All(_) => open_packet(task, Frames::All, why),
-        FrameMatch::Stations(..) => open_packet(task, Frames::ForOthers, why),
-        FrameMatch::Tunnels(_, tunnels) => open_udp(task, tunnels, why),
+/// UDP sockets are not bound to the device, since the kernel routes their packets. Those for ESP are
+/// retried later if they cannot be opened.
+fn open_sockets(request: &OpenRequest<'_>, why: BackendReason) -> Result<Opened, IoBackendError> {
+    let FrameMatch::Tunnels(_, tunnels) = request.frame_match else {
+        let queues = packet_queues(request, packet_frames(request), request.workers.len())?;
+        let queues = queues.into_iter().map(|queue| Box::new(queue) as _).collect();
+        return Ok(Opened::sockets(request, queues, false, why));
+    };
+    let open = |port| {
+        udp_queues(request.netns, request.workers.len(), request.port, tunnels.address, port)
+    };
+    let mut queues = vxlan_queues(request, tunnels)?;
+    if queues.is_empty() {
+        queues.extend(open(tunnels.port)?);
     }
+    let Some(Ok(esp)) = tunnels.sealed.then(|| open(wire::esp::UDP_PORT)) else {
+        return Ok(Opened::sockets(request, queues, false, why));
+    };
+    let both = queues.into_iter().zip(esp).map(|pair| Box::new(udp::both(pair.into())) as _);
+    Ok(Opened::sockets(request, both.collect(), true, why))
 }
 
-fn open_packet(
-    task: &OpenRequest<'_>,
-    frames: Frames,
-    why: BackendReason,
-) -> Result<Opened, IoBackendError> {
-    let sockets = packet_sockets(task, frames, task.workers.len())?;
-    let here = |socket| Placement::Here(Box::new(Queue::new(task.port, socket)) as _);
-    Ok(Opened { places: sockets.into_iter().map(here).collect(), drive: IoBackend::Packet(why) })
-}
-
-/// Sockets find their way by themselves: the device is there to be named, and watched. Those for ESP are tried again later if
-/// they can't be had.
-fn open_udp(
-    task: &OpenRequest<'_>,
+/// Opens the VXLAN device, and returns each worker's queue behind it. There is none if no flow can be offloaded.
+fn vxlan_queues(
+    request: &OpenRequest<'_>,
     tunnels: &Tunnels,
-    why: BackendReason,
-) -> Result<Opened, IoBackendError> {
-    let open = |port| udp_queues(task.netns, task.workers.len(), task.port, tunnels.address, port);
-    let local = SocketAddr::new(tunnels.address, tunnels.port);
-    let clear = match vxlan::open(task.backstage, local, task.workers.len()) {
-        Some(misses) => behind_device(task, local, misses)?,
-        None => open(tunnels.port)?.collect(),
-    };
-    let clear = clear.into_iter();
-    let sealed = if tunnels.sealed { open(wire::esp::UDP_PORT).ok() } else { None };
-    let (esp, places) = match sealed {
-        Some(sealed) => {
-            let both = clear.zip(sealed).map(|(clear, sealed)| udp::both([clear, sealed]));
-            (esp::Sockets::Open, both.map(|both| Placement::Here(Box::new(both))).collect())
-        }
-        None => (esp::Sockets::Unwanted, clear.map(Placement::Here).collect()),
-    };
-    Ok(Opened { places, drive: IoBackend::Udp { why, esp, refused: None } })
-}
-
-/// Opens the sending sockets for each queue of the TAP behind the VXLAN device.
-fn behind_device(
-    task: &OpenRequest<'_>,
-    local: SocketAddr,
-    misses: Vec<OwnedFd>,
 ) -> Result<Vec<Box<dyn Port>>, IoBackendError> {
-    let options = udp::socket::Options::on(local.ip(), local.port());
-    let open = |queue| Ok(udp::port(task.port, udp::socket::with_senders(&options, queue)?));
-    misses.into_iter().map(open).collect()
+    let misses = vxlan::open(request.resources, tunnels.local(), request.workers.len());
+    let options = udp::socket::Options::on(tunnels.address, tunnels.port);
+    let open = |queue| Ok(udp::port(request.port, udp::socket::with_senders(&options, queue)?));
+    misses.into_iter().flatten().map(open).collect()
 }
 
 /// Opens sockets on a UDP port of an address, by worker.
@@ -217,26 +211,33 @@ pub(super) fn udp_queues(
     Ok(sockets.into_iter().map(move |sockets| Box::new(udp::Queue::new(id, sockets)) as _))
 }
 
-fn packet_sockets(
-    task: &OpenRequest<'_>,
+fn packet_queues(
+    request: &OpenRequest<'_>,
     frames: Frames,
     sockets: usize,
-) -> Result<Vec<Socket>, IoBackendError> {
+) -> Result<Vec<Queue>, IoBackendError> {
     // A veth lets everything in by itself.
-    let is_needed = frames != Frames::Nothing && task.link.kind.as_deref() != Some("veth");
+    let is_needed = frames != Frames::Nothing && request.link.kind.as_deref() != Some("veth");
     let membership = if is_needed { Membership::Promiscuous } else { Membership::None };
     let options = Options { sockets, frames, membership, ..Options::default() };
     let receives = matches!(frames, Frames::All | Frames::ForOthers);
-    let filter = receives.then(|| offload_filter(task)).flatten();
-    Ok(task.netns.run(|| socket::open_filtered(task.link.index, &options, filter))??)
+    let filter = receives.then(|| offload_filter(request)).flatten();
+    let sockets =
+        request.netns.run(|| socket::open_filtered(request.link.index, &options, filter))??;
+    Ok(sockets.into_iter().map(|socket| Queue::new(request.port, socket)).collect())
+}
+
+/// What packet sockets receive without AF_XDP.
+fn packet_frames(request: &OpenRequest<'_>) -> Frames {
+    if matches!(request.frame_match, FrameMatch::All(_)) { Frames::All } else { Frames::ForOthers }
 }
 
 /// The socket filter that keeps offloaded packets from workers. Only a veth of heddle's loads the programs.
-fn offload_filter<'a>(task: &OpenRequest<'a>) -> Option<BorrowedFd<'a>> {
-    let programs = task.backstage.offload();
-    match task.claim {
-        FrameMatch::Stations(..) => programs.loaded()?.parent_filter().ok(),
-        _ => task.made.then(|| programs.load()?.socket_filter().ok())?,
+fn offload_filter<'a>(request: &OpenRequest<'a>) -> Option<BorrowedFd<'a>> {
+    let programs = request.resources.offload();
+    match request.frame_match {
+        FrameMatch::Macs { .. } => programs.loaded()?.parent_filter().ok(),
+        _ => request.made.then(|| programs.load()?.socket_filter().ok())?,
     }
 }
 
@@ -267,14 +268,14 @@ mod tests {
             (None, Some(&some), true, true, (Sockets, BackendReason::Offload)),
             (None, Some(&any), false, true, (Sockets, BackendReason::Stations)),
         ] {
-            let claim = |io| match shared {
-                Some(stations) => FrameMatch::Stations(io, stations),
+            let frame_match = |io| match shared {
+                Some(macs) => FrameMatch::Macs { io, macs, has_veths },
                 None => FrameMatch::All(io),
             };
-            let choose = |claim| choose(&claim, &link(kind), has_veths, || Ok(zero_copy)).unwrap();
-            assert_eq!(choose(claim(Io::Auto)), chosen);
+            let choose = |frame_match| choose(&frame_match, &link(kind), || Ok(zero_copy)).unwrap();
+            assert_eq!(choose(frame_match(Io::Auto)), chosen);
             for (io, asked) in [(Io::AfXdp, Xdp), (Io::AfPacket, Sockets)] {
-                assert_eq!(choose(claim(io)), (asked, BackendReason::Asked));
+                assert_eq!(choose(frame_match(io)), (asked, BackendReason::Asked));
             }
         }
     }
@@ -300,8 +301,8 @@ mod tests {
             (Some("veth"), false, Transport::AfXdp, (BackendKind::Xdp, BackendReason::Asked)),
             (None, true, Transport::Udp, (BackendKind::Sockets, BackendReason::Asked)),
         ] {
-            let claim = FrameMatch::Tunnels(io, &tunnels);
-            assert_eq!(choose(&claim, &link(kind), false, || Ok(zero_copy)).unwrap(), chosen);
+            let frame_match = FrameMatch::Tunnels(io, &tunnels);
+            assert_eq!(choose(&frame_match, &link(kind), || Ok(zero_copy)).unwrap(), chosen);
         }
     }
 }

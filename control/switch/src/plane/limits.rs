@@ -47,20 +47,14 @@ impl Port {
         if matches!(self.device, Device::Waiting { .. }) {
             return Ok(());
         }
-        for (worker, counters) in plane.workers().iter().zip(&self.counters) {
-            let (limits, origin) = (Arc::clone(&limits), plane.origin);
-            let extended = self.timer(worker.id()).and_then(|timer| {
+        let extended =
+            plane.workers().iter().zip(&self.counters).try_for_each(|(worker, counters)| {
+                let (limits, timer, origin) =
+                    (Arc::clone(&limits), self.timer(worker.id())?, plane.origin);
                 let limit = move |queue| Box::new(Limited::new(queue, limits, timer, origin)) as _;
                 worker.extend(self.id(), Arc::clone(counters), limit)
             });
-            match extended {
-                Ok(()) => {}
-                Err(error @ WorkerError::Ended(_)) => return Err(error),
-                // Opened anew as soon as it can be.
-                Err(error) => return self.lose(plane, &error.to_string()),
-            }
-        }
-        Ok(())
+        self.lose_on_error(plane, extended)
     }
 
     /// A worker's place with the limits of the port.

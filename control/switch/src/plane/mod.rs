@@ -3,8 +3,8 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `ports`, `port`, `port_open`, `port_error`, `port_spec`, `derive_spec` | the ports, and the desired state of each |
-//! | `tap`, `veth`, `engine_device`, `private_netns` | container devices, and heddle's own namespace |
+//! | `ports`, `port`, `port_open`, `port_close`, `port_error`, `port_spec`, `derive_spec` | the ports, and the desired state of each |
+//! | `tap`, `veth`, `engine_device`, `carrier`, `private_netns` | container devices, and heddle's own namespace |
 //! | `reconcile` | devices that disappear, are renamed, or change their queues or MTU |
 //! | `io_backend`, `offloads`, `fill` | sockets or AF_XDP: XDP attach, queue binding, fill-ring budget |
 //! | `conntrack_tables`, `connections` | conntrack's memory and pins; resets of ended connections |
@@ -17,6 +17,7 @@
 //! worker: the kernel waits 7 to 19 ms for a grace period with each, which would stall other ports.
 
 mod bindings;
+mod carrier;
 mod change;
 mod connections;
 mod conntrack_tables;
@@ -40,6 +41,7 @@ mod offloads;
 mod packets;
 mod pause;
 mod port;
+mod port_close;
 mod port_error;
 mod port_open;
 mod port_spec;
@@ -108,7 +110,7 @@ use protocols::host_stack::{Host, Wiring};
 
 use conntrack_tables::ConntrackTables;
 use packets::PacketMemory;
-use takeover::{InheritedState, Start};
+use takeover::InheritedState;
 
 /// How large the data plane is.
 #[derive(Debug, Clone)]
@@ -224,7 +226,7 @@ impl Plane {
     ) -> Result<Self, PlaneError> {
         let count = settings.cores.len();
         let owners = u16::try_from(count + 1).unwrap_or(u16::MAX);
-        let fdb = learned_table(settings.memory / FDB_PART, seed)?;
+        let mut fdb = learned_table(settings.memory / FDB_PART, seed)?;
         let geometry = geometry(settings.memory, owners);
         let left = legacy.as_mut().and_then(|(legacy, files)| legacy.packets(files, geometry));
         let PacketMemory { mut pools, ledger, umem } =
@@ -242,12 +244,12 @@ impl Plane {
         let mut wiring = Wiring::new().map_err(PlaneError::Host)?;
         let (neighbours, from_host) = neighbours(&seats, &mut wiring);
         let empty = conntrack_tables(settings.memory, seed[0])?;
-        let conntrack = ConntrackTables::new(empty, &settings.netns, instance, monotonic());
-        let start = Start { fdb, conntrack, heritage: None };
-        let Start { fdb, conntrack, heritage } = match legacy {
-            Some((legacy, files)) => start.take_over(legacy, files),
-            None => start.after_stop(),
-        };
+        let mut conntrack = ConntrackTables::new(empty, &settings.netns, instance, monotonic());
+        let heritage = legacy
+            .map(|(legacy, files)| InheritedState::new(legacy, files, &mut fdb, &mut conntrack));
+        if heritage.is_none() {
+            conntrack.open_pinned();
+        }
         let started = Instant::now();
         let origin =
             started.checked_sub(monotonic().saturating_sub(conntrack.origin())).unwrap_or(started);
@@ -386,7 +388,7 @@ impl Plane {
     /// [`PlaneError::Stuck`] when a worker does not come round.
     pub fn publish(&mut self, tables: Tables) -> Result<(), PlaneError> {
         self.prepare_conntrack(&tables)?;
-        self.replay_flows();
+        self.with_sweeper(pipelines::offload::Sweeper::replay);
         self.close_services(&tables);
         let previous = self.tables.current();
         let generation = self.tables.publish(Arc::new(tables));

@@ -6,7 +6,6 @@ mod transit;
 pub(super) mod vxlan;
 
 use std::cell::{Ref, RefCell};
-use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
@@ -21,6 +20,7 @@ use dataplane::worker::WorkerError;
 use model::Model;
 use pipelines::context::state::WorkerState;
 use pipelines::offload::{self, Devices, Installer, Prober, Sweeper};
+use pipelines::tables::Tables;
 
 use super::frame_match::FrameMatch;
 use super::io_backend::BackendReason;
@@ -134,9 +134,6 @@ impl Plane {
             Some(offload) => offload,
             None => self.start_offload(&programs)?,
         };
-        if is_first {
-            card::remove_underlay_programs(self.backstage.offload());
-        }
         offload.has_transit.take_if(|is_ready| *is_ready && has_link_events);
         let devices = self.attach_programs(&programs, ports, &mut offload.has_transit);
         let is_same = offload.sweeper.get_mut().devices().rows() == devices;
@@ -154,18 +151,16 @@ impl Plane {
         } else if is_first {
             vxlan::remove(&self.backstage);
         }
-        self.offload = Some(offload);
+        let sweeper = self.offload.insert(offload).sweeper.get_mut();
         if is_same && !is_first {
             return Ok(());
         }
         let devices = Arc::new(
             Devices::new(devices).with_checksum_validation(programs.validates_checksums()),
         );
-        if let Some(mut sweeper) = self.offload.as_ref().map(|own| own.sweeper.borrow_mut()) {
-            sweeper.set_devices(Arc::clone(&devices));
-            if is_first {
-                sweeper.restore_connections(&self.tables(), self.now());
-            }
+        sweeper.set_devices(Arc::clone(&devices));
+        if is_first {
+            self.with_sweeper(Sweeper::restore_connections);
         }
         for worker in &self.workers {
             let devices = Arc::clone(&devices);
@@ -193,23 +188,17 @@ impl Plane {
         self.offload.as_ref().map(|offload| offload.sweeper.borrow())
     }
 
-    /// Shows conntrack what the flows have forwarded under the tables in force.
-    pub(super) fn replay_flows(&self) {
-        if let Some(Offload { sweeper, .. }) = &self.offload {
-            sweeper.borrow_mut().replay(&self.tables(), self.now());
-        }
-    }
-
-    pub(super) fn share_conntrack_with_sweeper(&self) {
-        if let Some(Offload { sweeper, .. }) = &self.offload {
-            sweeper.borrow_mut().set_conntrack(self.conntrack.current());
-        }
-    }
-
     /// Revokes the flows that the tables in force decide differently.
     pub(super) fn revalidate_flows(&self) {
+        self.with_sweeper(|sweeper, tables, now| {
+            sweeper.revalidate(tables, now, monotonic().into())
+        });
+    }
+
+    /// Calls the sweeper, if there is one, with the tables in force and the workers' time.
+    pub(super) fn with_sweeper(&self, work: impl FnOnce(&mut Sweeper, &Tables, Nanos)) {
         if let Some(Offload { sweeper, .. }) = &self.offload {
-            sweeper.borrow_mut().revalidate(&self.tables(), self.now(), Nanos::from(monotonic()));
+            work(&mut sweeper.borrow_mut(), &self.tables(), self.now());
         }
     }
 
@@ -282,7 +271,7 @@ impl Plane {
 impl Port {
     /// The program that the port's device can have.
     fn hook(&self) -> Option<Hook> {
-        match (&self.device, &self.wish) {
+        match (&self.device, &self.spec) {
             (
                 Device::Driven { drive: IoBackend::Packet(_), .. },
                 PortSpec::Veth(..) | PortSpec::Handover(..),
@@ -302,16 +291,18 @@ impl Port {
 
     /// Whether it is an underlay on UDP sockets, or on AF_XDP that `auto` has chosen for its tunnels alone.
     fn can_have_vxlan_device(&self) -> bool {
-        let Some(claim @ FrameMatch::Tunnels(..)) = self.wish.claim() else { return false };
+        let Some(frame_match @ FrameMatch::Tunnels(..)) = self.spec.frame_match() else {
+            return false;
+        };
         self.driven().is_some_and(|drive| {
             drive.has_kernel_vxlan()
-                || *drive.why() == BackendReason::Hardware && !claim.sends_for_clients()
+                || *drive.why() == BackendReason::Hardware && !frame_match.sends_for_clients()
         })
     }
 
     /// Whether it is an underlay whose VXLAN device has been deleted.
     pub(super) fn has_lost_vxlan_device(&self, plane: &Plane) -> bool {
-        let PortSpec::Underlay { tunnels, .. } = &self.wish else { return false };
+        let PortSpec::Underlay { tunnels, .. } = &self.spec else { return false };
         matches!(self.offload.attached, Some((_, Some(_))))
             && !vxlan::has_vxlan_device(plane.backstage.offload().owner(), tunnels.port)
     }
@@ -334,9 +325,8 @@ impl Port {
         programs: &Programs,
         hook: Hook,
     ) -> Result<Option<DeviceId>, AttachError> {
-        if let PortSpec::Underlay { tunnels, .. } = &self.wish {
-            let local = SocketAddr::new(tunnels.address, tunnels.port);
-            return vxlan::attach(&plane.backstage, programs, local);
+        if let PortSpec::Underlay { tunnels, .. } = &self.spec {
+            return vxlan::attach(&plane.backstage, programs, tunnels.local());
         }
         match &self.device {
             Device::Driven { link, .. } if hook == Hook::Parent => {

@@ -2,16 +2,17 @@
 
 use std::cell::{Cell, OnceCell};
 use std::hash::{BuildHasher, RandomState};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use base::hash::fnv1a;
 use config::Offload;
 use dataplane::device::netlink::Netlink;
-use dataplane::device::xdp::{MOUNT_POINT, OURS, Pins};
+use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::flows::Programs;
 
 use super::offload::card;
+use super::private_netns::pin_directory;
 
 /// The programs, or why there are none.
 #[derive(Debug)]
@@ -49,7 +50,7 @@ impl OffloadPrograms {
 
     /// Takes over the flows that an earlier process has left, or ends them if offload is off.
     pub(super) fn adopt(&self) {
-        if Programs::are_pinned(&self.pins()) && self.load().is_none() {
+        if Programs::are_pinned(&pin_directory(&self.owner)) && self.load().is_none() {
             self.discard();
         }
     }
@@ -91,7 +92,7 @@ impl OffloadPrograms {
 
     /// The directory that has a record for each of the host's devices with a program.
     pub(super) fn cards(&self) -> PathBuf {
-        Programs::directory(&self.pins()).join("cards")
+        Programs::directory(&pin_directory(&self.owner)).join("cards")
     }
 
     /// Ends all flows, restores the host's devices, and removes the pins and the transit veth.
@@ -102,15 +103,11 @@ impl OffloadPrograms {
             netlink.link(&self.transit_name())?.map_or(Ok(()), |link| netlink.delete(link.index))
         };
         if let Err(error) =
-            Programs::discard(&self.pins()).and(remove_transit().map_err(Into::into))
+            Programs::discard(&pin_directory(&self.owner)).and(remove_transit().map_err(Into::into))
         {
             tracing::warn!(%error, "cannot remove the offloaded flows");
         }
         // It stays if it has other pins.
-        let _ = std::fs::remove_dir(self.pins());
-    }
-
-    fn pins(&self) -> PathBuf {
-        Path::new(MOUNT_POINT).join(OURS).join(&self.owner)
+        let _ = std::fs::remove_dir(pin_directory(&self.owner));
     }
 }

@@ -1,16 +1,17 @@
 //! Packet memory: allocated at startup, or taken over at a hot restart together with its UMEM
 //! registration and the frames that the kernel holds.
 
+use std::error::Error;
 use std::io;
-use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 use base::descriptors::{FdIndex, FdList};
 use dataplane::memory::{Arena, ArenaError, Geometry, Ledger, Pool};
-use dataplane::port::af_xdp::{Layout, Umem};
+use dataplane::port::af_xdp::Umem;
 use serde::{Deserialize, Serialize};
 
 use super::PlaneError;
+use super::handoff::{NOT_RECEIVED, add_copy};
 use super::private_netns::PortResources;
 
 /// Packet memory, before its pools are given to the workers.
@@ -55,25 +56,19 @@ impl PacketMemory {
         left: &MemoryHandoff,
         files: &mut FdList,
         wanted: Geometry,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, Box<dyn Error>> {
         let MemoryHandoff { geometry, arena, ledger, umem } = *left;
         if geometry != wanted {
-            return Err(format!("the old process has {geometry:?}, this one needs {wanted:?}"));
+            return Err(
+                format!("the old process has {geometry:?}, this one needs {wanted:?}").into()
+            );
         }
-        let mut take = |file| {
-            files.take(file).ok_or_else(|| "its memory descriptor was not received".to_owned())
-        };
-        let pools = Arena::take_over(take(arena)?, geometry).map_err(|error| error.to_string())?;
-        let arena = pools.first().map(|pool| Arc::clone(pool.arena()));
-        let arena = arena.ok_or("the arena has no pools")?;
-        let ledger = Ledger::take_over(arena, take(ledger)?).map_err(|error| error.to_string())?;
-        let ledger = Arc::new(ledger);
+        let mut take = |file| files.take(file).ok_or(NOT_RECEIVED);
+        let pools = Arena::take_over(take(arena)?, geometry)?;
+        let arena = Arc::clone(pools.first().ok_or("the arena has no pools")?.arena());
+        let ledger = Arc::new(Ledger::take_over(arena, take(ledger)?)?);
         let umem = umem.map(|(anchor, layout)| {
-            Ok::<_, String>(Umem::take_over(
-                take(anchor)?,
-                Arc::clone(&ledger),
-                Layout::from(layout),
-            ))
+            take(anchor).map(|anchor| Umem::take_over(anchor, Arc::clone(&ledger), layout.into()))
         });
         Ok(Self { pools, umem: umem.transpose()?, ledger })
     }
@@ -86,18 +81,13 @@ impl PortResources {
     ///
     /// The system's, when it has no descriptor left.
     pub(super) fn packets(&self, files: &mut FdList) -> io::Result<MemoryHandoff> {
-        let mut copy = |file: Option<BorrowedFd<'_>>| -> io::Result<FdIndex> {
-            Ok(files.add(file.ok_or(io::ErrorKind::NotFound)?.try_clone_to_owned()?))
-        };
         let (ledger, umem) = (self.ledger(), self.registered());
-        let umem = umem.map(|umem| -> io::Result<_> {
-            Ok((copy(Some(umem.anchor()))?, umem.layout().into()))
-        });
+        let anchor = umem.map(|umem| add_copy(files, Some(umem.anchor()))).transpose()?;
         Ok(MemoryHandoff {
             geometry: ledger.arena().geometry(),
-            arena: copy(Some(ledger.arena().memfd()))?,
-            ledger: copy(ledger.file())?,
-            umem: umem.transpose()?,
+            arena: add_copy(files, Some(ledger.arena().memfd()))?,
+            ledger: add_copy(files, ledger.file())?,
+            umem: anchor.zip(umem.map(|umem| umem.layout().into())),
         })
     }
 }

@@ -1,31 +1,24 @@
-//! One port (endpoint, uplink or underlay): its state, and how its queues are attached to the workers
-//! and released.
+//! One port (endpoint, uplink or underlay): its state.
 
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Instant;
 
-use dataplane::device::netlink::{Link, Netlink};
-use dataplane::device::netns::{self, Identity, Netns};
+use dataplane::device::netlink::Link;
+use dataplane::device::netns::Identity;
 use dataplane::device::xdp::InheritedPins;
-use dataplane::engine::Placement;
 use dataplane::ids::PortId;
 use dataplane::port::limited::Limits;
 use dataplane::port::memory::FarEnd;
-use dataplane::port::tap::device as tap_device;
-use dataplane::worker::WorkerError;
 use model::{Endpoint, Underlay, Uplink};
 
-use super::device::{self, DeviceError};
 use super::io_backend::IoBackend;
 use super::mirror::MirrorTarget;
 use super::mtu_mismatch::MtuMismatch;
-use super::offload::{PortOffload, vxlan};
-use super::port_error::PortError;
+use super::offload::PortOffload;
 use super::port_spec::PortSpec;
 use super::xdp_stats::XskStats;
-use super::{CountersByWorker, Plane, engine_device, limits};
+use super::{CountersByWorker, Plane, limits};
 
 /// One port.
 pub struct Port {
@@ -38,8 +31,8 @@ pub struct Port {
     /// What its device is too small for.
     pub narrow: Option<MtuMismatch>,
     /// How often it was served.
-    times_served: u32,
-    pub(super) wish: PortSpec,
+    pub(super) times_served: u32,
+    pub(super) spec: PortSpec,
     /// What its queues keep to, once there was something.
     pub(super) limits: Option<Arc<Limits>>,
     /// Where copies of its packets go.
@@ -130,7 +123,7 @@ impl Device {
 
 impl Port {
     /// A port that is not served yet.
-    pub(super) fn new(plane: &Plane, owner: Owner, wish: PortSpec) -> Self {
+    pub(super) fn new(plane: &Plane, owner: Owner, spec: PortSpec) -> Self {
         Self {
             limits: limits::of(&owner),
             aim: None,
@@ -139,7 +132,7 @@ impl Port {
             device: Device::waiting("not tried yet".to_owned(), None),
             narrow: None,
             times_served: 0,
-            wish,
+            spec,
             closed: None,
             detour: None,
             offload: PortOffload::default(),
@@ -167,174 +160,4 @@ impl Port {
     pub(super) fn id(&self) -> PortId {
         self.owner.id()
     }
-
-    /// Opens the device and attaches its queues; what can't be had is noted.
-    pub(super) fn serve(&mut self, plane: &Plane) -> Result<(), WorkerError> {
-        // Whoever goes on with it has to hold it.
-        let left = match &mut self.device {
-            Device::Waiting { left, .. } => left.take(),
-            _ => None,
-        };
-        let was_left = left.map(drop).is_some();
-        let served = match plane.heritage() {
-            Some(heritage) if self.wish != PortSpec::Memory => self.inherit(plane, heritage),
-            _ => self.open(plane),
-        };
-        self.device = match served {
-            Ok(device) => {
-                self.times_served += 1;
-                device
-            }
-            Err(PortError::Worker(error @ WorkerError::Ended(_))) => return Err(error),
-            Err(error) => {
-                // Some workers may have theirs already.
-                self.retire(plane)?;
-                error.wait(self.wish.netns())
-            }
-        };
-        if was_left {
-            self.end_unheld(plane);
-        }
-        self.take_in_published(plane)?;
-        self.take_in_esp(plane)?;
-        self.measure();
-        Ok(())
-    }
-
-    /// Removes what was left on a device that is another's now, or is served without a program.
-    fn end_unheld(&self, plane: &Plane) {
-        let swept = plane.backstage().pins().map(|pins| pins.sweep());
-        if let Ok(Err(error)) = swept {
-            tracing::warn!(
-                port = self.name(),
-                %error,
-                "cannot remove the XDP program from the device"
-            );
-        }
-    }
-
-    fn end(&self, left: InheritedPins) {
-        if let Err(error) = left.remove() {
-            tracing::warn!(
-                port = self.name(),
-                %error,
-                "cannot remove the XDP program from the device"
-            );
-        }
-    }
-
-    /// Gives each worker its place. Queues that none gets are closed.
-    pub(super) fn attach(&self, plane: &Plane, places: Vec<Placement>) -> Result<(), WorkerError> {
-        let mut places = places.into_iter().zip(plane.workers()).zip(&self.counters);
-        let attached = places.by_ref().try_for_each(|((place, worker), counters)| {
-            let place = self.limit(plane, worker, place)?;
-            worker.attach(self.id(), place, Arc::clone(counters))
-        });
-        for ((place, worker), _) in places {
-            if let Placement::Here(queue) = place {
-                worker.close(queue);
-            }
-        }
-        attached?;
-        if self.aim.is_some() { self.reflect(plane) } else { Ok(()) }
-    }
-
-    /// Tells the container that its device is served. One that is gone meanwhile is noticed by
-    /// [`Port::look_after`].
-    pub(super) fn raise(&self, plane: &Plane) {
-        match (&self.device, &self.wish) {
-            (Device::Tap { carrier, .. }, _) => {
-                let _ = tap_device::set_carrier(carrier.as_fd(), true);
-            }
-            (Device::Driven { link, .. }, PortSpec::Veth(..)) => {
-                if let Ok(backstage) = plane.backstage().netns() {
-                    let _ = backstage.run(|| Netlink::open()?.set_up(link.index));
-                }
-            }
-            _ => {}
-        }
-    }
-
-    /// Waits until the container's device sends packets.
-    pub(super) fn wait_until_running(&self) {
-        if self.served().is_some() {
-            self.in_container(device::wait_until_running);
-        }
-    }
-
-    /// Removes the neighbours that an adopted device could not resolve while it was not served.
-    pub(super) fn forget_neighbors(&self) {
-        if let Device::Tap { adopted: true, .. } | Device::Driven { adopted: true, .. } =
-            self.device
-        {
-            self.in_container(device::forget_neighbors);
-        }
-    }
-
-    pub(super) fn in_container(&self, work: impl FnOnce(&Netns, &str) -> Result<(), DeviceError>) {
-        let place = match &self.wish {
-            PortSpec::Tap(path, wanted) | PortSpec::Veth(path, wanted, _) => {
-                Some((path.clone(), wanted.name.clone()))
-            }
-            PortSpec::Handover(taken_to, wanted, _) => {
-                engine_device::locate(taken_to.as_deref(), &wanted.alias)
-            }
-            _ => None,
-        };
-        let Some((path, name)) = place else { return };
-        let done =
-            Netns::open(path).map_err(DeviceError::from).and_then(|netns| work(&netns, &name));
-        if let Err(error) = done {
-            tracing::warn!(
-                port = self.name(),
-                %error,
-                "cannot refresh the container's device; traffic may stall"
-            );
-        }
-    }
-
-    /// Takes the port off all workers.
-    pub(super) fn retire(&self, plane: &Plane) -> Result<(), WorkerError> {
-        plane.workers().iter().try_for_each(|worker| worker.detach(self.id()))
-    }
-
-    /// Lets the device go, whose queues are closed. It stays, but for what heddle put on it.
-    pub(super) fn release(&mut self, plane: &Plane, reason: &str) {
-        let device = std::mem::replace(&mut self.device, Device::waiting(reason.to_owned(), None));
-        let drive = match device {
-            Device::Driven { drive, .. } => drive,
-            Device::Waiting { left, .. } => {
-                return left.into_iter().for_each(|left| self.end(left));
-            }
-            Device::Tap { .. } | Device::Memory(_) => return,
-        };
-        self.stop(plane, drive);
-    }
-
-    /// Takes off the device what has driven it.
-    pub(super) fn stop(&mut self, plane: &Plane, drive: IoBackend) {
-        if drive.is_xdp() {
-            self.closed = Some(self.closed.unwrap_or_default().with(drive.meters()));
-        }
-        // The backend that has replaced it may use the same device.
-        if drive.has_kernel_vxlan() && !self.has_kernel_vxlan() {
-            vxlan::remove(plane.backstage());
-            self.offload.reset();
-        }
-        let stopped = match self.home(plane) {
-            Ok(netns) => drive.stop(&netns),
-            Err(_) => drive.abandon(),
-        };
-        if let Err(error) = stopped {
-            tracing::warn!(
-                port = self.name(),
-                %error,
-                "cannot remove the XDP program from the device"
-            );
-        }
-    }
-}
-
-pub(super) fn open_or_own(path: Option<&Path>) -> Result<Netns, netns::Error> {
-    path.map_or_else(Netns::current, Netns::open)
 }

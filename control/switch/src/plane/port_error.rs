@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-use dataplane::device::netlink;
-use dataplane::device::netns::Identity;
+use dataplane::device::netns::{self, Identity};
 use dataplane::device::xdp::InheritedPins;
 use dataplane::worker::WorkerError;
 use thiserror::Error;
@@ -20,6 +19,9 @@ pub(super) enum PortError {
     /// No device.
     #[error(transparent)]
     Device(#[from] DeviceError),
+    /// No namespace.
+    #[error(transparent)]
+    Netns(#[from] netns::Error),
     /// Nothing to drive it with.
     #[error(transparent)]
     Drive(#[from] IoBackendError),
@@ -62,12 +64,6 @@ impl PortError {
         let missing = matches!(self, Self::NoDevice { .. } | Self::Address(_));
         let left = if let Self::Undriven { left, .. } = self { left } else { None };
         Device::Waiting { reason, tried, netns, missing, left }
-    }
-}
-
-impl From<netlink::Error> for PortError {
-    fn from(error: netlink::Error) -> Self {
-        Self::Device(error.into())
     }
 }
 

@@ -110,11 +110,6 @@ impl PortSpec {
         }
     }
 
-    /// Whether it is a parent whose flows packet sockets would let the kernel forward.
-    pub(super) const fn has_veths(&self) -> bool {
-        matches!(self, Self::Parent { has_veths: true, .. })
-    }
-
     /// The name of a device that heddle has not made: what has it now is what is meant.
     pub(super) fn finds(&self) -> Option<&str> {
         match self {
@@ -161,12 +156,14 @@ impl PortSpec {
     }
 
     /// What is heddle's of its device, where that is driven by sockets.
-    pub(super) fn claim(&self) -> Option<FrameMatch<'_>> {
+    pub(super) fn frame_match(&self) -> Option<FrameMatch<'_>> {
         match self {
             Self::Veth(_, _, io) | Self::Handover(_, _, Some(io)) | Self::Existing { io, .. } => {
                 Some(FrameMatch::All(*io))
             }
-            Self::Parent { io, stations, .. } => Some(FrameMatch::Stations(*io, stations)),
+            Self::Parent { io, stations, has_veths, .. } => {
+                Some(FrameMatch::Macs { io: *io, macs: stations, has_veths: *has_veths })
+            }
             Self::Underlay { io, tunnels, .. } => Some(FrameMatch::Tunnels(*io, tunnels)),
             Self::Tap(..) | Self::Handover(_, _, None) | Self::Memory => None,
         }
@@ -197,22 +194,22 @@ mod tests {
 
     #[test]
     fn a_parent_is_opened_anew_only_when_it_must_be() {
-        let wish = |io, stations| {
+        let spec = |io, stations| {
             let (name, mtu) = ("eth1".to_owned(), Mtu::ETHERNET);
             PortSpec::Parent { name, io, stations, mtu, has_veths: false }
         };
         let some = |number| Some(BTreeSet::from([dataplane::ids::MacAddr::from_u64(number)]));
-        let before = wish(Io::Auto, some(1));
-        assert!(!before.is_driven_otherwise_than(&wish(Io::Auto, some(2))), "rules change");
-        assert!(before.is_driven_otherwise_than(&wish(Io::AfPacket, some(1))));
-        assert!(before.is_driven_otherwise_than(&wish(Io::Auto, None)), "a trunk came");
-        assert!(wish(Io::Auto, None).is_driven_otherwise_than(&before), "and went");
+        let before = spec(Io::Auto, some(1));
+        assert!(!before.is_driven_otherwise_than(&spec(Io::Auto, some(2))), "rules change");
+        assert!(before.is_driven_otherwise_than(&spec(Io::AfPacket, some(1))));
+        assert!(before.is_driven_otherwise_than(&spec(Io::Auto, None)), "a trunk came");
+        assert!(spec(Io::Auto, None).is_driven_otherwise_than(&before), "and went");
         assert!(!PortSpec::Memory.is_driven_otherwise_than(&PortSpec::Memory));
     }
 
     #[test]
     fn an_underlay_follows_its_networks_and_is_opened_anew_for_another_address() {
-        let wish = |io, number: u8, vni| PortSpec::Underlay {
+        let spec = |io, number: u8, vni| PortSpec::Underlay {
             name: "eth0".to_owned(),
             io,
             tunnels: Tunnels {
@@ -226,9 +223,9 @@ mod tests {
             },
             load: None,
         };
-        let before = wish(Transport::AfXdp, 11, 67);
-        assert!(!before.is_driven_otherwise_than(&wish(Transport::AfXdp, 11, 257)));
-        assert!(before.is_driven_otherwise_than(&wish(Transport::AfXdp, 12, 67)));
-        assert!(before.is_driven_otherwise_than(&wish(Transport::Udp, 11, 67)));
+        let before = spec(Transport::AfXdp, 11, 67);
+        assert!(!before.is_driven_otherwise_than(&spec(Transport::AfXdp, 11, 257)));
+        assert!(before.is_driven_otherwise_than(&spec(Transport::AfXdp, 12, 67)));
+        assert!(before.is_driven_otherwise_than(&spec(Transport::Udp, 11, 67)));
     }
 }

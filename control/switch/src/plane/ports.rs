@@ -1,24 +1,18 @@
 //! The set of all ports (endpoints, uplinks, underlay): adds, changes and removes them for the switch.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Instant;
 
-use base::descriptors::{FdIndex, FdList};
 use dataplane::counters::PortCounters;
 use dataplane::ids::PortId;
 use dataplane::worker::WorkerError;
-use hostnet::Publication;
 use model::device_location::DeviceLocation;
 use model::{Endpoint, Model, Network, Underlay, Uplink};
 
 use super::derive_spec::{endpoint_spec, parent, transport, underlay_spec};
 use super::port::{Owner, Port};
 use super::port_spec::PortSpec;
-use super::reserved::{PortReservations, PublishedPort, Reservation};
+use super::reserved::{PortReservations, PublishedPort};
 use super::{CountersByWorker, Plane, engine_device};
 
 /// The ports that there are, by number.
@@ -27,19 +21,13 @@ pub struct Ports {
     pub(super) ports: BTreeMap<PortId, Port>,
     /// Devices without a port that could not be removed yet.
     orphans: Vec<DeviceLocation>,
-    reserved: PortReservations,
-    /// The published ports that AF_XDP takes, where it drives the underlay.
-    bypassed: BTreeSet<PublishedPort>,
+    pub(crate) reserved: PortReservations,
+    /// The published ports that AF_XDP takes, where it drives the underlay. A change applies from
+    /// the next change of the underlay on.
+    pub(crate) bypassed: BTreeSet<PublishedPort>,
 }
 
 impl Ports {
-    /// None yet, but sockets at published ports that the heddle before this one has had.
-    pub(super) fn with_doors(sockets: Vec<(Reservation, OwnedFd)>) -> Self {
-        let mut ports = Self::default();
-        ports.reserved.inherit(sockets);
-        ports
-    }
-
     /// Every port, by number.
     pub fn iter(&self) -> impl Iterator<Item = (&PortId, &Port)> + Clone {
         self.ports.iter()
@@ -68,10 +56,10 @@ impl Ports {
         endpoint: &Arc<Endpoint>,
         network: &Network,
     ) -> Result<(), WorkerError> {
-        let wish = endpoint_spec(instance, endpoint, network);
-        let adopted = wish.site();
+        let spec = endpoint_spec(instance, endpoint, network);
+        let adopted = spec.site();
         self.orphans.retain(|orphan| Some(orphan) != adopted.as_ref());
-        self.add(plane, Owner::Endpoint(Arc::clone(endpoint)), wish)
+        self.add(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
     }
 
     /// Plugs networks into a device: opens it and puts a queue of it on every worker. One that is
@@ -100,8 +88,8 @@ impl Ports {
         underlay: &Arc<Underlay>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        let wish = self.reserve(underlay_spec(underlay, model));
-        self.add(plane, Owner::Underlay(Arc::clone(underlay)), wish)
+        let spec = self.reserve(underlay_spec(underlay, model));
+        self.add(plane, Owner::Underlay(Arc::clone(underlay)), spec)
     }
 
     /// Changes the way to other hosts, or which networks use it: without a pause, unless it is to
@@ -116,58 +104,17 @@ impl Ports {
         underlay: &Arc<Underlay>,
         model: &Model,
     ) -> Result<(), WorkerError> {
-        let wish = self.reserve(underlay_spec(underlay, model));
-        self.alter(plane, Owner::Underlay(Arc::clone(underlay)), wish)
+        let spec = self.reserve(underlay_spec(underlay, model));
+        self.alter(plane, Owner::Underlay(Arc::clone(underlay)), spec)
     }
 
     /// Adds the ports that AF_XDP takes from the host.
-    fn reserve(&self, mut wish: PortSpec) -> PortSpec {
-        if let PortSpec::Underlay { tunnels, .. } = &mut wish {
+    fn reserve(&self, mut spec: PortSpec) -> PortSpec {
+        if let PortSpec::Underlay { tunnels, .. } = &mut spec {
             let port = |&(protocol, port): &PublishedPort| (transport(protocol), port);
             tunnels.published = self.bypassed.iter().map(port).collect();
         }
-        wish
-    }
-
-    /// Names the published ports that Docker's swarm has too, for the next [`Ports::publish`].
-    pub(crate) fn share_with_swarm(&mut self, ports: BTreeSet<PublishedPort>) {
-        self.reserved.shared_with_swarm = ports;
-    }
-
-    /// Reserves the published ports.
-    pub(crate) fn publish(&mut self, forwards: Vec<hostnet::Forward>) {
-        self.reserved.hold(forwards);
-    }
-
-    /// Tries again to reserve those that programs had. Returns whether anything has changed.
-    pub(crate) fn retry_published(&mut self, now: Instant) -> bool {
-        self.reserved.retry(now)
-    }
-
-    /// The sockets of local programs at published ports.
-    pub(crate) fn exempt(&self) -> Vec<(u8, SocketAddr)> {
-        self.reserved.exempt()
-    }
-
-    /// The long ranges that the proxy serves at their first port.
-    pub(crate) fn redirected(&self) -> Vec<Publication> {
-        self.reserved.redirected()
-    }
-
-    /// The published ports that AF_XDP takes at the underlay's address, past the host's firewall. Only
-    /// direct server return needs that.
-    pub(crate) fn bypassable(&self, underlay: &Underlay) -> BTreeSet<PublishedPort> {
-        self.reserved.held_everywhere().filter(|_| underlay.spec.direct_return).collect()
-    }
-
-    /// Those that it takes.
-    pub(crate) fn bypassed(&self) -> &BTreeSet<PublishedPort> {
-        &self.bypassed
-    }
-
-    /// Sets them, from the next change of the underlay on.
-    pub(crate) fn bypass(&mut self, ports: BTreeSet<PublishedPort>) {
-        self.bypassed = ports;
+        spec
     }
 
     /// Lets the proxy serve new published ports. The tables and the DNAT rules have to be in place.
@@ -180,9 +127,9 @@ impl Ports {
         self.reserved.owner((protocol, port))
     }
 
-    fn add(&mut self, plane: &Plane, owner: Owner, wish: PortSpec) -> Result<(), WorkerError> {
+    fn add(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
         let id = owner.id();
-        let mut port = Port::new(plane, owner, wish);
+        let mut port = Port::new(plane, owner, spec);
         port.serve(plane)?;
         self.ports.insert(id, port);
         Ok(())
@@ -203,11 +150,11 @@ impl Ports {
         self.alter(plane, Owner::Uplink(Arc::clone(uplink)), parent(uplink, model))
     }
 
-    fn alter(&mut self, plane: &Plane, owner: Owner, wish: PortSpec) -> Result<(), WorkerError> {
+    fn alter(&mut self, plane: &Plane, owner: Owner, spec: PortSpec) -> Result<(), WorkerError> {
         let Some(port) = self.ports.get_mut(&owner.id()) else { return Ok(()) };
         port.owner = owner;
         port.restrain(plane)?;
-        port.change(plane, wish)
+        port.change(plane, spec)
     }
 
     /// Tells endpoints' devices that they are served. All must let packets
@@ -231,8 +178,8 @@ impl Ports {
         endpoint: &Arc<Endpoint>,
         network: &Network,
     ) -> Result<(), WorkerError> {
-        let wish = endpoint_spec(instance, endpoint, network);
-        self.alter(plane, Owner::Endpoint(Arc::clone(endpoint)), wish)
+        let spec = endpoint_spec(instance, endpoint, network);
+        self.alter(plane, Owner::Endpoint(Arc::clone(endpoint)), spec)
     }
 
     /// Stops serving an endpoint and removes its device, now or as soon as that can be done. One
@@ -245,12 +192,12 @@ impl Ports {
         let Some(mut port) = self.ports.remove(&port) else { return Ok(()) };
         port.retire(plane)?;
         port.release(plane, "the port was removed");
-        if let PortSpec::Handover(taken_to, wanted, _) = &port.wish
+        if let PortSpec::Handover(taken_to, wanted, _) = &port.spec
             && let Err(error) = engine_device::clear(taken_to.as_deref(), &wanted.alias)
         {
             tracing::warn!(port = port.name(), %error, "cannot remove the device");
         }
-        if let Some(site) = port.wish.site() {
+        if let Some(site) = port.spec.site() {
             self.clear(site);
         }
         Ok(())
@@ -279,12 +226,6 @@ impl Ports {
         let Some(heritage) = plane.settle_in()? else { return Ok(()) };
         self.reserved.settle_in();
         self.ports.values_mut().try_for_each(|port| port.settle_in(plane, &heritage))
-    }
-
-    /// Copies of the sockets at published ports, for a successor.
-    pub(super) fn doors(&self, files: &mut FdList) -> io::Result<Vec<(Reservation, FdIndex)>> {
-        let copies = self.reserved.copies();
-        copies.map(|copy| copy.map(|(door, socket)| (door, files.add(socket)))).collect()
     }
 
     /// Records a peer whose route AF_XDP on the underlay cannot follow, with the reason, or that there is none.

@@ -1,5 +1,6 @@
 //! Predicts the I/O backends of the host's own devices, without changing them.
 
+use dataplane::device::netlink::Netlink;
 use model::{Model, Underlay};
 
 use super::derive_spec::{endpoint_spec, parent, transport, underlay_spec};
@@ -28,10 +29,16 @@ pub fn predict(model: &Model) -> Vec<Prediction> {
         let spec = endpoint_spec("", endpoint, model.networks.get(&endpoint.spec.network)?);
         matches!(spec, PortSpec::Existing { netns: None, .. }).then_some(("device", spec))
     });
+    let links = Netlink::open().and_then(|mut netlink| netlink.links());
     let predict = |(kind, spec): (_, PortSpec)| {
-        let (device, claim) = (spec.finds()?, spec.claim()?);
-        let (io, mtu) = io_backend::predict(device, &claim, spec.has_veths());
-        let mtu_mismatch = mtu.and_then(|mtu| spec.exceeds(mtu)).map(|small| small.to_string());
+        let (device, frame_match) = (spec.finds()?, spec.frame_match()?);
+        let link = links.iter().flatten().find(|link| link.name == device);
+        let io = match (&links, link) {
+            (Ok(links), Some(link)) => io_backend::predict(link, links, &frame_match),
+            (Ok(_), None) => Err("the device does not exist".to_owned()),
+            (Err(error), _) => Err(error.to_string()),
+        };
+        let mtu_mismatch = link.and_then(|link| Some(spec.exceeds(link.mtu)?.to_string()));
         Some(Prediction { device: device.to_owned(), kind, io, mtu_mismatch })
     };
     underlay.chain(parents).chain(devices).filter_map(predict).collect()

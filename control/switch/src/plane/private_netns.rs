@@ -5,7 +5,7 @@
 use std::cell::{OnceCell, RefCell};
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
@@ -191,7 +191,7 @@ impl PortResources {
         if self.offload.loaded().is_none() {
             vxlan::remove(self);
         }
-        if Path::new(MOUNT_POINT).join(OURS).join(&self.name).exists() {
+        if pin_directory(&self.name).exists() {
             self.pins()?.sweep()?;
         }
         if self.netns.get().is_none() {
@@ -229,6 +229,11 @@ impl PortResources {
         }
         Ok(())
     }
+}
+
+/// The directory of the pins of the heddle with this `host.netns`, which may not exist.
+pub(super) fn pin_directory(owner: &str) -> PathBuf {
+    Path::new(MOUNT_POINT).join(OURS).join(owner)
 }
 
 /// Disables IPv6 in this namespace, so that the near ends send no ND or MLD (RFC 4861, RFC 3810).

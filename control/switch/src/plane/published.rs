@@ -37,7 +37,7 @@ impl Port {
     /// Whether an underlay is still driven as it was before ports were published, or were no more. What could not be had is
     /// not counted.
     pub fn is_behind(&self) -> bool {
-        let publishes = self.wish.claim().is_some_and(|claim| claim.publishes());
+        let publishes = self.spec.frame_match().is_some_and(|frame_match| frame_match.publishes());
         match &self.device {
             Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } => {
                 publishes && refused.is_none()
@@ -67,15 +67,17 @@ impl Port {
     /// Has an underlay be driven as published ports need it. If that can't be had, networks go on by UDP sockets, and it is tried
     /// again.
     pub(super) fn take_in_published(&mut self, plane: &Plane) -> Result<(), WorkerError> {
-        let Some(claim @ FrameMatch::Tunnels(..)) = self.wish.claim() else { return Ok(()) };
+        let Some(frame_match @ FrameMatch::Tunnels(..)) = self.spec.frame_match() else {
+            return Ok(());
+        };
         // The heddle before this one still has its queues.
         if plane.is_heir() {
             return Ok(());
         }
         let (publishes, detour) =
-            (claim.publishes(), self.detour.clone().map(IoBackendError::Detour));
+            (frame_match.publishes(), self.detour.clone().map(IoBackendError::Detour));
         if self.is_raw() && self.is_behind() {
-            self.exchange(plane, |task| io_backend::reopen_sockets(task, detour.as_ref()))?;
+            self.exchange(plane, |request| io_backend::reopen_sockets(request, detour.as_ref()))?;
         }
         let Device::Driven { drive: IoBackend::Udp { refused, .. }, .. } = &mut self.device else {
             return Ok(());
@@ -84,9 +86,9 @@ impl Port {
             _ if !publishes => *refused = None,
             (Some(XdpUnavailable { tried, pause, .. }), _) if tried.elapsed() < *pause => {}
             (_, Some(detour)) => self.refuse(&detour),
-            (_, None) => {
-                self.exchange(plane, |task| io_backend::open_xdp(task, BackendReason::Published))?
-            }
+            (_, None) => self.exchange(plane, |request| {
+                io_backend::open_xdp(request, BackendReason::Published)
+            })?,
         }
         Ok(())
     }
@@ -98,9 +100,11 @@ impl Port {
         else {
             return;
         };
-        let Some(claim) = self.wish.claim().filter(FrameMatch::publishes) else { return };
+        let Some(frame_match) = self.spec.frame_match().filter(FrameMatch::publishes) else {
+            return;
+        };
         let Ok(home) = self.home(plane) else { return };
-        if let Err(error) = io_backend::check_xdp(&self.task(plane, &home, link, claim)) {
+        if let Err(error) = io_backend::receivers(&self.request(plane, &home, link, frame_match)) {
             self.refuse(&error);
         }
     }
@@ -113,10 +117,10 @@ impl Port {
         open: impl FnOnce(&OpenRequest<'_>) -> Result<Opened, IoBackendError>,
     ) -> Result<(), WorkerError> {
         let Device::Driven { link, .. } = &self.device else { return Ok(()) };
-        let Some(claim) = self.wish.claim() else { return Ok(()) };
+        let Some(frame_match) = self.spec.frame_match() else { return Ok(()) };
         let opened = self.home(plane).map_err(IoBackendError::from);
-        let opened = opened.and_then(|home| open(&self.task(plane, &home, link, claim)));
-        let Opened { places, drive } = match opened {
+        let opened = opened.and_then(|home| open(&self.request(plane, &home, link, frame_match)));
+        let Opened { placements, backend } = match opened {
             Ok(opened) => opened,
             Err(error) => {
                 self.refuse(&error);
@@ -124,16 +128,11 @@ impl Port {
             }
         };
         let Device::Driven { drive: current, .. } = &mut self.device else { return Ok(()) };
-        let before = std::mem::replace(current, drive);
+        let before = std::mem::replace(current, backend);
         // From here on, nothing comes to the old queues.
         self.stop(plane, before);
-        match self.attach(plane, places) {
-            Err(error) if !matches!(error, WorkerError::Ended(_)) => {
-                // Opened anew as soon as it can be.
-                self.lose(plane, &error.to_string())
-            }
-            attached => attached,
-        }
+        let attached = self.attach(plane, placements);
+        self.lose_on_error(plane, attached)
     }
 
     /// Notes that it goes on by UDP sockets.

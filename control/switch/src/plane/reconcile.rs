@@ -11,7 +11,7 @@ use dataplane::worker::WorkerError;
 
 use super::io_backend::IoBackend;
 use super::offloads::TurnedOff;
-use super::port::{Device, Owner, Port, open_or_own};
+use super::port::{Device, Owner, Port};
 use super::port_open::left_on;
 use super::port_spec::PortSpec;
 use super::private_netns::{PortLinkEvents, PortResourcesError};
@@ -27,7 +27,7 @@ impl Port {
         plane: &Plane,
         heard: &PortLinkEvents,
     ) -> Result<(), WorkerError> {
-        let there = self.wish.netns();
+        let there = self.spec.netns();
         if let Some(reason) = self.fault(plane, there, heard) {
             self.lose(plane, &reason)?;
         } else if self.misses_queues(plane, heard) {
@@ -64,20 +64,11 @@ impl Port {
         Ok(())
     }
 
-    /// Closes the queues of a device that is no more; with them its namespace can go.
-    pub(super) fn lose(&mut self, plane: &Plane, reason: &str) -> Result<(), WorkerError> {
-        self.retire(plane)?;
-        self.release(plane, reason);
-        plane.lost_ports.borrow_mut().insert(self.id());
-        tracing::info!(port = self.name(), "{reason}");
-        Ok(())
-    }
-
     /// Whether AF_XDP serves other queues than the device uses. Hardware sends no notification of
     /// that, so it is polled; the veths that heddle makes do, and there may be hundreds.
     fn misses_queues(&self, plane: &Plane, heard: &PortLinkEvents) -> bool {
         let Device::Driven { link, drive, .. } = &self.device else { return false };
-        let may_differ = self.wish.finds().is_some() || heard.backstage.concern(link.index);
+        let may_differ = self.spec.finds().is_some() || heard.backstage.concern(link.index);
         drive.is_xdp()
             && may_differ
             && !plane.is_heir()
@@ -111,8 +102,10 @@ impl Port {
 
     /// The namespace of what is driven.
     pub(super) fn home(&self, plane: &Plane) -> Result<Netns, PortResourcesError> {
-        match &self.wish {
-            PortSpec::Existing { netns, .. } => Ok(open_or_own(netns.as_deref())?),
+        match &self.spec {
+            PortSpec::Existing { netns, .. } => {
+                Ok(netns.as_ref().map_or_else(Netns::current, Netns::open)?)
+            }
             PortSpec::Parent { .. } | PortSpec::Underlay { .. } => Ok(Netns::current()?),
             _ => Ok(Netns::open(plane.backstage().netns()?.path())?),
         }
@@ -121,7 +114,7 @@ impl Port {
     /// Compares the device's MTU with its network's, and says what is new.
     pub(super) fn measure(&mut self) {
         let narrow = match &self.device {
-            Device::Driven { link, .. } => self.wish.exceeds(link.mtu),
+            Device::Driven { link, .. } => self.spec.exceeds(link.mtu),
             _ => None,
         };
         let before = std::mem::replace(&mut self.narrow, narrow);
@@ -141,9 +134,9 @@ impl Port {
     pub fn device_name(&self) -> Option<String> {
         let name = || match &self.owner {
             Owner::Endpoint(endpoint) => endpoint.spec.device.name().map(str::to_owned),
-            Owner::Uplink(_) | Owner::Underlay(_) => self.wish.finds().map(str::to_owned),
+            Owner::Uplink(_) | Owner::Underlay(_) => self.spec.finds().map(str::to_owned),
         };
-        match (&self.device, &self.wish) {
+        match (&self.device, &self.spec) {
             (Device::Tap { carrier, .. }, _) => tap_device::name(carrier.as_fd()),
             (Device::Driven { .. }, PortSpec::Handover(_, wanted, _)) => {
                 name().filter(|_| engine_device::is_here(wanted))
@@ -193,7 +186,7 @@ impl Port {
 
     /// Its address may be another device's: news of any will do.
     fn fault_of_address(&self, heard: &PortLinkEvents) -> Option<String> {
-        let PortSpec::Underlay { tunnels, .. } = &self.wish else { return None };
+        let PortSpec::Underlay { tunnels, .. } = &self.spec else { return None };
         let driven = matches!(self.device, Device::Driven { .. });
         if !driven || heard.host.is_empty() {
             return None;
@@ -203,7 +196,7 @@ impl Port {
 
     /// What was heard of the place of a device that heddle does not make.
     fn news<'h>(&self, heard: &'h PortLinkEvents) -> Option<&'h LinkEvents> {
-        match &self.wish {
+        match &self.spec {
             PortSpec::Existing { netns: None, .. }
             | PortSpec::Parent { .. }
             | PortSpec::Underlay { .. } => Some(&heard.host),
@@ -220,7 +213,7 @@ impl Port {
         let found = home.run(|| Netlink::open()?.link_at(link.index)).ok()?.ok()?;
         match found {
             None => Some("its device was deleted"),
-            Some(Link { name, .. }) if self.wish.finds().is_some_and(|wanted| name != wanted) => {
+            Some(Link { name, .. }) if self.spec.finds().is_some_and(|wanted| name != wanted) => {
                 Some("its device was renamed")
             }
             Some(now) => {

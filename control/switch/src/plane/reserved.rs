@@ -32,10 +32,10 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The sockets held at published ports, and those of local programs there.
 #[derive(Debug, Default)]
-pub(super) struct PortReservations {
+pub(crate) struct PortReservations {
     wanted: Vec<Forward>,
     /// The ports that Docker's swarm publishes too: a socket there is no conflict.
-    pub(super) shared_with_swarm: BTreeSet<PublishedPort>,
+    pub(crate) shared_with_swarm: BTreeSet<PublishedPort>,
     held: BTreeMap<Reservation, ReservedSocket>,
     /// The sockets that could not be bound.
     missing: BTreeMap<Reservation, Purpose>,
@@ -92,7 +92,7 @@ struct Conflict {
 impl PortReservations {
     /// Reserves these ports, and releases all others. New sockets accept nothing until
     /// [`PortReservations::open`].
-    pub(super) fn hold(&mut self, wanted: Vec<Forward>) {
+    pub(crate) fn hold(&mut self, wanted: Vec<Forward>) {
         if wanted == self.wanted {
             return;
         }
@@ -156,7 +156,7 @@ impl PortReservations {
     }
 
     /// Tries the missing sockets again. Returns whether anything has changed.
-    pub(super) fn retry(&mut self, now: Instant) -> bool {
+    pub(crate) fn retry(&mut self, now: Instant) -> bool {
         let has_bound = self.bind_missing() | std::mem::take(&mut self.has_settled);
         let is_due = self.scanned.is_none_or(|scanned| now >= scanned + SCAN_INTERVAL);
         let has_other_conflicts =
@@ -165,7 +165,7 @@ impl PortReservations {
     }
 
     /// The sockets of local programs at published ports.
-    pub(super) fn exempt(&self) -> Vec<(u8, SocketAddr)> {
+    pub(crate) fn exempt(&self) -> Vec<(u8, SocketAddr)> {
         self.conflicts.iter().map(|one| (one.listener.protocol, one.listener.address)).collect()
     }
 
@@ -176,14 +176,14 @@ impl PortReservations {
     }
 
     /// The ports that heddle holds at every address.
-    pub(super) fn held_everywhere(&self) -> impl Iterator<Item = PublishedPort> {
+    pub(crate) fn held_everywhere(&self) -> impl Iterator<Item = PublishedPort> {
         let held = self.held.iter().map(|(reservation, held)| (reservation, &held.purpose));
         held.filter(|(reservation, purpose)| reservation.is_dual_stack && purpose.range.is_none())
             .map(|(own, _)| (own.protocol, own.at.port()))
     }
 
     /// The long ranges whose first port heddle holds.
-    pub(super) fn redirected(&self) -> Vec<Publication> {
+    pub(crate) fn redirected(&self) -> Vec<Publication> {
         let is_held =
             |one: &&Publication| self.held.contains_key(&Reservation::of(one, *one.ports.start()));
         self.publications().filter(|one| is_long(one)).filter(is_held).cloned().collect()

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
@@ -10,13 +11,13 @@ use base::descriptors::{FdIndex, FdList};
 use dataplane::ids::PortId;
 use dataplane::memory::Reclaim;
 use dataplane::port::af_xdp::AfXdp;
-use dataplane::shm::{Layout, SharedError, SharedLines};
+use dataplane::shm::SharedLines;
 use dataplane::worker::WorkerError;
 use pipelines::tables::fdb;
 
 use super::Plane;
 use super::conntrack_tables::ConntrackTables;
-use super::handoff::{PlaneHandoff, PortHandoff, Queue};
+use super::handoff::{NOT_RECEIVED, PlaneHandoff, PortHandoff, Queue};
 use super::port_error::PortError;
 use super::port_spec::PortSpec;
 
@@ -83,22 +84,12 @@ pub(super) struct InheritedState {
 /// A port's queues.
 #[derive(Debug)]
 pub(super) struct Inherited {
-    given: PortHandoff,
+    pub(super) given: PortHandoff,
     /// By worker.
     pub(super) queues: Vec<Queue<OwnedFd>>,
 }
 
 impl Inherited {
-    /// The index of its device, where that is no TAP.
-    pub(super) fn link(&self) -> Option<u32> {
-        self.given.link
-    }
-
-    /// Whether half of its sockets are those for ESP.
-    pub(super) fn is_sealed(&self) -> bool {
-        self.given.is_sealed
-    }
-
     /// Why the previous process did not drive the device with this number in a better mode.
     pub(super) fn refusal(&self, device: usize) -> String {
         const UNKNOWN: &str = "kept from before the upgrade; a restart chooses again";
@@ -118,37 +109,57 @@ impl Inherited {
 }
 
 impl InheritedState {
-    /// Has somebody go on with the queues of a port, if they were left and are for what is wished now.
+    /// Takes the ports' queues, and replaces the tables by the old ones as far as this version can read them.
+    pub(super) fn new(
+        handoff: PlaneHandoff,
+        files: &mut FdList,
+        fdb: &mut Arc<fdb::Table>,
+        conntrack: &mut ConntrackTables,
+    ) -> Self {
+        let mut state = Self { refused: handoff.refused, ..Self::default() };
+        match take_fdb(handoff.learned, files) {
+            Ok(table) => *fdb = Arc::new(table),
+            Err(error) => state.refused.push(format!("the MAC table is reset: {error}")),
+        }
+        let tables = [handoff.connections, handoff.flows].map(|file| files.take(file));
+        state.refused.extend(conntrack.take_over(tables, handoff.origin));
+        for (port, mut given) in handoff.ports {
+            given.queues.append(&mut given.xdp_queues);
+            let take = |queue: &Queue<FdIndex>| {
+                let taken = queue.files.iter().map(|file| files.take(*file));
+                Some(Queue {
+                    files: taken.collect::<Option<_>>()?,
+                    parameters: queue.parameters.clone(),
+                })
+            };
+            // One that lacks a descriptor is as good as none.
+            let lent = given.queues.iter().map(|queue| queue.parameters.clone());
+            state.lent.get_mut().insert(PortId(port), lent.collect());
+            let queues = given.queues.iter().map(take).collect::<Option<_>>().unwrap_or_default();
+            state.ports.get_mut().insert(PortId(port), Inherited { given, queues });
+        }
+        state
+    }
+
+    /// Passes a port's inherited queues to `begin`, if there are any and they suit its spec.
     pub(super) fn give<R>(
         &self,
         port: PortId,
-        wish: &PortSpec,
+        spec: &PortSpec,
         begin: impl FnOnce(Inherited) -> Result<R, PortError>,
     ) -> Result<R, PortError> {
-        let inherited = self.take(port, wish).ok_or(PortError::Held)?;
-        let anew = inherited.anew();
-        let begun = begin(inherited);
-        if begun.is_err() {
-            self.failed.borrow_mut().push(anew);
-        }
-        begun
-    }
-
-    pub(super) fn take(&self, port: PortId, wish: &PortSpec) -> Option<Inherited> {
-        let mut ports = self.ports.borrow_mut();
-        let inherited = ports.get(&port)?;
-        if inherited.queues.is_empty() || wish.place().as_ref() != Some(&inherited.given.place) {
-            return None;
-        }
-        if inherited.given.wish != format!("{wish:?}") {
+        let is_usable = |own: &Inherited| {
+            !own.queues.is_empty() && spec.place().as_ref() == Some(&own.given.place)
+        };
+        let taken = self.ports.borrow_mut().extract_if(port..=port, |_, own| is_usable(own)).next();
+        let (_, inherited) = taken.ok_or(PortError::Held)?;
+        if inherited.given.wish != format!("{spec:?}") {
             self.changed.borrow_mut().insert(port);
         }
-        ports.remove(&port)
-    }
-
-    /// Notes that somebody goes on with a port's queues.
-    pub(super) fn has_taken(&self, port: PortId) {
+        let anew = inherited.anew();
+        let begun = begin(inherited).inspect_err(|_| self.failed.borrow_mut().push(anew))?;
         self.lent.borrow_mut().remove(&port);
+        Ok(begun)
     }
 
     /// Whether something else is wished of a port that was taken over than before.
@@ -164,62 +175,9 @@ impl InheritedState {
     }
 }
 
-/// What a data plane begins with.
-pub(super) struct Start {
-    pub(super) fdb: Arc<fdb::Table>,
-    pub(super) conntrack: ConntrackTables,
-    pub(super) heritage: Option<InheritedState>,
-}
-
-impl Start {
-    /// Continues with the conntrack tables of a process that has ended, if there are any.
-    pub(super) fn after_stop(mut self) -> Self {
-        self.conntrack.open_pinned();
-        self
-    }
-
-    /// Goes on with what was left, as far as this version can read it.
-    pub(super) fn take_over(self, legacy: PlaneHandoff, files: &mut FdList) -> Self {
-        let Self { mut fdb, mut conntrack, .. } = self;
-        let mut heritage = InheritedState { refused: legacy.refused, ..InheritedState::default() };
-        let [addresses, counts] = legacy.learned.map(|file| files.take(file));
-        let learned = map(addresses, fdb::LAYOUT).and_then(|lines| {
-            let counts = map(counts, fdb::COUNTS)?;
-            fdb::Table::taken_over(lines, counts).map_err(|error| error.to_string())
-        });
-        match learned {
-            Ok(table) => fdb = Arc::new(table),
-            Err(error) => heritage.refused.push(format!("the MAC table is reset: {error}")),
-        }
-        let errors = conntrack.take_over(
-            [legacy.connections, legacy.flows].map(|file| files.take(file)),
-            legacy.origin,
-        );
-        for (name, error) in ["conntrack", "ACL flow"].into_iter().zip(errors) {
-            heritage
-                .refused
-                .extend(error.map(|error| format!("the {name} table is reset: {error}")));
-        }
-        for (port, mut given) in legacy.ports {
-            given.queues.append(&mut given.xdp_queues);
-            let take = |queue: &Queue<FdIndex>| {
-                let taken = queue.files.iter().map(|file| files.take(*file));
-                Some(Queue {
-                    files: taken.collect::<Option<_>>()?,
-                    parameters: queue.parameters.clone(),
-                })
-            };
-            // One that lacks a descriptor is as good as none.
-            let lent = given.queues.iter().map(|queue| queue.parameters.clone());
-            heritage.lent.get_mut().insert(PortId(port), lent.collect());
-            let queues = given.queues.iter().map(take).collect::<Option<_>>().unwrap_or_default();
-            heritage.ports.get_mut().insert(PortId(port), Inherited { given, queues });
-        }
-        Self { fdb, conntrack, heritage: Some(heritage) }
-    }
-}
-
-fn map(file: Option<OwnedFd>, layout: Layout) -> Result<SharedLines, String> {
-    let file = file.ok_or("its memory descriptor was not received")?;
-    SharedLines::map(file, layout).map_err(|error: SharedError| error.to_string())
+/// Maps the MAC table of the old process.
+fn take_fdb(indices: [FdIndex; 2], files: &mut FdList) -> Result<fdb::Table, Box<dyn Error>> {
+    let [addresses, counts] = indices.map(|index| files.take(index).ok_or(NOT_RECEIVED));
+    let addresses = SharedLines::map(addresses?, fdb::LAYOUT)?;
+    Ok(fdb::Table::taken_over(addresses, SharedLines::map(counts?, fdb::COUNTS)?)?)
 }

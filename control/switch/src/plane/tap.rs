@@ -7,11 +7,11 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 
-use dataplane::device::netlink::Netlink;
+use dataplane::device::netlink::{Link, Netlink};
 use dataplane::device::netns::Netns;
 use dataplane::port::tap::device;
 
-use super::device::{DeviceError, Wanted, configure, earlier};
+use super::device::{DeviceError, Wanted, configure, delete_links, earlier, link};
 
 /// A device whose queues are open.
 pub(super) struct Opened {
@@ -31,10 +31,19 @@ const TEMP_NAME_PREFIX: &str = "hdl";
 ///
 /// [`DeviceError`] says what the kernel refused; a new device is gone again then.
 pub(super) fn open(netns: &Netns, wanted: &Wanted, queues: usize) -> Result<Opened, DeviceError> {
-    match netns.run(|| adopt(netns, wanted, queues))?? {
-        Some(queues) => Ok(Opened { queues, adopted: true }),
-        None => Ok(Opened { queues: create(netns, wanted, queues)?, adopted: false }),
+    if let Some(queues) = netns.run(|| adopt(netns, wanted, queues))?? {
+        return Ok(Opened { queues, adopted: true });
     }
+    let temporary = format!("{TEMP_NAME_PREFIX}{:06x}", wanted.mac.to_u64() & 0xff_ffff);
+    create(&temporary, wanted, queues, |netlink, made| {
+        netlink.move_to(made.index, netns)?;
+        netns.run(|| {
+            let mut netlink = Netlink::open()?;
+            let moved = link(&mut netlink, &temporary)?;
+            netlink.rename(moved.index, &wanted.name)?;
+            configure(&mut netlink, &moved, wanted)
+        })?
+    })
 }
 
 /// Removes devices with an alias that begins with `prefix` from heddle's own namespace: they were
@@ -44,14 +53,10 @@ pub(super) fn open(netns: &Netns, wanted: &Wanted, queues: usize) -> Result<Open
 ///
 /// [`DeviceError`] when the kernel refuses.
 pub fn remove_strays(prefix: &str) -> Result<(), DeviceError> {
-    let mut netlink = Netlink::open()?;
-    for link in netlink.links()? {
+    Ok(delete_links(&mut Netlink::open()?, |link| {
         let ours = link.alias.as_deref().is_some_and(|alias| alias.starts_with(prefix));
-        if ours && link.name.starts_with(TEMP_NAME_PREFIX) {
-            netlink.delete(link.index)?;
-        }
-    }
-    Ok(())
+        ours && link.name.starts_with(TEMP_NAME_PREFIX)
+    })?)
 }
 
 /// Takes the device over that an earlier heddle has left in this namespace.
@@ -67,29 +72,19 @@ fn adopt(
     Ok(Some(queues))
 }
 
-/// Makes the device in this namespace, under a passing name, and moves it.
-fn create(netns: &Netns, wanted: &Wanted, queues: usize) -> Result<Vec<OwnedFd>, DeviceError> {
-    let passing = format!("{TEMP_NAME_PREFIX}{:06x}", wanted.mac.to_u64() & 0xff_ffff);
-    let queues = device::open(&passing, queues)?;
-    move_in(netns, wanted, &passing)?;
-    // Last: until then the device goes with its queues.
-    if let Some(queue) = queues.first() {
-        let vanished = |_| DeviceError::Vanished(wanted.name.clone());
-        device::set_persistent(queue.as_fd()).map_err(vanished)?;
-    }
-    Ok(queues)
-}
-
-fn move_in(netns: &Netns, wanted: &Wanted, passing: &str) -> Result<(), DeviceError> {
-    let vanished = || DeviceError::Vanished(passing.to_owned());
-    let mut netlink = Netlink::open()?;
-    let link = netlink.link(passing)?.ok_or_else(vanished)?;
-    netlink.set_alias(link.index, &wanted.alias)?;
-    netlink.move_to(link.index, netns)?;
-    netns.run(|| {
-        let mut netlink = Netlink::open()?;
-        let link = netlink.link(passing)?.ok_or_else(vanished)?;
-        netlink.rename(link.index, &wanted.name)?;
-        configure(&mut netlink, &link, wanted)
-    })?
+/// Creates a TAP in this namespace. It becomes persistent only after `set_up`, so until then it
+/// goes with its queues.
+pub(super) fn create(
+    name: &str,
+    wanted: &Wanted,
+    queues: usize,
+    set_up: impl FnOnce(&mut Netlink, &Link) -> Result<(), DeviceError>,
+) -> Result<Opened, DeviceError> {
+    let (queues, mut netlink) = (device::open(name, queues)?, Netlink::open()?);
+    let made = link(&mut netlink, name)?;
+    netlink.set_alias(made.index, &wanted.alias)?;
+    set_up(&mut netlink, &made)?;
+    let persisted = queues.first().map_or(Ok(()), |queue| device::set_persistent(queue.as_fd()));
+    persisted.map_err(|_| DeviceError::Vanished(wanted.name.clone()))?;
+    Ok(Opened { queues, adopted: false })
 }

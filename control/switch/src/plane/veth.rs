@@ -7,12 +7,12 @@
 
 use base::hash::fnv1a;
 use dataplane::device::ethtool;
-use dataplane::device::netlink::{Link, Netlink};
+use dataplane::device::netlink::Link;
 use dataplane::device::netns::Netns;
 use dataplane::ids::Mtu;
 use dataplane::port::uso;
 
-use super::device::{self, DeviceError, Wanted, configure, earlier, link, prepare};
+use super::device::{self, DeviceError, Wanted, connect, earlier, link, prepare};
 
 /// heddle's end of a veth.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -49,7 +49,7 @@ const ALLOWED_FEATURES: [&str; 13] = [
 /// Allowed as well where packet sockets describe it.
 const UDP_SEGMENTATION: &str = "tx-udp-segmentation";
 
-/// The veth between `netns` and `backstage`, heddle's own namespace: the one that is there from an
+/// The veth between `netns` and `private`, heddle's own namespace: the one that is there from an
 /// earlier run, or a new one with as many queues as there are workers.
 ///
 /// The near end is up, since before Linux 6.13 the sockets of a device that is down can't share its
@@ -61,28 +61,40 @@ const UDP_SEGMENTATION: &str = "tx-udp-segmentation";
 /// [`DeviceError`] says what the kernel refused; a new device is gone again then.
 pub(super) fn open(
     netns: &Netns,
-    backstage: &Netns,
+    private: &Netns,
     wanted: &Wanted,
     queues: u32,
 ) -> Result<Opened, DeviceError> {
-    backstage.run(|| remove_unfinished(wanted))??;
-    let far = netns.run(|| earlier(&mut Netlink::open()?, netns, wanted, KIND))??;
-    let near = backstage.run(|| near(far.is_some(), wanted, queues))??;
-    let adopted = near.is_some();
-    let near = match near {
-        Some(near) => near,
-        None => backstage.run(|| create(netns, wanted, queues))??,
+    let (mut container, mut own, name) = (connect(netns)?, connect(private)?, near_name(wanted));
+    if let Some(unfinished) = own.link(&name)?.filter(|near| near.alias.is_none()) {
+        own.delete(unfinished.index)?;
+    }
+    let has_far = earlier(&mut container, netns, wanted, KIND)?.is_some();
+    let mut found = own.link(&name)?.filter(|near| near.alias.as_ref() == Some(&wanted.alias));
+    if let Some(stale) = found.take_if(|near| !has_far || near.rx_queues != queues) {
+        // Both ends go.
+        own.delete(stale.index)?;
+    }
+    let adopted = found.is_some();
+    if !adopted {
+        own.add_veth(&name, &wanted.name, queues, Some(netns))?;
+    }
+    let near = link(&mut own, &name)?;
+    let mut finish = || -> Result<(), DeviceError> {
+        own.set_mtu(near.index, near_mtu(wanted.mtu))?;
+        let far = link(&mut container, &wanted.name)?;
+        container.set_alias(far.index, &wanted.alias)?;
+        prepare(&mut container, &far, wanted)?;
+        restrict_features(netns, &wanted.name)?;
+        own.set_up(near.index)?;
+        Ok(own.set_alias(near.index, &wanted.alias)?)
     };
-    let finished = finish(netns, backstage, wanted, &near, prepare)
-        .and_then(|()| restrict_features(netns, &wanted.name))
-        .and_then(|()| backstage.run(|| start(&near, wanted))?);
-    finished.inspect_err(|_| {
-        if !adopted {
-            // The first error is what matters.
-            let _ = backstage.run(|| Netlink::open()?.delete(near.index));
-        }
-    })?;
-    Ok(Opened { near, adopted })
+    let finished = finish();
+    if finished.is_err() && !adopted {
+        // The first error is what matters.
+        let _ = own.delete(near.index);
+    }
+    finished.map(|()| Opened { near, adopted })
 }
 
 /// The same for a veth whose far end a container engine takes out of `here`, and names, addresses and sets up: the one that
@@ -93,14 +105,14 @@ pub(super) fn open(
 /// [`DeviceError`] says what the kernel refused; a new device is gone again then.
 pub(super) fn open_handed(
     here: &Netns,
-    backstage: &Netns,
+    private: &Netns,
     wanted: &Wanted,
     queues: u32,
 ) -> Result<Opened, DeviceError> {
-    let near = backstage.run(|| Netlink::open()?.link(&near_name(wanted)))??;
+    let near = connect(private)?.link(&near_name(wanted))?;
     match near.filter(|near| near.alias.as_ref() == Some(&wanted.alias)) {
         Some(near) => Ok(Opened { near, adopted: true }),
-        None => open(here, backstage, wanted, queues),
+        None => open(here, private, wanted, queues),
     }
 }
 
@@ -109,12 +121,10 @@ pub(super) fn open_handed(
 /// # Errors
 ///
 /// [`DeviceError`] when it is gone, or the kernel refuses.
-pub(super) fn resize_near(backstage: &Netns, wanted: &Wanted) -> Result<(), DeviceError> {
-    backstage.run(|| {
-        let mut netlink = Netlink::open()?;
-        let near = link(&mut netlink, &near_name(wanted))?;
-        Ok(netlink.set_mtu(near.index, near_mtu(wanted.mtu))?)
-    })?
+pub(super) fn resize_near(private: &Netns, wanted: &Wanted) -> Result<(), DeviceError> {
+    let mut netlink = connect(private)?;
+    let near = link(&mut netlink, &near_name(wanted))?;
+    Ok(netlink.set_mtu(near.index, near_mtu(wanted.mtu))?)
 }
 
 /// Sets the far end up, and gives it its routes. It has carrier once the near end is up, which is down
@@ -127,15 +137,16 @@ pub(super) fn resize_near(backstage: &Netns, wanted: &Wanted) -> Result<(), Devi
 /// [`DeviceError`] when it is gone, or the kernel refuses.
 pub(super) fn set_up(
     netns: &Netns,
-    backstage: &Netns,
+    private: &Netns,
     wanted: &Wanted,
     near: &Link,
 ) -> Result<(), DeviceError> {
-    let far = netns.run(|| link(&mut Netlink::open()?, &wanted.name))??;
+    let mut container = connect(netns)?;
+    let far = link(&mut container, &wanted.name)?;
     if !far.up {
-        backstage.run(|| Netlink::open()?.set_down(near.index))??;
+        connect(private)?.set_down(near.index)?;
     }
-    netns.run(|| device::set_up(&mut Netlink::open()?, &far, wanted))?
+    device::set_up(&mut container, &far, wanted)
 }
 
 /// Has the container's kernel put VLAN tags into the frames that it sends: an XDP program at the
@@ -171,83 +182,13 @@ pub(super) fn restrict_features(netns: &Netns, name: &str) -> Result<(), DeviceE
 
 /// Enables BIG TCP on the far end, or logs why the kernel refuses.
 pub(super) fn enable_big_tcp(netns: &Netns, wanted: &Wanted) {
-    let enable = || -> Result<(), DeviceError> {
-        let mut netlink = Netlink::open()?;
+    let enabled = connect(netns).and_then(|mut netlink| {
         let far = link(&mut netlink, &wanted.name)?;
         Ok(netlink.enable_big_tcp(far.index)?)
-    };
-    if let Err(error) = netns.run(enable).map_err(DeviceError::from).flatten() {
+    });
+    if let Err(error) = enabled {
         tracing::warn!(%error, "`host.big_tcp` has no effect");
     }
-}
-
-/// Changes a veth that is in use to what it is to be now.
-///
-/// # Errors
-///
-/// [`DeviceError`] when it is gone, or the kernel refuses.
-pub(super) fn change(netns: &Netns, backstage: &Netns, wanted: &Wanted) -> Result<(), DeviceError> {
-    let near = backstage.run(|| link(&mut Netlink::open()?, &near_name(wanted)))??;
-    finish(netns, backstage, wanted, &near, configure)
-}
-
-/// Removes both ends of a veth that an earlier heddle was making when it died.
-fn remove_unfinished(wanted: &Wanted) -> Result<(), DeviceError> {
-    let mut netlink = Netlink::open()?;
-    match netlink.link(&near_name(wanted))? {
-        Some(near) if near.alias.is_none() => Ok(netlink.delete(near.index)?),
-        _ => Ok(()),
-    }
-}
-
-/// The near end from an earlier run, if its far end is there as well.
-fn near(far: bool, wanted: &Wanted, queues: u32) -> Result<Option<Link>, DeviceError> {
-    let mut netlink = Netlink::open()?;
-    let found = netlink.link(&near_name(wanted))?;
-    let Some(near) = found.filter(|near| near.alias.as_ref() == Some(&wanted.alias)) else {
-        return Ok(None);
-    };
-    if far && near.rx_queues == queues {
-        return Ok(Some(near));
-    }
-    // Both ends go.
-    netlink.delete(near.index)?;
-    Ok(None)
-}
-
-/// Makes a veth in this namespace, and answers its near end.
-fn create(netns: &Netns, wanted: &Wanted, queues: u32) -> Result<Link, DeviceError> {
-    let name = near_name(wanted);
-    let mut netlink = Netlink::open()?;
-    netlink.add_veth(&name, &wanted.name, queues, Some(netns))?;
-    link(&mut netlink, &name)
-}
-
-/// Sets a near end up and gives it its alias, last of all: one without was not finished.
-fn start(near: &Link, wanted: &Wanted) -> Result<(), DeviceError> {
-    let mut netlink = Netlink::open()?;
-    netlink.set_up(near.index)?;
-    Ok(netlink.set_alias(near.index, &wanted.alias)?)
-}
-
-/// Gives both ends what they are to have, the far one by `settle`.
-fn finish(
-    netns: &Netns,
-    backstage: &Netns,
-    wanted: &Wanted,
-    near: &Link,
-    settle: fn(&mut Netlink, &Link, &Wanted) -> Result<(), DeviceError>,
-) -> Result<(), DeviceError> {
-    let mtu = near_mtu(wanted.mtu);
-    if near.mtu != mtu {
-        backstage.run(|| Netlink::open()?.set_mtu(near.index, mtu))??;
-    }
-    netns.run(|| {
-        let mut netlink = Netlink::open()?;
-        let far = link(&mut netlink, &wanted.name)?;
-        netlink.set_alias(far.index, &wanted.alias)?;
-        settle(&mut netlink, &far, wanted)
-    })?
 }
 
 /// A tag more than the far end's: beyond a device's MTU packet sockets send customer tags, but no

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use dataplane::device::netlink::Link;
 use dataplane::port::af_xdp::{self, AfXdp, Binding, Mode, Peer};
 
-use super::spread::Spread;
+use super::spread::Sockets;
 use super::{IoBackendError, OpenRequest};
 
 /// How long the kernel may take to release a queue after its socket was closed.
@@ -15,58 +15,47 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The queues that are to be bound.
 pub(super) struct Binder<'a> {
-    pub(super) task: &'a OpenRequest<'a>,
+    pub(super) request: &'a OpenRequest<'a>,
     pub(super) link: &'a Link,
     /// How many receive queues the device has.
     pub(super) queues: u32,
     /// Frames in the fill ring of each.
     pub(super) depth: u32,
-    pub(super) spread: Spread,
-    /// The number that its first queue has in `spread`.
-    pub(super) first: usize,
-}
-
-/// The sockets of a device, one at least, with frames from the pools of their workers.
-pub(super) struct Bound {
-    pub(super) queues: Vec<AfXdp>,
-    pub(super) spread: Spread,
-    /// Why hardware is not in zero-copy mode, if that was tried.
-    pub(super) refusal: Option<String>,
 }
 
 impl Binder<'_> {
-    /// Binds all queues: of hardware with the first of `bindings` that works, of a virtual device
-    /// in copy mode.
+    /// Binds all queues and appends them to `sockets`: of hardware with the first of `bindings` that works,
+    /// of a virtual device in copy mode. Returns why hardware is not in zero-copy mode, if that was tried.
     ///
     /// # Errors
     ///
     /// [`IoBackendError`] of the last binding that was tried; nothing stays open.
-    pub(super) fn bind(&self, bindings: &[Binding]) -> Result<Bound, IoBackendError> {
-        let Self { task, link, spread, .. } = *self;
+    pub(super) fn bind(
+        &self,
+        bindings: &[Binding],
+        sockets: &mut Sockets,
+    ) -> Result<Option<String>, IoBackendError> {
+        let Self { request, link, .. } = *self;
         let too_long = || IoBackendError::Mtu { device: link.name.clone(), mtu: link.mtu };
         if link.kind.is_some() {
-            let umem = task.backstage.umem()?;
+            let umem = request.resources.umem()?;
             if !umem.binding().carries(link.mtu) {
                 return Err(too_long());
             }
-            let queues = self.bind_all(|settings| AfXdp::open(umem, settings))?;
-            return Ok(Bound { queues, spread, refusal: None });
+            return self.bind_all(sockets, |settings| AfXdp::open(umem, settings)).map(|()| None);
         }
-        let (ledger, mut refusal) = (task.backstage.ledger(), None);
+        let (ledger, mut refusal) = (request.resources.ledger(), None);
         let mut failure = too_long();
         for &binding in bindings {
             let bound = if binding.carries(link.mtu) {
-                self.bind_all(|settings| AfXdp::open_bound(ledger, settings, binding))
+                self.bind_all(sockets, |settings| AfXdp::open_bound(ledger, settings, binding))
             } else if binding.mode == Mode::ZeroCopy {
                 Err(IoBackendError::NoJumboZeroCopy { device: link.name.clone(), mtu: link.mtu })
             } else {
                 Err(too_long())
             };
             failure = match bound {
-                Ok(queues) => {
-                    let refusal = refusal.filter(|_| binding.mode == Mode::Copy);
-                    return Ok(Bound { queues, spread, refusal });
-                }
+                Ok(()) => return Ok(refusal.filter(|_| binding.mode == Mode::Copy)),
                 Err(error) if error.is_transient() => return Err(error),
                 Err(IoBackendError::Xdp(error)) if binding.mode == Mode::ZeroCopy => {
                     IoBackendError::NoZeroCopy { device: link.name.clone(), source: error.source }
@@ -84,69 +73,54 @@ impl Binder<'_> {
     /// zero-copy queue receives nothing for the host either.
     fn bind_all(
         &self,
+        sockets: &mut Sockets,
         open: impl Fn(af_xdp::Settings) -> Result<AfXdp, af_xdp::Error> + Sync,
-    ) -> Result<Vec<AfXdp>, IoBackendError> {
-        let mut queues: Vec<AfXdp> = Vec::new();
-        for number in 0..self.queues.max(1) {
-            let settings = settings(self.task, self.link, number, self.depth);
+    ) -> Result<(), IoBackendError> {
+        let (first, open) = (sockets.queues.len(), &open);
+        let bound = (0..self.queues.max(1)).try_for_each(|number| {
+            let settings = settings(self.request, self.link, number, self.depth);
             // A mutable reference is `Send`; the rings are not `Sync`.
-            let (first, open) = (queues.first_mut(), &open);
+            let sibling = sockets.queues.get_mut(first);
             let bind = move || {
-                retry_while_busy(|| {
-                    first
-                        .as_ref()
-                        .map_or_else(|| open(settings), |first| first.open_sibling(settings))
-                })
+                sibling.as_ref().map_or_else(|| open(settings), |one| one.open_sibling(settings))
             };
-            let bound = self.task.netns.run(bind).map_err(IoBackendError::from);
-            match bound.and_then(|queue| self.fill(queue?, settings.queue, queues.len())) {
-                Ok(queue) => queues.push(queue),
-                Err(error) => {
-                    Bound::close(self.task, self.spread, self.first, queues);
-                    return Err(error);
-                }
-            }
-        }
-        Ok(queues)
+            let socket = self.request.netns.run(move || retry_while_busy(bind))??;
+            self.fill(socket, settings.queue, sockets)
+        });
+        bound.inspect_err(|_| sockets.close_from(first, self.request))
     }
 
-    /// Has the queue's worker lend it frames, after reclaiming those of its previous socket.
+    /// Makes the queue's worker lend it frames, after reclaiming those of its previous socket, and appends it.
     fn fill(
         &self,
         mut socket: AfXdp,
         at: af_xdp::Queue,
-        index: usize,
-    ) -> Result<AfXdp, IoBackendError> {
-        let OpenRequest { backstage, netns, workers, .. } = self.task;
-        let previous = backstage.bindings().replace(netns.identity()?, at, &socket);
-        let ledger = Arc::clone(backstage.ledger());
-        Ok(workers[self.spread.owner(self.first + index)].ask(move |worker| {
-            let pool = worker.engine().pool();
-            AfXdp::reclaim(&ledger, &previous, |frame| pool.give(frame));
-            socket.fill(pool);
-            socket
-        })?)
-    }
-}
-
-impl Bound {
-    /// Closes queues that no worker serves yet; `first` is the number of the first in `spread`.
-    pub(super) fn close(task: &OpenRequest<'_>, spread: Spread, first: usize, queues: Vec<AfXdp>) {
-        for (number, queue) in (first..).zip(queues) {
-            task.workers[spread.owner(number)].close(Box::new(queue));
-        }
+        sockets: &mut Sockets,
+    ) -> Result<(), IoBackendError> {
+        let OpenRequest { resources, netns, workers, .. } = self.request;
+        let previous = resources.bindings().replace(netns.identity()?, at, &socket);
+        let ledger = Arc::clone(resources.ledger());
+        sockets.queues.push(workers[sockets.spread.owner(sockets.queues.len())].ask(
+            move |worker| {
+                let pool = worker.engine().pool();
+                AfXdp::reclaim(&ledger, &previous, |frame| pool.give(frame));
+                socket.fill(pool);
+                socket
+            },
+        )?);
+        Ok(())
     }
 }
 
 pub(super) fn settings(
-    task: &OpenRequest<'_>,
+    request: &OpenRequest<'_>,
     link: &Link,
     number: u32,
     frames: u32,
 ) -> af_xdp::Settings {
     let peer = if link.kind.is_some() { Peer::Veth } else { Peer::Wire };
     let queue = af_xdp::Queue { device: link.index, number };
-    af_xdp::Settings { port: task.port, queue, frames, peer }
+    af_xdp::Settings { port: request.port, queue, frames, peer }
 }
 
 /// The kernel releases a queue some time after its socket was closed, or its process was killed.

@@ -1,35 +1,29 @@
 //! Hot restart: adopts the old process's sockets. The XDP program that feeds them stays untouched
 //! and is adopted once the old process has exited, since it has one owner at a time.
 
-use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::sync::Arc;
 
 use dataplane::device::ethtool::Queues;
-use dataplane::device::netlink::Link;
-use dataplane::device::netns::Identity;
-use dataplane::engine::Placement;
 use dataplane::port::af_packet::socket::{Frames, Socket};
 use dataplane::port::af_xdp::{AfXdp, Mode};
 use dataplane::port::udp;
-use dataplane::port::udp::socket::Sockets;
 use dataplane::port::{Port, af_packet};
 use dataplane::sockopt;
 use dataplane::wire::esp::UDP_PORT;
 
 use super::bind::settings;
-use super::program::{load, set_rules};
+use super::program::Attached;
 use super::receiver::{Receiver, queues};
-use super::spread::{self, Spread};
-use super::xdp_backend::Receivers;
+use super::spread::{Sockets, Spread};
+use super::stack::Stack;
+use super::xdp_backend::receivers;
 use super::{
     BackendKind, BackendReason, IoBackend, IoBackendError, OpenRequest, Opened, choose,
-    clear_vxlan, esp, offload_filter,
+    offload_filter, packet_frames,
 };
 use crate::plane::frame_match::FrameMatch;
 use crate::plane::handoff::Queue;
-use crate::plane::offloads::TurnedOff;
 use crate::plane::takeover::Inherited;
 
 /// Goes on with a device's sockets. `None` if it is to be driven otherwise now, or not all are there.
@@ -38,106 +32,106 @@ use crate::plane::takeover::Inherited;
 ///
 /// [`IoBackendError`] if it can't be said how it is to be driven.
 pub(in crate::plane) fn take_over(
-    task: &OpenRequest<'_>,
+    request: &OpenRequest<'_>,
     inherited: Inherited,
 ) -> Result<Option<Opened>, IoBackendError> {
     if inherited.is_by_xdp() {
-        return take_over_xdp(task, inherited);
+        return take_over_xdp(request, inherited);
     }
     // Sockets work, and replacing them would lose packets.
-    let why = match choose(&task.claim, task.link, task.has_veths, || Ok(true))? {
+    let why = match choose(&request.frame_match, request.link, || Ok(true))? {
         (BackendKind::Xdp, BackendReason::Hardware) => BackendReason::NoXdp(inherited.refusal(0)),
         (BackendKind::Xdp, _) => return Ok(None),
         (BackendKind::Sockets, why) => why,
     };
-    let is_sealed = inherited.is_sealed();
-    let queues = inherited.queues.into_iter().map(|own| queue(task, own.files, is_sealed));
-    let queues = queues.collect::<Option<Vec<_>>>().filter(|all| all.len() == task.workers.len());
-    let drive = match task.claim {
-        FrameMatch::Tunnels(..) => {
-            let esp = if is_sealed { esp::Sockets::Open } else { esp::Sockets::Unwanted };
-            IoBackend::Udp { why, esp, refused: None }
-        }
-        FrameMatch::All(_) | FrameMatch::Stations(..) => IoBackend::Packet(why),
-    };
-    let places = queues.map(|queues| queues.into_iter().map(Placement::Here).collect());
-    Ok(places.map(|places| Opened { places, drive }))
+    let is_sealed = inherited.given.is_sealed;
+    let queues = inherited.queues.into_iter().map(|own| queue(request, own.files, is_sealed));
+    let queues =
+        queues.collect::<Option<Vec<_>>>().filter(|all| all.len() == request.workers.len());
+    Ok(queues.map(|queues| Opened::sockets(request, queues, is_sealed, why)))
 }
 
-/// The same with AF_XDP sockets. Each worker has its own in the order of [`Spread::places`]. Which
-/// queue a socket is bound to follows from the devices' queues, so these must be unchanged.
+/// The same with AF_XDP sockets. Which queue a socket is bound to follows from the devices' queues,
+/// so these must be unchanged.
 fn take_over_xdp(
-    task: &OpenRequest<'_>,
+    request: &OpenRequest<'_>,
     mut inherited: Inherited,
 ) -> Result<Option<Opened>, IoBackendError> {
-    let Receivers { devices, is_lower } = Receivers::of(task)?;
-    let mut workers: Vec<_> = inherited.queues.drain(..).map(Remaining::from).collect();
-    let spread = Spread { owners: workers.len() };
-    let mut sockets = spread::Sockets::default();
-    if is_lower {
-        let senders = workers.iter_mut().map(|own| own.packet_socket(task, Frames::Nothing));
-        sockets.senders = senders.flatten().collect();
-    }
-    let mut parts = Vec::new();
-    for receiver in devices {
-        let first = sockets.queues.len();
-        let Some(counted) = take_queues(task, &receiver.link, &mut workers, &mut sockets.queues)?
-        else {
-            return Ok(None);
-        };
-        parts.push((receiver, counted, first..sockets.queues.len()));
-    }
-    sockets.groups = workers[0].packet_socket(task, Frames::Groups);
-    let clear = workers.iter_mut().filter(|own| !own.files.is_empty());
-    let clear: Vec<_> = clear
-        .filter_map(|own| clear_vxlan::take_over(task, own.files.drain(..).collect()))
-        .collect();
-    let is_complete = sockets.groups.is_some() == matches!(task.claim, FrameMatch::Stations(..))
-        && (!is_lower || sockets.senders.len() == task.workers.len())
-        && workers.iter().all(Remaining::is_empty);
-    let Some(why) = reason_to_keep(task, &sockets.queues)?.filter(|_| is_complete) else {
+    let stack = receivers(request)?;
+    let counts = stack.devices.iter().map(|link| queues(request.netns, link));
+    let counts = counts.collect::<Result<Vec<_>, _>>()?;
+    let Some(sockets) = restore_sockets(request, &stack, &counts, &mut inherited.queues)? else {
         return Ok(None);
     };
-    let netns = task.netns.identity()?;
-    let drives = parts.into_iter().enumerate().map(|(device, (mut receiver, counted, range))| {
-        receiver.passes_vxlan = !clear.is_empty();
-        let queues = (&sockets.queues[range], counted);
-        backend(task, (netns, receiver), queues, why.clone(), inherited.refusal(device))
-    });
-    let mut devices: Vec<_> = drives.collect();
-    let drive = if is_lower { IoBackend::Lower { devices, why } } else { devices.remove(0) };
-    let places = clear_vxlan::join(spread.places(sockets, task.workers.len()), clear);
-    Ok(Some(Opened { places, drive }))
+    let Some(why) = reason_to_keep(request, &sockets.queues)? else { return Ok(None) };
+    let (netns, mut rest, mut backends) =
+        (request.netns.identity()?, &sockets.queues[..], Vec::new());
+    for (link, counted) in stack.devices.into_iter().zip(counts) {
+        let own;
+        (own, rest) = rest.split_at(counted.receive.max(1) as usize);
+        for (number, socket) in (0..).zip(own) {
+            let queue = settings(request, &link, number, 0).queue;
+            request.resources.bindings().replace(netns, queue, socket);
+        }
+        let copies = link.kind.is_none() && own[0].mode() == Mode::Copy;
+        let mut receiver = Receiver::new(link, stack.vlan, !sockets.clear.is_empty());
+        (receiver.queues, receiver.refusal) =
+            (counted, copies.then(|| inherited.refusal(backends.len())));
+        let fill = request.resources.held(counted.receive, own[0].depth());
+        backends.push(receiver.into_backend(own, fill, None, why.clone()));
+    }
+    Ok(Some(sockets.finish(request.workers.len(), backends, why)))
 }
 
-/// Appends the queues of one device to `taken`. Returns their number, or `None` if a socket is missing.
-fn take_queues(
-    task: &OpenRequest<'_>,
-    link: &Link,
-    workers: &mut [Remaining],
-    taken: &mut Vec<AfXdp>,
-) -> Result<Option<Queues>, IoBackendError> {
-    let (counted, spread) = (queues(task.netns, link)?, Spread { owners: workers.len() });
-    for number in 0..counted.receive.max(1) {
-        let Some((files, parameters)) = workers[spread.owner(taken.len())].queue() else {
-            return Ok(None);
-        };
-        let settings = settings(task, link, number, 0);
-        taken.push(AfXdp::take_over(task.backstage.ledger(), settings, files, &parameters)?);
+/// Each worker has its sockets in the order of [`Sockets::finish`]. `None` if one is missing or left over.
+fn restore_sockets(
+    request: &OpenRequest<'_>,
+    stack: &Stack,
+    counts: &[Queues],
+    workers: &mut [Queue<OwnedFd>],
+) -> Result<Option<Sockets>, IoBackendError> {
+    let mut sockets = Sockets { spread: Spread { owners: workers.len() }, ..Sockets::default() };
+    if stack.is_lower {
+        let take = |own| take_packet_socket(request, own, Frames::Nothing);
+        sockets.senders.extend(workers.iter_mut().filter_map(take));
     }
-    Ok(Some(counted))
+    for (link, counted) in stack.devices.iter().zip(counts) {
+        for number in 0..counted.receive.max(1) {
+            let owner = &mut workers[sockets.spread.owner(sockets.queues.len())];
+            let files = take_front(&mut owner.files, AfXdp::DESCRIPTORS);
+            let parameters = take_front(&mut owner.parameters, AfXdp::PARAMETERS);
+            let Some((files, parameters)) = files.zip(parameters) else { return Ok(None) };
+            let (ledger, own) = (request.resources.ledger(), settings(request, link, number, 0));
+            sockets.queues.push(AfXdp::take_over(ledger, own, files, &parameters)?);
+        }
+    }
+    let mut is_complete = !stack.is_lower || sockets.senders.len() == request.workers.len();
+    match request.frame_match {
+        FrameMatch::Macs { .. } => {
+            sockets.groups = take_packet_socket(request, &mut workers[0], Frames::Groups);
+            is_complete &= sockets.groups.is_some();
+        }
+        FrameMatch::Tunnels(..) => {
+            let files = workers.iter_mut().map(|own| std::mem::take(&mut own.files));
+            sockets.clear.extend(files.filter_map(|files| queue(request, files, false)));
+        }
+        FrameMatch::All(_) => {}
+    }
+    is_complete &= workers.iter().all(|own| own.files.is_empty() && own.parameters.is_empty());
+    Ok(is_complete.then_some(sockets))
 }
 
 /// Why the port goes on with these queues; `None` if it has to use sockets.
 fn reason_to_keep(
-    task: &OpenRequest<'_>,
+    request: &OpenRequest<'_>,
     queues: &[AfXdp],
 ) -> Result<Option<BackendReason>, IoBackendError> {
     let zero_copy = queues.iter().all(|queue| queue.mode() == Mode::ZeroCopy);
-    let is_underlay = matches!(task.claim, FrameMatch::Tunnels(..));
+    let is_underlay = matches!(request.frame_match, FrameMatch::Tunnels(..));
     // Earlier versions chose AF_XDP for any parent or device on hardware. Replacing its sockets would lose packets.
-    Ok(match choose(&task.claim, task.link, false, || Ok(zero_copy || !is_underlay))? {
+    Ok(match choose(&request.frame_match, request.link, || Ok(zero_copy || !is_underlay))? {
         (BackendKind::Xdp, why) => Some(why),
+        (BackendKind::Sockets, BackendReason::Offload) => Some(BackendReason::Hardware),
         // If that no longer needs AF_XDP, the underlay switches to sockets later, without a pause.
         (BackendKind::Sockets, why) => {
             (is_underlay && why != BackendReason::Asked).then_some(BackendReason::Published)
@@ -145,64 +139,17 @@ fn reason_to_keep(
     })
 }
 
-/// Records the bindings of one device's queues, and returns its backend, which has no program yet.
-fn backend(
-    task: &OpenRequest<'_>,
-    (netns, mut receiver): (Identity, Receiver),
-    (queues, counted): (&[AfXdp], Queues),
-    why: BackendReason,
-    refusal: String,
-) -> IoBackend {
-    for (number, queue) in (0..).zip(queues) {
-        let at = settings(task, &receiver.link, number, 0).queue;
-        task.backstage.bindings().replace(netns, at, queue);
-    }
-    let binding = queues[0].binding();
-    let copies = receiver.link.kind.is_none() && binding.mode == Mode::Copy;
-    receiver.opened(counted, binding, copies.then_some(refusal));
-    IoBackend::Xdp {
-        program: None,
-        mode: binding.mode,
-        queues: queues.len(),
-        meters: queues.iter().map(|queue| Arc::clone(queue.meter())).collect(),
-        fill: task.backstage.held(counted.receive, queues[0].depth()),
-        off: None,
-        why,
-        receiver: Box::new(receiver),
-    }
+fn take_packet_socket(
+    request: &OpenRequest<'_>,
+    own: &mut Queue<OwnedFd>,
+    frames: Frames,
+) -> Option<af_packet::Queue> {
+    let socket = Socket::taken_over(take_front(&mut own.files, 1)?.pop()?, frames);
+    Some(af_packet::Queue::new(request.port, socket))
 }
 
-/// The sockets of one worker that have not been taken yet.
-struct Remaining {
-    files: VecDeque<OwnedFd>,
-    parameters: VecDeque<u64>,
-}
-
-impl From<Queue<OwnedFd>> for Remaining {
-    fn from(Queue { files, parameters }: Queue<OwnedFd>) -> Self {
-        Self { files: files.into(), parameters: parameters.into() }
-    }
-}
-
-impl Remaining {
-    fn packet_socket(
-        &mut self,
-        task: &OpenRequest<'_>,
-        frames: Frames,
-    ) -> Option<af_packet::Queue> {
-        let socket = Socket::taken_over(self.files.pop_front()?, frames);
-        Some(af_packet::Queue::new(task.port, socket))
-    }
-
-    fn queue(&mut self) -> Option<(Vec<OwnedFd>, Vec<u64>)> {
-        let files = (0..AfXdp::DESCRIPTORS).map(|_| self.files.pop_front());
-        let parameters = (0..AfXdp::PARAMETERS).map(|_| self.parameters.pop_front());
-        Some((files.collect::<Option<_>>()?, parameters.collect::<Option<_>>()?))
-    }
-
-    fn is_empty(&self) -> bool {
-        self.files.is_empty() && self.parameters.is_empty()
-    }
+fn take_front<T>(items: &mut Vec<T>, count: usize) -> Option<Vec<T>> {
+    (count <= items.len()).then(|| items.drain(..count).collect())
 }
 
 impl IoBackend {
@@ -213,27 +160,17 @@ impl IoBackend {
     /// [`IoBackendError`] if a program can't be had, and the sockets go on with it.
     pub(in crate::plane) fn settle_in(
         &mut self,
-        task: &OpenRequest<'_>,
+        request: &OpenRequest<'_>,
     ) -> Result<(), IoBackendError> {
         for part in self.parts_mut() {
             let Self::Xdp { program: program @ None, off, meters, receiver, .. } = part else {
                 continue;
             };
-            let rules = receiver.rules(&task.claim)?;
-            let (pins, link, made) = (task.backstage.pins()?, &receiver.link, task.made);
-            let take = || -> Result<_, IoBackendError> {
-                let mut taken = load(pins, link.index, rules.is_some())?;
-                set_rules(&mut taken, rules.as_deref())?;
-                // This version's program may have another map for them.
-                for (number, socket) in (0..).zip(meters.iter().map(|meter| meter.socket())) {
-                    socket.map_or(Ok(()), |socket| taken.insert_socket(number, socket))?;
-                }
-                let runs = taken.attach(None)?.mode;
-                let off = (!made).then(|| TurnedOff::vlan_stripping(link, true)).transpose()?;
-                Ok(((Box::new(taken), runs), off))
-            };
-            let (taken, turned_off) = task.netns.run(take)??;
-            (*program, *off) = (Some(taken), turned_off);
+            let rules = receiver.rules(&request.frame_match)?;
+            let sockets: Vec<_> = meters.iter().map_while(|meter| meter.socket()).collect();
+            let attached =
+                Attached::new(request, &receiver.link, rules.as_deref(), true, &sockets)?;
+            (*program, *off) = (Some((attached.program, attached.mode)), attached.off);
         }
         Ok(())
     }
@@ -241,28 +178,27 @@ impl IoBackend {
 
 /// One worker's queue.
 fn queue(
-    task: &OpenRequest<'_>,
+    request: &OpenRequest<'_>,
     mut files: Vec<OwnedFd>,
     is_sealed: bool,
 ) -> Option<Box<dyn Port>> {
-    let frames = match task.claim {
-        FrameMatch::All(_) => Frames::All,
-        FrameMatch::Stations(..) => Frames::ForOthers,
-        FrameMatch::Tunnels(_, tunnels) => {
-            let queue = |files, port| -> Option<Box<dyn Port>> {
-                let here = SocketAddr::new(tunnels.address, port);
-                Some(udp::port(task.port, Sockets::taken_over(here, files)?))
-            };
-            if !is_sealed {
-                return queue(files, tunnels.port);
-            }
-            let sealed = files.split_off(files.len() / 2);
-            let both = [queue(files, tunnels.port)?, queue(sealed, UDP_PORT)?];
-            return Some(Box::new(udp::both(both)));
+    if let FrameMatch::Tunnels(_, tunnels) = request.frame_match {
+        let queue = |files, port| {
+            let here = SocketAddr::new(tunnels.address, port);
+            Some(udp::port(request.port, udp::socket::Sockets::taken_over(here, files)?))
+        };
+        if !is_sealed {
+            return queue(files, tunnels.port);
         }
-    };
+        let sealed = files.split_off(files.len() / 2);
+        return Some(Box::new(udp::both([queue(files, tunnels.port)?, queue(sealed, UDP_PORT)?])));
+    }
     let [socket] = <[OwnedFd; 1]>::try_from(files).ok()?;
     // Without flows for the device it passes every frame, so the old process can go on with it.
-    offload_filter(task).map(|filter| sockopt::attach_program(&socket, filter)).transpose().ok()?;
-    Some(Box::new(af_packet::Queue::new(task.port, Socket::taken_over(socket, frames))))
+    offload_filter(request)
+        .map(|filter| sockopt::attach_program(&socket, filter))
+        .transpose()
+        .ok()?;
+    let socket = Socket::taken_over(socket, packet_frames(request));
+    Some(Box::new(af_packet::Queue::new(request.port, socket)))
 }

@@ -1,14 +1,18 @@
 //! A device with an XDP program and AF_XDP sockets: its state when they were opened, and the
 //! changes that require opening them again.
 
+use std::sync::Arc;
+
 use dataplane::device::ethtool::{self, Queues};
 use dataplane::device::netlink::Link;
 use dataplane::device::netns::Netns;
 use dataplane::device::xdp::Rule;
-use dataplane::port::af_xdp::Binding;
+use dataplane::port::af_xdp::{AfXdp, Binding};
 use dataplane::wire::vlan::Vid;
 
-use super::IoBackendError;
+use super::program::Attached;
+use super::{BackendReason, IoBackend, IoBackendError};
+use crate::plane::fill::Grant;
 use crate::plane::frame_match::FrameMatch;
 
 /// A device that receives by AF_XDP.
@@ -19,7 +23,7 @@ pub struct Receiver {
     /// The tag that the port's frames have on it.
     vlan: Option<Vid>,
     /// Its queues then.
-    queues: Queues,
+    pub(super) queues: Queues,
     /// Whether frames may span several buffers.
     multi_buffer: bool,
     /// Why hardware is not in driver mode with zero-copy.
@@ -29,26 +33,37 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    pub(super) fn new(link: Link, vlan: Option<Vid>) -> Self {
+    pub(super) fn new(link: Link, vlan: Option<Vid>, passes_vxlan: bool) -> Self {
         let queues = Queues { receive: 0, send: 0 };
-        Self { link, vlan, queues, multi_buffer: false, refusal: None, passes_vxlan: false }
+        Self { link, vlan, queues, multi_buffer: false, refusal: None, passes_vxlan }
     }
 
-    /// Records how its sockets are bound, and why not in a better way.
-    pub(super) fn opened(&mut self, queues: Queues, binding: Binding, refusal: Option<String>) {
-        (self.queues, self.multi_buffer, self.refusal) = (queues, binding.multi_buffer, refusal);
+    /// The device's backend with these sockets, at least one. In a hot restart it has no program yet.
+    pub(super) fn into_backend(
+        self,
+        sockets: &[AfXdp],
+        fill: Grant,
+        attached: Option<Attached>,
+        why: BackendReason,
+    ) -> IoBackend {
+        let Binding { mode, multi_buffer } = sockets[0].binding();
+        let (program, off) = attached.map(|own| ((own.program, own.mode), own.off)).unzip();
+        let meters = sockets.iter().map(|socket| Arc::clone(socket.meter())).collect();
+        let (queues, off, receiver) =
+            (sockets.len(), off.flatten(), Self { multi_buffer, ..self }.into());
+        IoBackend::Xdp { program, mode, queues, meters, fill, off, why, receiver }
     }
 
-    /// What its program is to take for `claim`; `None` is everything.
+    /// What its program is to take for `frame_match`; `None` is everything.
     ///
     /// # Errors
     ///
     /// [`IoBackendError::AnyStation`].
     pub(super) fn rules(
         &self,
-        claim: &FrameMatch<'_>,
+        frame_match: &FrameMatch<'_>,
     ) -> Result<Option<Vec<Rule>>, IoBackendError> {
-        let Some(mut rules) = claim.rules(&self.link.name)? else { return Ok(None) };
+        let Some(mut rules) = frame_match.rules(&self.link.name)? else { return Ok(None) };
         rules.retain(|rule| !(self.passes_vxlan && matches!(rule, Rule::Vxlan { .. })));
         rules.extend(self.vlan.map(Rule::Vlan));
         Ok(Some(rules))

@@ -9,10 +9,12 @@ use dataplane::ids::WorkerId;
 use dataplane::port::af_xdp::AfXdp;
 use dataplane::port::bundle::Bundle;
 use dataplane::port::shared::Shared;
-use dataplane::port::{Port, af_packet};
+use dataplane::port::{Port, af_packet, udp};
+
+use super::{BackendReason, IoBackend, OpenRequest, Opened};
 
 /// How many workers serve queues: queue `n` belongs to worker `n % owners`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Spread {
     pub(super) owners: usize,
 }
@@ -20,6 +22,7 @@ pub(super) struct Spread {
 /// The sockets of one port.
 #[derive(Default)]
 pub(super) struct Sockets {
+    pub(super) spread: Spread,
     /// The queues of all its devices, in order.
     pub(super) queues: Vec<AfXdp>,
     /// One per worker, where queues are on lower devices: the kernel picks the bond's member and
@@ -27,6 +30,9 @@ pub(super) struct Sockets {
     pub(super) senders: Vec<af_packet::Queue>,
     /// Receives broadcast and multicast on a parent, which the XDP program leaves to the kernel.
     pub(super) groups: Option<af_packet::Queue>,
+    /// By worker, if the XDP program takes only ESP, which workers have to handle anyway. Clear VXLAN
+    /// is then offloaded through the kernel's VXLAN device, as it is without AF_XDP.
+    pub(super) clear: Vec<Box<dyn Port>>,
 }
 
 impl Spread {
@@ -41,28 +47,48 @@ impl Spread {
     pub(super) fn owner(self, queue: usize) -> usize {
         queue % self.owners
     }
+}
 
-    /// Each worker's place.
-    pub(super) fn places(self, sockets: Sockets, workers: usize) -> Vec<Placement> {
-        let Sockets { queues, senders, mut groups } = sockets;
+impl Sockets {
+    /// Closes the queues from this one on, which no worker serves yet.
+    pub(super) fn close_from(&mut self, first: usize, request: &OpenRequest<'_>) {
+        for (number, queue) in (first..).zip(self.queues.split_off(first)) {
+            request.workers[self.spread.owner(number)].close(Box::new(queue));
+        }
+    }
+
+    /// Joins each worker's sockets. A worker without any has its `clear` queue closed, and the TAP stops using that.
+    pub(super) fn finish(
+        self,
+        workers: usize,
+        mut devices: Vec<IoBackend>,
+        why: BackendReason,
+    ) -> Opened {
+        let Self { spread, queues, senders, mut groups, clear } = self;
+        let backend =
+            if senders.is_empty() { devices.remove(0) } else { IoBackend::Lower { devices, why } };
         let mut members: Vec<Vec<Box<dyn Port>>> = (0..workers).map(|_| Vec::new()).collect();
         for (own, sender) in members.iter_mut().zip(senders) {
             own.push(Box::new(sender));
         }
         for (number, queue) in queues.into_iter().enumerate() {
-            members[self.owner(number)].push(Box::new(queue));
+            members[spread.owner(number)].push(Box::new(queue));
         }
+        let mut clear = clear.into_iter();
         let place = |(worker, mut own): (usize, Vec<Box<dyn Port>>)| {
-            Placement::Here(match (own.len(), groups.take()) {
+            let raw = match (own.len(), groups.take()) {
                 (0, _) => {
-                    return Placement::At(WorkerId(u8::try_from(self.owner(worker)).unwrap_or(0)));
+                    return Placement::At(WorkerId(
+                        u8::try_from(spread.owner(worker)).unwrap_or(0),
+                    ));
                 }
                 (1, None) => own.remove(0),
                 (_, None) => Box::new(Bundle::new(own)),
                 (_, Some(groups)) => Box::new(Shared::new(Bundle::new(own), groups)),
-            })
+            };
+            Placement::Here(clear.next().into_iter().fold(raw, udp::beside))
         };
-        members.into_iter().enumerate().map(place).collect()
+        Opened { placements: members.into_iter().enumerate().map(place).collect(), backend }
     }
 }
 

@@ -10,16 +10,13 @@ use thiserror::Error;
 
 /// Where the frames of a device arrive.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Stack {
-    /// On the device itself.
-    Direct,
-    /// On lower devices.
-    Lower {
-        /// At least one, ordered by index.
-        devices: Vec<Link>,
-        /// The tag that the frames have there.
-        vlan: Option<Vid>,
-    },
+pub(in crate::plane) struct Stack {
+    /// At least one, ordered by index.
+    pub(super) devices: Vec<Link>,
+    /// The tag that the frames have there.
+    pub(super) vlan: Option<Vid>,
+    /// Whether these are lower devices, and not the device itself.
+    pub(super) is_lower: bool,
 }
 
 /// Why AF_XDP would lose frames of a device.
@@ -66,8 +63,8 @@ impl Stack {
             pending.extend(lower);
         }
         devices.sort_by_key(|device| device.index);
-        let is_direct = devices.iter().all(|device| device.index == link.index);
-        Ok(if is_direct { Self::Direct } else { Self::Lower { devices, vlan } })
+        let is_lower = devices.iter().any(|device| device.index != link.index);
+        Ok(Self { devices, vlan, is_lower })
     }
 }
 
@@ -116,10 +113,13 @@ mod tests {
         let members = [link(3, None, Some(2)), link(4, None, Some(2))];
         let others = [vlan(1, 2), link(2, Some("bond"), None), link(5, None, None)];
         let links = [&others[..], &members].concat();
-        let lower = |vlan| Ok(Stack::Lower { devices: members.to_vec(), vlan });
+        let lower = |vlan| Ok(Stack { devices: members.to_vec(), vlan, is_lower: true });
         assert_eq!(Stack::of(&links[0], &links), lower(Vid::new(10)));
         assert_eq!(Stack::of(&links[1], &links), lower(None));
-        assert_eq!(Stack::of(&links[2], &links), Ok(Stack::Direct));
+        assert_eq!(
+            Stack::of(&links[2], &links),
+            Ok(Stack { devices: vec![links[2].clone()], vlan: None, is_lower: false })
+        );
     }
 
     #[test]
@@ -127,7 +127,7 @@ mod tests {
         let links = [link(1, Some("bridge"), None), link(2, None, Some(1)), link(3, None, Some(1))];
         let devices = vec![links[1].clone()];
         assert_eq!(of_first(&links[..1]), Err(Unsupported::NoLower("d1".to_owned())));
-        assert_eq!(of_first(&links[..2]), Ok(Stack::Lower { devices, vlan: None }));
+        assert_eq!(of_first(&links[..2]), Ok(Stack { devices, vlan: None, is_lower: true }));
         assert_eq!(of_first(&links), Err(Unsupported::BridgePorts("d1".to_owned(), 2)));
         let filtering = [Link { filters_vlans: true, ..links[0].clone() }, links[1].clone()];
         assert_eq!(of_first(&filtering), Err(Unsupported::VlanFiltering("d1".to_owned())));

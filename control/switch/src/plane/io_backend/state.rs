@@ -10,7 +10,6 @@ use dataplane::device::xdp::{self, Program};
 use dataplane::port::af_xdp::{self, Meter};
 
 use super::IoBackendError;
-use super::program::set_rules;
 use super::receiver::Receiver;
 use super::stack::Stack;
 use crate::plane::esp;
@@ -149,39 +148,22 @@ impl IoBackend {
         })
     }
 
-    /// Lets the device go: nothing of heddle's stays on it, and queues that workers still have get nothing more.
-    ///
-    /// # Errors
-    ///
-    /// [`IoBackendError`] when a program can't be taken off.
-    pub(in crate::plane) fn stop(self, netns: &Netns) -> Result<(), IoBackendError> {
-        match self {
-            Self::Packet(_) | Self::Udp { .. } => Ok(()),
-            Self::Xdp { program, off, .. } => {
+    /// Removes the programs and restores the offloads. Queues that workers still have get no more frames.
+    /// Without `netns`, the device's namespace is gone, and only the pins are removed.
+    pub(in crate::plane) fn stop(self, netns: Option<&Netns>) -> Result<(), IoBackendError> {
+        match (self, netns) {
+            (Self::Xdp { program, off, .. }, Some(netns)) => Ok(netns.run(|| {
                 // Drivers refuse LRO while a program is attached.
-                let stop = || {
-                    let detached = program.map_or(Ok(()), |(program, _)| program.detach());
-                    off.iter().for_each(TurnedOff::put_back);
-                    detached
-                };
-                Ok(netns.run(stop)??)
+                let detached = program.map_or(Ok(()), |(program, _)| program.detach());
+                off.iter().for_each(TurnedOff::put_back);
+                detached
+            })??),
+            (Self::Xdp { program: Some((program, _)), .. }, None) => Ok(program.abandon()?),
+            // One failure does not hold up the others.
+            (Self::Lower { devices, .. }, _) => {
+                devices.into_iter().map(|device| device.stop(netns)).fold(Ok(()), Result::and)
             }
-            Self::Lower { devices, .. } => for_all(devices, |device| device.stop(netns)),
-        }
-    }
-
-    /// The same for a device whose namespace is gone.
-    ///
-    /// # Errors
-    ///
-    /// [`IoBackendError`] when what outlives heddle can't be removed.
-    pub(in crate::plane) fn abandon(self) -> Result<(), IoBackendError> {
-        match self {
-            Self::Packet(_) | Self::Udp { .. } => Ok(()),
-            Self::Xdp { program, .. } => {
-                Ok(program.map_or(Ok(()), |(program, _)| program.abandon())?)
-            }
-            Self::Lower { devices, .. } => for_all(devices, Self::abandon),
+            _ => Ok(()),
         }
     }
 
@@ -191,13 +173,13 @@ impl IoBackend {
     /// # Errors
     ///
     /// [`IoBackendError`] when a program can't be told, or any station may be there now.
-    pub(in crate::plane) fn set_claim(
+    pub(in crate::plane) fn set_frame_match(
         &mut self,
-        claim: &FrameMatch<'_>,
+        frame_match: &FrameMatch<'_>,
     ) -> Result<(), IoBackendError> {
         for part in self.parts_mut() {
             if let Self::Xdp { program: Some((program, _)), receiver, .. } = part {
-                set_rules(program, receiver.rules(claim)?.as_deref())?;
+                receiver.rules(frame_match)?.map_or(Ok(()), |rules| program.set_rules(rules))?;
             }
         }
         Ok(())
@@ -226,13 +208,12 @@ impl IoBackend {
             Self::Xdp { receiver, .. } => receiver.is_outdated_by(now.mtu).then_some(MTU),
             Self::Lower { .. } => {
                 let links = netns.run(|| Netlink::open()?.links()).ok()?.ok()?;
-                let is_current = match Stack::of(now, &links) {
-                    Ok(Stack::Lower { devices, .. }) => {
-                        devices.len() == self.parts().len()
+                let is_current =
+                    Stack::of(now, &links).is_ok_and(|Stack { devices, is_lower, .. }| {
+                        is_lower
+                            && devices.len() == self.parts().len()
                             && self.receivers().zip(&devices).all(|(old, new)| old.serves(new))
-                    }
-                    Ok(Stack::Direct) | Err(_) => false,
-                };
+                    });
                 (!is_current).then_some("its lower devices have changed")
             }
             // Native XDP and zero-copy may be available at the smaller MTU.
@@ -247,15 +228,6 @@ impl IoBackend {
         write!(f, "{mode}")?;
         receiver.refusal.iter().try_for_each(|refusal| write!(f, " ({refusal})"))
     }
-}
-
-/// Does `work` for all devices, also after one has failed, and returns the first error.
-fn for_all(
-    devices: Vec<IoBackend>,
-    work: impl FnMut(IoBackend) -> Result<(), IoBackendError>,
-) -> Result<(), IoBackendError> {
-    let outcomes: Vec<_> = devices.into_iter().map(work).collect();
-    outcomes.into_iter().collect()
 }
 
 impl fmt::Display for IoBackend {

@@ -2,9 +2,8 @@
 //! recorded beside the pins, for whichever process has to remove it.
 
 use std::fs;
-use std::path::PathBuf;
 
-use dataplane::device::netlink::{self, Link, Netlink};
+use dataplane::device::netlink::{Link, Netlink};
 use dataplane::flows::{DeviceId, Programs};
 use dataplane::ids::PortId;
 use dataplane::sockopt;
@@ -46,40 +45,29 @@ pub(super) fn attach_parent(
     Ok(Some(device))
 }
 
-/// Removes the programs with which commit 713f164 bypasses the host's IP stack.
-pub(super) fn remove_underlay_programs(own: &OffloadPrograms) {
-    for (index, _) in
-        records(own).filter(|(_, record)| fs::remove_dir(record.join(UNDERLAY)).is_ok())
-    {
-        log_failure(
-            Netlink::open()
-                .and_then(|mut netlink| netlink.remove_last_classifiers(index, own.handle())),
-        );
-    }
-}
-
-/// Restores every recorded device that is not among `parents`.
+/// Restores every recorded device that is not among `parents`. From the others it removes the programs
+/// with which commit 713f164 bypasses the host's IP stack.
 pub(in crate::plane) fn release_others(own: &OffloadPrograms, parents: &[u32]) {
-    for (index, record) in records(own).filter(|(index, _)| !parents.contains(index)) {
-        log_failure(Netlink::open().and_then(|mut netlink| {
-            if record.join(PROMISCUOUS).exists() {
-                netlink.set_promiscuous(index, false)?;
-            }
-            netlink.remove_classifiers(index, own.handle())
-        }));
-        let _ = fs::remove_dir_all(record);
-    }
-}
-
-/// The index of each recorded device, with its record.
-fn records(own: &OffloadPrograms) -> impl Iterator<Item = (u32, PathBuf)> {
     let entries = fs::read_dir(own.cards()).into_iter().flatten().flatten();
-    entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
-}
-
-/// The device or its filter may be gone.
-fn log_failure(result: Result<(), netlink::Error>) {
-    if let Err(error) = result {
-        tracing::debug!(%error, "cannot remove the offload program of a host device");
+    let records =
+        entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())));
+    for (index, record) in records {
+        let release = || {
+            if parents.contains(&index) {
+                let Ok(()) = fs::remove_dir(record.join(UNDERLAY)) else { return Ok(()) };
+                return Netlink::open()?.remove_last_classifiers(index, own.handle());
+            }
+            if record.join(PROMISCUOUS).exists() {
+                Netlink::open()?.set_promiscuous(index, false)?;
+            }
+            Netlink::open()?.remove_classifiers(index, own.handle())
+        };
+        // The device or its filter may be gone.
+        if let Err(error) = release() {
+            tracing::debug!(%error, "cannot remove the offload program of a host device");
+        }
+        if !parents.contains(&index) {
+            let _ = fs::remove_dir_all(record);
+        }
     }
 }

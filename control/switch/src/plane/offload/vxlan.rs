@@ -19,6 +19,7 @@ use model::{Endpoint, Model};
 use super::AttachError;
 use crate::plane::PortResources;
 use crate::plane::derive_spec::can_offload;
+use crate::plane::device::delete_links;
 
 const MISSES: &str = "vxlan-misses";
 /// About as many packets as an underlay's socket holds.
@@ -95,8 +96,7 @@ impl LostMisses {
     pub(super) fn count(&mut self) {
         if let Ok(total) = self.netlink.transmit_drops(MISSES) {
             let more = total.saturating_sub(std::mem::replace(&mut self.known, total));
-            self.counters.rx_packets.add(more);
-            self.counters.drops.of(drops::QUEUE_FULL).add(more);
+            self.counters.count_lost(drops::QUEUE_FULL, more);
         }
     }
 }
@@ -136,13 +136,8 @@ fn try_open(
 }
 
 fn remove_unless(netns: &Netns, stays: impl Fn(&Link) -> bool) -> Result<(), AttachError> {
-    let mut private = netns.run(Netlink::open)??;
     let is_stale = |link: &Link| link.kind.as_deref() == Some("vxlan") && !stays(link);
-    Ok(private
-        .links()?
-        .into_iter()
-        .filter(is_stale)
-        .try_for_each(|link| private.delete(link.index))?)
+    Ok(delete_links(&mut netns.run(Netlink::open)??, is_stale)?)
 }
 
 fn name(port: u16) -> String {
