@@ -79,6 +79,8 @@ impl Object {
         open: impl Fn(&str, Shape) -> Result<OwnedFd, Errno>,
     ) -> Result<Self, Errno> {
         let mut parsed = aya_obj::Object::parse(bytes).map_err(|_| Errno::NOEXEC)?;
+        // clang leaves unused initialisers in `.rodata`. A program that reads global data fails to relocate.
+        parsed.maps.retain(|_, map| map.data().is_empty());
         let (definitions, mut maps) = (std::mem::take(&mut parsed.maps), HashMap::new());
         for (name, map) in &definitions {
             let shape = [

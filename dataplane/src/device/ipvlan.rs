@@ -65,3 +65,21 @@ impl Station {
         Key { vlan: self.vlan.map_or(0, Vid::number), address_length, address }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::device::netns::tests::Guard;
+
+    /// Its object has a `.rodata` section, which is no map.
+    #[test]
+    fn the_kernel_accepts_both_programs() {
+        let guard = Guard::new();
+        let mut netlink = guard.netns.run(Netlink::open).unwrap().unwrap();
+        netlink.add_veth("a0", "b0", 1, None).unwrap();
+        let parent = netlink.link("a0").unwrap().unwrap();
+        let addresses = vec![[192, 0, 2, 67].into()];
+        let station = Station { vlan: None, mac: MacAddr([2, 0, 0, 0, 0, 67]), addresses };
+        attach(&mut netlink, &parent, 2, &[station]).unwrap();
+    }
+}
