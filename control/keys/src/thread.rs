@@ -342,7 +342,7 @@ impl Exchanges {
             let stream =
                 dial(from, to).await.map_err(|e| KeyExchangeError::Unreachable(e.kind()))?;
             let name = ServerName::from(to.ip());
-            let stream = TlsConnector::from(client).connect(name, stream).await.map_err(broken)?;
+            let stream = TlsConnector::from(client).connect(name, stream).await.map_err(refused)?;
             let secret = tls::secret(stream.get_ref().1).map_err(|error| tls::failure(&error))?;
             let _ = events.send(Event::Connected { link, secret });
             Ok(TlsStream::from(stream))
@@ -471,6 +471,14 @@ fn socket(address: IpAddr) -> io::Result<TcpSocket> {
 fn broken(error: io::Error) -> KeyExchangeError {
     let tls = error.get_ref().and_then(|source| source.downcast_ref());
     tls.map_or(KeyExchangeError::Broken, tls::failure)
+}
+
+/// Why an outgoing handshake failed. A host closes connections from unknown addresses without an alert.
+fn refused(error: io::Error) -> KeyExchangeError {
+    match broken(error) {
+        KeyExchangeError::Broken => KeyExchangeError::Refused,
+        failure => failure,
+    }
 }
 
 /// Since the host was started, sleep included.

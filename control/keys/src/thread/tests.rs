@@ -220,6 +220,14 @@ async fn nobody_at_the_address_is_told() {
     one.failure(KeyExchangeError::Unreachable(ErrorKind::ConnectionRefused)).await;
 }
 
+#[tokio::test]
+async fn a_peer_that_does_not_know_this_hosts_address_refuses_the_exchange() {
+    let lab = Lab::new(67, Duration::from_secs(3600));
+    let [one, other] = &lab.sites;
+    other.follow(Peer { address: address(67, 3), ..one.peer() }, Duration::from_secs(3600));
+    one.failure(KeyExchangeError::Refused).await;
+}
+
 /// The time after which the other host ends a connection on which nothing is said.
 async fn let_go(mut stream: TcpStream) -> Duration {
     let begun = Instant::now();
