@@ -103,7 +103,8 @@ impl Daemon {
             let vni = self.shared(&definition.network)?.vni;
             Some(spec.clone().map(|mut spec| {
                 if let Some(origin) = &definition.swarm {
-                    spec.backends = tasks.backends(vni, &origin.id, spec.backends);
+                    spec.backends =
+                        tasks.backends(vni, (&origin.id, definition.revision), spec.backends);
                 }
                 spec
             }))

@@ -46,6 +46,9 @@ struct Announcement {
     service: String,
     address: IpAddr,
     state: TaskState,
+    /// The newest revision of any service that the host knew when it first announced the task.
+    #[serde(default)]
+    revision: u64,
 }
 
 /// The announcements of all hosts.
@@ -65,11 +68,15 @@ impl Daemon {
     /// [`Error::Store`].
     pub fn announce_tasks(&mut self, tasks: Vec<SwarmTask>) -> Result<(), Error> {
         let endpoints = &self.switch.inventory.model().endpoints;
+        let services = self.cluster.catalog.services.values();
+        let newest = services.map(|one| one.definition.revision).max().unwrap_or_default();
         let record = |SwarmTask { endpoint: key, service, state }| {
             let endpoint = endpoints.get(&key).filter(|_| service.len() <= MAX_ID_BYTES)?;
             let (network, address) = (endpoint.spec.network.clone(), endpoint.addresses.first()?);
-            let value = Announcement { service, address: address.addr(), state };
             let id = DataKey { network, table: TASK_TABLE.to_owned(), key };
+            let earlier = self.data.own.get(&id).and_then(|text| serde_json::from_str(text).ok());
+            let revision = earlier.map_or(newest, |earlier: Announcement| earlier.revision);
+            let value = Announcement { service, address: address.addr(), state, revision };
             Some((id, serde_json::to_string(&value).ok()))
         };
         let own = &self.data.own;
@@ -116,13 +123,23 @@ impl Daemon {
 
 impl AnnouncedTasks {
     /// The backends of a service: its announced tasks, and the `listed` ones of its definition that
-    /// no announcement contradicts. A task drains if either source says so.
-    pub(super) fn backends(&self, vni: u32, service: &str, listed: Vec<Backend>) -> Vec<Backend> {
+    /// no announcement contradicts. A task drains if either source says so, unless the definition's
+    /// `revision` is from before the task: the swarm reuses addresses, and without its leader the
+    /// definition is not updated.
+    pub(super) fn backends(
+        &self,
+        vni: u32,
+        (service, revision): (&str, u64),
+        listed: Vec<Backend>,
+    ) -> Vec<Backend> {
         let serves =
             |task: &Announcement| task.service == service && task.state != TaskState::Starting;
         let is_confirmed = |backend: &Backend| match backend.place {
             BackendTarget::Address(address, _) => {
-                self.tasks.get(&(vni, address)).is_none_or(serves)
+                let is_stale = |task: &Announcement| {
+                    backend.state == State::Draining && task.revision >= revision
+                };
+                self.tasks.get(&(vni, address)).is_none_or(|task| serves(task) && !is_stale(task))
             }
             BackendTarget::Endpoint(_) => true,
         };

@@ -114,6 +114,22 @@ fn the_backends_of_a_dead_host_have_no_weight_until_its_grace_period_ends() {
 }
 
 #[test]
+fn a_new_task_does_not_drain_because_an_earlier_one_at_its_address_did() {
+    let mut world = TestDaemon::new(FAR);
+    for (revision, state, expected) in
+        [(7, "starting", None), (7, "ready", Some("active")), (8, "ready", Some("draining"))]
+    {
+        follow(&mut world, &[of_swarm(revision, &[(9, "draining")])]);
+        let own = json!([{ "endpoint": "own", "service": "s1", "state": state }]);
+        world.daemon.announce_tasks(from_value(own).unwrap()).unwrap();
+        assert_eq!(
+            backends(&world),
+            Vec::from_iter(expected.map(|state| format!("10.9.0.9 {state}")))
+        );
+    }
+}
+
+#[test]
 fn a_handover_keeps_the_service_and_its_record() {
     let mut world = TestDaemon::new(FAR);
     follow(&mut world, &[]);
