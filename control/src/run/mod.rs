@@ -3,6 +3,7 @@
 
 mod api_server;
 mod docker;
+mod pacing;
 mod spoofing;
 
 use std::os::fd::AsFd;
@@ -31,6 +32,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout_at
 use crate::failure::Failure;
 use api_server::ApiServer;
 use docker::DockerTasks;
+use pacing::Pacing;
 
 /// The reason that the daemon failed to start or stopped.
 #[derive(Debug, Error)]
@@ -70,7 +72,7 @@ impl From<RunError> for Failure {
 
 /// File descriptors needed regardless of the ports, including some for API clients.
 const BASE_OPEN_FILES: usize = 64;
-/// Interval at which containers and their devices are reconciled.
+/// Interval at which containers and their devices are reconciled, unless the switch is idle.
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum interval between passes over IGMP and MLD reports, so that a burst of them causes one
 /// table update.
@@ -135,7 +137,9 @@ async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), R
     let (said, mut heard) = (daemon.borrow().switch().plane.news(), Instant::now());
     let examined = daemon.borrow().switch().findings();
     let greetings = daemon.borrow().switch().plane.greetings();
+    let mut pacing = Pacing::start(daemon.borrow().switch());
     let end = loop {
+        let is_idle = pacing.is_idle(daemon.borrow().switch());
         // An underlay change replaces the prober; the next iteration picks that up.
         let prober = daemon.borrow().switch().prober().cloned();
         let due = daemon.borrow().next_greeting();
@@ -148,7 +152,8 @@ async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), R
                     tracing::error!("reload failed, configuration unchanged: {error}");
                 }
             }
-            _ = containers.tick() => daemon.borrow_mut().look_after()?,
+            () = pacing.changed() => pacing.note_change(),
+            _ = containers.tick(), if !is_idle => daemon.borrow_mut().look_after()?,
             changed = next_path_change(prober) => daemon.borrow_mut().switch_mut().resize(changed)?,
             Some(agreed) = agreements.recv() => {
                 // Batched, so that many peers cause one table update.
@@ -186,7 +191,7 @@ async fn control(path: PathBuf, before: Option<&mut OldProcess>) -> Result<(), R
                     said.notify_one();
                 }
             }
-            _ = second.tick() => housekeeping(&mut daemon.borrow_mut())?,
+            _ = second.tick() => housekeeping(&mut daemon.borrow_mut(), is_idle)?,
         }
     };
     if end == ShutdownMode::Succeeded {
@@ -240,14 +245,19 @@ fn warn_of_few_files(switch: &Switch, most: Option<u64>) {
     }
 }
 
-fn housekeeping(daemon: &mut Daemon) -> Result<(), SwitchError> {
+fn housekeeping(daemon: &mut Daemon, is_idle: bool) -> Result<(), SwitchError> {
+    if is_idle {
+        daemon.look_after()?;
+    }
     if let Err(error) = daemon.expire() {
         tracing::error!(%error, "expired addresses could not be stored");
     }
-    daemon.report_usage();
     daemon.fit_in();
     daemon.introduce();
     daemon.switch_mut().tend()?;
+    if daemon.switch().has_sent_to_peers() {
+        daemon.report_usage();
+    }
     spoofing::log_findings(daemon);
     Ok(())
 }

@@ -22,6 +22,7 @@ impl Switch {
     ///
     /// [`SwitchError`] when a worker is gone or stuck.
     pub fn carry_out(&mut self, plan: Plan) -> Result<(), SwitchError> {
+        self.changes.notify_one();
         let Plan { next, changes, retired, .. } = plan;
         let mut services = backends::concerned(&changes, next.model());
         if changes.iter().any(Change::is_of_remote) {

@@ -44,6 +44,7 @@ pub use error::SwitchError;
 pub use health::Health;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base::clock::since_epoch;
@@ -66,6 +67,7 @@ use path_mtu::PmtuTracker;
 use plane::{Plane, PlaneHandoff, Ports, Settings};
 use sa::static_keys::StaticSa;
 use spoofing::Spoofing;
+use tokio::sync::Notify;
 use underlay_link::look_at;
 
 /// The switch as control runs it.
@@ -103,6 +105,7 @@ pub struct Switch {
     instance: String,
     /// The core of each worker.
     cores: Vec<Option<usize>>,
+    changes: Arc<Notify>,
 }
 
 impl Switch {
@@ -151,6 +154,7 @@ impl Switch {
             is_laid,
             instance,
             cores,
+            changes: Arc::default(),
         })
     }
 

@@ -3,14 +3,19 @@
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Instant;
 
 use model::{Model, Underlay};
 use protocols::pmtu::{Options, Prober, Timing};
+
+use crate::plane::{Plane, sum};
 
 /// Holds the path MTU prober while the underlay has an address.
 #[derive(Default)]
 pub(crate) struct PmtuTracker {
     sounding: Option<(Ends, Rc<Prober>)>,
+    /// The bytes sent to all peers, and when that number last changed.
+    traffic: (u64, Option<Instant>),
 }
 
 /// This host's address on the underlay, and the UDP port of VXLAN.
@@ -31,6 +36,24 @@ impl PmtuTracker {
                 prober.insert(peer.id, peer.spec.address);
             }
         }
+    }
+
+    /// Tells the prober which paths are in use. To be called about once a second.
+    pub(crate) fn note_traffic(&mut self, model: &Model, plane: &Plane) {
+        let mut total = 0;
+        for peer in model.peers.values() {
+            let Some(counters) = plane.tunnel_counters(peer.id) else { continue };
+            let sent_bytes = sum(counters, |own| own.tx_bytes.read());
+            self.prober().inspect(|prober| prober.note_traffic(peer.id, sent_bytes));
+            total += sent_bytes;
+        }
+        if total != self.traffic.0 {
+            self.traffic = (total, Some(Instant::now()));
+        }
+    }
+
+    pub(crate) fn last_traffic(&self) -> Option<Instant> {
+        self.traffic.1
     }
 
     /// Who sounds at the moment.

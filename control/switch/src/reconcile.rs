@@ -1,6 +1,10 @@
 //! Periodic maintenance, and reconciliation with changes of devices and routes on the host.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use base::clock::since_epoch;
+use tokio::sync::Notify;
 
 use crate::Switch;
 use crate::SwitchError;
@@ -23,12 +27,32 @@ impl Switch {
         if !self.inventory.model().services.is_empty() {
             self.plane.expire_connections(self.begun());
         }
+        self.sounder.note_traffic(self.inventory.model(), &self.plane);
         self.weigh();
         self.restrain()?;
         let now = self.plane.now().tick();
         self.duplicates.follow(self.plane.duplicates(), self.inventory.model(), now);
         self.spoofing.sample(&self.ports, self.inventory.model(), now);
         Ok(())
+    }
+
+    /// Is notified of each change of the model.
+    pub fn changes(&self) -> Arc<Notify> {
+        Arc::clone(&self.changes)
+    }
+
+    /// Whether any peer was sent a packet in the last five seconds, as far as [`Switch::tend`] has seen.
+    pub fn has_sent_to_peers(&self) -> bool {
+        self.sounder.last_traffic().is_some_and(|at| at.elapsed() < Duration::from_secs(5))
+    }
+
+    /// Whether [`Switch::look_after`] is needed several times a second, even without a change of the
+    /// model or a netlink event of the host.
+    pub fn needs_polling(&self) -> bool {
+        let soon = Duration::from(self.plane.now()) + Duration::from_secs(1);
+        self.snooper.due().is_some_and(|due| due < soon)
+            || self.plane.offloaded().is_some()
+            || self.ports.iter().any(|(_, port)| port.needs_polling())
     }
 
     /// Looks after containers that came and went, and ways to peers that are others now. Answers

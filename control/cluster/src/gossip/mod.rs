@@ -120,6 +120,10 @@ pub(crate) struct Detector {
     greeted: HostId,
     /// Counts messages.
     sequence: u64,
+    /// The host that has replied since the last probe.
+    acked: Option<GossipId>,
+    /// Whether all hosts are alive and there is nothing to spread, so that no hellos are needed.
+    is_stable: bool,
 }
 
 /// Another host of the cluster.
@@ -183,6 +187,8 @@ impl Detector {
             greeting: now,
             greeted: own,
             sequence: 0,
+            acked: None,
+            is_stable: false,
         }
     }
 
@@ -203,7 +209,7 @@ impl Detector {
                 Host { name, liveness, opinion, heard, is_answered: false }
             });
         }
-        self.greeting = self.effects.now;
+        (self.greeting, self.is_stable) = (self.effects.now, false);
         self.settle();
     }
 
@@ -236,6 +242,7 @@ impl Detector {
                 });
                 let heard = self.foca.handle_data(&message, &mut self.effects);
                 heard.map_err(|_| MessageRejection::Nonsense)?;
+                self.acked = head.is_ack().then_some(head.from).or(self.acked);
             }
             if is_dead || is_doubted {
                 self.introduce(head.from, head.to);
@@ -245,16 +252,27 @@ impl Detector {
         Ok(())
     }
 
-    /// When [`pass`](Self::pass) is to be called.
+    /// When [`pass`](Self::pass) is to be called. A timer that would have no effect waits for the next call.
     pub(crate) fn due(&self) -> Duration {
-        let first = self.effects.timers.first_key_value().map(|((due, _), _)| *due);
-        self.missed + first.map_or(self.greeting, |first| first.min(self.greeting))
+        let has_effect = |timer: &Timer<GossipId>| match timer {
+            Timer::PeriodicGossip(_) => self.foca.updates_backlog() > 0,
+            Timer::SendIndirectProbe { probed_id, .. } => self.acked != Some(*probed_id),
+            _ => true,
+        };
+        let due = match self.effects.timers.iter().find(|(_, timer)| has_effect(timer)) {
+            Some(((first, _), _)) if self.is_stable => *first,
+            Some(((first, _), _)) => self.greeting.min(*first),
+            None => self.greeting,
+        };
+        // That a timer has waited is no stall.
+        self.missed + due.max(self.effects.now)
     }
 
     /// Does what is due.
     pub(crate) fn pass(&mut self, now: Duration) {
         self.run(now);
         while let Some(timer) = self.effects.expired() {
+            self.acked.take_if(|_| matches!(timer, Timer::ProbeRandomMember(_)));
             // What it says is that it was late, or about whom nobody cares any more.
             let _ = self.foca.handle_timer(timer, &mut self.effects);
         }
@@ -262,8 +280,12 @@ impl Detector {
         self.settle();
         if self.greeting <= self.effects.now {
             self.greeting = self.effects.now + HELLO_INTERVAL;
-            self.look_around();
-            self.greet();
+            if !self.is_stable {
+                self.look_around();
+                self.greet();
+                self.is_stable = self.foca.updates_backlog() == 0
+                    && self.hosts.values().all(|host| host.liveness == Liveness::Alive);
+            }
         }
     }
 
@@ -310,6 +332,7 @@ impl Detector {
     /// Says who this host is to somebody who knows another start of it, or doubts that it is there, or is taken for dead
     /// himself. That may have been a copy of an old message: a new one tells the one from the other.
     fn introduce(&mut self, from: GossipId, to: GossipId) {
+        self.is_stable = false;
         // This start's number is too low: the clock was set back.
         if to.win_addr_conflict(self.foca.identity())
             && let Some(next) = to.renew()
@@ -343,6 +366,7 @@ impl Detector {
     fn settle(&mut self) {
         // Only this begins to probe when there is somebody, and ends it.
         let _ = self.foca.apply_many(iter::empty(), false, &mut self.effects);
+        self.is_stable &= !self.effects.is_news && self.foca.updates_backlog() == 0;
         if mem::take(&mut self.effects.is_news) {
             self.look_around();
         }

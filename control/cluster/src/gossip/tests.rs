@@ -43,6 +43,26 @@ fn talk(one: &mut Detector, other: &mut Detector, from: Duration, time: Duration
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
+fn a_stable_cluster_needs_one_timer_per_probe() {
+    let (mut own, mut other) = (detector(OWN, STARTED), detector(OTHER, STARTED));
+    talk(&mut own, &mut other, Duration::ZERO, 10 * SECOND);
+    let mut timers = 0;
+    while own.due() < 20 * SECOND {
+        let now = own.due().min(other.due());
+        timers += usize::from(now == own.due());
+        // A probe and its reply.
+        for _ in 0..2 {
+            own.pass(now);
+            other.pass(now);
+            own.sent().iter().for_each(|(_, message)| other.hear(message, now).unwrap());
+            other.sent().iter().for_each(|(_, message)| own.hear(message, now).unwrap());
+        }
+    }
+    assert!((49..=52).contains(&timers), "{timers}");
+    assert_eq!((own.alive(), own.missed), (1, Duration::ZERO));
+}
+
+#[test]
 fn copies_of_what_a_dead_host_said_do_not_bring_it_back() {
     let (mut own, mut other) = (detector(OWN, STARTED), detector(OTHER, STARTED));
     // For so long that an answer to each probe is among them.

@@ -3,18 +3,25 @@
 //!
 //! Received traffic gets a bounded share of the thread's time: it pauses after each full batch, and
 //! datagrams that overflow the socket buffer are lost.
+//!
+//! It wakes more often than any other thread of an idle host, so it has no async runtime, whose
+//! timers and readiness events would triple the wake-ups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::fd::OwnedFd;
+use std::sync::Arc;
+use std::task::{Context, Poll, Wake, Waker};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use base::clock::since_epoch;
 use base::privileges::{SandboxProfile, confine};
 use base::service_thread::ServiceThread;
-use tokio::net::UdpSocket;
+use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
+use rustix::io::{read, write};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
-use tokio::time::{Instant, sleep, sleep_until};
 
 use super::lifecycle::NodeEvent;
 use crate::HostId;
@@ -42,40 +49,54 @@ pub(crate) struct GossipConfig {
 /// what it finds out is `told`.
 pub(crate) fn start(
     own: HostId,
-    socket: UdpSocket,
+    socket: tokio::net::UdpSocket,
     told: UnboundedSender<NodeEvent>,
 ) -> io::Result<ServiceThread<GossipConfig>> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    // A socket belongs to the runtime that waits for it.
-    let socket = socket.into_std()?;
+    let pulse = GossipTransport::new(own, socket.into_std()?)?;
+    let wakeup = Arc::new(Wakeup(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?));
     ServiceThread::start("pulse", move |known| {
         confine(SandboxProfile::Talk);
-        runtime.block_on(async {
-            match UdpSocket::from_std(socket) {
-                Ok(socket) => follow(own, socket, known, told).await,
-                Err(error) => tracing::error!(%error,
-                    "failure detector could not start; host failures will not be detected"),
-            }
-        });
+        follow(pulse, known, &wakeup, &told);
     })
 }
 
-/// Tells what becomes of other hosts, for as long as somebody says who they are.
-async fn follow(
-    own: HostId,
-    socket: UdpSocket,
+/// An eventfd, by which the channel of configurations wakes the thread.
+struct Wakeup(OwnedFd);
+
+impl Wake for Wakeup {
+    fn wake(self: Arc<Self>) {
+        // It fails only if the counter is full.
+        let _ = write(&self.0, &1_u64.to_ne_bytes());
+    }
+}
+
+impl Wakeup {
+    /// Waits for a wake-up, a datagram or the timeout. An interrupted wait is a short one.
+    fn wait(&self, socket: &UdpSocket, timeout: Duration) {
+        let mut files = [PollFd::new(&self.0, PollFlags::IN), PollFd::new(socket, PollFlags::IN)];
+        let _ = poll(&mut files, Timespec::try_from(timeout).ok().as_ref());
+        if !files[0].revents().is_empty() {
+            let _ = read(&self.0, &mut [0; 8]);
+        }
+    }
+}
+
+/// Reports changes of liveness until the channel is closed.
+fn follow(
+    mut pulse: GossipTransport,
     mut known: UnboundedReceiver<GossipConfig>,
-    told: UnboundedSender<NodeEvent>,
+    wakeup: &Arc<Wakeup>,
+    told: &UnboundedSender<NodeEvent>,
 ) {
-    let mut pulse = GossipTransport::new(own, socket).await;
+    let waker = Waker::from(Arc::clone(wakeup));
     loop {
-        tokio::select! {
-            news = known.recv() => match news {
-                Some(known) => pulse.learn(known),
-                None => return,
-            },
-            _ = pulse.socket.readable() => {}
-            () = sleep_until(pulse.begun + pulse.detector.due()) => {}
+        match known.poll_recv(&mut Context::from_waker(&waker)) {
+            Poll::Ready(Some(known)) => pulse.learn(known),
+            Poll::Ready(None) => return,
+            Poll::Pending => {
+                let timeout = pulse.detector.due().saturating_sub(pulse.begun.elapsed());
+                wakeup.wait(&pulse.socket, timeout);
+            }
         }
         // What has come counts before what has not: this host may have been late.
         let is_flooded = pulse.receive();
@@ -88,7 +109,7 @@ async fn follow(
             let _ = told.send(NodeEvent::Refused(refused));
         }
         if is_flooded {
-            sleep(BATCH_PAUSE).await;
+            sleep(BATCH_PAUSE);
         }
     }
 }
@@ -98,6 +119,7 @@ struct GossipTransport {
     begun: Instant,
     detector: Detector,
     socket: UdpSocket,
+    is_v4: bool,
     /// Sends to hosts of the other IP version, if this one has it.
     aside: Option<UdpSocket>,
     hosts: BTreeMap<HostId, SocketAddr>,
@@ -108,22 +130,24 @@ struct GossipTransport {
 }
 
 impl GossipTransport {
-    async fn new(own: HostId, socket: UdpSocket) -> Self {
-        let is_v4 = socket.local_addr().is_ok_and(|own| own.is_ipv4());
+    fn new(own: HostId, socket: UdpSocket) -> io::Result<Self> {
+        let is_v4 = socket.local_addr()?.is_ipv4();
         let other =
             if is_v4 { IpAddr::V6(Ipv6Addr::UNSPECIFIED) } else { Ipv4Addr::UNSPECIFIED.into() };
         let start = u64::try_from(since_epoch().as_millis()).unwrap_or_default();
         let begun = Instant::now();
-        Self {
+        let aside = UdpSocket::bind((other, 0)).ok();
+        Ok(Self {
             begun,
             detector: Detector::new(own, start, Duration::ZERO),
             socket,
-            aside: UdpSocket::bind((other, 0)).await.ok(),
+            is_v4,
+            aside: aside.filter(|aside| aside.set_nonblocking(true).is_ok()),
             hosts: BTreeMap::new(),
             seals: GossipCipher::default(),
             refused: 0,
             noticed: (0, begun),
-        }
+        })
     }
 
     fn learn(&mut self, GossipConfig { hosts, ring }: GossipConfig) {
@@ -138,7 +162,7 @@ impl GossipTransport {
     fn receive(&mut self) -> bool {
         let mut datagram = [0; MAX_DATAGRAM_BYTES];
         for _ in 0..RECEIVE_BATCH {
-            let Ok(length) = self.socket.try_recv(&mut datagram) else { return false };
+            let Ok(length) = self.socket.recv(&mut datagram) else { return false };
             let message = self.seals.open(&mut datagram[..length]);
             let heard = message.map(|message| self.detector.hear(message, self.begun.elapsed()));
             self.refused += u64::from(!matches!(heard, Some(Ok(()))));
@@ -151,9 +175,9 @@ impl GossipTransport {
         for (host, message) in self.detector.sent() {
             let Some(&to) = self.hosts.get(&host) else { continue };
             let Some(datagram) = self.seals.seal(&message) else { continue };
-            let is_near = self.socket.local_addr().is_ok_and(|own| own.is_ipv4() == to.is_ipv4());
+            let is_near = self.is_v4 == to.is_ipv4();
             let socket = if is_near { Some(&self.socket) } else { self.aside.as_ref() };
-            _ = socket.map(|socket| socket.try_send_to(&datagram, to));
+            _ = socket.map(|socket| socket.send_to(&datagram, to));
         }
     }
 

@@ -42,7 +42,7 @@ use crate::pki::verifiers::{AcceptAnyClient, CaVerifier, TokenVerifier};
 use crate::raft::manager::Manager;
 use crate::raft::view::View;
 use crate::records::relays::{RELAY_THRESHOLD, sources};
-use crate::records::replica::ReplicaStore;
+use crate::records::replica::{ReplicaStore, SYNC_KEEPALIVE};
 use crate::records::{self, LocalRecordsWatch};
 use crate::rpc::client::RpcClient;
 use crate::rpc::failover::{FAILOVER_DELAY, ask_to_change};
@@ -309,7 +309,7 @@ impl LocalNode {
         let Prober { side, trust, .. } = &self.prober;
         self.listeners.attend(at.collect(), |host, address| {
             let trusted = CaVerifier { trust: trust.clone(), host: Some(host) };
-            Ok(RpcClient::new(address, side.client(Arc::new(trusted))?))
+            Ok(RpcClient::new(address, side.client(Arc::new(trusted))?).keepalive(SYNC_KEEPALIVE))
         })
     }
 

@@ -3,6 +3,7 @@
 //! this host's address or protocol version.
 
 use std::cell::Cell;
+use std::collections::BTreeMap;
 use std::collections::BTreeSet;
 use std::future::pending;
 use std::net::SocketAddr;
@@ -54,10 +55,14 @@ impl ManagerSession {
     pub(crate) async fn follow(self, mut view: View, told: UnboundedSender<NodeEvent>) {
         // Once more, since an older heddle may have kept less of it.
         (view.revision, view.is_whole) = (view.revision.saturating_sub(1), false);
-        let mut in_vain = 0;
+        // Connections stay open between their turns, which spares managers a handshake for each poll.
+        let (mut in_vain, mut clients) = (0, BTreeMap::new());
         for turn in 0.. {
             let managers = self.managers.borrow().clone();
-            let is_heard = self.listen(managers[turn % managers.len()], &mut view, &told).await;
+            clients.retain(|address, _| managers.contains(address));
+            let to = managers[turn % managers.len()];
+            let client = clients.entry(to).or_insert_with(|| self.client_for(to));
+            let is_heard = self.listen(client, &mut view, &told).await;
             in_vain = if is_heard { 0 } else { in_vain + 1 };
             if in_vain >= managers.len() {
                 self.search(&mut view, &told).await;
@@ -75,7 +80,7 @@ impl ManagerSession {
         places.retain(|place| !known.iter().any(|at| *place == Seed::Address(*at)));
         for place in places {
             for to in place.resolve().await.unwrap_or_default() {
-                if self.listen(to, view, told).await {
+                if self.listen(&mut self.client_for(to), view, told).await {
                     return;
                 }
             }
@@ -85,11 +90,10 @@ impl ManagerSession {
     /// Listens to one manager for as long as it says anything. Answers whether it has.
     async fn listen(
         &self,
-        to: SocketAddr,
+        line: &mut RpcClient,
         view: &mut View,
         told: &UnboundedSender<NodeEvent>,
     ) -> bool {
-        let mut line = RpcClient::new(to, Arc::clone(&self.client)).alert();
         let mut is_heard = false;
         loop {
             let known = view.edition();
@@ -113,11 +117,20 @@ impl ManagerSession {
                     {
                         self.warn(error);
                     }
+                    if matches!(ended, Ok(Ok(None))) {
+                        return true;
+                    }
+                    // The manager may accept this host's certificate in a new handshake.
+                    line.close();
                     sleep(FAILOVER_DELAY).await;
-                    return is_heard || matches!(ended, Ok(Ok(None)));
+                    return is_heard;
                 }
             }
         }
+    }
+
+    fn client_for(&self, to: SocketAddr) -> RpcClient {
+        RpcClient::new(to, Arc::clone(&self.client)).alert()
     }
 
     fn warn(&self, error: &RpcError) {

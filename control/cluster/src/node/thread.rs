@@ -319,15 +319,17 @@ impl EventLoop {
                 ordered = orders.recv() => match ordered {
                     Some(QueuedRequest::Order(order, done)) => self.obey(order, done).await,
                     Some(QueuedRequest::Ask(ask, answered)) => self.ask(ask, answered),
-                    Some(QueuedRequest::Introduce(own, seeds)) => self.introduce(own, seeds).await,
+                    Some(QueuedRequest::Introduce(own, seeds)) => {
+                        // These come once a second, and then replace the timer's wake-ups.
+                        self.introduce(own, seeds).await;
+                        tick.reset_after(2 * TICK);
+                    }
                     Some(QueuedRequest::Maintain(request)) => self.maintain(request).await,
                     None => break,
                 },
                 heard = hear(self.member.as_mut()) => self.take(heard).await,
                 Some(_) = self.errands.join_next() => {}
-                _ = tick.tick(), if self.member.is_some() => if let Some(member) = &mut self.member {
-                    member.tend().await;
-                }
+                _ = tick.tick(), if self.member.is_some() => self.tend().await,
             }
         }
     }
@@ -368,6 +370,13 @@ impl EventLoop {
             && let Err(error) = member.introduce(own, seeds).await
         {
             tracing::error!(%error, "cannot sync records with other hosts");
+        }
+        self.tend().await;
+    }
+
+    async fn tend(&mut self) {
+        if let Some(member) = &mut self.member {
+            member.tend().await;
         }
     }
 

@@ -20,7 +20,7 @@ use super::manager::Manager;
 use super::types::{LEADER_LEASE, LogId, RPC_TIMEOUT, Random, VOTE_TIMEOUT};
 use crate::HostId;
 
-const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// How long after the leader's lease a follower polls, and between two polls.
 const POLL_DELAY: Range<Duration> = Duration::from_millis(50)..Duration::from_millis(400);
 /// How long a poll waits for the leader's objection.
@@ -54,7 +54,7 @@ impl Manager {
         while let Some(Leadership { is_leader, leader, silence }) = self.leadership().await {
             let pause = if is_leader {
                 let _ = self.raft.trigger().heartbeat().await;
-                HEARTBEAT_INTERVAL
+                self.until_next(HEARTBEAT_INTERVAL)
             } else if silence <= LEADER_LEASE {
                 // Short enough to send the first heartbeats after winning an election.
                 let left = LEADER_LEASE - silence + Random.gen_range(POLL_DELAY);

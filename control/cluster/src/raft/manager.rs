@@ -16,7 +16,7 @@ use openraft::{BasicNode, ChangeMembers, Raft, RaftMetrics, RaftNetworkFactory, 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::log_store::{self, LogStore};
 use super::state_machine::StateMachine;
@@ -67,6 +67,7 @@ pub(crate) struct Manager {
     pub(super) own: HostId,
     pub(crate) raft: Raft<RaftTypes>,
     machine: StateMachine,
+    started: Instant,
 }
 
 impl Manager {
@@ -95,7 +96,7 @@ impl Manager {
         if is_sole_voter {
             raft.trigger().elect().await.map_err(Box::new)?;
         }
-        Ok(Self { own, raft, machine })
+        Ok(Self { own, raft, machine, started: Instant::now() })
     }
 
     /// Forgets what a manager must not forget as long as it is one.
@@ -177,7 +178,7 @@ impl Manager {
     pub(crate) async fn tend(self) {
         loop {
             self.follow_roles().await;
-            sleep(TICK).await;
+            sleep(self.until_next(TICK)).await;
         }
     }
 
@@ -189,8 +190,14 @@ impl Manager {
                 // Without a majority, it is tried again.
                 let _ = self.turn(false).await;
             }
-            sleep(TICK).await;
+            sleep(self.until_next(TICK)).await;
         }
+    }
+
+    /// The time until the next multiple of `period`, so that periodic tasks share their wake-ups.
+    pub(super) fn until_next(&self, period: Duration) -> Duration {
+        let phase = self.started.elapsed().as_nanos() % period.as_nanos();
+        period.saturating_sub(Duration::from_nanos(u64::try_from(phase).unwrap_or_default()))
     }
 
     /// Goes on with them if it is time, or wished.
@@ -208,14 +215,19 @@ impl Manager {
             // Managers whose certificates have all run out need the authority before they can talk.
             let _ = self.raft.trigger().snapshot().await;
         }
-        let metrics = self.raft.metrics().borrow().clone();
-        let members = self.machine.state().roster.members().clone();
-        if metrics.current_leader != Some(self.own) || members.is_empty() {
+        if self.raft.metrics().borrow().current_leader != Some(self.own) {
             return;
         }
-        let wanted = members.iter().filter(|(_, member)| member.role == Role::Manager);
-        let wanted: BTreeMap<_, _> =
-            wanted.map(|(host, member)| (*host, BasicNode::new(member.address))).collect();
+        let metrics = self.raft.metrics().borrow().clone();
+        let wanted: BTreeMap<_, _> = {
+            let state = self.machine.state();
+            if state.roster.members().is_empty() {
+                return;
+            }
+            let managers =
+                state.roster.members().iter().filter(|(_, one)| one.role == Role::Manager);
+            managers.map(|(host, member)| (*host, BasicNode::new(member.address))).collect()
+        };
         let membership = metrics.membership_config.membership();
         if membership.get_node(&self.own).is_none() {
             // It has taken itself out, and only seems to lead until Raft's next tick.

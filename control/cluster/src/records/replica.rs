@@ -38,8 +38,11 @@ const VERSION_HISTORY: usize = 32;
 /// How long a record set is kept that is not in effect: the managers may not have reported its
 /// network's hosts yet.
 const INACTIVE_SET_TTL: Duration = Duration::from_secs(60);
-/// The longest time between two full comparisons of versions.
+/// The time between two full comparisons of versions with a host, in small networks and in the largest.
 const ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_ANTI_ENTROPY_INTERVAL: Duration = Duration::from_secs(600);
+/// The TCP keepalive time of a sync connection, whose requests may wait for minutes.
+pub(crate) const SYNC_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// A request for changes in some networks.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -47,6 +50,9 @@ pub(crate) struct SyncRequest {
     /// Since this edition of the other host's library. Otherwise, besides what is there.
     pub(crate) known: Option<SetVersion>,
     pub(crate) networks: BTreeMap<u32, NetworkQuery>,
+    /// How long to wait for a change. Earlier releases ignore it, and wait for [`ANTI_ENTROPY_INTERVAL`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    wait: Option<Duration>,
 }
 
 /// The part of a sync request for one network.
@@ -247,7 +253,14 @@ impl ReplicaStore {
                 news.await;
             }
         };
-        timeout(ANTI_ENTROPY_INTERVAL, find).await.ok()
+        timeout(question.wait(), find).await.ok()
+    }
+
+    /// The number of other hosts in this host's largest network.
+    fn peer_count(&self) -> usize {
+        let shelves = self.shelves.borrow();
+        let networks = shelves.around.present.iter().flat_map(|present| present.values());
+        networks.map(BTreeSet::len).max().unwrap_or_default()
     }
 
     /// Answers a question if there is something to say.
@@ -281,6 +294,10 @@ impl ReplicaStore {
 }
 
 impl SyncRequest {
+    fn wait(&self) -> Duration {
+        self.wait.unwrap_or_default().clamp(ANTI_ENTROPY_INTERVAL, MAX_ANTI_ENTROPY_INTERVAL)
+    }
+
     fn is_for_all(&self) -> bool {
         self.networks.values().any(|asked| asked.whose == RecordScope::All)
     }

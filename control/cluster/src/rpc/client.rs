@@ -21,7 +21,7 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
 use super::limits::MAX_RESPONSE_BYTES;
-use super::transport::{CONNECT_TIMEOUT, ErrorResponse, RpcError, keep_alive};
+use super::transport::{CONNECT_TIMEOUT, ErrorResponse, KEEPALIVE, RpcError, keep_alive};
 use crate::pki::verifiers::Rejection;
 
 /// The RPC client for one host. It connects on demand and keeps the connection.
@@ -31,7 +31,7 @@ pub(crate) struct RpcClient {
     open: Option<SendRequest<Full<Bytes>>>,
     /// Whether that connection has not been used yet.
     is_fresh: bool,
-    is_alert: bool,
+    keepalive: Option<Duration>,
     /// The timeout of the TCP handshake alone.
     handshake_timeout: Duration,
 }
@@ -43,7 +43,7 @@ impl RpcClient {
             tls,
             open: None,
             is_fresh: false,
-            is_alert: false,
+            keepalive: None,
             handshake_timeout: CONNECT_TIMEOUT,
         }
     }
@@ -55,7 +55,12 @@ impl RpcClient {
 
     /// Notices within seconds that nobody is there any more, also while it waits for an answer.
     pub(crate) fn alert(self) -> Self {
-        Self { is_alert: true, ..self }
+        self.keepalive(KEEPALIVE)
+    }
+
+    /// Sends TCP keepalives after this much silence, and fails after twice as much.
+    pub(crate) fn keepalive(self, silence: Duration) -> Self {
+        Self { keepalive: Some(silence), ..self }
     }
 
     /// Leads to another address from now on, if the host is there by now.
@@ -63,6 +68,11 @@ impl RpcClient {
         if self.to != to {
             (self.to, self.open) = (to, None);
         }
+    }
+
+    /// Ends the connection. The next request opens another.
+    pub(crate) fn close(&mut self) {
+        self.open = None;
     }
 
     /// Connects now, so that the caller knows whether the next request was sent.
@@ -111,8 +121,8 @@ impl RpcClient {
         let stream = timeout(self.handshake_timeout, TcpStream::connect(self.to)).await;
         let stream = stream.map_err(|_| RpcError::Silent(self.to))?.map_err(unreachable)?;
         stream.set_nodelay(true).map_err(unreachable)?;
-        if self.is_alert {
-            keep_alive(&stream).map_err(unreachable)?;
+        if let Some(silence) = self.keepalive {
+            keep_alive(&stream, silence).map_err(unreachable)?;
         }
         let connector = TlsConnector::from(Arc::clone(&self.tls));
         let stream = connector.connect(ServerName::from(self.to.ip()), stream).await;

@@ -18,7 +18,7 @@ pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a member's connection may be idle.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a connection may be silent until it is tried, and then until it ends.
-const KEEPALIVE: Duration = Duration::from_secs(3);
+pub(super) const KEEPALIVE: Duration = Duration::from_secs(3);
 
 /// The end of the message of an error after which a change may still be committed.
 pub(crate) const MAY_STILL_APPLY: &str = "the request may still be applied";
@@ -99,9 +99,9 @@ pub(crate) enum ErrorResponse {
 }
 
 /// Who has lost its address, or its power, can't even end a connection.
-pub(super) fn keep_alive(stream: &TcpStream) -> io::Result<()> {
+pub(super) fn keep_alive(stream: &TcpStream, silence: Duration) -> io::Result<()> {
     set_socket_keepalive(stream, true)?;
-    set_tcp_keepidle(stream, KEEPALIVE)?;
-    set_tcp_keepintvl(stream, KEEPALIVE / 3)?;
+    set_tcp_keepidle(stream, silence)?;
+    set_tcp_keepintvl(stream, silence / 3)?;
     Ok(set_tcp_keepcnt(stream, 3)?)
 }

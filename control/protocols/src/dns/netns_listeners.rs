@@ -5,15 +5,16 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use base::privileges::PrivilegedHelper;
-use dataplane::device::netns::{Identity, Netns, identity_of};
+use dataplane::device::netns::{self, Identity, Netns, identity_of};
 use dataplane::ids::SegmentId;
 use model::{Change, Endpoint};
 
 use super::netns_sockets::{NetnsSockets, OpenError};
 use super::zone::Zones;
 
-/// How often namespaces are scanned.
+/// How often namespaces are scanned while one is missing, and otherwise.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a scan is this multiple of the scan's duration, up to [`MAX_SCAN_PAUSE`].
 const SCAN_IDLE_FACTOR: u32 = 100;
 const MAX_SCAN_PAUSE: Duration = Duration::from_secs(2);
@@ -73,7 +74,10 @@ impl NetnsListeners {
         now: Duration,
     ) -> Vec<usize> {
         let began = Instant::now();
-        let there = self.there(porter, zones);
+        let places: Vec<String> = self.wanted.keys().cloned().collect();
+        let found = porter.ask(move || identities(&places)).unwrap_or_default();
+        let is_complete = found.iter().all(Result::is_ok);
+        let there = self.there(found, zones);
         let gone: HashSet<usize> = self
             .served
             .iter()
@@ -107,7 +111,11 @@ impl NetnsListeners {
                 }
             }
         }
-        let wait = if new.len() == MAX_OPENS_PER_SCAN { Duration::ZERO } else { SCAN_INTERVAL };
+        let wait = match new.len() {
+            MAX_OPENS_PER_SCAN => Duration::ZERO,
+            0 if is_complete => IDLE_SCAN_INTERVAL,
+            _ => SCAN_INTERVAL,
+        };
         self.due = now + wait.max(pause_after(began.elapsed()));
         new
     }
@@ -116,15 +124,13 @@ impl NetnsListeners {
     /// none of them, nor one with a network that wants no names there.
     fn there(
         &self,
-        porter: &PrivilegedHelper,
+        identities: Vec<Result<Option<Identity>, netns::Error>>,
         zones: &Zones,
     ) -> HashMap<Identity, (String, Vec<SegmentId>)> {
-        let places: Vec<String> = self.wanted.keys().cloned().collect();
-        let identities = porter.ask(move || identities(&places)).unwrap_or_default();
         let mut there: HashMap<Identity, (String, Vec<SegmentId>)> = HashMap::new();
         let mut unwanted = HashSet::new();
         for ((place, endpoints), id) in self.wanted.iter().zip(identities) {
-            let Some(id) = id else { continue };
+            let Ok(Some(id)) = id else { continue };
             let (_, scope) = there.entry(id).or_insert_with(|| (place.clone(), Vec::new()));
             for segment in endpoints.values() {
                 let Some(network) = zones.network(*segment) else { continue };
@@ -178,10 +184,13 @@ impl NetnsListener {
     }
 }
 
-/// Which namespaces these are; none is heddle's own, or one that is not there.
-fn identities(places: &[String]) -> Vec<Option<Identity>> {
+/// Which namespaces these are; `None` for heddle's own.
+fn identities(places: &[String]) -> Vec<Result<Option<Identity>, netns::Error>> {
     let own = identity_of("/proc/self/ns/net").ok();
-    places.iter().map(|place| identity_of(place).ok().filter(|id| Some(*id) != own)).collect()
+    places
+        .iter()
+        .map(|place| identity_of(place).map(|id| Some(id).filter(|id| Some(*id) != own)))
+        .collect()
 }
 
 /// The pause after a scan of this duration.

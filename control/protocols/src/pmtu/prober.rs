@@ -81,6 +81,14 @@ impl Prober {
         self.woken.notify_one();
     }
 
+    /// Takes the total of the bytes sent to a peer. Its path is idle if these have grown too little
+    /// since the last call to include a packet that may not fit.
+    pub fn note_traffic(&self, peer: PortId, sent_bytes: u64) {
+        if self.inner.borrow_mut().fleet.note_traffic(peer, sent_bytes, Instant::now()) {
+            self.woken.notify_one();
+        }
+    }
+
     /// The path MTU to a peer in bytes, IP header included.
     pub fn mtu(&self, peer: PortId) -> Option<u16> {
         self.inner.borrow().fleet.mtu(peer)

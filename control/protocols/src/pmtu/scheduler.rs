@@ -2,6 +2,7 @@
 //! I/O; the prober drives it.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::mem::replace;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,12 @@ use super::{Options, PathChange};
 
 /// Confirmation probes per second, for all peers together: with more peers, each gets fewer.
 const MAX_CONFIRMATION_RATE: u32 = 1000;
+/// The same for idle paths, as the time between two probes.
+const IDLE_SPACING: Duration = Duration::from_millis(600);
+/// Their probes are sent together, this often, which saves wake-ups.
+const IDLE_BATCH_PERIOD: Duration = Duration::from_secs(4);
+/// Fewer bytes of inner frames fit into the base MTU with any encapsulation.
+const MIN_ACTIVE_BYTES: u64 = 1000;
 /// From the first probe to one peer to that of the next, when many come at once.
 const SPACING: Duration = Duration::from_millis(1);
 
@@ -29,6 +36,7 @@ pub(super) struct PathScheduler {
     changed: VecDeque<PortId>,
     /// When the next new peer has its first probe.
     start: Instant,
+    origin: Instant,
     ignored: Ignored,
 }
 
@@ -40,6 +48,8 @@ struct Path {
     due: Instant,
     /// What was last told of it.
     told: PathChange,
+    sent_bytes: u64,
+    is_idle: bool,
 }
 
 impl PathScheduler {
@@ -52,6 +62,7 @@ impl PathScheduler {
             due: BTreeSet::new(),
             changed: VecDeque::new(),
             start: now,
+            origin: now,
             ignored: Ignored::default(),
         }
     }
@@ -71,7 +82,7 @@ impl PathScheduler {
         let told = PathChange { peer, mtu: search.mtu(), state: search.state() };
         let due = search.due();
         self.due.insert((due, peer));
-        self.paths.insert(peer, Path { address, search, due, told });
+        self.paths.insert(peer, Path { address, search, due, told, sent_bytes: 0, is_idle: false });
     }
 
     pub(super) fn remove(&mut self, peer: PortId) {
@@ -93,6 +104,18 @@ impl PathScheduler {
         for peer in peers {
             self.with(peer, |search| search.limit(mtu, now));
         }
+    }
+
+    /// Returns whether the path was idle, and is not now.
+    pub(super) fn note_traffic(&mut self, peer: PortId, sent_bytes: u64, now: Instant) -> bool {
+        let Some(path) = self.paths.get_mut(&peer) else { return false };
+        let growth = sent_bytes.wrapping_sub(replace(&mut path.sent_bytes, sent_bytes));
+        let is_resumed = replace(&mut path.is_idle, growth < MIN_ACTIVE_BYTES) && !path.is_idle;
+        if is_resumed {
+            let confirm = self.confirm(false);
+            self.with(peer, |search| search.confirm_within(confirm, now));
+        }
+        is_resumed
     }
 
     pub(super) fn mtu(&self, peer: PortId) -> Option<u16> {
@@ -127,11 +150,15 @@ impl PathScheduler {
         random: &mut impl FnMut() -> u64,
     ) -> Option<(PortId, IpAddr, Vec<icmp::Probe>)> {
         let &(_, peer) = self.due.first().filter(|(due, _)| *due <= now)?;
-        let (confirm, identifier) = (self.confirm(), self.identifier);
-        let address = self.paths.get(&peer)?.address;
+        let &Path { address, is_idle, .. } = self.paths.get(&peer)?;
+        let (confirm, identifier, origin) = (self.confirm(is_idle), self.identifier, self.origin);
         let probes = self.with(peer, |search| {
             search.confirm_every(confirm);
-            search.poll(now, random)
+            let probes = search.poll(now, random);
+            if is_idle {
+                search.align(origin, IDLE_BATCH_PERIOD, now);
+            }
+            probes
         })?;
         let probe = |probe: super::Probe| {
             let super::Probe { size, sequence, token } = probe;
@@ -176,7 +203,7 @@ impl PathScheduler {
         while let Some(peer) = self.changed.pop_front() {
             let Some(path) = self.paths.get_mut(&peer) else { continue };
             let now = PathChange { peer, mtu: path.search.mtu(), state: path.search.state() };
-            if std::mem::replace(&mut path.told, now) != now {
+            if replace(&mut path.told, now) != now {
                 return Some(now);
             }
         }
@@ -215,9 +242,11 @@ impl PathScheduler {
         Some(done)
     }
 
-    fn confirm(&self) -> Duration {
+    fn confirm(&self, is_idle: bool) -> Duration {
         let peers = u32::try_from(self.paths.len()).unwrap_or(u32::MAX);
-        self.options.timing.confirm.max(Duration::from_secs(1) / MAX_CONFIRMATION_RATE * peers)
+        let spacing =
+            if is_idle { IDLE_SPACING } else { Duration::from_secs(1) / MAX_CONFIRMATION_RATE };
+        self.options.timing.confirm.max(spacing * peers)
     }
 
     fn limits(&self) -> Limits {

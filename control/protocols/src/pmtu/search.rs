@@ -141,6 +141,22 @@ impl Search {
         self.timing.confirm = confirm;
     }
 
+    /// The same, and brings the next one forward if it would come later than that.
+    pub(super) fn confirm_within(&mut self, confirm: Duration, now: Instant) {
+        self.confirm_every(confirm);
+        if self.trial.is_none() {
+            self.due = self.due.min(self.confirmed.map_or(now, |last| now.max(last + confirm)));
+        }
+    }
+
+    /// Delays a distant confirmation to a multiple of `period` after `origin`.
+    pub(super) fn align(&mut self, origin: Instant, period: Duration, now: Instant) {
+        if self.trial.is_none() && self.due > now + 4 * period {
+            let periods = self.due.duration_since(origin).div_duration_f64(period).ceil();
+            self.due = origin + period.mul_f64(periods);
+        }
+    }
+
     /// What is to be sent now. `random` gives numbers that nobody can guess.
     pub fn poll(&mut self, now: Instant, random: &mut impl FnMut() -> u64) -> Vec<Probe> {
         self.flight.forget(now, self.timing);

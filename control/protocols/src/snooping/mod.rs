@@ -207,6 +207,11 @@ impl Snooper {
         self.step(segment, now, |network, cx| network.hear(from, heard, cx));
     }
 
+    /// When [`Snooper::tend`] has something to do.
+    pub fn due(&self) -> Option<Duration> {
+        self.agenda.due()
+    }
+
     /// Does what is due.
     pub fn tend(&mut self, now: Duration) {
         while let Some(timer) = self.agenda.next(now) {

@@ -45,6 +45,11 @@ impl TimerQueue {
         self.by_time.extend(due.map(|due| (due, timer)));
     }
 
+    /// The earliest deadline.
+    pub(super) fn due(&self) -> Option<Duration> {
+        self.by_time.first().map(|(due, _)| *due)
+    }
+
     /// Takes out what was due first; `None` if nothing is now.
     pub(super) fn next(&mut self, now: Duration) -> Option<Timer> {
         let &(due, timer) = self.by_time.first()?;

@@ -142,7 +142,7 @@ impl Plane {
     pub(crate) fn expire_connections(&mut self, begun: u64) {
         let now = self.now().tick();
         let is_due = self.expiry.due.is_none_or(|due| now.age(due) == 0);
-        if self.heritage.is_none() && (is_due || begun != self.expiry.begun) {
+        if self.heritage.is_none() && begun > 0 && (is_due || begun != self.expiry.begun) {
             let expired = self.connections().take_expired(now);
             let due = now.after(expired.next_in.min(MAX_EXPIRY_INTERVAL));
             self.expiry = ExpiryScan { begun, due: Some(due) };

@@ -44,6 +44,15 @@ impl Port {
         self.try_again(plane)
     }
 
+    /// Whether it waits for its device, or has one whose changes the host's netlink events may not show.
+    pub(crate) fn needs_polling(&self) -> bool {
+        match (&self.device, &self.spec) {
+            (Device::Tap { .. } | Device::Memory(_), _) => false,
+            (Device::Driven { drive, .. }, PortSpec::Underlay { .. }) => drive.is_xdp(),
+            _ => true,
+        }
+    }
+
     /// Serves what it waits for, if that is there.
     pub(super) fn try_again(&mut self, plane: &Plane) -> Result<(), WorkerError> {
         let before = self.reason().map(str::to_owned);

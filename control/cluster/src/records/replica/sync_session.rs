@@ -4,12 +4,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use rand::Rng;
 use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{ANTI_ENTROPY_INTERVAL, NetworkQuery, ReplicaStore, SyncRequest, SyncResponse};
+use super::{
+    ANTI_ENTROPY_INTERVAL, MAX_ANTI_ENTROPY_INTERVAL, NetworkQuery, ReplicaStore, SyncRequest,
+    SyncResponse,
+};
 use crate::HostId;
+use crate::raft::types::Random;
 use crate::records::RemoteRecords;
 use crate::records::relays::{RecordScope, Subscriptions};
 use crate::records::signed_set::{RecordSetError, SetDelta, SetVersion, Source};
@@ -32,7 +37,7 @@ pub(crate) trait SyncTransport {
 
 impl SyncTransport for RpcClient {
     async fn question(&mut self, question: &SyncRequest) -> Option<Option<SyncResponse>> {
-        timeout(ANTI_ENTROPY_INTERVAL + MANAGER_TIMEOUT, self.ask(RECORDS_PATH, question))
+        timeout(question.wait() + MANAGER_TIMEOUT, self.ask(RECORDS_PATH, question))
             .await
             .ok()?
             .ok()
@@ -78,7 +83,7 @@ impl SyncSession {
                 }
             }
         }
-        SyncRequest { known: self.known, networks }
+        SyncRequest { known: self.known, networks, wait: None }
     }
 
     /// Takes up what the other host has answered. Who says something else is told at once, since nobody may wait for the rest.
@@ -128,15 +133,22 @@ pub(crate) async fn sync_from(
     mut tell: impl FnMut(HostId, RemoteRecords),
 ) {
     let (mut talk, mut compared) = (SyncSession::default(), Instant::now());
+    let mut interval = anti_entropy_interval(library.peer_count());
     loop {
-        if compared.elapsed() >= ANTI_ENTROPY_INTERVAL {
+        // A set that was rejected is requested again by the next comparison.
+        if !talk.doubts.is_empty() {
+            interval = ANTI_ENTROPY_INTERVAL;
+        }
+        if compared.elapsed() >= interval {
             (talk, compared) = (SyncSession::default(), Instant::now());
+            interval = anti_entropy_interval(library.peer_count());
         }
         if wanted.has_changed().unwrap_or_default() {
             talk.known = None;
         }
         let networks = wanted.borrow_and_update().clone();
-        let question = talk.question(library, host, &networks);
+        let wait = Some(interval.saturating_sub(compared.elapsed()));
+        let question = SyncRequest { wait, ..talk.question(library, host, &networks) };
         let answer = tokio::select! {
             // So that a simulation repeats itself.
             biased;
@@ -168,6 +180,14 @@ pub(crate) async fn sync_from(
         }
         sleep(pause_after(talk.spent)).await;
     }
+}
+
+/// The time until the next full comparison with one of so many peers. A host makes about one in three
+/// seconds, at random times.
+fn anti_entropy_interval(peers: usize) -> Duration {
+    let factor = u32::try_from(peers / 2).unwrap_or(u32::MAX).max(1);
+    let longest = MAX_ANTI_ENTROPY_INTERVAL.min(ANTI_ENTROPY_INTERVAL * factor);
+    Random.gen_range(ANTI_ENTROPY_INTERVAL..=longest)
 }
 
 /// The pause after processing a response, which limits the CPU time that one peer can consume.

@@ -90,6 +90,23 @@ fn two_thousand_peers_are_probed_a_thousand_times_in_a_second() {
 }
 
 #[test]
+fn idle_paths_are_probed_rarely_and_confirmed_when_they_are_used() {
+    let mut world = World::new(100);
+    for peer in 0..100 {
+        assert!(!world.fleet.note_traffic(PortId(peer), 67, world.now));
+    }
+    world.run(Duration::from_secs(3), 1500);
+    let before = world.sent;
+    world.run(Duration::from_secs(600), 1500);
+    assert!((1000..=1150).contains(&(world.sent - before)), "{}", world.sent - before);
+    for peer in 0..100 {
+        assert!(world.fleet.note_traffic(PortId(peer), 67 + 1400, world.now));
+    }
+    world.run(Duration::from_millis(1500 + 3 * 250 + 1), 1400);
+    assert!((0..100).all(|peer| world.fleet.mtu(PortId(peer)) == Some(1400)));
+}
+
+#[test]
 fn an_error_is_for_the_path_that_it_is_about() {
     let mut world = World::new(67);
     world.run(Duration::from_secs(1), 1500);

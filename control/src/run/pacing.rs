@@ -1,0 +1,74 @@
+//! Decides whether the control thread reconciles five times a second, or only with its housekeeping.
+//! Wake-ups are most of an idle process's CPU time.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dataplane::device::netlink::paths::{Monitor, RouteEvents};
+use switch::Switch;
+use tokio::io::Interest;
+use tokio::net::UdpSocket;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+/// How long reconciliation stays frequent after a change.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
+
+pub(super) struct Pacing {
+    changes: Arc<Notify>,
+    /// `None` without netlink events: changes of the host are then found only by polling.
+    settled_at: Option<Instant>,
+}
+
+impl Pacing {
+    /// Must be called in the control thread's `LocalSet`.
+    pub(super) fn start(switch: &Switch) -> Self {
+        let changes = switch.changes();
+        let watcher = open().map(|sockets| watch_host(sockets, Arc::clone(&changes)));
+        let settled_at =
+            watcher.map(tokio::task::spawn_local).map(|_| Instant::now() + SETTLING_TIME);
+        Self { changes, settled_at }
+    }
+
+    pub(super) fn is_idle(&self, switch: &Switch) -> bool {
+        self.settled_at.is_some_and(|at| at <= Instant::now()) && !switch.needs_polling()
+    }
+
+    /// Waits for a change of the model, or of the host's devices, addresses or routes.
+    pub(super) async fn changed(&self) {
+        self.changes.notified().await;
+    }
+
+    pub(super) fn note_change(&mut self) {
+        self.settled_at = self.settled_at.map(|_| Instant::now() + SETTLING_TIME);
+    }
+}
+
+/// A monitor, and its socket again for readiness: tokio has no type for netlink sockets.
+fn open() -> Option<(Monitor, UdpSocket)> {
+    let monitor = Monitor::open().ok()?;
+    let socket = UdpSocket::from_std(monitor.as_fd().try_clone_to_owned().ok()?.into()).ok()?;
+    Some((monitor, socket))
+}
+
+async fn watch_host((mut monitor, socket): (Monitor, UdpSocket), changes: Arc<Notify>) {
+    let mut take = || match monitor.take() {
+        events if events.is_empty() => Err(io::ErrorKind::WouldBlock.into()),
+        events => Ok(events),
+    };
+    // An overflow of the socket's buffer is an error event. This ends only with the runtime.
+    while let Ok(mut events) =
+        socket.async_io(Interest::READABLE | Interest::ERROR, &mut take).await
+    {
+        // Neighbours change state all the time. The ports that depend on them are polled.
+        if let RouteEvents::Of(changes) = &mut events {
+            changes.neighbors.clear();
+        }
+        if !events.is_empty() {
+            changes.notify_one();
+        }
+        sleep(super::RECONCILE_INTERVAL).await;
+    }
+}
