@@ -1,68 +1,17 @@
-//! A host on which heddle and Docker run with their default paths, so that commands work as users type them.
+//! The lab's host with heddle and Docker at their default paths, with methods that wait and panic.
 
-use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Child, Command, Output, Stdio};
-use std::time::Duration;
+use std::process::Output;
 
 use perf::lab::host::Container;
+use perf::lab::machine::{self, TIMEOUT};
 
 use crate::engine::search_path;
 use crate::{eventually, heddle};
 
-/// For a daemon to start or stop, and for a command.
-const TIMEOUT: Duration = Duration::from_secs(150);
-
-/// Mounts the host's directories and is its init process. When its input is closed, all processes of the host
-/// are killed. Arguments: the host name, heddle's binary, the directory that is its disk.
-const BOOT: &str = r#"
-    set -e
-    echo "$1" > /proc/sys/kernel/hostname
-    exec 3< "$2"
-    cd "$3"
-    if [ ! -d etc ]; then
-        mkdir lib log
-        cp -a /etc etc
-        # `ip netns exec` mounts over resolv.conf, so it must not be a link into /run.
-        rm -rf etc/heddle etc/docker etc/resolv.conf
-        touch etc/resolv.conf
-    fi
-    mount --bind etc /etc
-    mount --bind lib /var/lib
-    mount --bind log /var/log
-    cd /
-    for directory in /run /tmp /usr/local/bin; do mount -t tmpfs tmpfs $directory; done
-    mkdir /run/cgroup
-    mount --rbind /sys/fs/cgroup /run/cgroup
-    mount -t sysfs sysfs /sys
-    mount --move /run/cgroup /sys/fs/cgroup
-    mount -t bpf bpf /sys/fs/bpf
-    cat <&3 > /usr/local/bin/heddle
-    chmod +x /usr/local/bin/heddle
-    ln -s /bin/busybox /usr/local/bin/brctl
-    ip link set lo up
-    echo booted
-    # No exec: the shell must reap orphans.
-    cat
-    exit
-"#;
-
-/// Creates the image `web`, which serves HTTP on ports 80 and 81 and replies with its host name and the
-/// client's address.
-const IMAGE: &str = r#"
-    set -e
-    mkdir -p /tmp/image/{bin,www/cgi-bin} && cd /tmp/image
-    cp /bin/busybox bin
-    for tool in sh httpd hostname ip wget ping sleep true; do ln -s busybox bin/$tool; done
-    printf '#!/bin/sh\necho\necho "$(hostname) $REMOTE_ADDR"\n' > www/cgi-bin/index.cgi
-    printf '#!/bin/sh\ntrap exit TERM\nhttpd -p 0.0.0.0:81 -h /www\nhttpd -f -p 0.0.0.0:80 -h /www & wait\n' > serve
-    chmod +x www/cgi-bin/index.cgi serve
-    tar -c . | docker import --change 'CMD ["/serve"]' - web
-"#;
-
 /// A network namespace with its own mount, UTS and PID namespaces. Dropping it is a power failure.
 #[derive(Debug)]
-pub struct Machine(Child);
+pub struct Machine(machine::Machine);
 
 impl Machine {
     /// Boots in a container's network namespace. `/etc`, `/var/lib` and `/var/log` are kept in `disk`.
@@ -70,17 +19,8 @@ impl Machine {
     /// # Panics
     /// If it does not boot.
     pub fn boot(container: &Container, disk: &Path) -> Self {
-        std::fs::create_dir_all(disk).unwrap();
-        let mut command = Command::new("unshare");
-        command.args(["--mount", "--uts", "--pid", "--fork", "--mount-proc", "bash", "-c", BOOT]);
-        command.args(["boot", container.name()]).arg(heddle()).arg(disk);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut machine = Self(container.netns().run(|| command.spawn()).unwrap().unwrap());
-        let mut line = String::new();
-        let output = machine.0.stdout.as_mut().unwrap();
-        BufReader::new(output).read_line(&mut line).unwrap();
-        assert_eq!(line, "booted\n");
-        machine
+        let path = search_path("/usr/sbin:/usr/bin:/sbin:/bin");
+        Self(machine::Machine::boot(container, disk, &heddle(), &path).unwrap())
     }
 
     /// Runs a shell command line.
@@ -88,14 +28,7 @@ impl Machine {
     /// # Panics
     /// If it cannot be started.
     pub fn try_run(&self, line: &str) -> Output {
-        let pid = self.0.id();
-        let mut command = Command::new("nsenter");
-        command.arg(format!("--target={pid}")).args(["--net", "--mount", "--uts"]);
-        command.arg(format!("--pid=/proc/{pid}/ns/pid_for_children"));
-        command.arg("timeout").arg(TIMEOUT.as_secs().to_string());
-        command.args(["bash", "-o", "pipefail", "-c", line]);
-        let path = format!("/usr/local/bin:{}", search_path("/usr/sbin:/usr/bin:/sbin:/bin"));
-        command.env_clear().env("PATH", path).env("HOME", "/tmp").output().unwrap()
+        self.0.command(line).output().unwrap()
     }
 
     /// What a command line prints.
@@ -119,8 +52,7 @@ impl Machine {
 
     /// Starts a program in the background, with the log `/var/log/NAME` and the file `/run/NAME.pid`.
     pub fn spawn(&self, name: &str, program: &str) {
-        let script = format!("echo $$ > /run/{name}.pid; exec {program}");
-        self.run(&format!("setsid --fork sh -c '{script}' < /dev/null >> /var/log/{name} 2>&1"));
+        self.0.spawn(name, program).unwrap();
     }
 
     /// Sends a signal to such a program, and waits until it has exited.
@@ -137,20 +69,19 @@ impl Machine {
 
     /// Starts Docker Engine with its default firewall, and does not wait.
     pub fn spawn_docker(&self) {
-        // A swarm prefers a card's address to those of virtual devices, but `eth0` is a veth here.
-        self.spawn("dockerd", "dockerd --storage-driver=vfs --swarm-default-advertise-addr=eth0");
+        self.0.spawn_docker().unwrap();
     }
 
     /// The same, and waits until it has the image `web`.
     pub fn start_docker(&self) {
         self.spawn_docker();
         self.retry("docker version");
-        self.run(&format!("docker image inspect web || {{ {IMAGE} }}"));
+        self.0.import_image().unwrap();
     }
 
     /// Removes all containers, whose cgroups would outlive the host.
     pub fn remove_containers(&self) {
-        self.try_run("docker swarm leave --force; docker ps -aq | xargs -r docker rm --force");
+        self.0.remove_containers();
     }
 }
 
@@ -160,7 +91,5 @@ impl Drop for Machine {
             let logs = self.try_run("tail -n 40 /var/log/*").stdout;
             eprintln!("{}", String::from_utf8_lossy(&logs));
         }
-        // `wait` closes the input first.
-        let _ = self.0.wait();
     }
 }

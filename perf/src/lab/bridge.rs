@@ -94,7 +94,7 @@ pub(super) fn plug(
 }
 
 /// Moves these members to a second bridge, and all others to the first.
-pub(super) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
+pub(crate) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
     if netlink.link(OTHER)?.is_none() {
         netlink.add_bridge(OTHER)?;
         let other = index_of(netlink, OTHER)?;

@@ -14,6 +14,7 @@ pub(crate) mod esp;
 mod forwarding;
 pub mod host;
 pub mod keys;
+pub mod machine;
 pub(crate) mod network;
 pub mod overlay;
 pub mod ovs;

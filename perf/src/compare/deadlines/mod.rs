@@ -4,11 +4,16 @@
 mod cluster;
 mod control;
 mod docker;
+mod footprint;
 mod generator;
 mod host;
+mod lan;
 mod overlay;
 mod probe;
+mod requests;
 mod rig;
+mod scale;
+mod swarm;
 
 use std::time::Duration;
 
@@ -76,9 +81,43 @@ const ROWS: &[Row] = &[
 
 const QUANTITY: &str = "time";
 
+/// A group whose lab takes minutes to build, and so yields several figures; and its most repeats.
+type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>);
+
+const SCENARIOS: [Scenario; 2] = [("swarm", 3, swarm::measure), ("scale", 1, scale::measure)];
+
+/// Where a scenario adds its figures, for all of which lower is better.
+struct Figures<'a, 'b> {
+    group: &'static str,
+    is_quick: bool,
+    table: &'a mut Table<'b>,
+}
+
+impl Figures<'_, '_> {
+    fn add(
+        &mut self,
+        workload: &str,
+        (quantity, unit): (&'static str, &'static str),
+        value: f64,
+        target: Option<f64>,
+    ) {
+        let workload = format!("{}: {workload}", self.group);
+        self.table.add(&workload, HEDDLE, Reading::new(quantity, unit, Better::Lower, value));
+        if let Some(target) = target {
+            self.table.target(&workload, quantity, HEDDLE, target);
+        }
+    }
+
+    fn add_time(&mut self, workload: &str, time: Duration, target_ms: Option<f64>) {
+        self.add(workload, (QUANTITY, "ms"), time.as_secs_f64() * 1e3, target_ms);
+    }
+}
+
 /// The names of the groups of rows.
 pub(super) fn groups() -> impl Iterator<Item = &'static str> {
-    ROWS.chunk_by(|one, next| one.0 == next.0).map(|rows| rows[0].0)
+    ROWS.chunk_by(|one, next| one.0 == next.0)
+        .map(|rows| rows[0].0)
+        .chain(SCENARIOS.map(|one| one.0))
 }
 
 /// Measures the selected rows, each repeat in a new lab. Returns a line for each row that failed.
@@ -91,22 +130,45 @@ pub(super) fn measure(
     for (group, workload, target, measure) in
         ROWS.iter().filter(|row| lineup.options.selects(row.0))
     {
-        let workload = format!("{group}: {workload}");
-        lineup.begin(&workload);
-        let measured = (0..lineup.effort.repeats).try_for_each(|_| {
-            let lab = Lab::new(lineup.cancel.clone())?;
-            let time = measure(&Rig { lab, heddle: &lineup.options.heddle, cores: lineup.cores })?;
-            let reading = Reading::new(QUANTITY, "ms", Better::Lower, time.as_secs_f64() * 1e3);
-            table.add(&workload, HEDDLE, reading);
-            lineup.cancel.check()
-        });
-        lineup.cancel.check()?;
-        table.target(&workload, QUANTITY, HEDDLE, f64::from(*target));
-        match measured {
-            Ok(()) => {}
-            Err(Error::Unavailable(reason)) => table.lacks(&workload, reason),
-            Err(error) => failures.push(format!("{workload}: {error}")),
-        }
+        let figures = &mut Figures { group, is_quick: lineup.options.quick, table };
+        failures.extend(repeat(
+            lineup,
+            &format!("{group}: {workload}"),
+            usize::MAX,
+            figures,
+            &|rig, figures| {
+                measure(rig).map(|time| figures.add_time(workload, time, Some(f64::from(*target))))
+            },
+        )?);
+    }
+    for (group, repeats, measure) in
+        SCENARIOS.into_iter().filter(|one| lineup.options.selects(one.0))
+    {
+        let figures = &mut Figures { group, is_quick: lineup.options.quick, table };
+        failures.extend(repeat(lineup, group, repeats, figures, &measure)?);
     }
     Ok(failures)
+}
+
+/// Repeats one measurement. Returns why it failed, if it did.
+fn repeat(
+    lineup: &Comparison<'_>,
+    name: &str,
+    max_repeats: usize,
+    figures: &mut Figures<'_, '_>,
+    measure: &dyn Fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>,
+) -> Result<Option<String>, Error> {
+    lineup.begin(name);
+    let measured = (0..lineup.effort.repeats.min(max_repeats)).try_for_each(|_| {
+        let lab = Lab::new(lineup.cancel.clone())?;
+        measure(&Rig { lab, heddle: &lineup.options.heddle, cores: lineup.cores }, figures)?;
+        lineup.cancel.check()
+    });
+    lineup.cancel.check()?;
+    match measured {
+        Ok(()) => {}
+        Err(Error::Unavailable(reason)) => figures.table.lacks(name, reason),
+        Err(error) => return Ok(Some(format!("{name}: {error}"))),
+    }
+    Ok(None)
 }

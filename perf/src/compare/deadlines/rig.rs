@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::panic::resume_unwind;
 use std::path::Path;
 use std::process::Command;
 use std::thread;
@@ -46,13 +47,31 @@ impl Rig<'_> {
         what: &str,
         holds: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
+        self.poll(what, (Duration::from_millis(2), TIMEOUT), holds)
+    }
+
+    /// The same for a slow step or a costly condition.
+    pub(super) fn wait_long(
+        &self,
+        what: &str,
+        holds: &mut dyn FnMut() -> Result<bool, Error>,
+    ) -> Result<Duration, Error> {
+        self.poll(what, (Duration::from_millis(250), 4 * TIMEOUT), holds)
+    }
+
+    fn poll(
+        &self,
+        what: &str,
+        (interval, timeout): (Duration, Duration),
+        holds: &mut dyn FnMut() -> Result<bool, Error>,
+    ) -> Result<Duration, Error> {
         let started = Instant::now();
         while !holds()? {
             self.lab.cancel().check()?;
-            if started.elapsed() > TIMEOUT {
-                return Err(timed_out(what));
+            if started.elapsed() > timeout {
+                return Err(timed_out(what, timeout));
             }
-            thread::sleep(Duration::from_millis(2));
+            thread::sleep(interval);
         }
         Ok(started.elapsed())
     }
@@ -70,7 +89,7 @@ impl Rig<'_> {
     /// The time until an echo request is answered.
     pub(super) fn reach(&self, pair: &Pair<'_>) -> Result<Duration, Error> {
         let time = until_answered(pair.client, pair.address, TIMEOUT, self.lab.cancel())?;
-        time.ok_or_else(|| timed_out("an echo reply"))
+        time.ok_or_else(|| timed_out("an echo reply", TIMEOUT))
     }
 
     /// Runs `heddle upgrade`, and returns the pause in forwarding that it reports.
@@ -87,8 +106,8 @@ impl Rig<'_> {
     }
 }
 
-fn timed_out(what: &str) -> Error {
-    Error::Shown(format!("timed out after {TIMEOUT:?} waiting for {what}"))
+fn timed_out(what: &str, timeout: Duration) -> Error {
+    Error::Shown(format!("timed out after {timeout:?} waiting for {what}"))
 }
 
 /// Runs `ip` in a namespace, once for each part of `commands` between "; ".
@@ -105,6 +124,20 @@ pub(super) fn with_sockets<T: Send>(
 ) -> Result<T, Error> {
     let failed = |source| traffic::Error::Socket { operation: "use a socket for", address, source };
     Ok(netns.run(work)?.map_err(failed)?)
+}
+
+/// Does the work for all items at once, and returns the results in their order.
+pub(super) fn concurrently<T: Send, R: Send>(
+    items: impl IntoIterator<Item = T>,
+    work: impl Fn(T) -> Result<R, Error> + Sync,
+) -> Result<Vec<R>, Error> {
+    thread::scope(|scope| {
+        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic)))
+            .collect()
+    })
 }
 
 /// The longest of the times that `measure` returns for some cases.

@@ -1,0 +1,66 @@
+//! The CPU time and memory of a process, from `/proc`.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use crate::lab::Error;
+
+/// Memory in MiB.
+#[derive(Clone, Copy, Default, Debug, PartialEq)]
+pub(super) struct Memory {
+    /// Resident pages outside BPF maps. Those of the executable and its libraries count in full.
+    pub(super) resident: f64,
+    /// The part of that which is anonymous.
+    pub(super) anonymous: f64,
+    /// Mapped BPF arrays, which are the kernel's memory.
+    pub(super) bpf: f64,
+}
+
+/// The time that the process's present threads have run, which is exact, unlike that in clock ticks.
+pub(super) fn cpu_time(pid: u32) -> Result<Duration, Error> {
+    let path = format!("/proc/{pid}/task");
+    let threads = fs::read_dir(&path).map_err(|e| Error::file("list", Path::new(&path), e))?;
+    let texts = threads.flatten().flat_map(|one| fs::read_to_string(one.path().join("schedstat")));
+    let times = texts.filter_map(|text| text.split(' ').next()?.parse::<u64>().ok());
+    match times.sum() {
+        0 => Err(Error::Unavailable("the kernel has no /proc/PID/schedstat".to_owned())),
+        ns => Ok(Duration::from_nanos(ns)),
+    }
+}
+
+pub(super) fn memory(pid: u32) -> Result<Memory, Error> {
+    let path = format!("/proc/{pid}/smaps");
+    Ok(parse(&fs::read_to_string(&path).map_err(|e| Error::file("read", Path::new(&path), e))?))
+}
+
+/// proc_pid_smaps(5).
+fn parse(smaps: &str) -> Memory {
+    let (mut memory, mut is_bpf) = (Memory::default(), false);
+    for line in smaps.lines() {
+        let mut words = line.split_whitespace();
+        let key = words.next().unwrap_or_default();
+        let size =
+            words.next().and_then(|kib| kib.parse::<f64>().ok()).unwrap_or_default() / 1024.0;
+        match key {
+            "Size:" if is_bpf => memory.bpf += size,
+            "Rss:" if !is_bpf => memory.resident += size,
+            "Anonymous:" => memory.anonymous += size,
+            _ if key.ends_with(':') => {}
+            _ => is_bpf = line.ends_with("anon_inode:bpf-map"),
+        }
+    }
+    memory
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bpf_maps_are_counted_apart_and_in_full() {
+        let smaps = "1000-9000 rw-s 00000000 00:10 67   anon_inode:bpf-map\nSize: 8192 kB\nRss: 1024 kB\n\
+                     a000-f000 rw-p 00000000 00:00 0\nSize: 4096 kB\nRss: 3072 kB\nAnonymous: 2048 kB\n";
+        assert_eq!(parse(smaps), Memory { resident: 3.0, anonymous: 2.0, bpf: 8.0 });
+    }
+}

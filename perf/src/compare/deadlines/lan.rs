@@ -1,0 +1,60 @@
+//! Many hosts on one bridge.
+
+use std::fmt::Write;
+use std::fs;
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::IpNet;
+
+use super::rig::{Rig, ip};
+use crate::lab::Error;
+use crate::lab::bridge::{self, Member};
+use crate::lab::host::Container;
+
+/// Each host's device.
+pub(super) const DEVICE: &str = "eth0";
+
+pub(super) struct Lan {
+    pub(super) hosts: Vec<Container>,
+    bridge: Container,
+}
+
+impl Lan {
+    /// Hosts with permanent neighbour entries: all namespaces share the kernel's limit on the others.
+    pub(super) fn build(rig: &Rig<'_>, count: usize) -> Result<Self, Error> {
+        let hosts = (0..count).map(|host| rig.lab.container(&name(host)));
+        let hosts = hosts.collect::<Result<Vec<_>, _>>()?;
+        let prefixes: Vec<_> =
+            (0..count).map(|host| IpNet::new_assert(address(host), 24)).collect();
+        let members = hosts.iter().zip(prefixes.chunks(1));
+        let members =
+            members.map(|(container, addresses)| Member { container, device: DEVICE, addresses });
+        let bridge = bridge::connect(&rig.lab, "lan", 1500, &members.collect::<Vec<_>>())?;
+        let mac = |host: usize| format!("02:00:00:00:02:{host:02x}");
+        let batch = rig.lab.directory().join("neighbours");
+        for (own, host) in hosts.iter().enumerate() {
+            let mut commands = format!("link set {DEVICE} address {}\n", mac(own));
+            for other in (0..count).filter(|other| *other != own) {
+                let (address, mac) = (address(other), mac(other));
+                // Writing to a string can't fail.
+                let _ = writeln!(commands, "neighbour replace {address} lladdr {mac} dev {DEVICE}");
+            }
+            fs::write(&batch, commands).map_err(|e| Error::file("write", &batch, e))?;
+            ip(host, &format!("-batch {}", batch.display()))?;
+        }
+        Ok(Self { hosts, bridge })
+    }
+
+    /// Cuts these hosts off without a loss of carrier, and connects all others.
+    pub(super) fn isolate(&self, hosts: &[usize]) -> Result<(), Error> {
+        self.bridge.netlink(|netlink| bridge::partition(netlink, hosts))
+    }
+}
+
+pub(super) fn name(host: usize) -> String {
+    format!("host-{host}")
+}
+
+pub(super) fn address(host: usize) -> IpAddr {
+    Ipv4Addr::new(192, 0, 2, u8::try_from(host + 1).unwrap_or(u8::MAX)).into()
+}

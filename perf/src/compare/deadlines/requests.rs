@@ -1,0 +1,69 @@
+//! HTTP requests to several servers at a fixed rate. A request that hangs does not delay the next.
+
+use std::io::{self, Read, Write};
+use std::net::{SocketAddr, TcpStream};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use dataplane::device::netns::Netns;
+
+use crate::lab::Error;
+
+/// The time between two requests to one server.
+const INTERVAL: Duration = Duration::from_millis(20);
+/// Shorter than TCP's first retransmission of a SYN, so that a lost one is a failure.
+pub(super) const TIMEOUT: Duration = Duration::from_millis(900);
+
+/// A completed request. Its times are the wall clock's, as in Docker's events.
+#[derive(Clone)]
+pub(super) struct Request {
+    pub(super) server: SocketAddr,
+    pub(super) start: SystemTime,
+    pub(super) end: SystemTime,
+    /// The last line of the response; `None` for a failure.
+    pub(super) response: Option<String>,
+}
+
+type Log = Mutex<Vec<Request>>;
+
+/// The requests end when this is dropped.
+pub(super) struct Requests(Arc<Log>);
+
+impl Requests {
+    pub(super) fn start(client: &Netns, servers: Vec<SocketAddr>) -> Result<Self, Error> {
+        let log = Arc::default();
+        let own = Arc::downgrade(&log);
+        // A thread starts in the namespace of its parent.
+        client.run(|| thread::spawn(move || run(&servers, &own)))?;
+        Ok(Self(log))
+    }
+
+    /// Those that were completed after a moment.
+    pub(super) fn since(&self, moment: SystemTime) -> Vec<Request> {
+        let log = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        log.iter().filter(|request| request.end >= moment).cloned().collect()
+    }
+}
+
+fn run(servers: &[SocketAddr], log: &Weak<Log>) {
+    for &server in servers.iter().cycle().take_while(|_| log.strong_count() > 0) {
+        let log = log.clone();
+        thread::spawn(move || {
+            let (start, response) = (SystemTime::now(), fetch(server).ok());
+            let request = Request { server, start, end: SystemTime::now(), response };
+            if let Some(log) = log.upgrade() {
+                log.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+            }
+        });
+        thread::sleep(INTERVAL.div_f64(servers.len() as f64));
+    }
+}
+
+fn fetch(server: SocketAddr) -> io::Result<String> {
+    let (mut stream, mut response) = (TcpStream::connect_timeout(&server, TIMEOUT)?, String::new());
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
+    stream.read_to_string(&mut response)?;
+    Ok(response.lines().last().ok_or(io::ErrorKind::UnexpectedEof)?.to_owned())
+}

@@ -1,0 +1,198 @@
+//! A swarm of three managers and a worker, with real engines, loses each kind of host in turn. A
+//! client outside sends requests to the published port of every node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{env, thread};
+
+use serde_json::Value;
+
+use super::Figures;
+use super::lan::{self, Lan};
+use super::requests::{self, Request, Requests};
+use super::rig::{Rig, concurrently, ip, longest};
+use crate::lab::Error;
+use crate::lab::daemon::require;
+use crate::lab::machine::Machine;
+
+const NODES: usize = 4;
+const WORKER: usize = 3;
+/// The time from a host's death to the start of new tasks.
+const UPDATE_DELAY: Duration = Duration::from_secs(6);
+
+/// One task on each node, which replies with its ID and finishes its requests when it is stopped.
+const SERVICE: &str = "docker service create --detach --no-resolve-image --name front --mode global \
+    --network web --publish 8080:80 --hostname '{{.Task.ID}}' --update-parallelism 0 \
+    --update-order start-first --update-failure-action continue --update-monitor 1s \
+    --health-cmd 'wget -qO- 127.0.0.1' --health-interval 1s --health-retries 30 web \
+    sh -c 'hostname > /www/index.html; trap \"sleep 2; exit\" TERM; httpd -f -p 0.0.0.0:80 -h /www & wait'";
+
+struct Swarm<'a> {
+    rig: &'a Rig<'a>,
+    machines: Vec<Machine>,
+    lan: Lan,
+}
+
+pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<(), Error> {
+    ["dockerd", "docker", "busybox", "tar"].into_iter().try_for_each(require)?;
+    let swarm = Swarm::start(rig)?;
+    let requests = Requests::start(swarm.lan.hosts[NODES].netns(), (0..NODES).map(port).collect())?;
+    for role in ["worker", "leader", "other manager"] {
+        swarm.wait_until_healthy(&requests)?;
+        let leaders = swarm.leaders()?;
+        let victim = match role {
+            "worker" => WORKER,
+            "leader" => leaders[0],
+            _ => (0..WORKER).find(|node| !leaders.contains(node)).unwrap_or_default(),
+        };
+        let [failures, new_task] = swarm.lose(victim, &requests)?;
+        figures.add_time(&format!("failures after the {role} dies"), failures, Some(5000.0));
+        figures.add_time(&format!("new task, {role} down"), new_task, Some(1000.0));
+    }
+    Ok(())
+}
+
+impl<'a> Swarm<'a> {
+    fn start(rig: &'a Rig<'a>) -> Result<Self, Error> {
+        let (lan, path) = (Lan::build(rig, NODES + 1)?, env::var("PATH").unwrap_or_default());
+        let machines = concurrently(&lan.hosts[..NODES], |host| {
+            ip(host, &format!("route add default via {}", lan::address(NODES)))?;
+            let machine =
+                Machine::boot(host, &rig.lab.directory().join(host.name()), rig.heddle, &path)?;
+            machine.run("heddle setup")?;
+            machine.spawn("heddle", "heddle run")?;
+            retry(rig, &machine, "heddle show ports")?;
+            machine.spawn_docker()?;
+            retry(rig, &machine, "docker plugin ls | grep true")?;
+            machine.import_image().map(|()| machine)
+        })?;
+        let swarm = Self { rig, machines, lan };
+        let first = &swarm.machines[0];
+        first.run("docker swarm init")?;
+        for (node, machine) in swarm.machines.iter().enumerate().skip(1) {
+            let role = if node == WORKER { "worker" } else { "manager" };
+            let token = retry(rig, first, &format!("docker swarm join-token --quiet {role}"))?;
+            machine.run(&format!("docker swarm join --token {token} {}", lan::address(0)))?;
+        }
+        swarm.wait_for_members()?;
+        first.run("docker network create --driver heddle:swarm --opt encrypted web")?;
+        first.run(SERVICE).map(|_| swarm)
+    }
+
+    /// Cuts a node off, and replaces the tasks of the others. Returns the start of the last failed
+    /// request, and the longest time from a task's readiness to its first response through a node.
+    fn lose(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2], Error> {
+        let others: Vec<_> = (0..NODES).filter(|node| *node != victim).collect();
+        let death = SystemTime::now();
+        self.lan.isolate(&[victim])?;
+        thread::sleep(UPDATE_DELAY);
+        let update = "timeout 10 docker service update --detach --no-resolve-image --force front";
+        retry(self.rig, &self.machines[others[0]], update)?;
+        let tasks = concurrently(&others, |node| self.next_ready_task(*node, death))?;
+        let pairs =
+            tasks.iter().flat_map(|task| others.iter().map(move |node| (task, port(*node))));
+        let new_task = longest(pairs, |((task, ready), server)| {
+            let is_it = |one: &Request| one.server == server && one.response.as_ref() == Some(task);
+            let first = || requests.since(death).into_iter().find(is_it);
+            self.rig.wait_long("a new task's response", &mut || Ok(first().is_some()))?;
+            Ok(first().and_then(|first| first.end.duration_since(*ready).ok()).unwrap_or_default())
+        })?;
+        thread::sleep(2 * requests::TIMEOUT);
+        let failed = requests.since(death).into_iter().filter(|one| one.response.is_none());
+        let last = failed.filter(|one| one.server != port(victim)).map(|one| one.start).max();
+        self.lan.isolate(&[])?;
+        Ok([last.and_then(|last| last.duration_since(death).ok()).unwrap_or_default(), new_task])
+    }
+
+    /// Waits for a node's first task to become healthy after a moment. Returns its ID and that time.
+    fn next_ready_task(
+        &self,
+        node: usize,
+        since: SystemTime,
+    ) -> Result<(String, SystemTime), Error> {
+        let since = since.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        // Reading ends at the first line, and the command at its next write or with its engine.
+        let events = format!(
+            "head -n 1 < <(timeout 120 docker events --since {since} --filter 'event=health_status: healthy' \
+             --format '{{{{index .Actor.Attributes \"com.docker.swarm.task.id\"}}}} {{{{.TimeNano}}}}' 2> /dev/null)"
+        );
+        let line = self.machines[node].run(&events)?;
+        let event = line.split_once(' ').and_then(|(task, ns)| Some((task, ns.parse().ok()?)));
+        let (task, ns) =
+            event.ok_or_else(|| Error::Shown(format!("no new task on node {node}")))?;
+        Ok((task.to_owned(), UNIX_EPOCH + Duration::from_nanos(ns)))
+    }
+
+    /// The leaders of heddle's managers and of the swarm's. Both are the first node until it fails.
+    fn leaders(&self) -> Result<[usize; 2], Error> {
+        let leader = self.members(0)?.into_iter().find(|member| member["leads"] == true);
+        let own = leader.unwrap_or_default()["name"].as_str().unwrap_or_default().to_owned();
+        let list =
+            "docker node ls --format '{{.Hostname}} {{.ManagerStatus}}' | sed -n 's/ Leader//p'";
+        let find = |name: String| {
+            let node = (0..NODES).find(|node| lan::name(*node) == name);
+            node.ok_or_else(|| Error::Shown(format!("the leader is `{name}`")))
+        };
+        Ok([find(own)?, find(retry(self.rig, &self.machines[0], list)?)?])
+    }
+
+    fn members(&self, node: usize) -> Result<Vec<Value>, Error> {
+        let text = self.machines[node].run("heddle show cluster --json")?;
+        let shown: Value = serde_json::from_str(&text).map_err(|_| Error::Shown(text))?;
+        Ok(shown["members"].as_array().cloned().unwrap_or_default())
+    }
+
+    fn wait_for_members(&self) -> Result<(), Error> {
+        (0..NODES).try_for_each(|node| {
+            let mut is_whole = || {
+                let members = self.members(node)?;
+                let alive = members.iter().filter(|member| member["state"] == "alive").count();
+                Ok((alive, members.iter().filter(|one| one["decides"] == true).count())
+                    == (NODES, WORKER))
+            };
+            self.rig.wait_long("all members and voters", &mut is_whole).map(drop)
+        })
+    }
+
+    /// Waits until each node runs only its task of the last update, and all are served through every node.
+    fn wait_until_healthy(&self, requests: &Requests) -> Result<(), Error> {
+        self.wait_for_members()?;
+        let list = "timeout 5 docker service ps --no-trunc --filter desired-state=running \
+                    --format '{{.ID}} {{.CurrentState}}' front | sed -n 's/ Running.*//p'";
+        let mut is_served = || {
+            let running = self.machines[0].run(list).unwrap_or_default();
+            let tasks: BTreeSet<_> = running.lines().map(|id| Some(id.to_owned())).collect();
+            let mut served = BTreeMap::<_, BTreeSet<_>>::new();
+            for request in requests.since(SystemTime::now() - Duration::from_secs(3)) {
+                served.entry(request.server).or_default().insert(request.response);
+            }
+            Ok(tasks.len() == NODES
+                && served.values().filter(|own| **own == tasks).count() == NODES)
+        };
+        self.rig.wait_long("responses of all tasks", &mut is_served).map(drop)
+    }
+}
+
+impl Drop for Swarm<'_> {
+    fn drop(&mut self) {
+        let _ = concurrently(&self.machines, |machine| {
+            machine.remove_containers();
+            Ok(())
+        });
+    }
+}
+
+fn port(node: usize) -> SocketAddr {
+    SocketAddr::new(lan::address(node), 8080)
+}
+
+/// What a command line prints once it succeeds.
+fn retry(rig: &Rig<'_>, machine: &Machine, line: &str) -> Result<String, Error> {
+    let mut output = None;
+    rig.wait_long(line, &mut || {
+        output = machine.run(line).ok();
+        Ok(output.is_some())
+    })?;
+    Ok(output.unwrap_or_default())
+}

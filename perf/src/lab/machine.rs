@@ -1,0 +1,155 @@
+//! A host on which heddle and Docker run with their default paths, so that commands work as users type them.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use super::host::Container;
+use super::{Error, process};
+
+/// For a daemon to start or stop, and for a command.
+pub const TIMEOUT: Duration = Duration::from_secs(150);
+
+/// Mounts the host's directories and is its init process. When its input is closed, all processes of the host
+/// are killed. Arguments: the host name, heddle's binary, the directory that is its disk.
+const BOOT: &str = r#"
+    set -e
+    echo "$1" > /proc/sys/kernel/hostname
+    exec 3< "$2"
+    cd "$3"
+    if [ ! -d etc ]; then
+        mkdir lib log
+        cp -a /etc etc
+        # `ip netns exec` mounts over resolv.conf, so it must not be a link into /run.
+        rm -rf etc/heddle etc/docker etc/resolv.conf
+        touch etc/resolv.conf
+    fi
+    mount --bind etc /etc
+    mount --bind lib /var/lib
+    mount --bind log /var/log
+    cd /
+    for directory in /run /tmp /usr/local/bin; do mount -t tmpfs tmpfs $directory; done
+    mkdir /run/cgroup
+    mount --rbind /sys/fs/cgroup /run/cgroup
+    mount -t sysfs sysfs /sys
+    mount --move /run/cgroup /sys/fs/cgroup
+    mount -t bpf bpf /sys/fs/bpf
+    cat <&3 > /usr/local/bin/heddle
+    chmod +x /usr/local/bin/heddle
+    ln -s /bin/busybox /usr/local/bin/brctl
+    ip link set lo up
+    echo booted
+    # No exec: the shell must reap orphans.
+    cat
+    exit
+"#;
+
+/// Creates the image `web`, which serves HTTP on ports 80 and 81 and replies with its host name and the
+/// client's address.
+const IMAGE: &str = r#"
+    set -e
+    mkdir -p /tmp/image/{bin,www/cgi-bin} && cd /tmp/image
+    cp /bin/busybox bin
+    for tool in sh httpd hostname ip wget ping sleep true; do ln -s busybox bin/$tool; done
+    printf '#!/bin/sh\necho\necho "$(hostname) $REMOTE_ADDR"\n' > www/cgi-bin/index.cgi
+    printf '#!/bin/sh\ntrap exit TERM\nhttpd -p 0.0.0.0:81 -h /www\nhttpd -f -p 0.0.0.0:80 -h /www & wait\n' > serve
+    chmod +x www/cgi-bin/index.cgi serve
+    tar -c . | docker import --change 'CMD ["/serve"]' - web
+"#;
+
+/// A network namespace with its own mount, UTS and PID namespaces. Dropping it is a power failure.
+#[derive(Debug)]
+pub struct Machine {
+    init: Child,
+    search_path: String,
+}
+
+impl Machine {
+    /// Boots in a container's network namespace. `/etc`, `/var/lib` and `/var/log` are kept in `disk`.
+    /// Programs other than `heddle` are found in `search_path`.
+    ///
+    /// # Errors
+    /// [`Error::File`], [`Error::Netns`]; [`Error::Shown`] if a mount fails.
+    pub fn boot(
+        container: &Container,
+        disk: &Path,
+        heddle: &Path,
+        search_path: &str,
+    ) -> Result<Self, Error> {
+        fs::create_dir_all(disk).map_err(|e| Error::file("create", disk, e))?;
+        let mut command = Command::new("unshare");
+        command.args(["--mount", "--uts", "--pid", "--fork", "--mount-proc", "bash", "-c", BOOT]);
+        command.args(["boot", container.name()]).arg(heddle).arg(disk);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        let init = container.netns().run(|| command.spawn())?;
+        let init = init.map_err(|e| Error::file("start", "unshare".as_ref(), e))?;
+        let mut machine = Self { init, search_path: format!("/usr/local/bin:{search_path}") };
+        let line =
+            machine.init.stdout.as_mut().and_then(|output| BufReader::new(output).lines().next());
+        match line {
+            Some(Ok(line)) if line == "booted" => Ok(machine),
+            _ => Err(Error::Shown(format!("{} did not boot", container.name()))),
+        }
+    }
+
+    /// The command that runs a shell command line.
+    pub fn command(&self, line: &str) -> Command {
+        let pid = self.init.id();
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--target={pid}")).args(["--net", "--mount", "--uts"]);
+        command.arg(format!("--pid=/proc/{pid}/ns/pid_for_children"));
+        command.arg("timeout").arg(TIMEOUT.as_secs().to_string());
+        command.args(["bash", "-o", "pipefail", "-c", line]);
+        command.env_clear().env("PATH", &self.search_path).env("HOME", "/tmp");
+        command
+    }
+
+    /// What a command line prints.
+    ///
+    /// # Errors
+    /// [`Error::Command`].
+    pub fn run(&self, line: &str) -> Result<String, Error> {
+        process::output(&mut self.command(line))
+    }
+
+    /// Starts a program in the background, with the log `/var/log/NAME` and the file `/run/NAME.pid`.
+    ///
+    /// # Errors
+    /// [`Error::Command`].
+    pub fn spawn(&self, name: &str, program: &str) -> Result<(), Error> {
+        let script = format!("echo $$ > /run/{name}.pid; exec {program}");
+        self.run(&format!("setsid --fork sh -c '{script}' < /dev/null >> /var/log/{name} 2>&1"))
+            .map(drop)
+    }
+
+    /// Starts Docker Engine with its default firewall, and does not wait.
+    ///
+    /// # Errors
+    /// [`Error::Command`].
+    pub fn spawn_docker(&self) -> Result<(), Error> {
+        // A swarm prefers a card's address to those of virtual devices, but `eth0` is a veth here.
+        self.spawn("dockerd", "dockerd --storage-driver=vfs --swarm-default-advertise-addr=eth0")
+    }
+
+    /// Gives the engine the image `web`, unless it has it.
+    ///
+    /// # Errors
+    /// [`Error::Command`].
+    pub fn import_image(&self) -> Result<(), Error> {
+        self.run(&format!("docker image inspect web || {{ {IMAGE} }}")).map(drop)
+    }
+
+    /// Removes all containers, whose cgroups would outlive the host.
+    pub fn remove_containers(&self) {
+        let _ = self.run("docker swarm leave --force; docker ps -aq | xargs -r docker rm --force");
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        // `wait` closes the input first.
+        let _ = self.init.wait();
+    }
+}
