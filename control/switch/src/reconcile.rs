@@ -50,7 +50,7 @@ impl Switch {
     /// model or a netlink event of the host.
     pub fn needs_polling(&self) -> bool {
         let soon = Duration::from(self.plane.now()) + Duration::from_secs(1);
-        self.snooper.due().is_some_and(|due| due < soon)
+        self.snooper.has_member_timer_before(soon)
             || self.plane.offloaded().is_some()
             || self.ports.iter().any(|(_, port)| port.needs_polling())
     }

@@ -207,9 +207,10 @@ impl Snooper {
         self.step(segment, now, |network, cx| network.hear(from, heard, cx));
     }
 
-    /// When [`Snooper::tend`] has something to do.
-    pub fn due(&self) -> Option<Duration> {
-        self.agenda.due()
+    /// Whether a membership expires or is queried before `time`. General queries are less urgent, and
+    /// with many peers one is always about to be sent.
+    pub fn has_member_timer_before(&self, time: Duration) -> bool {
+        self.agenda.before(time).any(|timer| matches!(timer, Timer::Member(..)))
     }
 
     /// Does what is due.

@@ -45,9 +45,9 @@ impl TimerQueue {
         self.by_time.extend(due.map(|due| (due, timer)));
     }
 
-    /// The earliest deadline.
-    pub(super) fn due(&self) -> Option<Duration> {
-        self.by_time.first().map(|(due, _)| *due)
+    /// The timers that expire before `time`.
+    pub(super) fn before(&self, time: Duration) -> impl Iterator<Item = Timer> {
+        self.by_time.iter().take_while(move |(due, _)| *due < time).map(|(_, timer)| *timer)
     }
 
     /// Takes out what was due first; `None` if nothing is now.
