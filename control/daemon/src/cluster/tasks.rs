@@ -2,10 +2,11 @@
 //! table that API clients cannot name. The service's definition adds what only the swarm's managers
 //! know: which tasks are about to be stopped, and the tasks of hosts that announce none.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::IpAddr;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use cluster::records::Item;
 use config::service::{Backend, BackendTarget, State};
 use model::store::{DataKey, Edit};
 use schemars::JsonSchema;
@@ -58,6 +59,9 @@ pub(super) struct AnnouncedTasks {
     tasks: HashMap<(u32, IpAddr), Announcement>,
     /// By VNI and service ID.
     addresses: HashMap<(u32, String), Vec<IpAddr>>,
+    /// The VNI and address of each endpoint on a host that announces tasks. One without an announcement
+    /// belongs to a container that has exited or not started yet.
+    covered: HashSet<(u32, IpAddr)>,
 }
 
 impl Daemon {
@@ -108,13 +112,27 @@ impl Daemon {
         let mut hosts: Vec<_> = self.cluster.said.iter().collect();
         hosts.retain(|(host, _)| !self.is_dead(**host) || self.is_unreachable(**host));
         hosts.sort_by_key(|(host, _)| !self.is_unreachable(**host));
-        for record in hosts.into_iter().flat_map(|(_, records)| records.data(TASK_TABLE)) {
-            all.insert(record.vni, &BASE64_STANDARD.decode(&record.value).unwrap_or_default());
+        for (_, records) in hosts {
+            for record in records.data(TASK_TABLE) {
+                all.insert(record.vni, &BASE64_STANDARD.decode(&record.value).unwrap_or_default());
+            }
+            if records.data(TASK_TABLE).next().is_some() {
+                for item in records.iter() {
+                    let Item::Endpoint(one) = item else { continue };
+                    all.covered.extend(one.addresses.iter().map(|net| (one.vni, net.addr())));
+                }
+            }
         }
-        let networks = &self.switch.inventory.model().networks;
-        for (id, value) in self.data.own.iter().filter(|(id, _)| id.table == TASK_TABLE) {
-            if let Some(vni) = networks.get(&id.network).and_then(|network| network.vni) {
-                all.insert(vni.to_u32(), value.as_bytes());
+        let model = self.switch.inventory.model();
+        let vni = |network: &str| Some(model.networks.get(network)?.vni?.to_u32());
+        let own = || self.data.own.iter().filter(|(id, _)| id.table == TASK_TABLE);
+        for (id, value) in own() {
+            vni(&id.network).into_iter().for_each(|vni| all.insert(vni, value.as_bytes()));
+        }
+        if own().next().is_some() {
+            for endpoint in model.endpoints.values() {
+                let Some(vni) = vni(&endpoint.spec.network) else { continue };
+                all.covered.extend(endpoint.addresses.iter().map(|net| (vni, net.addr())));
             }
         }
         all
@@ -139,7 +157,10 @@ impl AnnouncedTasks {
                 let is_stale = |task: &Announcement| {
                     backend.state == State::Draining && task.revision >= revision
                 };
-                self.tasks.get(&(vni, address)).is_none_or(|task| serves(task) && !is_stale(task))
+                match self.tasks.get(&(vni, address)) {
+                    Some(task) => serves(task) && !is_stale(task),
+                    None => !self.covered.contains(&(vni, address)),
+                }
             }
             BackendTarget::Endpoint(_) => true,
         };

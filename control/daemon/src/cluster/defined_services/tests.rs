@@ -53,6 +53,9 @@ fn of_swarm(revision: u64, backends: &[(u8, &str)]) -> ServiceDefinition {
     service
 }
 
+/// The state of a task that has an endpoint, but no announcement.
+const EXITED: &str = "exited";
+
 /// The second host announces tasks, each with its address, service and state.
 fn announce(world: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
     let records = tasks.iter().flat_map(|(at, service, state)| {
@@ -61,10 +64,9 @@ fn announce(world: &mut TestDaemon, tasks: &[(u8, &str, &str)]) {
         let (table, value) = (TASK_TABLE.to_owned(), BASE64_STANDARD.encode(value));
         let addresses = vec![format!("{address}/24").parse().unwrap()];
         let mac = format!("02:42:0a:09:00:{at:02x}");
-        [
-            Item::Data(DataRecord { vni, table, key: name.clone(), value }),
-            Item::Endpoint(EndpointRecord { vni, name, aliases: Vec::new(), addresses, mac }),
-        ]
+        let announcement = Item::Data(DataRecord { vni, table, key: name.clone(), value });
+        let endpoint = EndpointRecord { vni, name, aliases: Vec::new(), addresses, mac };
+        (*state != EXITED).then_some(announcement).into_iter().chain([Item::Endpoint(endpoint)])
     });
     let said = RemoteRecords { records: records.collect(), ..RemoteRecords::default() };
     world.daemon.follow_cluster([ClusterEvent::Said(HostId(2), said)]);
@@ -92,6 +94,17 @@ fn hosts_say_which_tasks_are_ready_and_managers_which_will_stop() {
     world.daemon.announce_tasks(from_value(own).unwrap()).unwrap();
     let expected = ["9 active", "20 draining", "21 draining", "23 active", "24 active"];
     assert_eq!(backends(&world), expected.map(|rest| format!("10.9.0.{rest}")));
+}
+
+#[test]
+fn an_outdated_definition_does_not_activate_a_task_that_has_exited() {
+    let mut world = TestDaemon::new(FAR);
+    follow(&mut world, &[of_swarm(1, &[(20, "active")])]);
+    announce(&mut world, &[(20, "s1", "stopping"), (21, "s1", "ready")]);
+    assert_eq!(backends(&world), ["10.9.0.20 draining", "10.9.0.21 active"]);
+    // The engine removes the endpoint some time after the container has exited.
+    announce(&mut world, &[(20, "s1", EXITED), (21, "s1", "ready")]);
+    assert_eq!(backends(&world), ["10.9.0.21 active"]);
 }
 
 #[test]
