@@ -80,7 +80,9 @@ impl Daemon {
         let Cluster { suspected, unreachable, known, .. } = &self.cluster;
         let is_lasting = |since: Instant| now.saturating_duration_since(since) >= SUSPICION_DELAY;
         let suspected = suspected.iter().filter(|(_, since)| is_lasting(**since));
-        let hosts = suspected.map(|(host, _)| host).chain(unreachable.keys());
+        // A dead host's remotes outlast its grace period by one plan.
+        let dead = known.members.keys().filter(|host| self.is_dead(**host));
+        let hosts = suspected.map(|(host, _)| host).chain(unreachable.keys()).chain(dead);
         let peers = hosts.filter_map(|host| {
             let when = if self.is_dead(*host) { Avoidance::Always } else { Avoidance::IfPossible };
             Some((known.members.get(host)?.name.clone(), when))

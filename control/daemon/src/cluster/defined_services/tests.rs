@@ -122,6 +122,10 @@ fn the_backends_of_a_dead_host_have_no_weight_until_its_grace_period_ends() {
         assert_eq!((remotes(&world), found), (count, weight));
     }
     world.daemon.expire_grace(Instant::now() + GRACE_PERIOD);
+    world.daemon.avoid_unreachable(Instant::now());
+    let model = world.daemon.switch.inventory.model();
+    let weights = model.weighted_backends(&model.services["web"]).map(|(.., weight)| weight);
+    assert_eq!(weights.collect::<Vec<_>>(), [0], "until the remote is removed");
     world.daemon.follow_said();
     assert_eq!((remotes(&world), backends(&world).len()), (0, 0));
 }
