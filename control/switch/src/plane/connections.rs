@@ -1,7 +1,7 @@
 //! Gives the workers their conntrack tables. Ends the entries of removed backends and idle connections, and has both ends
 //! [reset](pipelines::nat::abort).
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dataplane::time::Tick;
 use model::Change;
@@ -14,7 +14,7 @@ use super::{Plane, PlaneError};
 
 /// The most probes at a time. The ends of other connections are reset when they send.
 const MAX_PROBES: usize = 32_768;
-/// When the probes of a removed service are repeated, unless all are answered. Linux ignores a probe for 500 ms
+/// When the probes of a removed service are repeated. Linux ignores a probe for 500 ms
 /// after it has answered another invalid segment, such as a reordered ACK (`net.ipv4.tcp_invalid_ratelimit`).
 const RETRY_DELAY: Duration = Duration::from_millis(520);
 /// How long the service then stays in the tables, so that they answer the challenge ACKs.
@@ -117,13 +117,10 @@ impl Plane {
             if !ended.is_empty() {
                 self.revalidate_flows();
             }
-            let answers = || self.balancing.iter().map(|own| own.late.read()).sum::<u64>();
-            let (expected, begun) = (answers() + self.probe(&ended), Instant::now());
-            while answers() < expected && begun.elapsed() < RETRY_DELAY {
-                std::thread::sleep(Duration::from_millis(1));
-            }
-            if answers() < expected {
-                // Ends that are closed answer these too, so the count says nothing any more.
+            // The number of resets does not show that every end has answered: other segments are reset too.
+            if self.probe(&ended) > 0 {
+                self.flush_frames();
+                std::thread::sleep(RETRY_DELAY);
                 self.probe(&ended);
                 self.flush_frames();
                 std::thread::sleep(RESET_TIMEOUT);
