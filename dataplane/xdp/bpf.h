@@ -1,5 +1,5 @@
-/* The kernel's side of a BPF program (linux/bpf.h), as far as the programs share it. It is written down here so that the
- * object depends on nothing but this directory and the compiler; all of it is stable interface. */
+/* The stable definitions of linux/bpf.h that the programs share. They are repeated here so that the objects depend only on
+ * this directory and the compiler. */
 #pragma once
 
 typedef unsigned char u8;
@@ -9,7 +9,7 @@ typedef unsigned long long u64;
 
 enum { XDP_PASS = 2, XDP_DROP = 1, XDP_REDIRECT = 4 };
 
-/* The first buffer of the frame is what lies between data and data_end. */
+/* `data` to `data_end` covers only the first buffer of a multi-buffer frame. */
 struct xdp_md {
     u32 data;
     u32 data_end;
@@ -21,10 +21,10 @@ struct xdp_md {
 
 enum { MAP_HASH = 1, MAP_ARRAY = 2, MAP_PERCPU_ARRAY = 6, MAP_LRU_HASH = 9, MAP_XSKMAP = 17 };
 
-/* Entries of a hash are allocated when they are made. */
+/* BPF_F_NO_PREALLOC: entries of a hash map are allocated on insertion. */
 enum { NO_PREALLOC = 1 };
 
-/* What the loader finds in the section "maps". */
+/* A map definition in the section "maps", as the loader reads it. */
 struct map {
     u32 type;
     u32 key_size;

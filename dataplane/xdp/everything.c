@@ -1,8 +1,8 @@
-/* The program on a device that is heddle's alone. */
+/* The XDP program of a device that only heddle uses: it redirects every frame. */
 #include "sockets.h"
 
 SECTION("xdp.frags") int heddle_all(struct xdp_md *context)
 {
-    struct counters *counters = count();
-    return counters ? take(context, counters) : XDP_DROP;
+    struct counters *counters = cpu_counters();
+    return counters ? redirect_to_socket(context, counters) : XDP_DROP;
 }

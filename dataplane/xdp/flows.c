@@ -12,7 +12,7 @@
 
 enum { MMAPABLE = 1 << 10 };
 
-/* What the socket filter has found for the packet that this CPU is receiving. */
+/* The socket filter's look-up result for the packet that this CPU is receiving. */
 struct verdict {
     u32 device;
     u32 slot;
@@ -22,13 +22,13 @@ struct verdict {
 
 enum { ADDRESS_BITS = (1 << 20) - 1 };
 
-/* One tick of the coarse clock, and what `stamp` takes off. A verdict from before the tc program was attached is never consumed. */
+/* One tick of the coarse clock, plus the rounding of `stamp`. A verdict from before the tc program was attached is never consumed. */
 #define VERDICT_LIFETIME_NS 13000000
 
 SECTION("maps") struct map table = {MAP_ARRAY, 4, sizeof(struct table), 1, MMAPABLE};
 SECTION("maps") struct map verdicts = {MAP_PERCPU_ARRAY, 4, sizeof(struct verdict), 1, 0};
 
-INLINE void *only(void *map)
+INLINE void *single_entry(void *map)
 {
     u32 zero = 0;
     return map_lookup(map, &zero);
@@ -40,11 +40,11 @@ INLINE u64 address_bits(const struct skb *skb)
     u64 address = (u64)skb;
     asm volatile("" : "+r"(address));
     /* The verifier allows no shift of a pointer, but it allows the difference of two. */
-    u64 shifted = address - (u64)only(&verdicts);
+    u64 shifted = address - (u64)single_entry(&verdicts);
     return shifted >> 8 & ADDRESS_BITS;
 }
 
-/* Whether the packet may take a flow that matches it. Records it there if so. */
+/* Whether the packet may use its matching flow. If so, updates the flow's counters and events. */
 INLINE int admit(struct flow *flow, const struct backlog *backlog, const struct packet *packet, u32 length)
 {
     u32 flags = packet->tcp_flags;
@@ -96,14 +96,14 @@ INLINE u32 classify(struct skb *skb, struct table *table, u32 device, const stru
 
 INLINE int to_container(struct skb *skb, u32 device)
 {
-    /* The near end of a veth has classed it as another host's. */
+    /* heddle's end of a veth has set PACKET_OTHERHOST. */
     change_type(skb, PACKET_HOST);
     return redirect_peer(device, 0);
 }
 
 INLINE u64 *bypassed(struct table *table, u32 parent)
 {
-    return &table->bypassed[below(PARENTS, parent)];
+    return &table->bypassed[mask_index(PARENTS, parent)];
 }
 
 /* Packet sockets see a frame before tc does, so the look-up is in their filter. Hits never reach a worker.
@@ -112,8 +112,8 @@ INLINE u64 *bypassed(struct table *table, u32 parent)
  * every frame until the program runs again. */
 INLINE int filter(struct skb *skb, u32 device)
 {
-    struct table *flows = only(&table);
-    struct verdict *verdict = only(&verdicts);
+    struct table *flows = single_entry(&table);
+    struct verdict *verdict = single_entry(&verdicts);
     if (!flows || !verdict)
         return 0;
     if (verdict->device & PARENT)
@@ -128,7 +128,7 @@ INLINE int filter(struct skb *skb, u32 device)
 /* Consumes the filter's verdict. While heddle is down there is no socket, and no verdict. */
 INLINE u32 take_verdict(struct skb *skb, struct table *flows, u32 device)
 {
-    struct verdict *verdict = only(&verdicts);
+    struct verdict *verdict = single_entry(&verdicts);
     if (!verdict)
         return MISS;
     struct verdict copy = *verdict;
@@ -153,7 +153,7 @@ SECTION("socket") int heddle_lan(struct skb *skb)
 /* Ingress of a veth's near end. */
 SECTION("classifier") int heddle_veth(struct skb *skb)
 {
-    struct table *flows = only(&table);
+    struct table *flows = single_entry(&table);
     u32 slot = flows ? take_verdict(skb, flows, skb->ifindex & ~(ON_HOST | PARENT)) : MISS;
     if (slot == MISS)
         return TC_NEXT;
@@ -175,7 +175,7 @@ SECTION("classifier") int heddle_veth(struct skb *skb)
 /* Ingress of a parent. */
 SECTION("classifier") int heddle_parent(struct skb *skb)
 {
-    struct table *flows = skb->pkt_type == PACKET_HOST ? 0 : only(&table);
+    struct table *flows = skb->pkt_type == PACKET_HOST ? 0 : single_entry(&table);
     if (!flows)
         return TC_NEXT;
     u32 device = skb->ifindex | ON_HOST | PARENT;
@@ -194,7 +194,7 @@ SECTION("classifier") int heddle_parent(struct skb *skb)
 /* Ingress of the VXLAN device, whose socket is bound to all of the host's addresses. */
 SECTION("classifier") int heddle_tunnel(struct skb *skb)
 {
-    struct table *flows = only(&table);
+    struct table *flows = single_entry(&table);
     struct tunnel_key key = {};
     if (!flows || read_tunnel(skb, &flows->underlay, &key))
         return TC_DROP;
@@ -211,7 +211,7 @@ SECTION("classifier") int heddle_tunnel(struct skb *skb)
 /* Egress of the host's TAP. */
 SECTION("classifier") int heddle_host(struct skb *skb)
 {
-    struct table *flows = only(&table);
+    struct table *flows = single_entry(&table);
     u32 slot = flows ? classify(skb, flows, (skb->ifindex & ~PARENT) | ON_HOST, 0, coarse_nanoseconds()) : MISS;
     if (slot == MISS)
         return TC_NEXT;

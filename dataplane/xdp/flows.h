@@ -42,10 +42,10 @@ struct flow {
     /* A SYN may offer `mss` at most. */
     u16 mtu, mss;
     u32 flags;
-    /* What translation adds to the ones' complement sums of the addresses and of the ports. */
+    /* The amounts that NAT adds to the ones' complement sums of the addresses and of the ports. */
     u32 address_sum, port_sum;
     u64 packets, bytes, admission;
-    /* Those of a connection's flow, and TCP's FIN once it has passed. */
+    /* For a connection's flow: NEW_DATA and NEW_FIN, and FIN once a TCP FIN has passed. */
     u64 events;
     u64 notes[3], user_flags, unused[2];
 };
@@ -89,7 +89,7 @@ INLINE u64 hash_pair(const struct table *table, const union fields *key)
     return hash;
 }
 
-/* The same without the DSCP. A connection has one flow per direction, which workers find whatever its DSCP is. */
+/* The hash without the DSCP. A connection has one flow per direction, which workers find whatever its DSCP is. */
 INLINE u64 hash_unmarked(const struct table *table, union fields *key, u64 pair)
 {
     u8 dscp = key->dscp;
@@ -107,7 +107,7 @@ INLINE u32 first_slot(u64 hash)
 }
 
 /* Masks an index at its use. Linux 6.1's verifier forgets bounds that the compiler knows, such as those of a spilled value. */
-INLINE u64 below(u64 power_of_two, u64 index)
+INLINE u64 mask_index(u64 power_of_two, u64 index)
 {
     asm volatile("" : "+r"(index));
     return index & (power_of_two - 1);
@@ -115,7 +115,7 @@ INLINE u64 below(u64 power_of_two, u64 index)
 
 INLINE struct flow *flow_at(struct table *table, u32 slot)
 {
-    return &table->flows[below(SLOTS, slot)];
+    return &table->flows[mask_index(SLOTS, slot)];
 }
 
 /* The slot is derived from its tag, so that no CPU reads it before the tag that has published it. */
@@ -137,5 +137,5 @@ INLINE u32 find(struct table *table, const union fields *key, u64 hash)
 
 INLINE struct backlog *backlog(struct table *table, u32 device, u64 hash)
 {
-    return &table->backlogs[below(BACKLOG_ROWS * BACKLOG_COLUMNS, device * BACKLOG_COLUMNS + (hash >> 56))];
+    return &table->backlogs[mask_index(BACKLOG_ROWS * BACKLOG_COLUMNS, device * BACKLOG_COLUMNS + (hash >> 56))];
 }

@@ -1,4 +1,4 @@
-/* Headers as they lie on the wire, and how a program reads them. Multi-byte fields are in network order. */
+/* Wire formats of headers, and a bounds-checked reader. Multi-byte fields are in network order. */
 #pragma once
 
 #include "bpf.h"
@@ -17,7 +17,7 @@ struct ethernet {
     u16 type;
 };
 
-/* IEEE 802.1Q, 9.6: priority, and the VLAN in the low 12 bits; what follows. */
+/* IEEE 802.1Q, 9.6: priority, the VLAN ID in the low 12 bits, and the next EtherType. */
 struct tag {
     u16 control;
     u16 type;
@@ -85,7 +85,7 @@ enum {
     DESTINATION_OPTIONS = 60,
 };
 
-/* RFC 792 and RFC 4443, 2.1: in front of what an error quotes. */
+/* RFC 792 and RFC 4443, 2.1: the header before the packet that an error quotes. */
 struct icmp {
     u8 type;
     u8 code;
@@ -93,7 +93,7 @@ struct icmp {
     u32 rest;
 };
 
-/* Errors; those of ICMPv6 are all types below. */
+/* ICMP error types. In ICMPv6, every type below FIRST_INFORMATION is an error. */
 enum { UNREACHABLE = 3, TIME_EXCEEDED = 11, PARAMETER_PROBLEM = 12, FIRST_INFORMATION = 128 };
 
 /* The ports, with which TCP (RFC 9293, 3.1) and UDP (RFC 768) begin. */
@@ -102,7 +102,7 @@ struct ports {
     u16 destination;
 };
 
-/* What follows the ports in UDP. */
+/* The UDP header after its ports. */
 struct udp_rest {
     u16 length;
     u16 checksum;
@@ -114,7 +114,7 @@ struct esp {
     u32 sequence_number;
 };
 
-/* RFC 3948: ESP in UDP, beside IKE, which has zeroes where ESP has its SPI. */
+/* RFC 3948: the port of ESP in UDP. IKE shares it, and has zeroes where ESP has its SPI. */
 enum { NAT_TRAVERSAL = 4500 };
 
 /* RFC 7348, 5: flags, and the VNI in the upper 24 bits. */
@@ -125,28 +125,28 @@ struct vxlan {
 
 enum { VXLAN_VNI_VALID = 0x08000000 };
 
-/* Where reading of a frame is. */
+/* A cursor over a frame. */
 struct reader {
     void *data;
     void *data_end;
-    /* What is read next, from the start of the frame. */
-    u32 at;
-    /* Where the packet ends by its own length. */
+    /* The offset of the next read, from the start of the frame. */
+    u32 offset;
+    /* The end of the packet according to its length field. */
     u32 limit;
 };
 
-/* No header that is looked at begins beyond this; the verifier wants to know. */
-enum { READABLE = 4096 };
+/* The highest offset of a parsed header. The verifier requires a bound. */
+enum { MAX_OFFSET = 4096 };
 
-/* The next `length` bytes, or nothing if they aren't all there. */
+/* Returns the next `length` bytes, or null if the frame is too short. */
 INLINE void *next(struct reader *reader, u32 length)
 {
-    u32 at = reader->at;
-    if (at > READABLE || at + length > reader->limit)
+    u32 offset = reader->offset;
+    if (offset > MAX_OFFSET || offset + length > reader->limit)
         return 0;
-    void *header = reader->data + at;
+    void *header = reader->data + offset;
     if (header + length > reader->data_end)
         return 0;
-    reader->at = at + length;
+    reader->offset = offset + length;
     return header;
 }

@@ -20,11 +20,11 @@ struct mac {
     u16 words[3];
 };
 
-/* An endpoint's IP addresses lead to its MAC address, and that leads to the parent's. The loader sets the size. */
+/* Maps an endpoint's IP addresses to its MAC address, and its MAC address to the parent's. The loader sets the size. */
 SECTION("maps") struct map macs = {MAP_HASH, sizeof(struct key), sizeof(struct mac), 1, 0};
 
-/* Ingress. Packet sockets see a frame before tc does, so a translated frame is received again: this time as another
- * station's, which heddle takes and the host ignores. */
+/* Ingress. Packet sockets see a frame before tc does, so a translated frame is received again: this time as
+ * PACKET_OTHERHOST, which heddle takes and the host ignores. */
 SECTION("classifier") int heddle_from_lan(struct skb *skb)
 {
     if (skb->pkt_type != PACKET_HOST)
@@ -40,11 +40,11 @@ SECTION("classifier") int heddle_from_lan(struct skb *skb)
     } else {
         return TC_NEXT;
     }
-    struct mac *own = map_lookup(&macs, &key), given;
-    if (!own || load_bytes(skb, 0, &given, MAC))
+    struct mac *own = map_lookup(&macs, &key), current;
+    if (!own || load_bytes(skb, 0, &current, MAC))
         return TC_NEXT;
     /* If the parent has an endpoint's address, the frame would return here for ever. */
-    if (!((own->words[0] ^ given.words[0]) | (own->words[1] ^ given.words[1]) | (own->words[2] ^ given.words[2])))
+    if (!((own->words[0] ^ current.words[0]) | (own->words[1] ^ current.words[1]) | (own->words[2] ^ current.words[2])))
         return TC_NEXT;
     return store_bytes(skb, 0, own, MAC, 0) ? TC_DROP : redirect(skb->ifindex, REDIRECT_INGRESS);
 }
@@ -68,7 +68,7 @@ INLINE int translate_discovery(struct skb *skb, u32 network, const struct mac *p
     return store_bytes(skb, at + 2, parent, MAC, 0);
 }
 
-/* Egress. Workers put a VLAN tag into the frame, and offload beside it. */
+/* Egress. Workers put a VLAN tag into the frame, while offload puts it into the skb's metadata. */
 SECTION("classifier") int heddle_to_lan(struct skb *skb)
 {
     struct key key = {.address_length = MAC};

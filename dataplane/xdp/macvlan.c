@@ -1,14 +1,14 @@
 /* The tc programs of a parent on which the host has macvlan devices in bridge mode.
  *
  * The kernel bridges only between macvlan devices, and a switch sends no frame back by the port that it came from. So
- * frames between those devices and heddle's stations are taken from the parent's egress.
+ * frames between those devices and heddle's endpoints are taken from the parent's egress.
  *
  * Frames for a device go to its own ingress: on the parent's, heddle would receive its own frames. */
 #include "tc.h"
 
 /* `MAX_DEVICES` in dataplane/src/device/macvlan.rs. */
 enum { MAX_DEVICES = 64 };
-enum { MAC = 6, GROUP_BIT = 1, STATION = 0 };
+enum { MAC = 6, GROUP_BIT = 1, ENDPOINT = 0 };
 
 /* `Key` there: a MAC address, or a position in the list of devices, counted from 1. The other field is zero. */
 struct key {
@@ -16,7 +16,7 @@ struct key {
     u16 position;
 };
 
-/* The index of a macvlan device, or STATION. The loader sets the size. */
+/* The index of a macvlan device, or ENDPOINT. The loader sets the size. */
 SECTION("maps") struct map owners = {MAP_HASH, sizeof(struct key), sizeof(u32), 1, 0};
 
 INLINE u32 *owner(const u8 mac[MAC])
@@ -45,16 +45,16 @@ SECTION("classifier") int heddle_macvlan(struct skb *skb)
     if (!from)
         return TC_NEXT;
     if (macs[0][0] & GROUP_BIT) {
-        if (*from == STATION)
+        if (*from == ENDPOINT)
             copy_to_devices(skb);
         else
             clone_redirect(skb, skb->ifindex, REDIRECT_INGRESS);
         return TC_NEXT;
     }
     u32 *to = owner(macs[0]);
-    if (!to || (*from == STATION) == (*to == STATION))
+    if (!to || (*from == ENDPOINT) == (*to == ENDPOINT))
         return TC_NEXT;
-    return redirect(*to == STATION ? skb->ifindex : *to, REDIRECT_INGRESS);
+    return redirect(*to == ENDPOINT ? skb->ifindex : *to, REDIRECT_INGRESS);
 }
 
 /* Ingress, after the packet sockets. The kernel would return the copy of a multicast frame to the device that sent it. */
@@ -64,5 +64,5 @@ SECTION("classifier") int heddle_no_echo(struct skb *skb)
     if (load_bytes(skb, 0, macs, sizeof macs) || !(macs[0][0] & GROUP_BIT))
         return TC_NEXT;
     u32 *from = owner(macs[1]);
-    return from && *from != STATION ? TC_DROP : TC_NEXT;
+    return from && *from != ENDPOINT ? TC_DROP : TC_NEXT;
 }

@@ -41,11 +41,11 @@ struct __attribute__((aligned(4))) frame {
 struct packet {
     union fields key;
     u32 ports, tcp_flags;
-    /* What a SYN offers: ANY_MSS if that is not its first option. */
+    /* The MSS of a SYN; ANY_MSS if that is not its first option. */
     u32 mss;
     /* The length of its longest segment, from the IP header on. */
     u32 longest;
-    /* How many packets it is for a worker. */
+    /* The number of parts into which a worker splits it: more than one only for BIG TCP. */
     u32 parts;
     /* The offset of its TCP or UDP header in the frame. */
     u32 transport;
@@ -113,7 +113,7 @@ INLINE int parse(struct skb *skb, struct packet *packet)
     return is_whole && packet->ports & SOURCE_PORT && packet->ports & ~SOURCE_PORT;
 }
 
-/* Workers answer what is too long, and lower the MSS. */
+/* Workers send the ICMP error for a packet above the MTU, and clamp the MSS. */
 INLINE int fits(const struct flow *flow, const struct packet *packet)
 {
     return packet->longest <= flow->mtu && packet->mss <= flow->mss;

@@ -1,18 +1,18 @@
-/* The program on a device that the host uses, too: it takes what is heddle's, and leaves everything else to the kernel.
- * What is heddle's is said by maps, which control writes while frames come (dataplane/src/device/xdp/rule.rs): their keys
- * and values are the structs here, byte for byte. */
+/* The XDP program of a device that heddle shares with the host. It redirects the frames that match its maps, and passes all
+ * others to the kernel. The control thread updates the maps under traffic (`xdp::rule`), with the same layout of keys and
+ * values as the structs here. */
 #include "headers.h"
 #include "sockets.h"
 
-/* Which kinds of rules there are: what no rule needs is not looked up. */
-enum { STATIONS = 1, ADDRESSES = 2 };
+/* Flags for the kinds of rules that exist. The look-ups of other kinds are skipped. */
+enum { MACS = 1, ADDRESSES = 2 };
 
-/* Above them is a VLAN ID, or zero. With one, the rules apply inside that VLAN only, and its tag is removed. */
+/* The bits above the flags hold a VLAN ID, or zero. With one, the rules apply inside that VLAN only, and its tag is removed. */
 enum { VLAN_SHIFT = 16 };
 
 struct map kinds SECTION("maps") = { MAP_ARRAY, sizeof(u32), sizeof(u32), 1, 0 };
 
-/* Stations of heddle's, by address: six bytes and two zeroes. */
+/* The MAC addresses of heddle's endpoints, padded with two zero bytes. */
 struct map stations SECTION("maps") = { MAP_HASH, sizeof(u64), sizeof(u32), 8192, NO_PREALLOC };
 
 /* An IPv6 address, or an IPv4 address as an IPv4-mapped one (RFC 4291, 2.5.5.2). */
@@ -20,19 +20,19 @@ struct address {
     u32 words[4];
 };
 
-/* What may be heddle's of the packets to an address. */
+/* The kinds of traffic to a local address that heddle may take. */
 struct local {
     u32 services;
-    /* Of ESP, security parameter indices that are `spi_value` under `spi_mask`. */
+    /* ESP matches if `spi & spi_mask == spi_value`. */
     u32 spi_mask;
     u32 spi_value;
 };
 
-enum { TUNNELS = 1, PORTS = 2, SEALED = 4 };
+enum { TUNNELS = 1, PORTS = 2, ENCRYPTED = 4 };
 
 struct map addresses SECTION("maps") = { MAP_HASH, sizeof(struct address), sizeof(struct local), 512, NO_PREALLOC };
 
-/* VXLAN that is heddle's. */
+/* A local VXLAN address, port and VNI. */
 struct tunnel {
     struct address address;
     u32 vni;
@@ -40,12 +40,12 @@ struct tunnel {
     u16 zero;
 };
 
-/* The `vni` of an entry that only says that the port is heddle's. */
+/* The `vni` of the entry that marks a UDP port as heddle's VXLAN port. */
 enum { ANY_VNI = 0xffffffff };
 
 struct map tunnels SECTION("maps") = { MAP_HASH, sizeof(struct tunnel), sizeof(u32), 8192, NO_PREALLOC };
 
-/* The ports of an address that are heddle's: a bit each, lowest first, in blocks. A range costs nothing that way. */
+/* The key of a bitmap of heddle's ports at an address, lowest port first. A port range needs only one entry per block. */
 struct block {
     struct address address;
     u8 protocol;
@@ -61,7 +61,7 @@ struct bits {
 
 struct map ports SECTION("maps") = { MAP_HASH, sizeof(struct block), sizeof(struct bits), 2048, NO_PREALLOC };
 
-/* What fragments of one packet have in common (RFC 791, 3.2; RFC 8200, 4.5, where the protocol doesn't belong to it). */
+/* The reassembly key of a packet's fragments (RFC 791, 3.2; RFC 8200, 4.5, where it excludes the protocol). */
 struct packet {
     struct address source;
     struct address destination;
@@ -69,33 +69,33 @@ struct packet {
     u32 protocol;
 };
 
-/* When the first fragment of a packet of heddle's came. */
+/* The arrival time of the first fragment of each redirected packet. */
 struct map fragments SECTION("maps") = { MAP_LRU_HASH, sizeof(struct packet), sizeof(u64), 4096, 0 };
 
-/* Fragments that come later are not waited for (net.ipv4.ipfrag_time). */
+/* The reassembly timeout (net.ipv4.ipfrag_time). Later fragments go to the kernel. */
 enum { FRAGMENT_SECONDS = 30 };
 
-/* More extension headers than anybody sends, before and after a fragment header. */
-enum { MOST_EXTENSIONS = 4 };
+/* The limit on IPv6 extension headers before, and again after, a fragment header. */
+enum { MAX_EXTENSIONS = 4 };
 
-/* The first fragment of a tunnel's packet is neither: heddle does not put packets together, and the host may. */
-enum whose { OTHERS, OURS, MALFORMED, FRAGMENTED, UNKNOWN_VNI };
+/* Only OURS is redirected. FRAGMENTED is the first fragment of a VXLAN packet: heddle does not reassemble, but the host may. */
+enum verdict { OTHERS, OURS, MALFORMED, FRAGMENTED, UNKNOWN_VNI };
 
-/* Why there is no protocol. */
-enum { CUT_SHORT = -1, IN_TRANSIT = -2 };
+/* Errors of `skip_extensions`. */
+enum { TRUNCATED = -1, IN_TRANSIT = -2 };
 
 INLINE int remove_tag(struct xdp_md *context);
-INLINE enum whose whose_frame(struct reader *frame, u32 kinds);
-INLINE enum whose whose_ipv4(struct reader *frame);
-INLINE enum whose whose_ipv6(struct reader *frame);
-INLINE int after_extensions(struct reader *frame, u8 protocol);
-INLINE enum whose whose_packet(struct reader *frame, const struct local *local, const struct packet *packet,
+INLINE enum verdict classify_frame(struct reader *frame, u32 kinds);
+INLINE enum verdict classify_ipv4(struct reader *frame);
+INLINE enum verdict classify_ipv6(struct reader *frame);
+INLINE int skip_extensions(struct reader *frame, u8 protocol);
+INLINE enum verdict classify_packet(struct reader *frame, const struct local *local, const struct packet *packet,
     u8 protocol, u32 offset, u32 more);
-INLINE enum whose whose_transport(
+INLINE enum verdict classify_transport(
     struct reader *frame, const struct local *local, const struct packet *packet, u8 protocol, u32 more);
-INLINE enum whose whose_datagram(
+INLINE enum verdict classify_datagram(
     struct reader *frame, const struct local *local, const struct packet *packet, u16 port, u32 more);
-INLINE int is_about_ours(struct reader *frame, const struct packet *packet, u8 protocol);
+INLINE int is_our_icmp_error(struct reader *frame, const struct packet *packet, u8 protocol);
 INLINE int is_our_port(const struct packet *packet, u8 protocol, u16 port);
 INLINE int is_our_spi(const struct local *local, u32 spi);
 
@@ -103,24 +103,24 @@ SECTION("xdp.frags") int heddle_rules(struct xdp_md *context)
 {
     u32 first = 0;
     u32 *rules = map_lookup(&kinds, &first);
-    struct counters *counters = count();
+    struct counters *counters = cpu_counters();
     if (!rules || !counters)
         return XDP_PASS;
-    struct reader frame = { (void *)(long)context->data, (void *)(long)context->data_end, 0, READABLE };
+    struct reader frame = { (void *)(long)context->data, (void *)(long)context->data_end, 0, MAX_OFFSET };
     u32 kinds = *rules;
-    enum whose whose = whose_frame(&frame, kinds);
-    if (whose == OURS && kinds >> VLAN_SHIFT && !remove_tag(context))
-        whose = MALFORMED;
-    if (whose == OURS)
-        return take(context, counters);
+    enum verdict verdict = classify_frame(&frame, kinds);
+    if (verdict == OURS && kinds >> VLAN_SHIFT && !remove_tag(context))
+        verdict = MALFORMED;
+    if (verdict == OURS)
+        return redirect_to_socket(context, counters);
     counters->passed++;
-    counters->malformed += whose == MALFORMED;
-    counters->fragments += whose == FRAGMENTED;
-    counters->unknown_vni += whose == UNKNOWN_VNI;
+    counters->malformed += verdict == MALFORMED;
+    counters->fragments += verdict == FRAGMENTED;
+    counters->unknown_vni += verdict == UNKNOWN_VNI;
     return XDP_PASS;
 }
 
-/* Moves the addresses over the outermost tag. Returns whether it did. */
+/* Removes the outermost VLAN tag. Returns whether that succeeded. */
 INLINE int remove_tag(struct xdp_md *context)
 {
     u32 *words = (void *)(long)context->data;
@@ -132,8 +132,8 @@ INLINE int remove_tag(struct xdp_md *context)
     return adjust_head(context, sizeof(struct tag)) == 0;
 }
 
-/* Group frames are for the host, too, and can't be given to both: heddle has its own tap for them. */
-INLINE enum whose whose_frame(struct reader *frame, u32 kinds)
+/* Multicast and broadcast frames pass, because the host needs them too. heddle receives its copies by a packet socket. */
+INLINE enum verdict classify_frame(struct reader *frame, u32 kinds)
 {
     struct ethernet *ethernet = next(frame, sizeof(*ethernet));
     if (!ethernet)
@@ -147,16 +147,15 @@ INLINE enum whose whose_frame(struct reader *frame, u32 kinds)
             return OTHERS;
         type = tag->type;
     }
-    if (kinds & STATIONS) {
-        u64 station = 0;
-        __builtin_memcpy(&station, ethernet->destination, sizeof(ethernet->destination));
-        if (map_lookup(&stations, &station))
+    if (kinds & MACS) {
+        u64 mac = 0;
+        __builtin_memcpy(&mac, ethernet->destination, sizeof(ethernet->destination));
+        if (map_lookup(&stations, &mac))
             return OURS;
     }
     if (!(kinds & ADDRESSES))
         return OTHERS;
-    /* The addresses of rules are the device's own. In a VLAN they are somebody else's; tags of VLAN 0 carry only a
-     * priority. */
+    /* Address rules apply to the device itself, not to its VLANs. A tag of VLAN 0 carries only a priority. */
     for (int tags = 0; tags < 2; tags++) {
         if (type != NET16(VLAN) && type != NET16(SERVICE_VLAN))
             break;
@@ -168,15 +167,15 @@ INLINE enum whose whose_frame(struct reader *frame, u32 kinds)
         type = tag->type;
     }
     if (type == NET16(IPV4))
-        return whose_ipv4(frame);
+        return classify_ipv4(frame);
     if (type == NET16(IPV6))
-        return whose_ipv6(frame);
+        return classify_ipv6(frame);
     return OTHERS;
 }
 
-INLINE enum whose whose_ipv4(struct reader *frame)
+INLINE enum verdict classify_ipv4(struct reader *frame)
 {
-    u32 start = frame->at;
+    u32 start = frame->offset;
     struct ipv4 *ipv4 = next(frame, sizeof(*ipv4));
     if (!ipv4)
         return MALFORMED;
@@ -184,7 +183,7 @@ INLINE enum whose whose_ipv4(struct reader *frame)
     u32 total_length = NET16(ipv4->total_length);
     if (ipv4->version_length >> 4 != 4 || header_length < sizeof(*ipv4) || total_length < header_length)
         return MALFORMED;
-    frame->at = start + header_length;
+    frame->offset = start + header_length;
     frame->limit = start + total_length;
     struct packet packet = {
         .source = { { 0, 0, NET32(0xffff), ipv4->source } },
@@ -196,22 +195,22 @@ INLINE enum whose whose_ipv4(struct reader *frame)
     if (!local)
         return OTHERS;
     u32 offset = ipv4->fragment & NET16(IPV4_OFFSET), more = ipv4->fragment & NET16(IPV4_MORE);
-    return whose_packet(frame, local, &packet, ipv4->protocol, offset, more);
+    return classify_packet(frame, local, &packet, ipv4->protocol, offset, more);
 }
 
-INLINE enum whose whose_ipv6(struct reader *frame)
+INLINE enum verdict classify_ipv6(struct reader *frame)
 {
     struct ipv6 *ipv6 = next(frame, sizeof(*ipv6));
     if (!ipv6 || (ipv6->version_class_flow & NET32(0xf0000000)) != NET32(0x60000000))
         return MALFORMED;
-    frame->limit = frame->at + NET16(ipv6->payload_length);
+    frame->limit = frame->offset + NET16(ipv6->payload_length);
     struct packet packet = { .protocol = 0 };
     __builtin_memcpy(&packet.source, ipv6->source, sizeof(packet.source));
     __builtin_memcpy(&packet.destination, ipv6->destination, sizeof(packet.destination));
     struct local *local = map_lookup(&addresses, &packet.destination);
     if (!local)
         return OTHERS;
-    int protocol = after_extensions(frame, ipv6->next_header);
+    int protocol = skip_extensions(frame, ipv6->next_header);
     u32 offset = 0, more = 0;
     if (protocol == FRAGMENT) {
         struct fragment *fragment = next(frame, sizeof(*fragment));
@@ -220,52 +219,52 @@ INLINE enum whose whose_ipv6(struct reader *frame)
         offset = fragment->offset_more & NET16(IPV6_OFFSET);
         more = fragment->offset_more & NET16(IPV6_MORE);
         packet.identification = fragment->identification;
-        /* What follows a later fragment's is not a header. */
-        protocol = offset ? fragment->next_header : after_extensions(frame, fragment->next_header);
+        /* Only the first fragment has further headers. */
+        protocol = offset ? fragment->next_header : skip_extensions(frame, fragment->next_header);
     }
     if (protocol < 0)
         return protocol == IN_TRANSIT ? OTHERS : MALFORMED;
-    return whose_packet(frame, local, &packet, protocol, offset, more);
+    return classify_packet(frame, local, &packet, protocol, offset, more);
 }
 
-/* Reads over extension headers: the protocol of what follows them. */
-INLINE int after_extensions(struct reader *frame, u8 protocol)
+/* Skips IPv6 extension headers. Returns the next protocol, or a negative error. */
+INLINE int skip_extensions(struct reader *frame, u8 protocol)
 {
-    for (int headers = 0; headers < MOST_EXTENSIONS; headers++) {
+    for (int headers = 0; headers < MAX_EXTENSIONS; headers++) {
         if (protocol != HOP_BY_HOP && protocol != ROUTING && protocol != DESTINATION_OPTIONS)
             break;
         struct extension *extension = next(frame, sizeof(*extension));
         if (!extension)
-            return CUT_SHORT;
-        /* The host is not where it ends. */
+            return TRUNCATED;
+        /* This host is not the final destination. */
         if (protocol == ROUTING && extension->segments_left)
             return IN_TRANSIT;
         protocol = extension->next_header;
-        frame->at += extension->length * 8;
+        frame->offset += extension->length * 8;
     }
     return protocol;
 }
 
-/* The first fragment decides, and the others follow it; a decision that was not seen leaves them to the kernel. */
-INLINE enum whose whose_packet(struct reader *frame, const struct local *local, const struct packet *packet,
+/* Later fragments get the verdict of the first. If that has not arrived, they go to the kernel. */
+INLINE enum verdict classify_packet(struct reader *frame, const struct local *local, const struct packet *packet,
     u8 protocol, u32 offset, u32 more)
 {
     if (offset) {
         u64 *first = map_lookup(&fragments, packet);
         return first && nanoseconds() - *first < FRAGMENT_SECONDS * 1000000000ull ? OURS : OTHERS;
     }
-    enum whose whose = whose_transport(frame, local, packet, protocol, more);
-    if (more && whose == OURS) {
+    enum verdict verdict = classify_transport(frame, local, packet, protocol, more);
+    if (more && verdict == OURS) {
         u64 now = nanoseconds();
         map_update(&fragments, packet, &now, 0);
     } else if (more) {
-        /* The same number may have been ours before. */
+        /* An earlier, redirected packet may have had the same identification. */
         map_delete(&fragments, packet);
     }
-    return whose;
+    return verdict;
 }
 
-INLINE enum whose whose_transport(
+INLINE enum verdict classify_transport(
     struct reader *frame, const struct local *local, const struct packet *packet, u8 protocol, u32 more)
 {
     if (protocol == ESP) {
@@ -273,10 +272,10 @@ INLINE enum whose whose_transport(
         return !esp ? MALFORMED : is_our_spi(local, esp->spi) ? OURS : OTHERS;
     }
     if (protocol == ICMP || protocol == ICMPV6)
-        return local->services & PORTS && !more && is_about_ours(frame, packet, protocol) ? OURS : OTHERS;
+        return local->services & PORTS && !more && is_our_icmp_error(frame, packet, protocol) ? OURS : OTHERS;
     if (protocol != TCP && protocol != UDP)
         return OTHERS;
-    u32 start = frame->at;
+    u32 start = frame->offset;
     struct ports *header = next(frame, sizeof(*header));
     if (!header)
         return MALFORMED;
@@ -289,20 +288,20 @@ INLINE enum whose whose_transport(
     if (!rest)
         return MALFORMED;
     u32 end = start + NET16(rest->length);
-    /* The first fragment of a datagram has less than all of it. */
-    if (end < frame->at || (end > frame->limit && !more))
+    /* The UDP length exceeds the packet only in a first fragment. */
+    if (end < frame->offset || (end > frame->limit && !more))
         return MALFORMED;
     if (end < frame->limit)
         frame->limit = end;
-    return whose_datagram(frame, local, packet, port, more);
+    return classify_datagram(frame, local, packet, port, more);
 }
 
-/* VXLAN in a VNI of heddle's, or ESP with an SPI of heddle's. */
-INLINE enum whose whose_datagram(
+/* Matches VXLAN with one of heddle's VNIs, and UDP-encapsulated ESP with one of its SPIs. */
+INLINE enum verdict classify_datagram(
     struct reader *frame, const struct local *local, const struct packet *packet, u16 port, u32 more)
 {
-    /* The two headers are equally long; what is shorter is neither. */
-    if (!(local->services & (TUNNELS | SEALED)) || frame->at + sizeof(struct vxlan) > frame->limit)
+    /* The VXLAN and ESP headers both have 8 bytes, so a shorter payload is neither. */
+    if (!(local->services & (TUNNELS | ENCRYPTED)) || frame->offset + sizeof(struct vxlan) > frame->limit)
         return OTHERS;
     u32 *words = next(frame, sizeof(struct vxlan));
     if (!words)
@@ -319,8 +318,8 @@ INLINE enum whose whose_datagram(
     return map_lookup(&tunnels, &tunnel) ? UNKNOWN_VNI : OTHERS;
 }
 
-/* Whether it is an error, and quotes what one of our ports has sent (RFC 1812, 4.3.2.3). */
-INLINE int is_about_ours(struct reader *frame, const struct packet *packet, u8 protocol)
+/* Whether the packet is an ICMP error that quotes a packet from one of heddle's ports (RFC 1812, 4.3.2.3). */
+INLINE int is_our_icmp_error(struct reader *frame, const struct packet *packet, u8 protocol)
 {
     struct icmp *icmp = next(frame, sizeof(*icmp));
     if (!icmp)
@@ -328,13 +327,13 @@ INLINE int is_about_ours(struct reader *frame, const struct packet *packet, u8 p
     u8 type = icmp->type;
     struct packet quoted = { .protocol = 0 };
     if (protocol == ICMP) {
-        u32 start = frame->at;
+        u32 start = frame->offset;
         struct ipv4 *ipv4 = next(frame, sizeof(*ipv4));
         if (!ipv4 || ipv4->version_length >> 4 != 4 || ipv4->fragment & NET16(IPV4_OFFSET))
             return 0;
         if (type != UNREACHABLE && type != TIME_EXCEEDED && type != PARAMETER_PROBLEM)
             return 0;
-        frame->at = start + (ipv4->version_length & 0x0f) * 4;
+        frame->offset = start + (ipv4->version_length & 0x0f) * 4;
         quoted.destination = (struct address){ { 0, 0, NET32(0xffff), ipv4->source } };
         quoted.protocol = ipv4->protocol;
     } else {
@@ -362,5 +361,5 @@ INLINE int is_our_port(const struct packet *packet, u8 protocol, u16 port)
 
 INLINE int is_our_spi(const struct local *local, u32 spi)
 {
-    return local->services & SEALED && (spi & local->spi_mask) == local->spi_value;
+    return local->services & ENCRYPTED && (spi & local->spi_mask) == local->spi_value;
 }

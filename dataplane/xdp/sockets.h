@@ -1,5 +1,5 @@
-/* What both programs do with frames that are heddle's: they go to the AF_XDP socket of the queue that they came in by, or
- * nowhere if that has none. A dead heddle means silence, not the answers of the host's stack. */
+/* Redirects heddle's frames to the AF_XDP socket of their receive queue, for both XDP programs. Without a socket they are
+ * dropped, so that the host's stack does not answer them while heddle is down. */
 #pragma once
 
 #include "bpf.h"
@@ -7,7 +7,7 @@
 /* Sockets by receive queue. */
 struct map sockets SECTION("maps") = { MAP_XSKMAP, sizeof(u32), sizeof(u32), 256, 0 };
 
-/* What happened to frames, counted per CPU. The last three are passed, too. */
+/* Frame counters, per CPU. Frames in the last three are also counted as passed. */
 struct counters {
     u64 taken;
     u64 passed;
@@ -19,13 +19,13 @@ struct counters {
 
 struct map counters SECTION("maps") = { MAP_PERCPU_ARRAY, sizeof(u32), sizeof(struct counters), 1, 0 };
 
-INLINE struct counters *count(void)
+INLINE struct counters *cpu_counters(void)
 {
     u32 first = 0;
     return map_lookup(&counters, &first);
 }
 
-INLINE int take(struct xdp_md *context, struct counters *count)
+INLINE int redirect_to_socket(struct xdp_md *context, struct counters *count)
 {
     int action = redirect_map(&sockets, context->rx_queue_index, XDP_DROP);
     if (action == XDP_REDIRECT)
@@ -35,5 +35,5 @@ INLINE int take(struct xdp_md *context, struct counters *count)
     return action;
 }
 
-/* No helper of these asks for it, but kernels that don't find it print a notice. */
+/* These programs use no GPL-only helper, but the kernel logs a notice for a program without a licence. */
 char licence[] SECTION("license") = "Dual MIT/GPL";

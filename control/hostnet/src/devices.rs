@@ -16,7 +16,7 @@ use crate::host::Error;
 use crate::ruleset::prefix;
 use crate::{NetworkDevice, forwarding};
 
-/// What has been applied to the devices.
+/// The configuration that has been applied to the networks' devices.
 #[derive(Debug, Default)]
 pub(crate) struct Devices {
     /// By name: the index, and the state that its sysctls and neighbour entries were set for.
@@ -28,21 +28,21 @@ pub(crate) struct Devices {
     pub(crate) own_subnets: BTreeSet<IpNet>,
 }
 
-/// Keeps a new TAP silent until its network has IPv6. Call it before the device is up.
+/// Disables IPv6 on a new TAP, so that it sends nothing until its network has IPv6. Call it before the device is up.
 pub fn prepare_device(name: &str) {
     // A kernel without IPv6 lacks the files.
-    let _ = forwarding::set_of_device(false, name, "disable_ipv6", "1");
-    let _ = forwarding::set_of_device(false, name, "accept_ra", "0");
+    let _ = forwarding::set_device_sysctl(false, name, "disable_ipv6", "1");
+    let _ = forwarding::set_device_sysctl(false, name, "accept_ra", "0");
 }
 
 impl Devices {
-    /// Applies the devices that exist. One that fails does not hold up the others.
+    /// Configures the devices that exist. A failure of one does not stop the others.
     pub(crate) fn configure(
         &mut self,
-        wanted: &[NetworkDevice],
+        desired: &[NetworkDevice],
         has_rules: bool,
     ) -> Result<(), Error> {
-        if wanted.is_empty() && self.applied.is_empty() {
+        if desired.is_empty() && self.applied.is_empty() {
             return Ok(());
         }
         let mut netlink = Netlink::open()?;
@@ -57,12 +57,11 @@ impl Devices {
             *routes.entry((route.device, route.prefix)).or_default() += 1;
         }
         let (mut before, mut result) = (std::mem::take(&mut self.applied), Ok(()));
-        for (device, link) in wanted.iter().filter_map(|one| Some((one, links.get(&one.name)?))) {
+        for (device, link) in desired.iter().filter_map(|one| Some((one, links.get(&one.name)?))) {
             let known = before.remove(&device.name).filter(|(index, _)| *index == link.index);
             let is_new = known.is_none_or(|(_, state)| state.as_ref() != Some(device));
             let found = addresses.remove(&link.index).unwrap_or_default();
-            let done =
-                self.configure_one(&mut netlink, (device, link), &found, [is_new, has_rules]);
+            let done = self.configure_one(&mut netlink, device, link, &found, is_new, has_rules);
             let done = done.and_then(|()| {
                 let count = |own: &IpNet| routes.get(&(Some(link.index), prefix(own.trunc())));
                 let own = device.addresses.iter().filter(|own| own.addr().is_ipv4());
@@ -84,9 +83,11 @@ impl Devices {
     fn configure_one(
         &self,
         netlink: &mut Netlink,
-        (device, link): (&NetworkDevice, &Link),
+        device: &NetworkDevice,
+        link: &Link,
         found: &BTreeSet<IpNet>,
-        [is_new, has_rules]: [bool; 2],
+        is_new: bool,
+        has_rules: bool,
     ) -> Result<(), Error> {
         // udev replaces the address of a new device, and network managers set unknown ones down.
         if link.mac != device.mac {
@@ -101,9 +102,10 @@ impl Devices {
         }
         let unwanted = found.iter().filter(|address| !device.addresses.contains(address));
         self.remove_addresses(netlink, link.index, unwanted)?;
-        // Without it, the kernel cannot solicit neighbours for what it forwards.
-        let own = has_ipv6.then(|| IpNet::new_assert(link_local(device.mac).into(), 64));
-        for address in device.addresses.iter().chain(&own).filter(|one| !found.contains(one)) {
+        // Without a link-local address, the kernel cannot solicit neighbours for forwarded packets.
+        let link_local = has_ipv6.then(|| IpNet::new_assert(link_local(device.mac).into(), 64));
+        for address in device.addresses.iter().chain(&link_local).filter(|one| !found.contains(one))
+        {
             match address {
                 IpNet::V4(_) => netlink.add_address_without_route(link.index, prefix(*address))?,
                 IpNet::V6(_) => netlink.add_address(link.index, prefix(*address))?,
@@ -133,18 +135,18 @@ impl Devices {
         Ok(())
     }
 
-    /// Notes link events. Returns whether one concerns a device, which is then configured again in full.
-    pub(crate) fn follow_events(&mut self, links: &BTreeSet<u32>) -> bool {
+    /// Marks the devices among `links` for full reconfiguration. Returns whether there are any.
+    pub(crate) fn handle_link_events(&mut self, links: &BTreeSet<u32>) -> bool {
         let changed = self.applied.values_mut().filter(|(index, _)| links.contains(index));
         changed.map(|(_, state)| *state = None).count() > 0
     }
 
-    /// Has all devices configured again in full.
+    /// Marks all devices for full reconfiguration.
     pub(crate) fn invalidate(&mut self) {
         self.applied.values_mut().for_each(|(_, state)| *state = None);
     }
 
-    /// Sets the permanent entry of an address, or removes any entry of it.
+    /// Sets the permanent neighbour entry of an address, or removes its entry if `mac` is `None`.
     pub(crate) fn set_neighbor(
         &mut self,
         device: &str,
@@ -171,11 +173,11 @@ impl Devices {
     }
 }
 
-/// Endpoints may have learned the other address, so the kernel announces this one.
+/// Restores the device's MAC address with a gratuitous ARP and NA, since endpoints may have cached the wrong one.
 fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Result<(), Error> {
     let announce = |value| {
-        forwarding::set_of_device(true, &device.name, "arp_notify", value)?;
-        forwarding::set_of_device(false, &device.name, "ndisc_notify", value)
+        forwarding::set_device_sysctl(true, &device.name, "arp_notify", value)?;
+        forwarding::set_device_sysctl(false, &device.name, "ndisc_notify", value)
     };
     announce("1")?;
     let restored = netlink.set_mac(index, device.mac);
@@ -184,9 +186,9 @@ fn restore_mac(netlink: &mut Netlink, device: &NetworkDevice, index: u32) -> Res
 }
 
 fn set_sysctls(device: &NetworkDevice, has_ipv6: bool, has_rules: bool) -> io::Result<()> {
-    let set = |is_v4, key, value| forwarding::set_of_device(is_v4, &device.name, key, value);
+    let set = |is_v4, key, value| forwarding::set_device_sysctl(is_v4, &device.name, key, value);
     set(false, "accept_ra", "0")?;
-    // Published ports at 127.0.0.1 need it, and heddle's rules keep endpoints from that network.
+    // Published ports at 127.0.0.1 need this. heddle's input chain drops endpoints' packets for 127.0.0.0/8.
     set(true, "route_localnet", if has_rules && device.is_on_link { "1" } else { "0" })?;
     if !device.is_bridge {
         // An endpoint can have the address of another device of the host.

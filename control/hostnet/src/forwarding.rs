@@ -9,21 +9,21 @@ use dataplane::device::netlink::nftables::{Attributes, Expression, Nftables};
 const ROOT: &str = "/proc/sys/net";
 
 /// Previous values, by path below [`ROOT`].
-pub(crate) type Previous = BTreeMap<String, String>;
+pub(crate) type SavedSysctls = BTreeMap<String, String>;
 
 /// The sysctl that enables forwarding of an IP version.
-pub(crate) const fn switch(is_v4: bool) -> &'static str {
+pub(crate) const fn sysctl_path(is_v4: bool) -> &'static str {
     if is_v4 { "ipv4/ip_forward" } else { "ipv6/conf/all/forwarding" }
 }
 
-/// Whether forwarding is off. It is not for an IP version that the kernel lacks.
+/// Whether forwarding is off. False for an IP version that the kernel lacks.
 pub(crate) fn is_off(is_v4: bool) -> bool {
-    read(switch(is_v4)).is_ok_and(|value| value == "0")
+    read(sysctl_path(is_v4)).is_ok_and(|value| value == "0")
 }
 
 /// The values that [`enable`] is about to change.
-pub(crate) fn previous(is_v4: bool) -> io::Result<Previous> {
-    let mut previous = Previous::from([(switch(is_v4).to_owned(), "0".to_owned())]);
+pub(crate) fn previous(is_v4: bool) -> io::Result<SavedSysctls> {
+    let mut previous = SavedSysctls::from([(sysctl_path(is_v4).to_owned(), "0".to_owned())]);
     if is_v4 {
         // The kernel overwrites it whenever `ip_forward` changes.
         const REDIRECTS: &str = "ipv4/conf/all/accept_redirects";
@@ -41,16 +41,16 @@ pub(crate) fn previous(is_v4: bool) -> io::Result<Previous> {
 
 /// Enables forwarding. A router ignores router advertisements unless `accept_ra` is 2, and the host
 /// would lose its own routes.
-pub(crate) fn enable(is_v4: bool, previous: &Previous) -> io::Result<()> {
+pub(crate) fn enable(is_v4: bool, previous: &SavedSysctls) -> io::Result<()> {
     for path in previous.keys().filter(|path| !is_v4 && path.ends_with("/accept_ra")) {
         set(path, "2")?;
     }
-    set(switch(is_v4), "1")
+    set(sysctl_path(is_v4), "1")
 }
 
-/// Undoes [`enable`], and forgets the values of this IP version.
-pub(crate) fn restore(is_v4: bool, previous: &mut Previous) -> io::Result<()> {
-    set(switch(is_v4), "0")?;
+/// Undoes [`enable`], and removes the saved values of this IP version.
+pub(crate) fn restore(is_v4: bool, previous: &mut SavedSysctls) -> io::Result<()> {
+    set(sysctl_path(is_v4), "0")?;
     let prefix = if is_v4 { "ipv4/" } else { "ipv6/" };
     let own = previous.extract_if(.., |path, _| path.starts_with(prefix));
     own.map(|(path, value)| set(&path, &value)).fold(Ok(()), Result::and)
@@ -63,13 +63,17 @@ pub(crate) fn route_loopback(device: &str) -> io::Result<()> {
 }
 
 /// Sets a sysctl of a network's device. It is not logged: the device is heddle's own.
-pub(crate) fn set_of_device(is_v4: bool, device: &str, key: &str, to: &str) -> io::Result<()> {
+pub(crate) fn set_device_sysctl(is_v4: bool, device: &str, key: &str, to: &str) -> io::Result<()> {
     let path = format!("{}/conf/{device}/{key}", if is_v4 { "ipv4" } else { "ipv6" });
     replace(&path, to).map(drop)
 }
 
 /// A table of another program that translates addresses, and so needs forwarding.
-pub(crate) fn other_user(nftables: &mut Nftables, own: &[String], is_v4: bool) -> Option<String> {
+pub(crate) fn foreign_nat_table(
+    nftables: &mut Nftables,
+    own: &[String],
+    is_v4: bool,
+) -> Option<String> {
     /// `NFPROTO_INET`, `NFPROTO_IPV4` and `NFPROTO_IPV6`.
     const FAMILIES: [u8; 3] = [1, 2, 10];
     let is_nat = |expression: &Expression| match &*expression.name {
@@ -103,7 +107,7 @@ fn set(path: &str, to: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets a value, unless it is set already or its device is gone. Returns the previous one then.
+/// Writes a sysctl and returns its previous value. `None` if it is unchanged, or if its device is gone.
 fn replace(path: &str, to: &str) -> io::Result<Option<String>> {
     match read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

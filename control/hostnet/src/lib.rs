@@ -13,7 +13,7 @@
 //! | `forwarding` | the sysctls for IP forwarding |
 //! | [`firewall`] | allow rules in other firewalls, and the foreign rules that block |
 //! | `stale` | conntrack entries that a change has outdated |
-//! | `record` | what is kept across restarts |
+//! | `record` | the state that is kept across restarts |
 //! | `host` | applies and maintains all of these |
 #![forbid(unsafe_code)]
 

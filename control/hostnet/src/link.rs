@@ -29,22 +29,22 @@ pub(crate) fn configure(
     setup: &Setup,
     is_v4: bool,
 ) -> Result<(), Error> {
-    let is_ours = |(address, _): &Prefix| match address {
+    let is_managed = |(address, _): &Prefix| match address {
         IpAddr::V4(_) => is_v4,
         IpAddr::V6(address) => !is_v4 && !address.is_unicast_link_local(),
     };
     let (addresses, routes) = desired(setup, is_v4);
-    let found: BTreeSet<_> = netlink.addresses(index)?.into_iter().filter(is_ours).collect();
+    let found: BTreeSet<_> = netlink.addresses(index)?.into_iter().filter(is_managed).collect();
     for address in found.difference(&addresses) {
         netlink.remove_address(index, *address)?;
     }
     for address in addresses.difference(&found) {
         netlink.add_address(index, *address)?;
     }
-    // Listed after the addresses changed: a route goes with its source address.
+    // Listed after the addresses changed: the kernel deletes a route with its source address.
     let found = netlink.host_routes()?.into_iter();
     let found = found.filter(|route| route.device == Some(index) && route.has_gateway);
-    let found: BTreeSet<_> = found.map(|route| route.prefix).filter(is_ours).collect();
+    let found: BTreeSet<_> = found.map(|route| route.prefix).filter(is_managed).collect();
     for prefix in found.iter().filter(|prefix| !routes.contains_key(prefix)) {
         netlink.remove_route(*prefix, index)?;
     }
@@ -54,11 +54,11 @@ pub(crate) fn configure(
     let missing = routes.into_iter().filter(|(prefix, _)| !found.contains(prefix));
     let added =
         missing.map(|(to, source)| netlink.add_route_from(to, (transit.heddle, index), source));
-    // One route that is refused does not hold up the others.
+    // A refused route does not stop the others.
     added.fold(Ok(()), Result::and)
 }
 
-/// The addresses, and the routes with their source addresses.
+/// The link's desired addresses, and its routes with their source addresses.
 fn desired(setup: &Setup, is_v4: bool) -> (BTreeSet<Prefix>, BTreeMap<Prefix, IpAddr>) {
     let Some(transit) = setup.transit(is_v4) else { return Default::default() };
     let prefix = |net: IpNet| (net.addr(), net.prefix_len());

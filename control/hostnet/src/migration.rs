@@ -9,7 +9,7 @@ use crate::firewall::{MappedPort, shared_link_rules};
 
 /// The networks of an earlier release, until a decision about them is stored.
 #[derive(Debug, Default)]
-pub(crate) struct Undecided {
+pub(crate) struct PendingMigration {
     pub networks: BTreeSet<String>,
     /// Whether that release ran before the last boot. The administrator's rules may not be loaded yet.
     pub is_of_earlier_boot: bool,
@@ -17,11 +17,12 @@ pub(crate) struct Undecided {
     pub has_no_record: bool,
 }
 
-/// Whether `networks` have to stay, and logs why. Only a reload moves them if `needs_consent`.
+/// Returns whether `networks` must stay on the shared link, and logs why. With `needs_reload` they always do.
 pub(crate) fn must_stay(
     networks: &BTreeSet<String>,
-    (outside, ports): (&Outside, &[MappedPort]),
-    needs_consent: bool,
+    outside: &Outside,
+    ports: &[MappedPort],
+    needs_reload: bool,
 ) -> bool {
     if networks.is_empty() {
         return false;
@@ -38,7 +39,7 @@ pub(crate) fn must_stay(
         }
     };
     let names = Vec::from_iter(networks.iter().map(String::as_str)).join(", ");
-    if has_rules || needs_consent {
+    if has_rules || needs_reload {
         tracing::warn!(
             networks = names,
             "these networks stay on {device}, where rules by container address or port do not match published ports; \
@@ -51,13 +52,13 @@ pub(crate) fn must_stay(
             "these networks move from {device} to devices of their own"
         );
     }
-    has_rules || needs_consent
+    has_rules || needs_reload
 }
 
-impl Undecided {
-    /// Whether heddle cannot tell from the rules alone. With `firewall = "off"`, the shared link has kept networks apart
-    /// without any.
-    pub(crate) fn needs_consent(&self, outside: &Outside) -> bool {
+impl PendingMigration {
+    /// Whether the migration must wait for `heddle reload`, because the loaded rules do not show that it is safe. With
+    /// `firewall = "off"`, the shared link isolates networks without any rule.
+    pub(crate) fn needs_reload(&self, outside: &Outside) -> bool {
         self.is_of_earlier_boot || outside.firewall == Firewall::Off
     }
 }

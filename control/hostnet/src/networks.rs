@@ -8,15 +8,15 @@ use ipnet::IpNet;
 
 use crate::{Publication, Setup};
 
-/// What heddle needs of the host's kernel beside the shared link, which a [`Setup`] describes.
+/// The desired configuration of the host's kernel for the networks' devices. [`Setup`] describes the shared link.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Networks {
-    /// Begins the name of every device that is not a Linux bridge.
+    /// The name prefix of every device that is not a Linux bridge.
     pub prefix: String,
     /// The devices.
     pub devices: Vec<NetworkDevice>,
-    /// One for each of the setup's publications.
+    /// The DNAT targets of each publication of the setup.
     pub forwards: Vec<Forward>,
 }
 
@@ -36,9 +36,9 @@ pub struct NetworkDevice {
     pub is_bridge: bool,
     /// Whether endpoints may reach only the host itself.
     pub is_internal: bool,
-    /// Whether they may not reach each other.
+    /// Whether traffic between its endpoints is blocked.
     pub is_isolated: bool,
-    /// How the host routes for them.
+    /// The gateway modes and SNAT addresses.
     pub routing: Routing,
 }
 
@@ -50,12 +50,12 @@ pub struct Forward {
     pub publication: Publication,
     /// For each IP version with DNAT: the target of the first port.
     pub sockets: Vec<SocketAddr>,
-    /// For each IP version without: the socket that external hosts reach by a route instead.
+    /// For each IP version without DNAT: the socket that external hosts reach by a route instead.
     pub routed: Vec<SocketAddr>,
 }
 
 impl NetworkDevice {
-    /// That of a network, without addresses.
+    /// The device of a network, without addresses.
     pub fn new(name: String, mac: MacAddr, network: &config::Network, routing: Routing) -> Self {
         Self {
             name,
@@ -80,7 +80,7 @@ impl NetworkDevice {
 }
 
 impl Networks {
-    /// No devices: every published port leads to its placeholder.
+    /// A state without network devices: every published port is translated to its placeholder address.
     pub fn of(setup: &Setup) -> Self {
         let forwards = setup.publications.iter().cloned().map(Forward::to_placeholders).collect();
         Self { forwards, ..Self::default() }
@@ -91,7 +91,7 @@ impl Networks {
         self.devices.iter().filter(|device| device.is_on_link)
     }
 
-    /// The one that has an address in a subnet.
+    /// The on-link device whose subnet contains `address`.
     pub fn device_of(&self, address: IpAddr) -> Option<&NetworkDevice> {
         self.on_link().find(|device| device.contains(address))
     }
@@ -101,15 +101,15 @@ impl Networks {
         self.forward(setup, protocol, to)?.target(to)
     }
 
-    /// What has published a port at a local address.
+    /// The published port that matches a local address and port.
     pub(crate) fn forward(&self, setup: &Setup, protocol: u8, to: SocketAddr) -> Option<&Forward> {
-        let forward = self.forwards.iter().find(|one| one.publication.has(protocol, to));
+        let forward = self.forwards.iter().find(|one| one.publication.contains(protocol, to));
         forward.filter(|_| !setup.is_exempt(protocol, to))
     }
 }
 
 impl Forward {
-    /// Ports that lead to their placeholders.
+    /// Ports that are translated to their placeholder addresses.
     pub fn to_placeholders(publication: Publication) -> Self {
         let port = *publication.ports.start();
         let sockets = publication.targets.iter().map(|to| SocketAddr::new(*to, port)).collect();

@@ -1,4 +1,4 @@
-//! What heddle has to know of the host after a restart: `host.json` in the state directory. It
+//! The host state that heddle needs after a restart: `host.json` in the state directory. It
 //! describes one network namespace until the next boot, and is ignored in any other, except for `shared`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,8 +9,8 @@ use base::files::write_private;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::forwarding::Previous;
-use crate::migration::Undecided;
+use crate::forwarding::SavedSysctls;
+use crate::migration::PendingMigration;
 
 const FILE: &str = "host.json";
 
@@ -19,10 +19,10 @@ const FILE: &str = "host.json";
 pub(crate) struct Record {
     /// The boot ID and the network namespace.
     scope: String,
-    /// The device whose name the guard table has.
+    /// The device after which the guard table is named, if that table is installed.
     pub guarded: Option<String>,
-    /// The sysctls that heddle changed.
-    pub previous: Previous,
+    /// The previous values of the sysctls that heddle changed.
+    pub previous: SavedSysctls,
     /// The subnets with a route, and their networks.
     pub routed: BTreeMap<IpNet, String>,
     /// The networks that stay on the shared link, also after a boot. `None` in the record of an earlier release.
@@ -30,7 +30,7 @@ pub(crate) struct Record {
 }
 
 impl Record {
-    pub(crate) fn load(directory: &Path) -> (Self, Undecided) {
+    pub(crate) fn load(directory: &Path) -> (Self, PendingMigration) {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         let netns = fs::read_link("/proc/thread-self/ns/net").unwrap_or_default();
         let scope = format!("{} {}", boot.trim(), netns.display());
@@ -41,11 +41,11 @@ impl Record {
         let networks =
             stored.routed.values().filter(|_| stored.shared.is_none()).cloned().collect();
         let is_of_earlier_boot = !has_no_record && stored.scope != scope;
-        let undecided = Undecided { networks, is_of_earlier_boot, has_no_record };
+        let migration = PendingMigration { networks, is_of_earlier_boot, has_no_record };
         if stored.scope == scope {
-            return (stored, undecided);
+            return (stored, migration);
         }
-        (Self { scope, shared: stored.shared, ..Self::default() }, undecided)
+        (Self { scope, shared: stored.shared, ..Self::default() }, migration)
     }
 
     pub(crate) fn save(&self, directory: &Path) -> io::Result<()> {

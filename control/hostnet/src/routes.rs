@@ -8,7 +8,7 @@ use dataplane::device::netlink::{self, Netlink};
 use ipnet::IpNet;
 use thiserror::Error;
 
-/// A subnet of a network that would like a route.
+/// A subnet that is a candidate for a host route.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Candidate {
     /// The network's name.
@@ -36,7 +36,7 @@ pub enum Conflict {
 pub struct Choice {
     /// The subnets with a route, and their networks' names.
     pub routed: BTreeMap<IpNet, String>,
-    /// The others.
+    /// The subnets without a route, and the reason for each.
     pub conflicts: BTreeMap<Candidate, Conflict>,
 }
 
@@ -49,8 +49,8 @@ pub fn foreign(device: &str) -> Result<Vec<IpNet>, netlink::Error> {
     conflicting(|name| name == device, None)
 }
 
-/// The same without the devices that `is_own` accepts. With `candidates`, routes count only if they have the prefix
-/// of one.
+/// Like [`foreign`], but skips the devices that `is_own` accepts. With `candidates`, only routes to a candidate's
+/// prefix are returned.
 ///
 /// # Errors
 ///
@@ -65,14 +65,14 @@ pub fn conflicting(
     let prefixes: Option<BTreeSet<_>> =
         candidates.map(|all| all.iter().map(|one| one.prefix).collect());
     // VPN clients override the default route with two halves, or with 2000::/3.
-    let counts = |route: &IpNet| match &prefixes {
+    let is_conflict = |route: &IpNet| match &prefixes {
         Some(prefixes) => prefixes.contains(route),
         None => route.prefix_len() > if route.addr().is_ipv4() { 1 } else { 3 },
     };
     let (mut found, mut next_hops) = (Vec::new(), BTreeSet::new());
     for (route, next_hop) in netlink.main_routes()? {
         if route.device.is_none_or(|index| !own.contains(&index)) {
-            found.extend(IpNet::new(route.prefix.0, route.prefix.1).ok().filter(counts));
+            found.extend(IpNet::new(route.prefix.0, route.prefix.1).ok().filter(is_conflict));
             next_hops.extend(next_hop);
         }
     }
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn the_network_that_has_a_route_keeps_it() {
+    fn existing_route_wins_over_overlapping_new_subnet() {
         let (old, new) = (candidate("old", "10.0.9.0/24"), candidate("new", "10.0.0.0/16"));
         let first = choose(std::slice::from_ref(&old), &BTreeMap::new(), &[], &[]);
         let both = choose(&[new.clone(), old], &first.routed, &[], &[]);
@@ -142,12 +142,12 @@ mod tests {
     }
 
     #[test]
-    fn routes_and_peers_of_the_host_come_first() {
+    fn subnet_that_overlaps_host_route_or_peer_gets_no_route() {
         let all = ["10.1.0.0/24", "10.2.0.0/24", "10.3.0.0/24", "fd00::/64"]
             .map(|net| candidate("n", net));
-        let had = choose(&all, &BTreeMap::new(), &[], &[]).routed;
+        let previous = choose(&all, &BTreeMap::new(), &[], &[]).routed;
         let (foreign, peer) = ([net("10.1.0.0/16"), net("10.2.0.7/32")], [10, 3, 0, 9].into());
-        let choice = choose(&all, &had, &foreign, &[peer]);
+        let choice = choose(&all, &previous, &foreign, &[peer]);
         assert_eq!(choice.routed.into_keys().collect::<Vec<_>>(), [net("fd00::/64")]);
         let expected =
             [Conflict::Route(foreign[0]), Conflict::Route(foreign[1]), Conflict::Peer(peer)];

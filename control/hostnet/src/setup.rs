@@ -8,27 +8,27 @@ use config::Firewall;
 use dataplane::ids::MacAddr;
 use ipnet::IpNet;
 
-/// What heddle needs of the host's kernel.
+/// The desired configuration of the host's kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Setup {
     /// The name of heddle's device, and of its nftables table.
     pub device: String,
-    /// The MAC address to which heddle sends frames there.
+    /// The host's MAC address on that device.
     pub mac: MacAddr,
-    /// heddle's own MAC address there.
+    /// heddle's MAC address on that device.
     pub heddle_mac: MacAddr,
-    /// One for each IP version in use.
+    /// The link's addresses for each IP version in use.
     pub transits: Vec<Transit>,
     /// The subnets whose routes lead to that device, sorted.
     pub subnets: Vec<RoutedSubnet>,
-    /// Those of them that have a Linux bridge.
+    /// The routed subnets that have a Linux bridge.
     pub bridged: Vec<BridgedSubnet>,
     /// The published ports.
     pub publications: Vec<Publication>,
-    /// Those of them whose proxy has a socket only at the first port. Its other clients are
+    /// The published ranges for which the proxy listens only on the first port. Its clients at the other ports are
     /// redirected there.
     pub redirected: Vec<Publication>,
-    /// Sockets of local programs at published ports, with their protocols. They keep their traffic.
+    /// Sockets of local programs at published ports, with their protocols. Their traffic is not translated.
     pub exempt: Vec<(u8, SocketAddr)>,
     /// Ports that an XDP program takes before the kernel sees them, with their protocols.
     /// Masquerading must not use them.
@@ -81,7 +81,7 @@ pub struct Publication {
     pub protocol: u8,
     /// The ports.
     pub ports: RangeInclusive<u16>,
-    /// The host address that has them. Unspecified is all of one IP version, and `None` is all.
+    /// The host address of the ports. An unspecified address means all of its IP version, and `None` means all.
     pub address: Option<IpAddr>,
     /// The placeholder address for each IP version that the backends have.
     pub targets: Vec<IpAddr>,
@@ -109,14 +109,14 @@ impl Setup {
 
     /// The placeholder for a new connection to a local address.
     pub fn target(&self, protocol: u8, to: SocketAddr) -> Option<IpAddr> {
-        let publications = self.serving(&self.publications, protocol, to);
+        let publications = self.matching(&self.publications, protocol, to);
         let mut targets = publications.flat_map(Publication::dnat_targets);
         targets.find(|target| target.is_ipv4() == to.is_ipv4())
     }
 
     /// The port to which a new connection to a local address is redirected if DNAT cannot serve it.
     pub(crate) fn redirection(&self, protocol: u8, to: SocketAddr) -> Option<u16> {
-        let first = *self.serving(&self.redirected, protocol, to).next()?.ports.start();
+        let first = *self.matching(&self.redirected, protocol, to).next()?.ports.start();
         (first != to.port()).then_some(first)
     }
 
@@ -125,17 +125,17 @@ impl Setup {
         self.redirected.iter().map(|one| *one.ports.start()).collect()
     }
 
-    fn serving<'a>(
+    fn matching<'a>(
         &self,
         publications: &'a [Publication],
         protocol: u8,
         to: SocketAddr,
     ) -> impl Iterator<Item = &'a Publication> {
         let is_exempt = self.is_exempt(protocol, to);
-        publications.iter().filter(move |one| !is_exempt && one.has(protocol, to))
+        publications.iter().filter(move |one| !is_exempt && one.contains(protocol, to))
     }
 
-    /// Whether a local program keeps what is sent to a local address.
+    /// Whether a local program listens at `to`, which exempts it from DNAT.
     pub(crate) fn is_exempt(&self, protocol: u8, to: SocketAddr) -> bool {
         self.exempt.iter().any(|&(own, socket)| {
             (own, socket.port()) == (protocol, to.port()) && receives(socket.ip(), to.ip())
@@ -144,8 +144,8 @@ impl Setup {
 }
 
 impl Publication {
-    /// Whether it has this port of a local address.
-    pub(crate) fn has(&self, protocol: u8, to: SocketAddr) -> bool {
+    /// Whether the publication includes this local address and port.
+    pub(crate) fn contains(&self, protocol: u8, to: SocketAddr) -> bool {
         let has_address =
             |own: IpAddr| own == to.ip() || own.is_unspecified() && own.is_ipv4() == to.is_ipv4();
         self.protocol == protocol
@@ -153,7 +153,7 @@ impl Publication {
             && self.address.is_none_or(has_address)
     }
 
-    /// Whether a socket that is bound to `at` would have some of the same traffic.
+    /// Whether a socket that is bound to `at` would receive some of the publication's traffic.
     pub fn overlaps(&self, protocol: u8, at: SocketAddr) -> bool {
         let is_in = |own: IpAddr| own.is_unspecified() && own.is_ipv4() == at.is_ipv4();
         self.protocol == protocol
@@ -169,8 +169,7 @@ impl Publication {
     }
 }
 
-/// Whether a socket that is bound to one address may receive packets for another. One at `::` may
-/// have IPv4 too.
+/// Whether a socket that is bound to `bound` can receive packets for `destination`. A socket at `::` may be dual-stack.
 fn receives(bound: IpAddr, destination: IpAddr) -> bool {
     bound == destination || bound.is_unspecified() && (bound.is_ipv6() || destination.is_ipv4())
 }

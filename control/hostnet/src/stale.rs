@@ -12,28 +12,28 @@ use ipnet::IpNet;
 
 use crate::{Forward, Networks, Setup};
 
-/// What has changed since the table was last cleaned.
+/// The changes since outdated conntrack entries were last deleted.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     /// The NAT rules were replaced.
     pub rules: bool,
-    /// The placeholders of the rules before.
+    /// The placeholder addresses of the previous rules.
     pub targets: BTreeSet<IpAddr>,
-    /// The published ports of those rules that are gone, or lead elsewhere now.
+    /// The published ports that were removed or have a new target.
     pub withdrawn: Vec<Forward>,
-    /// The ports to which those redirected clients of the proxy.
+    /// The proxy ports to which the previous rules redirected clients.
     pub proxy_ports: BTreeSet<u16>,
-    /// Addresses of endpoints that were removed. Their next owners must not get their replies.
+    /// Addresses of removed endpoints. An endpoint that reuses one must not receive replies to the old connections.
     pub released: BTreeSet<IpAddr>,
-    /// Whether one of those is about to get its next owner.
+    /// Whether a released address is about to be reused.
     pub is_reused: bool,
-    /// Subnets whose network has lost their route, which another may get.
+    /// Subnets whose route was removed, and may be given to another network.
     pub subnets: Vec<IpNet>,
 }
 
 impl Changes {
-    /// Notes where the rules of a setup lead.
-    pub(crate) fn note(&mut self, setup: &Setup) {
+    /// Records the DNAT targets and proxy ports of a setup.
+    pub(crate) fn record_targets(&mut self, setup: &Setup) {
         self.targets.extend(setup.targets());
         self.proxy_ports.extend(setup.proxy_ports());
     }
@@ -42,19 +42,18 @@ impl Changes {
         !self.rules && self.released.is_empty() && self.subnets.is_empty()
     }
 
-    pub(crate) fn has_handover(&self) -> bool {
+    pub(crate) fn has_reassignment(&self) -> bool {
         self.is_reused || !self.subnets.is_empty()
     }
 }
 
-/// Judges the entries of one pass over the table.
+/// Decides which entries are stale during one dump of the conntrack table.
 pub(crate) struct Filter<'a, F> {
     changes: &'a Changes,
     setup: &'a Setup,
     networks: &'a Networks,
     /// The subnets whose connections to external hosts are translated, sorted.
     translated: Vec<IpNet>,
-    /// Tells the host's own addresses.
     is_local: F,
     /// By port number: whether any protocol or address has it published.
     is_published: Vec<bool>,
@@ -64,7 +63,8 @@ pub(crate) struct Filter<'a, F> {
 impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     pub(crate) fn new(
         changes: &'a Changes,
-        (setup, networks): (&'a Setup, &'a Networks),
+        setup: &'a Setup,
+        networks: &'a Networks,
         is_local: F,
     ) -> Self {
         let mut is_published = vec![false; 1 << u16::BITS];
@@ -112,8 +112,8 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         if entry.status & status::SNAT != 0 {
             return false;
         }
-        // It began while the rules were missing.
-        if self.is_inside(source.ip())
+        // An egress connection without SNAT began while the rules were missing.
+        if self.is_masqueraded(source.ip())
             && self.networks.device_of(destination.ip()).is_none()
             && !self.is_open(source.ip())
             && !(self.is_local)(source.ip())
@@ -130,7 +130,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
             && (self.is_local)(destination.ip())
     }
 
-    /// Whether heddle's DNAT has created an entry that must not go on. A connection keeps its target while its port is
+    /// Whether heddle's DNAT has created an entry that must be deleted. A connection keeps its target while its port is
     /// published, but a UDP flow follows a container's port to the next container.
     fn has_old_target(&mut self, entry: &Entry) -> bool {
         let (destination, responder) = (entry.original[1], entry.reply[0]);
@@ -139,7 +139,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
             return !forward.is_some_and(|own| own.publication.targets.contains(&responder.ip()));
         }
         let has_created = |old: &Forward| {
-            old.publication.has(entry.protocol, destination)
+            old.publication.contains(entry.protocol, destination)
                 && old.target(destination) == Some(responder)
         };
         self.changes.withdrawn.iter().any(has_created)
@@ -156,7 +156,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
         *self.forwards.entry(key).or_insert_with(|| networks.forward(setup, protocol, to))
     }
 
-    fn is_inside(&self, address: IpAddr) -> bool {
+    fn is_masqueraded(&self, address: IpAddr) -> bool {
         let before =
             &self.translated[..self.translated.partition_point(|one| one.addr() <= address)];
         before.last().is_some_and(|subnet| subnet.contains(&address))
@@ -169,7 +169,7 @@ impl<'a, F: FnMut(IpAddr) -> bool> Filter<'a, F> {
     }
 }
 
-/// Tells the host's own addresses by binding to them, once for each.
+/// Returns a predicate for the host's own addresses. It tests by `bind`, and caches the result.
 pub(crate) fn local_addresses() -> impl FnMut(IpAddr) -> bool {
     let mut known = HashMap::new();
     move |address| *known.entry(address).or_insert_with(|| UdpSocket::bind((address, 0)).is_ok())
@@ -182,7 +182,12 @@ mod tests {
 
     const TARGET: [u8; 4] = [240, 0, 0, 0];
 
-    fn is_stale(changes: &Changes, protocol: u8, status: u32, [from, to, by]: [&str; 3]) -> bool {
+    fn is_stale(
+        changes: &Changes,
+        protocol: u8,
+        status: u32,
+        [from, to, responder]: [&str; 3],
+    ) -> bool {
         let (prefix, gateway) = ("10.0.9.0/24".parse().unwrap(), [10, 0, 9, 1].into());
         let (ports, targets) = (53..=53, vec![TARGET.into()]);
         let setup = Setup {
@@ -195,12 +200,11 @@ mod tests {
             }],
             ..Setup::default()
         };
-        let [from, to, by] = [from, to, by].map(|socket| socket.parse().unwrap());
-        let entry = Entry { protocol, original: [from, to], reply: [by, from], status };
+        let [from, to, responder] = [from, to, responder].map(|socket| socket.parse().unwrap());
+        let entry = Entry { protocol, original: [from, to], reply: [responder, from], status };
         let local = ["192.0.2.1", "10.0.9.1"].map(|address| address.parse::<IpAddr>().unwrap());
         let networks = Networks::of(&setup);
-        Filter::new(changes, (&setup, &networks), |address| local.contains(&address))
-            .is_stale(&entry)
+        Filter::new(changes, &setup, &networks, |address| local.contains(&address)).is_stale(&entry)
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! What heddle needs of other firewalls.
+//! The traffic that other firewalls must allow for heddle.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +25,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// Nothing is to be forwarded.
+    /// No traffic to allow.
     pub(crate) fn none(device: String) -> Self {
         Self { device, subnets: Vec::new(), traffic: Vec::new(), adds_rules: false }
     }

@@ -10,7 +10,7 @@ use super::packet::{Connection, Original, Packet, Version};
 use super::ruleset::Table;
 use super::stage::Stage;
 
-/// What foreign rules do with a packet.
+/// The verdict of foreign rules for a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// No rule drops it.
@@ -41,7 +41,7 @@ impl Blocker {
         Some(self.fix.as_str()).filter(|fix| !fix.is_empty())
     }
 
-    /// A rule with its chain and its table.
+    /// Describes a rule by its number, chain and table.
     pub(super) fn name(table: &Table, chain: &str, rule: u64) -> String {
         let packet =
             Packet { version: table.version.unwrap_or(Version::V4), ..Packet::from_device("") };
@@ -99,14 +99,14 @@ impl fmt::Display for Blocker {
 enum Scope {
     /// All from the input device.
     Input,
-    /// Those for the host's port or protocol.
+    /// Packets for the host's port or protocol.
     Service,
     /// Replies and published ports that leave by the output device.
     Output,
     /// Before routing: replies.
     Replies,
-    /// Before routing: those from the input device for the host's addresses, by protocol and port.
-    Arriving,
+    /// Before routing: packets from the input device for the host's addresses, by protocol and port.
+    LocalDestination,
 }
 
 fn scope(packet: &Packet, stage: &Stage) -> Scope {
@@ -118,7 +118,7 @@ fn scope(packet: &Packet, stage: &Stage) -> Scope {
         _ if !is_early => Scope::Output,
         (_, Connection::Reply) if stage.is_tracked() => Scope::Replies,
         (Some(_), _) if packet.original == Original::Same => Scope::Input,
-        _ => Scope::Arriving,
+        _ => Scope::LocalDestination,
     }
 }
 
@@ -139,10 +139,10 @@ fn iptables_match(packet: &Packet, stage: &Stage) -> String {
         Scope::Service => service,
         Scope::Output => format!("-o {output} -m conntrack --ctstate RELATED,ESTABLISHED,DNAT"),
         Scope::Replies => format!("{input} -m conntrack --ctstate RELATED,ESTABLISHED"),
-        Scope::Arriving if stage.is_after_dnat(packet) => {
+        Scope::LocalDestination if stage.is_after_dnat(packet) => {
             format!("{input} -m conntrack --ctstate DNAT")
         }
-        Scope::Arriving => format!("{input} {service} -m addrtype --dst-type LOCAL"),
+        Scope::LocalDestination => format!("{input} {service} -m addrtype --dst-type LOCAL"),
     }
 }
 
@@ -161,8 +161,8 @@ fn nft_match(packet: &Packet, stage: &Stage) -> String {
         }
         Scope::Output => format!("{output} ct state established,related"),
         Scope::Replies => format!("{input} ct state established,related"),
-        Scope::Arriving if stage.is_after_dnat(packet) => format!("{input} ct status dnat"),
-        Scope::Arriving => format!("{input} {service} fib daddr type local"),
+        Scope::LocalDestination if stage.is_after_dnat(packet) => format!("{input} ct status dnat"),
+        Scope::LocalDestination => format!("{input} {service} fib daddr type local"),
     }
 }
 

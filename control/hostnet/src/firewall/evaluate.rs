@@ -10,7 +10,7 @@ use super::ruleset::{Action, Chain, Condition, Rule, Ruleset, Table};
 use super::stage::Stage;
 
 impl Ruleset {
-    /// What the foreign chains of all hooks on the packet's path do with it.
+    /// The verdict of the foreign chains in all hooks on the packet's path.
     pub fn evaluate(&self, packet: &Packet) -> Outcome {
         let hooks: &[Hook] = match packet.output {
             Some(_) => &[Hook::Prerouting, Hook::Forward, Hook::Postrouting],
@@ -19,7 +19,7 @@ impl Ruleset {
         self.evaluate_at(hooks, packet)
     }
 
-    /// The same for some hooks.
+    /// The verdict of the foreign chains in `hooks`.
     pub(super) fn evaluate_at(&self, hooks: &[Hook], packet: &Packet) -> Outcome {
         let applies = |table: &&Table| table.version.is_none_or(|own| own == packet.version);
         let mut outcome = Outcome::Passes;
@@ -41,7 +41,7 @@ impl Ruleset {
 
 impl Table {
     fn evaluate(&self, name: &str, chain: &Chain, hook: Hook, packet: &Packet) -> Outcome {
-        let stage = |assumes| Stage::new(packet, hook, chain.priority, assumes);
+        let stage = |assume_probable| Stage::new(packet, hook, chain.priority, assume_probable);
         let run = |stage: &Stage| {
             let mut evaluation = Evaluation { table: self, packet, stage, visited: HashMap::new() };
             evaluation.base_chain(name, chain.drops)
@@ -69,12 +69,12 @@ struct Evaluation<'a> {
     packet: &'a Packet,
     stage: &'a Stage,
     /// Each chain is evaluated once, so the time is linear in the number of rules.
-    visited: HashMap<&'a str, Exits<'a>>,
+    visited: HashMap<&'a str, Verdicts<'a>>,
 }
 
-/// The ways in which a packet can leave a chain.
+/// The possible verdicts of a chain for a packet.
 #[derive(Debug, Clone, Copy, Default)]
-struct Exits<'a> {
+struct Verdicts<'a> {
     accepts: bool,
     returns: bool,
     /// The chain and number of the last rule that can drop it; no number for a policy.
@@ -83,58 +83,58 @@ struct Exits<'a> {
 
 impl<'a> Evaluation<'a> {
     fn base_chain(&mut self, name: &'a str, policy_drops: bool) -> Outcome {
-        let mut exits = self.chain(name);
-        if exits.returns && policy_drops {
-            exits.drops = Some((name, None));
+        let mut verdicts = self.chain(name);
+        if verdicts.returns && policy_drops {
+            verdicts.drops = Some((name, None));
         }
-        let Some((chain, rule)) = exits.drops else { return Outcome::Passes };
+        let Some((chain, rule)) = verdicts.drops else { return Outcome::Passes };
         let blocker = Blocker::new(self.table, chain, rule, self.packet, self.stage);
-        let may_pass = exits.accepts || (exits.returns && !policy_drops);
+        let may_pass = verdicts.accepts || (verdicts.returns && !policy_drops);
         if may_pass { Outcome::Unknown(blocker) } else { Outcome::Blocked(blocker) }
     }
 
-    fn chain(&mut self, name: &'a str) -> Exits<'a> {
-        if let Some(exits) = self.visited.get(name) {
-            return *exits;
+    fn chain(&mut self, name: &'a str) -> Verdicts<'a> {
+        if let Some(verdicts) = self.visited.get(name) {
+            return *verdicts;
         }
         // The kernel rejects loops, but a listing that raced with a change can contain one.
-        self.visited.insert(name, Exits { returns: true, ..Exits::default() });
-        let exits = self.rules(name);
-        self.visited.insert(name, exits);
-        exits
+        self.visited.insert(name, Verdicts { returns: true, ..Verdicts::default() });
+        let verdicts = self.rules(name);
+        self.visited.insert(name, verdicts);
+        verdicts
     }
 
-    fn rules(&mut self, name: &'a str) -> Exits<'a> {
-        let mut exits = Exits::default();
+    fn rules(&mut self, name: &'a str) -> Verdicts<'a> {
+        let mut verdicts = Verdicts::default();
         for rule in self.table.chains.get(name).into_iter().flat_map(|chain| &chain.rules) {
             let matches = rule.matches(self.stage);
             if matches == Some(false) {
                 continue;
             }
             let (taken, continues) = self.action(name, rule);
-            exits.accepts |= taken.accepts;
-            exits.returns |= taken.returns;
-            exits.drops = taken.drops.or(exits.drops);
+            verdicts.accepts |= taken.accepts;
+            verdicts.returns |= taken.returns;
+            verdicts.drops = taken.drops.or(verdicts.drops);
             if matches == Some(true) && !continues {
-                return exits;
+                return verdicts;
             }
         }
-        Exits { returns: true, ..exits }
+        Verdicts { returns: true, ..verdicts }
     }
 
-    /// The exits of a rule that matches, and whether the packet can also reach the next rule.
-    fn action(&mut self, chain: &'a str, rule: &'a Rule) -> (Exits<'a>, bool) {
-        let (none, drops) = (Exits::default(), Some((chain, Some(rule.number))));
+    /// The verdicts of a rule that matches, and whether the packet can also reach the next rule.
+    fn action(&mut self, chain: &'a str, rule: &'a Rule) -> (Verdicts<'a>, bool) {
+        let (none, drops) = (Verdicts::default(), Some((chain, Some(rule.number))));
         match &rule.action {
             Action::Continue => (none, true),
-            Action::Accept | Action::Translate => (Exits { accepts: true, ..none }, false),
-            Action::Drop => (Exits { drops, ..none }, false),
-            Action::Return => (Exits { returns: true, ..none }, false),
-            Action::Unknown => (Exits { accepts: true, drops, ..none }, true),
+            Action::Accept | Action::Translate => (Verdicts { accepts: true, ..none }, false),
+            Action::Drop => (Verdicts { drops, ..none }, false),
+            Action::Return => (Verdicts { returns: true, ..none }, false),
+            Action::Unknown => (Verdicts { accepts: true, drops, ..none }, true),
             Action::Goto(target) => (self.chain(target), false),
             Action::Jump(target) => {
-                let exits = self.chain(target);
-                (Exits { returns: false, ..exits }, exits.returns)
+                let verdicts = self.chain(target);
+                (Verdicts { returns: false, ..verdicts }, verdicts.returns)
             }
         }
     }

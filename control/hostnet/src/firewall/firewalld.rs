@@ -90,7 +90,7 @@ fn unbind(device: &str) -> Result<(), ProgramError> {
     Ok(())
 }
 
-/// Begins the name of a marker file.
+/// The name prefix of a marker file.
 const MARKER: &str = "firewalld-";
 /// Exit codes of `firewall-cmd`.
 const NO_ZONE: i32 = 2;

@@ -41,7 +41,7 @@ pub(super) fn reconcile(
 }
 
 /// Whether it is an allow rule of any instance.
-pub(super) fn is_of_heddle(rule: &Rule) -> bool {
+pub(super) fn is_heddle_rule(rule: &Rule) -> bool {
     rule.comment.as_ref().is_some_and(|text| text.starts_with(COMMENT_PREFIX))
 }
 
@@ -60,7 +60,7 @@ fn plan(chain: &Chain, device: &str, wanted: Vec<Allow>) -> Vec<(Edit, Allow)> {
     let own = |rule: &Rule| Allow::of(rule).filter(|_| rule.comment.as_ref() == Some(&comment));
     let mut surplus: Vec<_> = chain.rules.iter().filter_map(own).collect();
     // Rules of another heddle may follow; otherwise the two would move their rules forever.
-    let last = chain.rules.iter().rev().take_while(|rule| is_of_heddle(rule));
+    let last = chain.rules.iter().rev().take_while(|rule| is_heddle_rule(rule));
     let (last, mut edits): (Vec<_>, _) = (last.filter_map(own).collect(), Vec::new());
     for rule in wanted {
         match surplus.iter().position(|other| *other == rule) {
@@ -110,7 +110,7 @@ impl Allow {
         })
     }
 
-    /// The rule as it is read.
+    /// The rule in the form in which it is read back from the kernel.
     pub(super) fn rule(&self) -> Rule {
         let [input, output] = [Field::InputName, Field::OutputName];
         let conditions = match self {
@@ -138,7 +138,7 @@ impl Allow {
     }
 }
 
-/// The comment of an allow rule is this and the device's name.
+/// An allow rule's comment is this prefix followed by the device's name.
 const COMMENT_PREFIX: &str = "heddle:";
 /// How long the legacy back end waits for the xtables lock.
 const LOCK_WAIT_SECONDS: &str = "5";

@@ -1,4 +1,4 @@
-//! What the host's kernel does with a packet that heddle hands to it, or that it forwards to heddle.
+//! Predicts how the host's kernel routes and filters a packet from or to heddle.
 
 use std::fs;
 use std::net::IpAddr;
@@ -54,7 +54,7 @@ impl Flow {
         self.onward_by(device, device)
     }
 
-    /// The same for a network's device. `link` is the shared link, after which heddle's tables are named.
+    /// Like [`Flow::onward`], for a network's device. `link` is the shared link, after which heddle's tables are named.
     ///
     /// # Errors
     /// As [`Ruleset::load`].
@@ -89,7 +89,7 @@ impl Flow {
         self.inbound_by(device, device, original)
     }
 
-    /// The same for a network's device, as with [`Flow::onward_by`].
+    /// Like [`Flow::inbound`], for a network's device. `link` is the shared link.
     ///
     /// # Errors
     /// As [`Ruleset::load`].
@@ -146,7 +146,7 @@ pub fn disabled_ipv4_forwarding(device: Option<&str>) -> Option<String> {
     devices.find_map(|device| disabled_forwarding(Version::V4, device))
 }
 
-/// The sysctl that keeps the kernel from forwarding what `device` receives, if one does.
+/// The sysctl that disables forwarding of packets from `device`, if there is one.
 fn disabled_forwarding(version: Version, device: &str) -> Option<String> {
     let (family, device) = version.select(("ipv4", device), ("ipv6", "all"));
     let sysctl = format!("net/{family}/conf/{device}/forwarding");

@@ -48,14 +48,14 @@ pub enum Original {
 }
 
 impl Original {
-    /// Probably the address from which the host reaches `remote`.
-    pub(super) fn facing(remote: IpAddr) -> Self {
-        Self::Probably(address_towards(remote))
+    /// Assumes the source address that the host would use to reach `remote`.
+    pub(super) fn probable_for(remote: IpAddr) -> Self {
+        Self::Probably(source_address_for(remote))
     }
 }
 
 /// The address from which the host reaches `remote`. Nothing is sent.
-pub(super) fn address_towards(remote: IpAddr) -> Option<IpAddr> {
+pub(super) fn source_address_for(remote: IpAddr) -> Option<IpAddr> {
     let any: IpAddr =
         Version::of(remote).select(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
     let socket = UdpSocket::bind((any, 0)).ok()?;
@@ -279,8 +279,8 @@ pub(super) fn octets(address: IpAddr) -> Vec<u8> {
 }
 
 fn put(header: &mut [Option<u8>], offset: usize, bytes: &[u8]) {
-    for (place, byte) in header[offset..].iter_mut().zip(bytes) {
-        *place = Some(*byte);
+    for (slot, byte) in header[offset..].iter_mut().zip(bytes) {
+        *slot = Some(*byte);
     }
 }
 
@@ -293,7 +293,7 @@ pub(super) const XT_DNAT: u32 = 1 << 7;
 const STATUS_DNAT: u32 = 1 << 5;
 /// `IPS_SEEN_REPLY | IPS_CONFIRMED`.
 const STATUS_REPLY: u32 = 1 << 1 | 1 << 3;
-/// The same with `IPS_SRC_NAT`.
+/// `IPS_SEEN_REPLY | IPS_CONFIRMED | IPS_SRC_NAT`.
 const STATUS_MASQUERADED_REPLY: u32 = STATUS_REPLY | 1 << 4;
 /// `RTN_UNICAST` and `RTN_LOCAL`.
 pub(super) const UNICAST: u32 = 1;

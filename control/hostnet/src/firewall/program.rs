@@ -12,7 +12,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use super::packet::Version;
 use super::ruleset::Backend;
 
-/// Why a program gave no result.
+/// Why an external program failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ProgramError {
     /// It is in no directory of `PATH` and in no system directory.
@@ -39,7 +39,7 @@ pub enum ProgramError {
 }
 
 impl ProgramError {
-    /// The program's exit code, if it ran to its end.
+    /// The program's exit code, if it exited.
     pub(super) fn code(&self) -> Option<i32> {
         if let Self::Failed { status, .. } = self { status.code() } else { None }
     }
@@ -79,7 +79,7 @@ impl Program {
         })
     }
 
-    /// Runs it to its end, and returns its standard output.
+    /// Runs the program until it exits, and returns its standard output.
     pub(super) fn run(&self, arguments: &[&str]) -> Result<String, ProgramError> {
         let command = self.command_line(arguments);
         match self.output(arguments) {

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use super::Error;
 use super::blocker::Outcome;
-use super::packet::{Connection, Device, Original, Packet, Version, address_towards};
+use super::packet::{Connection, Device, Original, Packet, Version, source_address_for};
 use super::ruleset::{Backend, Ruleset, Table};
 
 /// Reads the host's firewalls, and evaluates them for endpoints in `subnets` behind `device`. It
@@ -21,7 +21,7 @@ pub fn inspect(device: &str, subnets: &[IpNet]) -> Result<Report, Error> {
     inspect_devices(device, &[(device.to_owned(), subnets.to_vec())])
 }
 
-/// The same for several devices with their subnets. `link` is the shared link.
+/// Like [`inspect`], for several devices with their subnets. `link` is the shared link.
 ///
 /// # Errors
 /// As [`Ruleset::load`].
@@ -87,14 +87,14 @@ pub struct Forwarding {
 pub enum Traffic {
     /// A TCP connection from an endpoint to port 443 on the Internet.
     Egress,
-    /// The reply to it.
+    /// The reply to an egress connection.
     Replies,
     /// A TCP connection from the Internet to a published port.
     Published,
 }
 
 impl Report {
-    /// What the rules do with a new connection to this host from `peer`, or from the
+    /// The verdict for a new connection to this host from `peer`, or from the
     /// Internet. `port` is `None` for a protocol without ports, such as ESP.
     pub fn inbound(
         &self,
@@ -104,8 +104,8 @@ impl Report {
         port: Option<u16>,
     ) -> Outcome {
         let source = peer.unwrap_or(version.remote());
-        // With an unknown address, rules for others would count, such as the kubelet's for 127.0.0.0/8.
-        let destination = address_towards(source);
+        // With an unknown destination, rules for other addresses could match, such as the kubelet's for 127.0.0.0/8.
+        let destination = source_address_for(source);
         self.ruleset.evaluate(&Packet {
             version,
             input: Device::towards(source).unwrap_or_default(),
@@ -116,12 +116,12 @@ impl Report {
             source_port: port.map(|_| CLIENT_PORT),
             destination_port: port,
             connection: Connection::New,
-            original: Original::facing(source),
+            original: Original::probable_for(source),
             subnet: None,
         })
     }
 
-    /// What the rules do with a TCP connection from an endpoint in `subnet` to the host, at a port
+    /// The verdict for a TCP connection from an endpoint in `subnet` to the host, at a port
     /// that has no rule of its own. With `is_allowed`, heddle's allow rules count as present.
     pub fn to_gateway(&self, device: &str, subnet: IpNet, is_allowed: bool) -> Outcome {
         let ruleset = if is_allowed { &self.allowed } else { &self.ruleset };
@@ -188,7 +188,7 @@ impl Packet {
             source_port: self.destination_port,
             destination_port: self.source_port,
             connection: Connection::Reply,
-            original: self.destination.map_or(Original::Probably(None), Original::facing),
+            original: self.destination.map_or(Original::Probably(None), Original::probable_for),
             ..*self
         }
     }

@@ -9,12 +9,12 @@ use dataplane::device::netlink::nftables::Hook;
 
 use super::Error;
 use super::blocker::{Blocker, Outcome};
-use super::iptables::is_of_heddle;
+use super::iptables::is_heddle_rule;
 use super::packet::{Connection, Device, Field, Original, Packet, Version, octets};
 use super::read;
 use super::ruleset::{Action, Chain, Condition, Ruleset, Table};
 
-/// One such rule. `Display` names it, and says what to write instead.
+/// A foreign rule that depends on the shared link. `Display` names it, and says what to write instead.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedLinkRule {
     /// The rule, its chain and its table.
@@ -26,7 +26,7 @@ pub struct SharedLinkRule {
 /// A published port that the kernel translates to another number: its protocol, and its number before and after.
 pub type MappedPort = (u8, [u16; 2]);
 
-/// A sample of them is evaluated, so that thousands of ports do not delay a start.
+/// Only this many mapped ports are evaluated, so that thousands of ports do not delay a start.
 const MAX_PORTS: usize = 256;
 
 /// The start of each range of placeholders and of the link's default subnets, with the bytes that identify it.
@@ -51,7 +51,8 @@ pub fn shared_link_rules(
     if !ports.is_empty() {
         let ruleset = Ruleset::load(device)?.with_allow_rules(device);
         let each = |port| {
-            [Version::V4, Version::V6].map(|version| ruleset.by_host_port(device, version, port))
+            [Version::V4, Version::V6]
+                .map(|version| ruleset.rule_blocking_host_port(device, version, port))
         };
         found.extend(ports.iter().take(MAX_PORTS).copied().flat_map(each).flatten());
     }
@@ -66,7 +67,7 @@ impl SharedLinkRule {
         format!("{} matches {}", self.rule, self.matches)
     }
 
-    /// What to write instead.
+    /// How to rewrite the rule.
     pub fn advice(&self) -> &str {
         &self.advice
     }
@@ -83,17 +84,17 @@ impl Ruleset {
         let mut found = Vec::new();
         for table in &self.tables {
             if table.is_firewalld() {
-                found.extend(zone_of(table, device, prefix));
+                found.extend(link_zone(table, device, prefix));
                 continue;
             }
             for (name, chain) in &table.chains {
-                found.extend(in_chain(table, (name, chain), device, prefix));
+                found.extend(link_rules_in_chain(table, name, chain, device, prefix));
             }
         }
         found
     }
 
-    fn by_host_port(
+    fn rule_blocking_host_port(
         &self,
         device: &str,
         version: Version,
@@ -124,15 +125,16 @@ impl Ruleset {
     }
 }
 
-fn in_chain(
+fn link_rules_in_chain(
     table: &Table,
-    (name, chain): (&str, &Chain),
+    name: &str,
+    chain: &Chain,
     device: &str,
     prefix: &str,
 ) -> Vec<SharedLinkRule> {
-    let rules = || chain.rules.iter().filter(|rule| !is_of_heddle(rule));
-    let is_of_networks = |own: &[u8]| own.starts_with(prefix.as_bytes());
-    if rules().flat_map(|rule| &rule.conditions).flat_map(device_names).any(is_of_networks) {
+    let rules = || chain.rules.iter().filter(|rule| !is_heddle_rule(rule));
+    let is_network_device = |own: &[u8]| own.starts_with(prefix.as_bytes());
+    if rules().flat_map(|rule| &rule.conditions).flat_map(device_names).any(is_network_device) {
         return Vec::new();
     }
     let terminated = format!("{device}\0").into_bytes();
@@ -158,7 +160,7 @@ fn in_chain(
 }
 
 /// The zone that the administrator has given the device, unless the networks' devices have one.
-fn zone_of(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
+fn link_zone(table: &Table, device: &str, prefix: &str) -> Option<SharedLinkRule> {
     let trusts = |chain: &Chain| {
         chain.rules.iter().any(|rule| {
             matches!(&rule.action, Action::Jump(to) | Action::Goto(to) if to.ends_with("_trusted"))

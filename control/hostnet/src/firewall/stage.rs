@@ -18,22 +18,22 @@ pub(super) struct Stage {
     /// The destination's route type; `None` if it is unknown.
     destination_type: Option<Vec<u8>>,
     /// Whether the NAT bits of the conntrack entry are known.
-    knows_nat: bool,
+    is_nat_status_known: bool,
 }
 
 impl Stage {
-    /// With `assumes`, a probable original destination counts as known.
-    pub(super) fn new(routed: &Packet, hook: Hook, priority: i32, assumes: bool) -> Self {
+    /// With `assume_probable`, a probable original destination counts as known.
+    pub(super) fn new(routed: &Packet, hook: Hook, priority: i32, assume_probable: bool) -> Self {
         let mut packet = routed.clone();
         let mut destination_type = routed.load(Field::DestinationType);
-        let mut knows_nat = true;
+        let mut is_nat_status_known = true;
         if matches!(hook, Hook::Prerouting) {
             packet.output = None;
             let is_translated = routed.output.is_some() && routed.original != Original::Same;
             let original = match routed.original {
                 Original::Same => routed.destination,
                 Original::Known(address) => Some(address),
-                Original::Probably(address) => address.filter(|_| assumes),
+                Original::Probably(address) => address.filter(|_| assume_probable),
             };
             if !is_translated {
                 packet.destination = original;
@@ -43,17 +43,17 @@ impl Stage {
                 destination_type = is_before.then(|| LOCAL.to_ne_bytes().to_vec());
                 match routed.connection {
                     // Masquerading keeps the port only if it is free.
-                    Connection::Reply if !assumes => packet.destination_port = None,
+                    Connection::Reply if !assume_probable => packet.destination_port = None,
                     Connection::Dnat if is_before => packet.connection = Connection::New,
-                    Connection::Dnat => knows_nat = false,
+                    Connection::Dnat => is_nat_status_known = false,
                     _ => {}
                 }
             }
         } else if matches!(hook, Hook::Postrouting) && priority >= SNAT {
             (packet.source, packet.source_port) = (None, None);
-            knows_nat = routed.connection == Connection::Reply;
+            is_nat_status_known = routed.connection == Connection::Reply;
         }
-        Self { hook, priority, packet, destination_type, knows_nat }
+        Self { hook, priority, packet, destination_type, is_nat_status_known }
     }
 
     /// Whether conntrack has seen the packet.
@@ -75,7 +75,7 @@ impl Stage {
     pub(super) fn load(&self, field: Field) -> Option<Vec<u8>> {
         match field {
             Field::State | Field::Status | Field::XtState if !self.is_tracked() => None,
-            Field::Status | Field::XtState if !self.knows_nat => None,
+            Field::Status | Field::XtState if !self.is_nat_status_known => None,
             Field::DestinationType => self.destination_type.clone(),
             _ => self.packet.load(field),
         }

@@ -125,7 +125,7 @@ fn allow_rules_follow_the_policy_and_stay_last() {
 }
 
 #[test]
-fn two_instances_keep_their_own_rules_and_come_to_rest() {
+fn allow_rules_of_two_instances_converge() {
     on_host(|state| {
         sh("iptables-nft -P FORWARD DROP");
         let other = Access { device: "other".to_owned(), ..access(&SUBNETS, true) };
@@ -181,7 +181,7 @@ fn iptables_rules_are_evaluated_alike_with_both_back_ends() {
 }
 
 #[test]
-fn native_rules_are_evaluated() {
+fn native_nftables_rules_are_evaluated() {
     let cases = [
         ("policy drop;", "bbbbbb"),
         ("policy drop; ct state { established, related } accept; ct status dnat accept", "bppbpp"),
@@ -295,7 +295,7 @@ fn the_evaluation_of_the_input_hook_agrees_with_the_kernel() {
 }
 
 #[test]
-fn a_packet_needs_forwarding_and_a_route() {
+fn disabled_forwarding_and_missing_route_are_reported() {
     on_host(|_| {
         let (source, destination) = ([10, 0, 9, 2].into(), [198, 51, 100, 1].into());
         let flow =
@@ -313,7 +313,7 @@ fn a_packet_needs_forwarding_and_a_route() {
 }
 
 #[test]
-fn the_thread_leaves_its_rules_unless_it_is_closed() {
+fn dropping_the_watcher_keeps_rules_and_closing_removes_them() {
     on_host(|state| {
         sh("iptables-nft -P FORWARD DROP");
         let mut watcher = Watcher::new(state);

@@ -50,7 +50,7 @@ struct Blocked {
     needs_allow_rules: bool,
 }
 
-/// Of more devices, the first ones stand for the rest.
+/// At most this many devices are evaluated, as a sample of all.
 const MAX_DEVICES: usize = 32;
 
 fn messages(ruleset: &Ruleset, access: &Access, networks: &Networks) -> BTreeMap<String, String> {

@@ -25,14 +25,14 @@ use crate::Networks;
 pub struct Watcher {
     /// The directory for marker files. Without one, a firewalld binding is never removed.
     state: Option<PathBuf>,
-    needs: Option<Needs>,
-    thread: Option<(Sender<Option<Needs>>, JoinHandle<()>)>,
+    desired: Option<Desired>,
+    thread: Option<(Sender<Option<Desired>>, JoinHandle<()>)>,
     docker_bridges: DockerBridges,
 }
 
 /// The traffic to allow, and the devices of its networks.
-type Needs = (Access, Networks);
-/// What the thread has found when it last read the rules, until that is taken.
+type Desired = (Access, Networks);
+/// The Docker bridges that the thread found in its last read of the rules, until they are taken.
 type DockerBridges = Arc<Mutex<Option<Vec<String>>>>;
 
 impl Watcher {
@@ -43,28 +43,29 @@ impl Watcher {
 
     /// Sets the traffic to allow; `None` removes the rules. It does not block.
     pub fn follow(&mut self, access: Option<Access>) {
-        self.set_needs(access.map(|access| (access, Networks::default())));
+        self.set_desired(access.map(|access| (access, Networks::default())));
     }
 
-    /// The same with the devices of networks.
-    pub(crate) fn follow_with(&mut self, access: Access, networks: &Networks) {
+    /// Sets the traffic to allow, and the networks' devices.
+    pub(crate) fn set_access(&mut self, access: Access, networks: &Networks) {
         let (prefix, devices) = (networks.prefix.clone(), networks.devices.clone());
-        self.set_needs(Some((access, Networks { prefix, devices, forwards: Vec::new() })));
+        self.set_desired(Some((access, Networks { prefix, devices, forwards: Vec::new() })));
     }
 
     /// The bridges that Docker has rules for, if the rules have been read since the last call.
-    pub(crate) fn filtered_bridges(&self) -> Option<Vec<String>> {
+    pub(crate) fn take_docker_bridges(&self) -> Option<Vec<String>> {
         self.docker_bridges.lock().ok()?.take()
     }
 
-    fn set_needs(&mut self, needs: Option<Needs>) {
-        if needs == self.needs {
+    fn set_desired(&mut self, desired: Option<Desired>) {
+        if desired == self.desired {
             return;
         }
-        let obstacle = |needs: &Option<Needs>| {
-            unusable_name(&needs.as_ref().filter(|(access, _)| access.adds_rules)?.0.device)
+        let name_error = |desired: &Option<Desired>| {
+            unusable_name(&desired.as_ref().filter(|(access, _)| access.adds_rules)?.0.device)
         };
-        if let Some(cause) = obstacle(&needs).filter(|_| obstacle(&needs) != obstacle(&self.needs))
+        if let Some(cause) =
+            name_error(&desired).filter(|_| name_error(&desired) != name_error(&self.desired))
         {
             tracing::warn!("firewall: {cause}; change outside.device");
         }
@@ -78,9 +79,9 @@ impl Watcher {
             }
         }
         if let Some((sender, _)) = &self.thread {
-            _ = sender.send(needs.clone());
+            _ = sender.send(desired.clone());
         }
-        self.needs = needs;
+        self.desired = desired;
     }
 
     /// Removes the rules, and waits until that is done.
@@ -94,7 +95,7 @@ impl Watcher {
 
     /// Ends the thread, and leaves the rules as they are.
     pub fn suspend(&mut self) {
-        (self.needs, self.thread) = (None, None);
+        (self.desired, self.thread) = (None, None);
     }
 
     /// Removes the rules that an earlier process has left for a device, on the calling thread.
@@ -107,7 +108,7 @@ fn clear(device: &str, state: Option<&Path>) {
     Reconciler::new(Access::none(device.to_owned()), state).step(Instant::now());
 }
 
-fn run(changes: &Receiver<Option<Needs>>, state: Option<&Path>, found: &DockerBridges) {
+fn run(changes: &Receiver<Option<Desired>>, state: Option<&Path>, found: &DockerBridges) {
     base::privileges::confine_to_firewall();
     let mut current: Option<Reconciler> = None;
     loop {
@@ -117,7 +118,7 @@ fn run(changes: &Receiver<Option<Needs>>, state: Option<&Path>, found: &DockerBr
                 if let Ok(mut found) = found.lock() {
                     *found = reconciler.docker_bridges.take().or(found.take());
                 }
-                changes.recv_timeout(POLL)
+                changes.recv_timeout(POLL_INTERVAL)
             }
             None => changes.recv().map_err(RecvTimeoutError::from),
         };
@@ -127,18 +128,18 @@ fn run(changes: &Receiver<Option<Needs>>, state: Option<&Path>, found: &DockerBr
             Err(RecvTimeoutError::Disconnected) => return,
         };
         for access in [first].into_iter().chain(changes.try_iter()) {
-            current = switch(current, access, state);
+            current = replace_reconciler(current, access, state);
         }
     }
 }
 
 /// The reconciler for `access`. The rules of a device that is no longer used are removed.
-fn switch(
+fn replace_reconciler(
     old: Option<Reconciler>,
-    needs: Option<Needs>,
+    desired: Option<Desired>,
     state: Option<&Path>,
 ) -> Option<Reconciler> {
-    match (old, needs) {
+    match (old, desired) {
         (Some(old), Some((new, networks))) if old.access.device == new.device => {
             Some(Reconciler { networks, ..old.with_access(new) })
         }
@@ -206,8 +207,8 @@ impl Reconciler {
         if let Some(attempts) = attempts {
             self.retry = None;
             if self.edit() {
-                self.retry =
-                    (attempts < RETRIES).then(|| (now + POLL * (1 << attempts), attempts + 1));
+                self.retry = (attempts < RETRIES)
+                    .then(|| (now + POLL_INTERVAL * (1 << attempts), attempts + 1));
                 self.next_read = [None; 2];
                 return self.after_edit(now);
             }
@@ -225,7 +226,7 @@ impl Reconciler {
         }
     }
 
-    /// Brings heddle's rules into line with `access`. Returns whether any edit was attempted.
+    /// Edits heddle's allow rules to match `access`. Returns whether any edit was attempted.
     fn edit(&mut self) -> bool {
         let (device, wanted) =
             (&self.access.device, |version| self.access.rules(&self.networks, version));
@@ -250,7 +251,7 @@ impl Reconciler {
     }
 
     fn read(&mut self, now: Instant) {
-        for (index, interval) in [Duration::ZERO, LEGACY_POLL].into_iter().enumerate() {
+        for (index, interval) in [Duration::ZERO, LEGACY_POLL_INTERVAL].into_iter().enumerate() {
             if self.next_read[index].is_some_and(|due| now < due) {
                 continue;
             }
@@ -266,7 +267,7 @@ impl Reconciler {
                 Err(error) => self.fail("cannot read the host's rules", &error),
             }
             // A large ruleset that changes all the time takes at most a twentieth of a core.
-            let pause = (start.elapsed() * 20).min(LONGEST_PAUSE);
+            let pause = (start.elapsed() * 20).min(MAX_BACKOFF);
             self.next_read[index] = Some(now + pause.max(interval));
         }
     }
@@ -303,8 +304,8 @@ impl Reconciler {
     }
 }
 
-const POLL: Duration = Duration::from_secs(1);
-const LEGACY_POLL: Duration = Duration::from_secs(5);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const LEGACY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// An edit without effect is repeated after 1, 2, 4 … seconds, and then only after a change.
 const RETRIES: u32 = 7;

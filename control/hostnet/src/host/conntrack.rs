@@ -21,40 +21,40 @@ impl Host {
         }
     }
 
-    /// Notes that an endpoint is about to get this address.
+    /// Records that an endpoint is about to get this address.
     pub fn reuse_address(&mut self, address: IpAddr) {
         self.stale.is_reused |= self.stale.released.contains(&address);
     }
 
-    /// Ends the connections of addresses and subnets that change their owner. Call it before the
-    /// tables name the new owner, who would get the replies.
+    /// Deletes the conntrack entries of addresses and subnets that are being reassigned. Call it before the new tables
+    /// are published, or the new endpoint would receive the replies.
     pub fn begin_handover(&mut self) {
-        if self.stale.has_handover() {
+        if self.stale.has_reassignment() {
             self.delete_stale();
         }
     }
 
-    /// The same afterwards, for connections that the old owner has opened meanwhile.
+    /// Repeats the deletion after the publication, for connections that the old endpoint has opened meanwhile.
     pub fn end_handover(&mut self) {
-        if self.stale.has_handover() {
+        if self.stale.has_reassignment() {
             self.clean_conntrack();
         }
     }
 
-    /// Those of `ports` at which the kernel expects replies to connections from this host.
+    /// The ports among `ports` that conntrack entries use as the source port of a connection from this host.
     pub fn ports_in_use(&mut self, ports: &[(u8, RangeInclusive<u16>)]) -> BTreeSet<(u8, u16)> {
         let (mut used, mut is_local) = (BTreeSet::new(), stale::local_addresses());
-        let mut note = |entry: &Entry| {
+        let mut collect = |entry: &Entry| {
             let own = entry.reply[1];
-            let is_at = |(protocol, ports): &(u8, RangeInclusive<u16>)| {
+            let is_in_range = |(protocol, ports): &(u8, RangeInclusive<u16>)| {
                 *protocol == entry.protocol && ports.contains(&own.port())
             };
-            if ports.iter().any(is_at) && is_local(own.ip()) {
+            if ports.iter().any(is_in_range) && is_local(own.ip()) {
                 used.insert((entry.protocol, own.port()));
             }
             true
         };
-        let listed = Conntrack::open().and_then(|mut conntrack| conntrack.retain(&mut note));
+        let listed = Conntrack::open().and_then(|mut conntrack| conntrack.retain(&mut collect));
         self.report("list conntrack entries", listed);
         used
     }
@@ -62,18 +62,19 @@ impl Host {
     pub(super) fn clean_conntrack(&mut self) {
         self.delete_stale();
         self.stale = stale::Changes::default();
-        self.setup.iter().for_each(|setup| self.stale.note(setup));
+        self.setup.iter().for_each(|setup| self.stale.record_targets(setup));
     }
 
     fn delete_stale(&mut self) {
-        self.delete_stale_of(|_| true);
+        self.delete_stale_matching(|_| true);
     }
 
-    pub(super) fn delete_stale_of(&mut self, is_selected: impl Fn(&Entry) -> bool) {
+    pub(super) fn delete_stale_matching(&mut self, is_selected: impl Fn(&Entry) -> bool) {
         let none = Setup::default();
         let mut filter = stale::Filter::new(
             &self.stale,
-            (self.setup.as_ref().unwrap_or(&none), &self.networks),
+            self.setup.as_ref().unwrap_or(&none),
+            &self.networks,
             stale::local_addresses(),
         );
         let cleaned = Conntrack::open().and_then(|mut conntrack| {

@@ -18,7 +18,7 @@ use ipnet::IpNet;
 
 use crate::devices::Devices;
 use crate::firewall::{Access, MappedPort, Watcher};
-use crate::migration::{self, Undecided};
+use crate::migration::{self, PendingMigration};
 use crate::record::Record;
 use crate::routes::{self, Candidate, Choice, Conflict};
 use crate::ruleset::Rules;
@@ -27,10 +27,10 @@ use crate::{Forward, Networks, Setup, forwarding, link, stale};
 /// Interval at which the tables and sysctls are checked, and failed steps are repeated.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Listing routes or conntrack entries is slow on some hosts. After each pass of maintenance, the
-/// next waits this many times as long as it took, up to [`MAX_PAUSE`].
+/// next waits this many times as long as it took, up to [`MAX_BACKOFF`].
 const BACKOFF: u32 = 10;
-const MAX_PAUSE: Duration = Duration::from_secs(5);
-const VERSIONS: [bool; 2] = [true, false];
+const MAX_BACKOFF: Duration = Duration::from_secs(5);
+const IP_VERSIONS: [bool; 2] = [true, false];
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -40,7 +40,7 @@ pub(crate) enum Error {
     Io(#[from] std::io::Error),
 }
 
-/// The host's kernel, as far as heddle configures it. Failures are logged and retried: networks
+/// Configures the host's kernel for heddle. Failures are logged and retried: networks
 /// keep working without the host.
 #[derive(Debug, Default)]
 pub struct Host {
@@ -48,7 +48,7 @@ pub struct Host {
     directory: Option<PathBuf>,
     record: Record,
     choice: Choice,
-    undecided: Undecided,
+    migration: PendingMigration,
     /// The networks' devices, whose routes are no conflict.
     bridges: BTreeSet<String>,
     /// `None` while heddle does not own the device.
@@ -56,12 +56,12 @@ pub struct Host {
     networks: Networks,
     devices: Devices,
     /// The bridges that Docker has rules for.
-    filtered: Vec<String>,
+    docker_bridges: Vec<String>,
     /// The index of the shared link.
     index: Option<u32>,
     /// The tables as they were installed, by name.
     tables: BTreeMap<String, Rules>,
-    /// The ruleset's generation when they were last found complete.
+    /// The nftables generation at the last check of the tables.
     generation: Option<u32>,
     nftables: Option<Nftables>,
     monitor: Option<Monitor>,
@@ -75,15 +75,15 @@ pub struct Host {
 }
 
 impl Host {
-    /// Continues from the record in a state directory.
+    /// Loads the stored host state from a state directory.
     pub fn open(directory: &Path) -> Self {
-        let (record, undecided) = Record::load(directory);
+        let (record, migration) = Record::load(directory);
         let mut devices = Devices::default();
         devices.own_subnets.extend(record.routed.keys());
         Self {
             directory: Some(directory.into()),
             record,
-            undecided,
+            migration,
             devices,
             firewalls: Watcher::new(directory),
             ..Self::default()
@@ -100,30 +100,31 @@ impl Host {
         self.setup.as_ref()
     }
 
-    /// The networks' devices and the targets of published ports that go with it.
+    /// The applied devices of the networks, and the targets of published ports.
     pub fn networks(&self) -> &Networks {
         &self.networks
     }
 
-    /// Names the networks' devices, for the next [`Host::choose_routes`].
+    /// Sets the names of the networks' devices, for the next [`Host::choose_routes`].
     pub fn set_bridges(&mut self, bridges: Vec<String>) {
         self.bridges = bridges.into_iter().collect();
     }
 
     /// The networks of an earlier release that are still on the shared link.
     pub fn shared_networks(&self) -> &BTreeSet<String> {
-        self.record.shared.as_ref().unwrap_or(&self.undecided.networks)
+        self.record.shared.as_ref().unwrap_or(&self.migration.networks)
     }
 
-    /// Names the networks of an earlier process that had the shared link, for the case that it has left no record.
+    /// Sets the networks that an earlier process had on the shared link. Used only if it left no `host.json`.
     pub fn inherit_networks(&mut self, networks: BTreeSet<String>) {
-        if std::mem::take(&mut self.undecided.has_no_record) {
-            (self.record.shared, self.undecided.networks) = (None, networks);
+        if std::mem::take(&mut self.migration.has_no_record) {
+            (self.record.shared, self.migration.networks) = (None, networks);
         }
     }
 
-    /// Moves those networks to their own devices, unless foreign rules depend on the shared link. Once they have stayed,
-    /// only a request does that: rules are missing for a moment while a firewall reloads. Returns whether they moved.
+    /// Moves the shared link's networks to their own devices, unless foreign rules depend on that link. After one such
+    /// refusal only `is_requested` moves them, since rules are missing briefly while a firewall reloads.
+    /// Returns whether they moved.
     pub fn review_shared(
         &mut self,
         outside: &Outside,
@@ -131,15 +132,14 @@ impl Host {
         is_requested: bool,
     ) -> bool {
         let networks = self.shared_networks().clone();
-        let needs_consent = self.record.shared.is_some() || self.undecided.needs_consent(outside);
-        let stay =
-            migration::must_stay(&networks, (outside, ports), needs_consent && !is_requested);
+        let needs_reload = self.record.shared.is_some() || self.migration.needs_reload(outside);
+        let stay = migration::must_stay(&networks, outside, ports, needs_reload && !is_requested);
         let have_moved = !stay && !networks.is_empty();
         self.set_shared(if stay { networks } else { BTreeSet::new() });
         have_moved
     }
 
-    /// Notes that a network is gone, so that another of its name gets a device.
+    /// Records a network's removal, so that a new network with its name gets a device of its own.
     pub fn forget_network(&mut self, network: &str) {
         if let Some(mut shared) = self.record.shared.clone() {
             shared.remove(network);
@@ -226,8 +226,8 @@ impl Host {
         if self.setup.as_ref().is_some_and(|old| old.firewall != setup.firewall) {
             self.devices.invalidate();
         }
-        self.setup.iter().chain([&setup]).for_each(|setup| self.stale.note(setup));
-        self.firewalls.follow_with(Access::of(&setup, &networks), &networks);
+        self.setup.iter().chain([&setup]).for_each(|setup| self.stale.record_targets(setup));
+        self.firewalls.set_access(Access::of(&setup, &networks), &networks);
         self.setup = Some(setup);
         self.replace_networks(networks);
         if !is_same_link {
@@ -235,7 +235,7 @@ impl Host {
         }
     }
 
-    /// Ends the published ports that are not among `kept`, while the routes to their targets are still there.
+    /// Removes the published ports that are not among `kept`, while the routes to their targets are still there.
     pub fn withdraw(&mut self, kept: &[Forward]) {
         let (Some(mut setup), mut networks) = (self.setup.clone(), self.networks.clone()) else {
             return;
@@ -262,7 +262,7 @@ impl Host {
             // The next pass repeats it, for packets that were between the old rules and conntrack. TCP waits for that
             // pass, since the resets for its clients need their entries.
             self.stale.rules = true;
-            self.delete_stale_of(|entry| entry.protocol != TCP);
+            self.delete_stale_matching(|entry| entry.protocol != TCP);
         }
     }
 
@@ -299,7 +299,7 @@ impl Host {
         self.firewalls.clear(device);
     }
 
-    /// Applies the setup again, whatever is believed to be in place.
+    /// Applies the setup again in full, ignoring the cached state.
     pub fn renew(&mut self) {
         if self.setup.is_some() {
             self.tables.values_mut().for_each(|rules| rules.table.chains.clear());
@@ -321,9 +321,10 @@ impl Host {
             self.next_check = Some(now + CHECK_INTERVAL);
         }
         let retry = is_due && !self.failing.is_empty();
-        let filtered = self.firewalls.filtered_bridges().filter(|own| *own != self.filtered);
-        let is_guard_outdated =
-            filtered.map(|own| self.filtered = own).is_some() && self.record.guarded.is_some();
+        let docker_bridges =
+            self.firewalls.take_docker_bridges().filter(|own| *own != self.docker_bridges);
+        let is_guard_outdated = docker_bridges.map(|own| self.docker_bridges = own).is_some()
+            && self.record.guarded.is_some();
         if is_guard_outdated || self.setup.is_some() && is_due && (!self.is_intact() || retry) {
             self.configure_kernel();
         }
@@ -333,11 +334,11 @@ impl Host {
         if !self.stale.is_empty() {
             self.clean_conntrack();
         }
-        self.next_pass = Some(Instant::now() + pause_after(now.elapsed()));
+        self.next_pass = Some(Instant::now() + backoff_after(now.elapsed()));
         routes
     }
 
-    /// Whether the device has changed, and whether routes that concern heddle may have.
+    /// Reads the netlink events. Returns whether one of heddle's devices has changed, and whether relevant routes may have.
     fn events(&mut self) -> (bool, bool) {
         let changes = match self.monitor.as_mut().map(Monitor::take) {
             Some(RouteEvents::Of(changes)) => changes,
@@ -349,7 +350,7 @@ impl Host {
         };
         let subnets =
             || self.choice.routed.keys().chain(self.choice.conflicts.keys().map(|one| &one.prefix));
-        let concerns = |route: IpNet| {
+        let is_relevant = |route: IpNet| {
             subnets().any(|subnet| routes::overlap(*subnet, route))
                 || self.stale.targets.contains(&route.addr())
         };
@@ -357,12 +358,12 @@ impl Host {
             .routes
             .iter()
             .filter_map(|(address, length)| IpNet::new(*address, *length).ok());
-        // IPv4 routes go with their device's carrier or address, without an event of their own.
+        // The kernel deletes IPv4 routes with their device's carrier or address, without an event of their own.
         let may_be_free = !changes.links.is_empty()
             && self.choice.conflicts.values().any(|why| matches!(why, Conflict::Route(_)));
-        let routes = changes.any_route || may_be_free || routes.any(concerns);
+        let routes = changes.any_route || may_be_free || routes.any(is_relevant);
         let link = self.index.is_some_and(|index| changes.links.contains(&index));
-        (self.devices.follow_events(&changes.links) || link, routes)
+        (self.devices.handle_link_events(&changes.links) || link, routes)
     }
 
     /// The networks' devices come first, so that an address that leaves the shared link is never missing.
@@ -376,7 +377,8 @@ impl Host {
             *index = link::restore(&mut netlink, setup)?;
             let Some(index) = *index else { return Ok(()) };
             let loopback = forwarding::route_loopback(&setup.device);
-            let [v4, v6] = VERSIONS.map(|is_v4| link::configure(&mut netlink, index, setup, is_v4));
+            let [v4, v6] =
+                IP_VERSIONS.map(|is_v4| link::configure(&mut netlink, index, setup, is_v4));
             v4.and(v6)?;
             Ok(loopback?)
         };
@@ -404,8 +406,8 @@ impl Host {
 }
 
 /// The pause after a maintenance pass of this duration.
-fn pause_after(pass: Duration) -> Duration {
-    (pass * BACKOFF).min(MAX_PAUSE)
+fn backoff_after(pass: Duration) -> Duration {
+    (pass * BACKOFF).min(MAX_BACKOFF)
 }
 
 #[cfg(test)]
@@ -413,8 +415,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stalled_pass_does_not_suspend_repairs() {
-        let pauses = [2, 20_000].map(Duration::from_millis).map(pause_after);
-        assert_eq!(pauses, [Duration::from_millis(20), MAX_PAUSE]);
+    fn maintenance_backoff_is_capped() {
+        let pauses = [2, 20_000].map(Duration::from_millis).map(backoff_after);
+        assert_eq!(pauses, [Duration::from_millis(20), MAX_BACKOFF]);
     }
 }

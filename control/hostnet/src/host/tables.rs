@@ -3,15 +3,16 @@
 use config::Firewall;
 use dataplane::device::netlink::{self, nftables::Nftables};
 
-use super::{Error, Host, VERSIONS};
+use super::{Error, Host, IP_VERSIONS};
 use crate::forwarding;
 use crate::ruleset::{self, Rules};
 
 impl Host {
     /// Whether the tables are complete and forwarding is on. Marks damaged tables for replacement.
     pub(super) fn is_intact(&mut self) -> bool {
-        let mut is_intact =
-            VERSIONS.into_iter().all(|is_v4| !self.needs(is_v4) || !forwarding::is_off(is_v4));
+        let mut is_intact = IP_VERSIONS
+            .into_iter()
+            .all(|is_v4| !self.needs_forwarding(is_v4) || !forwarding::is_off(is_v4));
         let Some(nftables) = &mut self.nftables else { return is_intact };
         let generation = nftables.generation().ok();
         if std::mem::replace(&mut self.generation, generation) == generation {
@@ -44,16 +45,17 @@ impl Host {
             let names = names.flat_map(|name| [config::nft_identifier(&name), name]);
             self.tables.extend(names.map(|name| (name, Rules::default())));
         }
-        let enabling = VERSIONS.map(|is_v4| self.needs(is_v4) && forwarding::is_off(is_v4));
-        for (is_v4, enables) in VERSIONS.into_iter().zip(enabling) {
+        let enabling =
+            IP_VERSIONS.map(|is_v4| self.needs_forwarding(is_v4) && forwarding::is_off(is_v4));
+        for (is_v4, enables) in IP_VERSIONS.into_iter().zip(enabling) {
             if enables {
                 self.record.previous.extend(forwarding::previous(is_v4)?);
-            } else if self.has_enabled(is_v4) && !self.needs(is_v4) {
+            } else if self.has_enabled(is_v4) && !self.needs_forwarding(is_v4) {
                 self.disable(is_v4)?;
             }
         }
         let versions: Vec<_> =
-            VERSIONS.into_iter().filter(|is_v4| self.has_enabled(*is_v4)).collect();
+            IP_VERSIONS.into_iter().filter(|is_v4| self.has_enabled(*is_v4)).collect();
         let device = match &self.setup {
             Some(setup) if setup.forward_other => None,
             Some(setup) => Some(setup.device.clone()),
@@ -65,32 +67,33 @@ impl Host {
         }
         let setup = self.setup.as_ref().filter(|setup| setup.firewall != Firewall::Off);
         let nat = setup.map(|setup| ruleset::nat(setup, &self.networks));
-        let guard =
-            |device: &String| ruleset::guard(device, &versions, &self.networks, &self.filtered);
+        let guard = |device: &String| {
+            ruleset::guard(device, &versions, &self.networks, &self.docker_bridges)
+        };
         let guard = self.record.guarded.as_ref().map(guard);
         self.install(guard.into_iter().chain(nat).collect())?;
-        for (is_v4, _) in VERSIONS.into_iter().zip(enabling).filter(|(_, enables)| *enables) {
+        for (is_v4, _) in IP_VERSIONS.into_iter().zip(enabling).filter(|(_, enables)| *enables) {
             forwarding::enable(is_v4, &self.record.previous)?;
         }
         Ok(())
     }
 
     /// Whether heddle has to keep forwarding of an IP version on.
-    fn needs(&self, is_v4: bool) -> bool {
+    fn needs_forwarding(&self, is_v4: bool) -> bool {
         self.setup
             .as_ref()
             .is_some_and(|setup| setup.firewall != Firewall::Off && setup.forwards(is_v4))
     }
 
     fn has_enabled(&self, is_v4: bool) -> bool {
-        self.record.previous.contains_key(forwarding::switch(is_v4))
+        self.record.previous.contains_key(forwarding::sysctl_path(is_v4))
     }
 
     fn disable(&mut self, is_v4: bool) -> Result<(), Error> {
         let own: Vec<_> = self.tables.keys().cloned().collect();
-        match forwarding::other_user(self.nftables()?, &own, is_v4) {
+        match forwarding::foreign_nat_table(self.nftables()?, &own, is_v4) {
             Some(table) if !forwarding::is_off(is_v4) => {
-                let sysctl = forwarding::switch(is_v4);
+                let sysctl = forwarding::sysctl_path(is_v4);
                 tracing::info!(
                     sysctl,
                     table,
@@ -102,7 +105,7 @@ impl Host {
         Ok(())
     }
 
-    /// Makes these the only tables of heddle.
+    /// Installs `tables`, and removes heddle's other tables.
     fn install(&mut self, tables: Vec<Rules>) -> Result<(), Error> {
         let is_wanted = |name: &&String| tables.iter().any(|rules| rules.table.name == **name);
         let unwanted: Vec<_> =

@@ -5,26 +5,25 @@ use dataplane::device::netlink::nftables::{
     Action, Chain, ChainKind, Hook, Key, Match, Rule, Set, Table, state, status,
 };
 
-use super::{FILTER, KNOWN, Rules, SNAT};
+use super::{ESTABLISHED, FILTER, Rules, SNAT};
 use crate::Networks;
 
-/// The name of the table.
 pub(crate) fn guard_name(device: &str) -> String {
     format!("{}-guard", nft_identifier(device))
 }
 
 /// Container engines and VPN servers that start later find forwarding on, and add no default filter. Their connections
-/// are recognised by NAT, which for SNAT is known only after routing. `filtered` are the bridges that Docker has rules
-/// for: its routed networks have no NAT.
+/// are recognised by NAT, which for SNAT is known only after routing. `docker_bridges` are accepted by name, because Docker's
+/// routed networks have no NAT.
 pub(crate) fn guard(
     device: &str,
     versions: &[bool],
     networks: &Networks,
-    filtered: &[String],
+    docker_bridges: &[String],
 ) -> Rules {
-    const VIRTUAL: [&str; 2] = ["bridge", "tun"];
+    const VIRTUAL_KINDS: [&str; 2] = ["bridge", "tun"];
     let own = networks.on_link().map(|one| one.name.as_str()).chain([device]);
-    let devices = own.map(str::to_owned).chain(filtered.iter().cloned()).collect();
+    let devices = own.map(str::to_owned).chain(docker_bridges.iter().cloned()).collect();
     let bridges = networks.devices.iter().filter(|one| one.is_bridge).map(|one| one.name.clone());
     let sets = vec![
         ("networks".to_owned(), Set::Devices(devices)),
@@ -38,8 +37,8 @@ pub(crate) fn guard(
         conditions.into_iter().map(accept).chain(by_device)
     };
     let version = |is_v4: &bool| Match::IsIpv4(*is_v4);
-    let forward = allowed(vec![KNOWN, Match::Status(status::DNAT)])
-        .chain(VIRTUAL.map(Match::InputKind).map(accept))
+    let forward = allowed(vec![ESTABLISHED, Match::Status(status::DNAT)])
+        .chain(VIRTUAL_KINDS.map(Match::InputKind).map(accept))
         .chain(versions.iter().map(|is_v4| Rule::new([version(is_v4)], Action::Drop)));
     let exempt = vec![
         Match::State(state::ESTABLISHED | state::RELATED | state::UNTRACKED),
@@ -47,7 +46,7 @@ pub(crate) fn guard(
         // Some of the host's own packets have an input device here, such as those of tunnels.
         Match::FromLocal,
     ];
-    let routed = VIRTUAL.into_iter().flat_map(|kind| {
+    let routed = VIRTUAL_KINDS.into_iter().flat_map(|kind| {
         let conditions = move |is_v4| [Match::InputKind(kind), version(is_v4), Match::ToUnicast];
         versions.iter().map(move |is_v4| Rule::new(conditions(is_v4), Action::Drop))
     });

@@ -23,7 +23,7 @@ use published::Published;
 const DNAT: i32 = -101;
 /// `NF_IP_PRI_FILTER`.
 const FILTER: i32 = 0;
-/// After `NF_IP_PRI_NAT_SRC`. The first chain that translates a connection decides, so an administrator's SNAT does.
+/// After `NF_IP_PRI_NAT_SRC`. The first chain that translates a connection decides, so an administrator's SNAT wins.
 const SNAT: i32 = 110;
 
 /// The set of the devices by which the host reaches endpoints.
@@ -33,7 +33,7 @@ const LOOPBACK_V4: Prefix = (IpAddr::V4(Ipv4Addr::new(127, 0, 0, 0)), 8);
 const LOOPBACK_V6: Prefix = (IpAddr::V6(Ipv6Addr::LOCALHOST), 128);
 const LINK_LOCAL: Prefix = (IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 
-const KNOWN: Match = Match::State(state::ESTABLISHED | state::RELATED);
+const ESTABLISHED: Match = Match::State(state::ESTABLISHED | state::RELATED);
 
 /// At a gateway's address, replies to these ports go to heddle's health checks.
 const PROBE_PORTS: RangeInclusive<u16> = 61_440..=u16::MAX;
@@ -59,40 +59,41 @@ impl Sets {
         name
     }
 
-    /// Adds the subnets of one IP version of the devices that `is_wanted` accepts.
+    /// Adds the subnets of one IP version of the devices that `filter` accepts.
     fn add_subnets(
         &mut self,
         purpose: &str,
-        (networks, is_v4): (&Networks, bool),
-        is_wanted: impl Fn(&NetworkDevice) -> bool,
+        networks: &Networks,
+        is_v4: bool,
+        filter: impl Fn(&NetworkDevice) -> bool,
     ) -> Option<String> {
-        let devices = networks.on_link().filter(|device| is_wanted(device));
+        let devices = networks.on_link().filter(|device| filter(device));
         let subnets: Vec<_> =
             devices.flat_map(|device| device.subnets(is_v4)).map(prefix).collect();
         (!subnets.is_empty()).then(|| self.add(purpose, Set::Prefixes(is_v4, subnets)))
     }
 }
 
-/// The table for NAT, and for what may be forwarded into the networks.
+/// The table with the NAT rules, and with the filter for traffic that is forwarded into the networks.
 pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
     let mut sets = Sets(vec![(DEVICES.to_owned(), Set::Devices(names(networks, |_| true)))]);
     let Published { prerouting, output, mut input, mut postrouting } =
         Published::of(setup, networks, &mut sets);
     let translated = [true, false].map(|is_v4| {
         let translates = |device: &NetworkDevice| device.routing.translates(is_v4);
-        sets.add_subnets("masqueraded", (networks, is_v4), translates).map(|set| (is_v4, set))
+        sets.add_subnets("masqueraded", networks, is_v4, translates).map(|set| (is_v4, set))
     });
     let translated: Vec<_> = translated.into_iter().flatten().collect();
     // No later rule translates a connection from outside into a network.
     let inbound = Rule::new([], Action::Accept).if_in(Key::Output, DEVICES);
     let inbound = inbound.unless_in(Key::Input, DEVICES).unless(Match::Input(setup.device.clone()));
     postrouting.insert(0, inbound.unless(Match::FromLocal));
-    postrouting.extend(snat_of_link(setup));
+    postrouting.extend(shared_link_snat(setup));
     postrouting.extend(egress(setup, networks, &translated));
     // `route_localnet` would let endpoints reach the host's servers at 127.0.0.1.
     let loopback = [Match::Destination(LOOPBACK_V4), Match::Source(LOOPBACK_V4)];
-    let loopback =
-        loopback.map(|one| Rule::new([one], Action::Drop).if_in(Key::Input, DEVICES).unless(KNOWN));
+    let loopback = loopback
+        .map(|one| Rule::new([one], Action::Drop).if_in(Key::Input, DEVICES).unless(ESTABLISHED));
     input.splice(..0, loopback.into_iter().filter(|_| networks.on_link().next().is_some()));
     let forward = forward(setup, networks, &translated, &mut sets);
     let chain = |name, kind, hook, priority, rules| Chain { name, kind, hook, priority, rules };
@@ -108,21 +109,21 @@ pub(crate) fn nat(setup: &Setup, networks: &Networks) -> Rules {
     Rules { table, sets: sets.0 }
 }
 
-/// Only replies and what was translated to a network are forwarded into it, unless its gateway mode allows more.
+/// The forward chain. A network accepts only replies and DNATed connections, unless its gateway mode allows more.
 fn forward(
     setup: &Setup,
     networks: &Networks,
     translated: &[(bool, String)],
     sets: &mut Sets,
 ) -> Vec<Rule> {
-    let (input, output) = device(setup);
+    let (input, output) = shared_link_matches(setup);
     let (accept, drop) = (|| Rule::new([], Action::Accept), || Rule::new([], Action::Drop));
     // Routes through an endpoint, and with `br_netfilter` the frames of a Linux bridge.
     let within = names(networks, |device| device.is_bridge || !device.is_isolated);
     let within = sets.add("within", Set::DevicePairs(within));
     let internal = sets.add("internal", Set::Devices(names(networks, |device| device.is_internal)));
     let mut rules = vec![
-        Rule::new([KNOWN], Action::Accept),
+        Rule::new([ESTABLISHED], Action::Accept),
         accept().if_in(Key::InputAndOutput, &within),
         drop().if_in(Key::Input, &internal),
     ];
@@ -147,17 +148,17 @@ fn forward(
         ];
         for (mode, condition) in modes {
             let set =
-                sets.add_subnets("open", (networks, is_v4), |one| one.routing.mode(is_v4) == mode);
+                sets.add_subnets("open", networks, is_v4, |one| one.routing.mode(is_v4) == mode);
             rules.extend(set.map(|set| {
                 Rule::new(condition, Action::Accept).if_in(Key::Destination(is_v4), &set)
             }));
         }
     }
     for Forward { publication, routed, .. } in &networks.forwards {
-        let more = publication.ports.end() - publication.ports.start();
+        let span = publication.ports.end() - publication.ports.start();
         rules.extend(routed.iter().map(|to| {
             let (address, ports) =
-                (prefix(to.ip().into()), to.port()..=to.port().saturating_add(more));
+                (prefix(to.ip().into()), to.port()..=to.port().saturating_add(span));
             let protocol = Match::Protocol(publication.protocol);
             Rule::new(
                 [Match::Destination(address), protocol, Match::DestinationPorts(ports)],
@@ -169,9 +170,9 @@ fn forward(
     rules
 }
 
-/// SNAT of what leaves by the shared link, and of the host's own connections from ports that heddle keeps.
-fn snat_of_link(setup: &Setup) -> Vec<Rule> {
-    let (input, output) = device(setup);
+/// SNAT of packets that leave by the shared link, and of the host's own connections from the health checks' ports.
+fn shared_link_snat(setup: &Setup) -> Vec<Rule> {
+    let (input, output) = shared_link_matches(setup);
     let mut rules = Vec::new();
     for transit in &setup.transits {
         let (is_v4, host) = (transit.heddle.is_ipv4(), transit.host.addr());
@@ -180,7 +181,7 @@ fn snat_of_link(setup: &Setup) -> Vec<Rule> {
             Rule::new(conditions, Action::Snat(transit.client))
         };
         // Clients of published ports: endpoints, the proxy, and programs that connect to 127.0.0.1. A backend would
-        // reply to a station of its own subnet directly.
+        // reply directly to an address in its own subnet.
         let bridged = setup.bridged.iter().filter(|one| one.prefix.addr().is_ipv4() == is_v4);
         let clients = [input(), Match::Source(prefix(host.into()))].into_iter();
         let clients = clients.chain(bridged.map(|subnet| Match::Input(subnet.bridge.clone())));
@@ -202,7 +203,7 @@ fn snat_of_link(setup: &Setup) -> Vec<Rule> {
 
 /// SNAT of connections to external hosts. `translated` has the set of each IP version's subnets with SNAT.
 fn egress(setup: &Setup, networks: &Networks, translated: &[(bool, String)]) -> Vec<Rule> {
-    let (input, output) = device(setup);
+    let (input, output) = shared_link_matches(setup);
     let mut rules = vec![
         Rule::new([], Action::Accept).if_in(Key::Output, DEVICES),
         Rule::new([output()], Action::Accept),
@@ -243,9 +244,9 @@ fn egress(setup: &Setup, networks: &Networks, translated: &[(bool, String)]) -> 
     rules
 }
 
-/// The names of the devices by which the host reaches endpoints, as far as `is_wanted` accepts them.
-fn names(networks: &Networks, is_wanted: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {
-    networks.on_link().filter(|one| is_wanted(one)).map(|one| one.name.clone()).collect()
+/// The names of the on-link devices that `filter` accepts.
+fn names(networks: &Networks, filter: impl Fn(&NetworkDevice) -> bool) -> Vec<String> {
+    networks.on_link().filter(|one| filter(one)).map(|one| one.name.clone()).collect()
 }
 
 /// The ranges between `bypassed` ports; none if there are no such ports. NAT takes one range and no
@@ -270,7 +271,7 @@ fn free_ranges(mut bypassed: Vec<RangeInclusive<u16>>) -> Vec<RangeInclusive<u16
 }
 
 /// The conditions that a packet comes from the shared link, and that it goes there.
-fn device(setup: &Setup) -> (impl Fn() -> Match, impl Fn() -> Match) {
+fn shared_link_matches(setup: &Setup) -> (impl Fn() -> Match, impl Fn() -> Match) {
     (|| Match::Input(setup.device.clone()), || Match::Output(setup.device.clone()))
 }
 
@@ -285,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn masquerading_keeps_to_the_ranges_between_bypassed_ports() {
+    fn masquerade_port_ranges_exclude_xdp_ports() {
         assert_eq!(free_ranges(vec![]), []);
         let free = free_ranges(vec![PROBE_PORTS, 8080..=8080, 80..=80, 8100..=8101]);
         assert_eq!(free, [1..=79, 81..=1023, 1024..=8079, 8102..=61_439]);

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use dataplane::device::netlink::nftables::{Action, Key, Match, Rule, Set, status};
 use dataplane::wire::protocol::{TCP, UDP};
 
-use super::{DEVICES, KNOWN, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, prefix};
+use super::{DEVICES, ESTABLISHED, LINK_LOCAL, LOOPBACK_V4, LOOPBACK_V6, Sets, prefix};
 use crate::{Forward, Networks, Setup};
 
 /// A longer range that keeps its port numbers gets a rule, instead of an element of a map for each port.
@@ -32,7 +32,7 @@ struct Group {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct GroupKey {
     protocol: u8,
-    /// The host address, unless it is all of the IP version.
+    /// The host address; `None` for all addresses of the IP version.
     address: Option<IpAddr>,
     is_v4: bool,
     /// The target of all ports, if they keep their numbers. Otherwise a map has their targets.
@@ -46,19 +46,19 @@ impl Published {
         if groups.is_empty() && setup.redirected.is_empty() {
             return rules;
         }
-        let kept: Vec<_> = exempt(setup).collect();
+        let exemptions: Vec<_> = exempt(setup).collect();
         let bridged = bridged_clients(networks, sets);
         // The kernel cannot forward these. DNAT precedes the check that drops packets for 127.0.0.1 from a link.
         let unroutable = |loopback| {
             [Match::Destination(loopback), Match::Source(LINK_LOCAL)]
                 .map(|condition| Rule::new([condition], Action::Accept))
         };
-        let start = [&kept[..], &redirections(setup, networks)].concat();
+        let start = [&exemptions[..], &redirections(setup, networks)].concat();
         rules.prerouting = [&start[..], &bridged, &unroutable(LOOPBACK_V4)].concat();
         rules.output = [&start[..], &unroutable(LOOPBACK_V6)].concat();
         if groups.keys().any(|key| key.protocol == UDP) {
             rules.input.push(Rule::new([Match::IsReply], Action::Accept));
-            rules.input.extend([&kept[..], &bridged, &unroutable(LOOPBACK_V6)].concat());
+            rules.input.extend([&exemptions[..], &bridged, &unroutable(LOOPBACK_V6)].concat());
         }
         let targets = [true, false].map(|is_v4| {
             let all = networks.forwards.iter().flat_map(Forward::dnat_sockets);
@@ -66,18 +66,12 @@ impl Published {
             sets.add("targets", Set::Prefixes(is_v4, own.collect()))
         });
         for (key, group) in groups {
-            rules.add(setup, sets, (key, group), &targets[usize::from(!key.is_v4)]);
+            rules.add(setup, sets, key, group, &targets[usize::from(!key.is_v4)]);
         }
         rules
     }
 
-    fn add(
-        &mut self,
-        setup: &Setup,
-        sets: &mut Sets,
-        (key, group): (GroupKey, Group),
-        targets: &str,
-    ) {
+    fn add(&mut self, setup: &Setup, sets: &mut Sets, key: GroupKey, group: Group, targets: &str) {
         let GroupKey { protocol, address, is_v4, target } = key;
         let ports = sets.add("published", Set::Ports(group.ports));
         let at = Match::DestinationPortIn(ports.clone());
@@ -96,7 +90,7 @@ impl Published {
         // A UDP flow from before the rules has a conntrack entry without NAT, until that is deleted. A reply of the
         // proxy would create it again.
         self.input.extend((protocol == UDP).then(|| Rule::new(conditions, Action::Drop)));
-        // Clients on this host appear as the gateway. What another program has translated keeps its source.
+        // Clients on this host appear as the gateway. Connections that another program has DNATed keep their source.
         let masquerade = |client: Option<Match>| {
             let conditions =
                 [Match::Status(status::DNAT), Match::IsIpv4(is_v4), Match::Protocol(protocol)];
@@ -133,7 +127,7 @@ fn groups(forwards: &[Forward]) -> BTreeMap<GroupKey, Group> {
     groups
 }
 
-/// Keeps internal networks from the proxy, which would connect them to other networks.
+/// Blocks internal networks' access to the proxy, which would connect them to other networks.
 fn internal_clients(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     let shared = setup.subnets.iter().filter(|subnet| subnet.is_internal);
     let own = networks.on_link().filter(|device| device.is_internal);
@@ -151,24 +145,24 @@ fn internal_clients(setup: &Setup, networks: &Networks, sets: &mut Sets) -> Vec<
             if !ports.is_empty() {
                 let to = Match::DestinationPortIn(sets.add("proxied", Set::Ports(ports)));
                 let conditions = [Match::Source(prefix(subnet)), Match::Protocol(protocol), to];
-                rules.push(Rule::new(conditions, Action::Drop).unless(KNOWN));
+                rules.push(Rule::new(conditions, Action::Drop).unless(ESTABLISHED));
             }
         }
     }
     rules
 }
 
-/// Leaves the clients in a Linux bridge to the proxy, for ports that lead back into it. With `br_netfilter`, the bridge
+/// Skips DNAT for clients and targets on the same Linux bridge, which the proxy serves. With `br_netfilter`, the bridge
 /// would have to send the translated frame to the port that it came from.
 fn bridged_clients(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     let mut rules = Vec::new();
     for bridge in networks.on_link().filter(|device| device.is_bridge) {
         for protocol in [TCP, UDP] {
-            let leads_back = |one: &&Forward| {
+            let is_hairpin = |one: &&Forward| {
                 one.publication.protocol == protocol
                     && one.sockets.iter().any(|to| bridge.contains(to.ip()))
             };
-            let ports = networks.forwards.iter().filter(leads_back);
+            let ports = networks.forwards.iter().filter(is_hairpin);
             let ports: Vec<_> = ports.map(|one| one.publication.ports.clone()).collect();
             if !ports.is_empty() {
                 let to = Match::DestinationPortIn(sets.add("bridged", Set::Ports(ports)));
@@ -180,7 +174,7 @@ fn bridged_clients(networks: &Networks, sets: &mut Sets) -> Vec<Rule> {
     rules
 }
 
-/// Leaves local programs at published ports their traffic.
+/// Skips DNAT for local programs that listen on a published port.
 fn exempt(setup: &Setup) -> impl Iterator<Item = Rule> {
     setup.exempt.iter().map(|(protocol, socket)| {
         let address = match socket.ip() {
@@ -193,7 +187,7 @@ fn exempt(setup: &Setup) -> impl Iterator<Item = Rule> {
     })
 }
 
-/// Leads the proxy's clients at a long range to its first port.
+/// Redirects the proxy's clients in a long port range to its first port, where the proxy listens.
 fn redirections(setup: &Setup, networks: &Networks) -> Vec<Rule> {
     let mut rules = Vec::new();
     let long = networks.forwards.iter().filter(|one| setup.redirected.contains(&one.publication));

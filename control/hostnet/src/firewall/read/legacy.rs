@@ -12,12 +12,12 @@ use super::super::program::{Program, ProgramError};
 use super::super::ruleset::{Action, Backend, Chain, Condition, FORWARD, Rule, Table};
 use super::xtables;
 
-/// The tables that can drop.
+/// Reads the legacy tables that can drop packets.
 pub(in super::super) fn tables() -> Result<Vec<Table>, ProgramError> {
     tables_among(&TABLES[1..])
 }
 
-/// Those of `known` that exist. Listing an absent one would create it and load its module.
+/// Reads the tables among `known` that exist. Listing an absent one would create it and load its module.
 pub(super) fn tables_among(known: &[(&str, i32)]) -> Result<Vec<Table>, ProgramError> {
     let mut tables = Vec::new();
     for version in [Version::V4, Version::V6] {

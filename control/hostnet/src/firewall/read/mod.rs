@@ -13,9 +13,9 @@ use super::ruleset::Ruleset;
 pub(super) use legacy::tables as legacy_tables;
 pub(super) use nft::tables as nft_tables;
 
-/// Also the tables that cannot drop what is received or forwarded, such as `nat`.
+/// Reads all foreign tables, including those that cannot drop received or forwarded packets, such as `nat`.
 pub(super) fn all_tables(device: &str) -> Result<Ruleset, Error> {
-    let mut tables = nft::tables_that(&mut Nftables::open()?, device, |_| true)?;
+    let mut tables = nft::tables_matching(&mut Nftables::open()?, device, |_| true)?;
     tables.extend(legacy::tables_among(&legacy::TABLES)?);
     Ok(Ruleset { tables })
 }

@@ -15,18 +15,18 @@ use super::{sets, xtables};
 pub(in super::super) fn tables(nftables: &mut Nftables, device: &str) -> Result<Vec<Table>, Error> {
     let hooks = [Hook::Prerouting, Hook::Input, Hook::Forward, Hook::Postrouting]
         .map(|hook| Some(hook as u32));
-    tables_that(nftables, device, |table| {
+    tables_matching(nftables, device, |table| {
         // The `nat` table of iptables cannot drop.
         let is_nat = table.iptables.is_some() && table.name == "nat";
         !is_nat && table.chains.values().any(|chain| hooks.contains(&chain.hook))
     })
 }
 
-/// The foreign tables that `is_wanted` accepts by their names and chains.
-pub(super) fn tables_that(
+/// The foreign tables that `filter` accepts by their names and chains.
+pub(super) fn tables_matching(
     nftables: &mut Nftables,
     device: &str,
-    is_wanted: impl Fn(&Table) -> bool,
+    filter: impl Fn(&Table) -> bool,
 ) -> Result<Vec<Table>, Error> {
     let own = [config::nft_identifier(device), crate::ruleset::guard_name(device)];
     let mut tables = BTreeMap::new();
@@ -43,14 +43,14 @@ pub(super) fn tables_that(
             name: id.table,
             chains: BTreeMap::new(),
         });
-        if version.is_some() && hook.is_some() && is_of_iptables(&table.name, &id.name) {
+        if version.is_some() && hook.is_some() && is_iptables_chain(&table.name, &id.name) {
             table.iptables = Some(Backend::Nft);
         }
         let priority = hook.map_or(0, |(_, priority)| priority);
         let hook = hook.map(|(hook, _)| hook);
         table.chains.insert(id.name, Chain { hook, priority, drops, rules: Vec::new() });
     }
-    tables.retain(|_, table| is_wanted(table));
+    tables.retain(|_, table| filter(table));
     if tables.is_empty() {
         return Ok(Vec::new());
     }
@@ -64,7 +64,7 @@ pub(super) fn tables_that(
     Ok(tables.into_values().collect())
 }
 
-fn is_of_iptables(table: &str, base_chain: &str) -> bool {
+fn is_iptables_chain(table: &str, base_chain: &str) -> bool {
     ["filter", "nat", "mangle", "raw", "security"].contains(&table)
         && BUILT_IN.contains(&base_chain)
 }
@@ -74,7 +74,7 @@ const BUILT_IN: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTRO
 
 /// The register that was written last. Comparisons of other registers, as in concatenations, are
 /// unknown.
-struct Loaded {
+struct LoadedRegister {
     register: u32,
     field: Field,
     mask: Vec<u8>,
@@ -82,12 +82,12 @@ struct Loaded {
 
 fn decode(listed: &ListedRule, number: u64) -> Vec<Rule> {
     let mut rule = Rule { number, ..Rule::default() };
-    let mut loaded: Option<Loaded> = None;
+    let mut loaded: Option<LoadedRegister> = None;
     for expression in &listed.expressions {
         let data = Attributes(&expression.data);
         match expression.name.as_str() {
             name @ ("meta" | "ct" | "payload" | "fib") => {
-                let load = |(register, field)| Loaded { register, field, mask: Vec::new() };
+                let load = |(register, field)| LoadedRegister { register, field, mask: Vec::new() };
                 loaded = data.number(1).zip(field(name, data)).map(load);
             }
             "bitwise" => loaded = loaded.and_then(|loaded| bitwise(loaded, data)),
@@ -145,17 +145,25 @@ fn field(expression: &str, data: Attributes<'_>) -> Option<Field> {
 }
 
 /// Applies a mask. Shifts and XOR are not implemented.
-fn bitwise(loaded: Loaded, data: Attributes<'_>) -> Option<Loaded> {
+fn bitwise(loaded: LoadedRegister, data: Attributes<'_>) -> Option<LoadedRegister> {
     let is_plain = data.number(1) == Some(loaded.register)
         && loaded.mask.is_empty()
         && value(data, 5)?.iter().all(|byte| *byte == 0);
-    is_plain.then_some(Loaded { register: data.number(2)?, mask: value(data, 4)?, ..loaded })
+    is_plain.then_some(LoadedRegister {
+        register: data.number(2)?,
+        mask: value(data, 4)?,
+        ..loaded
+    })
 }
 
 /// Ranges of values, and whether the test is negated.
 type Values = (Vec<RangeInclusive<Vec<u8>>>, bool);
 
-fn test(loaded: &Option<Loaded>, register: Option<u32>, values: Option<Values>) -> Condition {
+fn test(
+    loaded: &Option<LoadedRegister>,
+    register: Option<u32>,
+    values: Option<Values>,
+) -> Condition {
     match (loaded, values) {
         (Some(loaded), Some((ranges, negated))) if register == Some(loaded.register) => {
             Condition::Test { field: loaded.field, mask: loaded.mask.clone(), ranges, negated }
@@ -182,7 +190,7 @@ fn range(data: Attributes<'_>) -> Option<Values> {
 
 fn verdict_map(
     rule: Rule,
-    loaded: &Option<Loaded>,
+    loaded: &Option<LoadedRegister>,
     register: Option<u32>,
     elements: Option<Vec<sets::Element>>,
 ) -> Vec<Rule> {

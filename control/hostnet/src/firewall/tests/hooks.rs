@@ -30,7 +30,7 @@ fn iptables_rules_before_and_after_routing_are_evaluated() {
 }
 
 #[test]
-fn native_rules_see_the_packet_of_their_priority() {
+fn nftables_chain_priority_decides_whether_nat_is_visible() {
     let cases = [
         ("prerouting priority 10", "fib saddr . mark . iif oif missing drop", "pppppp"),
         ("prerouting priority -300", "fib saddr . iif oif 0 drop", "pppppp"),
@@ -81,7 +81,7 @@ fn assert_fixes_work(firewall: &str) {
 }
 
 #[test]
-fn the_uplink_has_to_forward_replies_and_clients() {
+fn disabled_forwarding_on_the_uplink_is_reported() {
     on_host(|_| {
         let (endpoint, remote) = ([10, 0, 9, 2].into(), [198, 51, 100, 1].into());
         let (protocol, ports) = (protocol::TCP, Some((6000, 80)));
@@ -117,7 +117,7 @@ fn the_reply_of_a_published_port_is_evaluated() {
 }
 
 #[test]
-fn the_input_hook_can_close_the_gateway() {
+fn input_drop_policy_blocks_the_gateway_address() {
     on_host(|_| {
         let outcome = || report().to_gateway("out", SUBNETS[0].parse().unwrap(), true);
         sh("iptables-nft -P INPUT DROP; iptables-nft -A INPUT -p tcp --dport 443 -j ACCEPT");
