@@ -1,4 +1,4 @@
-//! Configurations, from their text to tables or to messages.
+//! Fuzzes the parsing, validation and compilation of configuration files.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|text: &str| tests::hostile::configure(text));

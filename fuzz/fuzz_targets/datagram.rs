@@ -1,4 +1,4 @@
-//! What hosts of a cluster tell each other to know who answers.
+//! Fuzzes the gossip messages of the cluster's failure detector.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|script: &[u8]| tests::hostile::hear(script));

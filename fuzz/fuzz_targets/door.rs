@@ -1,4 +1,4 @@
-//! What container engines and runtimes ask for.
+//! Fuzzes Docker, CNI and netavark requests.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|script: &[u8]| {

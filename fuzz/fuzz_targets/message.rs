@@ -1,4 +1,4 @@
-//! What a peer says when hosts agree on keys.
+//! Fuzzes a peer's key exchange messages.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|text: &str| tests::hostile::listen(text));

@@ -1,4 +1,4 @@
-//! Questions for names, and what upstreams answer.
+//! Fuzzes DNS queries and upstream responses.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|bytes: &[u8]| tests::hostile::ask(bytes));

@@ -1,4 +1,4 @@
-//! What members of a cluster ask its managers for, and what hosts say of themselves.
+//! Fuzzes cluster RPCs and Raft messages.
 #![no_main]
 
 libfuzzer_sys::fuzz_target!(|script: &[u8]| {

@@ -12,12 +12,12 @@ pub const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct Cancel(Arc<AtomicBool>);
 
 impl Cancel {
-    /// A flag that is not set.
+    /// Creates a flag that is not set.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Sets the flag. Everything that waits gives up within [`CANCEL_POLL_INTERVAL`].
+    /// Sets the flag. Every wait ends within [`CANCEL_POLL_INTERVAL`].
     pub fn cancel(&self) {
         self.0.store(true, Ordering::Relaxed);
     }

@@ -25,7 +25,7 @@ pub(crate) fn over_ethernet(
     frame
 }
 
-/// A packet without addresses, and so without a checksum.
+/// Builds an IPv4 packet with zero addresses and no checksum.
 pub(crate) fn over_ipv4(protocol: u8, payload: &[u8]) -> Vec<u8> {
     let header = ipv4::Header {
         version_ihl: 0x45,
@@ -42,7 +42,7 @@ pub(crate) fn over_ipv4(protocol: u8, payload: &[u8]) -> Vec<u8> {
     [header.as_bytes(), payload].concat()
 }
 
-/// A packet without addresses.
+/// Builds an IPv6 packet with zero addresses.
 pub(crate) fn over_ipv6(next_header: u8, payload: &[u8]) -> Vec<u8> {
     let header = ipv6::Header {
         version_class_flow: (6 << 28).into(),
@@ -66,12 +66,12 @@ pub(crate) fn over_udp(source_port: u16, destination_port: u16, payload: &[u8]) 
     [header.as_bytes(), payload].concat()
 }
 
-/// A length as headers have it; what is longer than 65,535 bytes has none.
+/// A header's length field. It saturates at 65,535 bytes.
 pub(crate) fn length(bytes: usize) -> U16 {
     U16::new(u16::try_from(bytes).unwrap_or(u16::MAX))
 }
 
-/// The header at `offset` of a frame that we made and that has it.
+/// The header at `offset` of a generated frame, which must be long enough.
 #[inline(always)]
 pub(crate) fn at<T: FromBytes + IntoBytes + KnownLayout + Immutable + Unaligned>(
     frame: &mut [u8],

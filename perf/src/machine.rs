@@ -19,7 +19,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// This machine, now.
+    /// Describes this machine and its current load.
     pub fn current() -> Self {
         let kernel = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
         Self {
@@ -33,14 +33,14 @@ impl Machine {
 /// A forwarding thread whose scheduling delay is measured.
 #[derive(Clone, Debug)]
 pub struct Worker {
-    /// Its process.
+    /// The process ID.
     pub pid: u32,
-    /// Its name.
+    /// The thread's name.
     pub thread: &'static str,
 }
 
 impl Worker {
-    /// Its total time on a run queue so far.
+    /// The thread's total time on a run queue.
     pub fn waited(&self) -> Duration {
         waited(self.pid, self.thread).unwrap_or_default()
     }
@@ -55,10 +55,10 @@ pub fn load_average() -> Option<f64> {
 /// `None` if it does not exist (`/proc/PID/task/TID/schedstat`, the kernel's sched-stats.rst).
 pub fn waited(pid: u32, thread: &str) -> Option<Duration> {
     let threads = fs::read_dir(format!("/proc/{pid}/task")).ok()?.flatten();
-    let is_called = |path: &PathBuf| {
+    let has_name = |path: &PathBuf| {
         fs::read_to_string(path.join("comm")).is_ok_and(|name| name.trim_end() == thread)
     };
-    let path = threads.map(|entry| entry.path()).find(is_called)?;
+    let path = threads.map(|entry| entry.path()).find(has_name)?;
     let text = fs::read_to_string(path.join("schedstat")).ok()?;
     text.split_whitespace().nth(1)?.parse().ok().map(Duration::from_nanos)
 }
@@ -72,7 +72,7 @@ mod tests {
     use crate::pipeline::measure::pin;
 
     #[test]
-    fn a_thread_waits_while_another_has_its_core() {
+    fn run_queue_delay_grows_when_two_threads_share_a_core() {
         let pid = std::process::id();
         assert_eq!(waited(pid, "no such thread"), None);
         let done = Arc::new(AtomicBool::new(false));

@@ -4,19 +4,19 @@ use std::fmt;
 
 use serde::Serialize;
 
-/// The median of some repeats, and how far they lie apart.
+/// The median and range of repeated measurements.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Spread {
-    /// The middle one; of an even number, the mean of the two in the middle.
+    /// The median. For an even count, it is the mean of the two middle values.
     pub median: f64,
-    /// The least.
+    /// The minimum.
     pub low: f64,
-    /// The greatest.
+    /// The maximum.
     pub high: f64,
 }
 
 impl Spread {
-    /// Of at least one value; `None` of none.
+    /// Computes the spread; `None` if there are no values.
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut sorted: Vec<f64> = values.into_iter().collect();
         sorted.sort_unstable_by(f64::total_cmp);
@@ -27,7 +27,8 @@ impl Spread {
     }
 }
 
-/// The median, and the ends in brackets where they differ; with as many digits as the precision says.
+/// Prints the median, and the range in parentheses unless all values are equal. The precision sets the
+/// decimals.
 impl fmt::Display for Spread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { median, low, high } = self;
@@ -54,17 +55,17 @@ pub(crate) fn median_interval(values: impl IntoIterator<Item = f64>) -> Option<(
     Some((sorted[rank], sorted[count - 1 - rank]))
 }
 
-/// Repeated measurements, one by one.
+/// The individual values of a repeated measurement.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Repeats {
-    /// In the order in which they were made; at least one.
+    /// The values in the order of measurement; at least one.
     pub values: Vec<f64>,
-    /// The same in three numbers.
+    /// The median and range of the values.
     pub spread: Spread,
 }
 
 impl Repeats {
-    /// Of at least one value; `None` of none.
+    /// Collects the values; `None` if there are none.
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let values: Vec<f64> = values.into_iter().collect();
         let spread = Spread::of(values.iter().copied())?;
@@ -77,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn odd_and_even_numbers_of_repeats() {
+    fn median_is_computed_for_odd_and_even_counts() {
         assert_eq!(Spread::of([]), None);
         let three = Spread { median: 2.0, low: 1.0, high: 9.0 };
         assert_eq!(Spread::of([9.0, 1.0, 2.0]), Some(three));
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn one_value_has_no_ends() {
+    fn single_value_is_printed_without_a_range() {
         let text = |values: &[f64]| format!("{:.2}", Spread::of(values.iter().copied()).unwrap());
         assert_eq!(text(&[67.257]), "67.26");
         assert_eq!(text(&[3.0, 1.0, 2.5]), "2.50 (1.00-3.00)");

@@ -1,7 +1,6 @@
 //! Benchmarks of the control plane: forwarding stalls during reconfiguration, restart time, and
 //! memory use.
 
-use std::fmt::Write;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -16,48 +15,44 @@ use crate::lab::traffic::ping;
 use crate::lab::{Error, process};
 use crate::pipeline::measure::on_core;
 
-/// Frames per second while tables change: one each 10 µs, so that a pause of that length shows.
+/// Frames per second during table changes: one every 10 µs, so that a pause of that length causes loss.
 const RATE: f64 = 100_000.0;
 
-/// Time between two configuration reloads.
 const RELOAD_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Endpoints that come and go with each change. They are in memory: devices would be the kernel's work.
+/// Endpoints that each change adds or removes. They are in-memory ports, to exclude the kernel's device setup.
 const ENDPOINTS: usize = 50;
 
-/// Services of the large configuration, and the memory in MiB that the daemon may take with them.
+/// The number of services in the large configuration, and the daemon's memory target for them in MiB.
 const SERVICES: u16 = 10_000;
-const SERVICES_TARGET: f64 = 100.0;
+const SERVICES_TARGET_MIB: f64 = 100.0;
 
-/// Measures heddle.
-///
-/// # Errors
-/// If the lab fails or is cancelled.
-pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(format!(
         "Blocked: frames lost while {ENDPOINTS} endpoints are added or removed every {} ms, \
          divided by the rate of {RATE} frames per second. Start: time from process start to the \
          first ping reply between two containers whose devices already exist.",
         RELOAD_INTERVAL.as_millis()
     ));
-    for _ in 0..lineup.effort.repeats {
-        blocked(lineup, table)?;
-        starts(lineup, table)?;
-        services(lineup, table)?;
+    for _ in 0..context.length.repeats {
+        reload_stall(context, table)?;
+        restart_time(context, table)?;
+        start_with_services(context, table)?;
     }
     Ok(())
 }
 
-fn blocked(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let [tester, core] = lineup.cores;
-    let site = Testbed::new(lineup.lab, &lineup.options.heddle, &lineup.name("changes"), core)?;
+fn reload_stall(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let [tester, core] = context.cores;
+    let testbed =
+        Testbed::new(context.lab, &context.options.heddle, &context.name("changes"), core)?;
     let heddle = Heddle { kind: Kind::VethByAfXdp, pinned: true };
-    let mut running = heddle.start(&site)?;
-    let mut wire = site.wire(64, SendBackend::AfXdp)?;
-    let plan = Plan { rate: Some(RATE), burst: 1, amount: Amount::Time(lineup.effort.time * 5) };
-    let texts = [running.configuration.clone(), with_more(&running.configuration)];
+    let mut running = heddle.start(&testbed)?;
+    let mut attached = testbed.wire(64, SendBackend::AfXdp)?;
+    let plan = Plan { rate: Some(RATE), burst: 1, amount: Amount::Time(context.length.time * 5) };
+    let texts = [running.configuration.clone(), with_extra_endpoints(&running.configuration)];
     let run = thread::scope(|scope| {
-        let run = scope.spawn(|| on_core(tester, || wire.bench.run(&plan, lineup.cancel)));
+        let run = scope.spawn(|| on_core(tester, || attached.bench.run(&plan, context.cancel)));
         for text in texts.iter().cycle() {
             if run.is_finished() {
                 break;
@@ -74,29 +69,33 @@ fn blocked(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> 
         "tables change",
         HEDDLE,
         Reading {
-            // Who was kept from working and lost nothing all the same has shown it.
+            // A run without loss is valid even if a thread was descheduled.
             conditions: (run.lost() > 0).then_some(run.conditions),
             ..Reading::new("blocked", "µs", Better::Lower, microseconds)
         },
     );
-    wire.close()?;
+    attached.close()?;
     running.switch.stop()
 }
 
-/// heddle is started again where its devices are.
-fn starts(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let site =
-        Testbed::new(lineup.lab, &lineup.options.heddle, &lineup.name("starts"), lineup.cores[1])?;
-    let running = Heddle { kind: Kind::Tap, pinned: false }.start(&site)?;
+/// Restarts heddle with existing devices, and measures the time to the first echo reply.
+fn restart_time(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let testbed = Testbed::new(
+        context.lab,
+        &context.options.heddle,
+        &context.name("starts"),
+        context.cores[1],
+    )?;
+    let running = Heddle { kind: Kind::Tap, pinned: false }.start(&testbed)?;
     running.switch.stop()?;
     let started = Instant::now();
-    let switch = Switch::start(lineup.lab, &running.host, site.heddle, &running.configuration)?;
-    let pair = site.pair(false);
-    // One after the other, each with half a second.
-    let answered = ping::ping(pair.client, pair.address, 1, 56, lineup.cancel)?.received > 0
-        || ping::ping(pair.client, pair.address, 9, 56, lineup.cancel)?.received > 0;
+    let switch = Switch::start(context.lab, &running.host, testbed.heddle, &running.configuration)?;
+    let pair = testbed.pair(false);
+    // The requests are sequential, each with a timeout of 0.5 s.
+    let has_reply = ping::ping(pair.client, pair.address, 1, 56, context.cancel)?.received > 0
+        || ping::ping(pair.client, pair.address, 9, 56, context.cancel)?.received > 0;
     let milliseconds = started.elapsed().as_secs_f64() * 1e3;
-    let disturbed = (!answered).then(|| "no ping reply".to_owned());
+    let disturbed = (!has_reply).then(|| "no ping reply".to_owned());
     let reading = Reading {
         disturbed,
         ..Reading::new("time to first answer", "ms", Better::Lower, milliseconds)
@@ -106,10 +105,10 @@ fn starts(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     switch.stop()
 }
 
-/// A start with many services. Each has other backend ports, so no two have the same Maglev table.
-fn services(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let host = lineup.lab.container(&lineup.name("services"))?;
-    let mut text = network::heading(lineup.lab, &host, &[]);
+/// Starts heddle with many services. Each has another port, so no two share a Maglev table.
+fn start_with_services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let host = context.lab.container(&context.name("services"))?;
+    let mut text = network::host_table(context.lab, &host, &[]);
     text += "[[network]]\nname = \"large\"\ndriver = \"bridge\"\nsubnets = [\"10.1.0.0/16\"]\n";
     for name in ["a", "b"] {
         text += &format!("[[port]]\nnetwork = \"large\"\nname = \"{name}\"\nkind = \"memory\"\n");
@@ -121,13 +120,13 @@ fn services(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error>
         );
     }
     let started = Instant::now();
-    let switch = Switch::start(lineup.lab, &host, &lineup.options.heddle, &text)?;
+    let switch = Switch::start(context.lab, &host, &context.options.heddle, &text)?;
     let (workload, seconds) = (format!("{SERVICES} services"), started.elapsed().as_secs_f64());
     table.add(&workload, HEDDLE, Reading::new("time until ready", "s", Better::Lower, seconds));
     let memory = own_memory(&switch);
     let quantity = memory.quantity;
     table.add(&workload, HEDDLE, memory);
-    table.target(&workload, quantity, HEDDLE, SERVICES_TARGET);
+    table.target(&workload, quantity, HEDDLE, SERVICES_TARGET_MIB);
     switch.stop()
 }
 
@@ -136,13 +135,10 @@ fn own_memory(switch: &Switch) -> Reading {
     Reading::new("own memory", "MiB", Better::Lower, memory)
 }
 
-/// A configuration with further endpoints.
-fn with_more(text: &str) -> String {
+fn with_extra_endpoints(text: &str) -> String {
     let mut text = text.to_owned();
     for number in 0..ENDPOINTS {
-        // Writing to a string can't fail.
-        let _ = write!(
-            text,
+        text += &format!(
             "\n[[port]]\nnetwork = \"{}\"\nname = \"more-{number}\"\nkind = \"memory\"\n",
             NETWORK.name
         );

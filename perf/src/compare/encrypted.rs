@@ -20,24 +20,25 @@ const WORKLOADS: [SocketWorkload; 4] = [
     SocketWorkload::RoundTrips,
 ];
 
-pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
         "Two hosts as namespaces, joined by a veth without offloads. heddle's endpoints are TAPs, \
          the default in encrypted networks. Kernel VXLAN is not encrypted. wireguard-go's traffic \
          starts and ends in the hosts' own namespaces.",
     );
-    let heddle = start(lineup, "esp", (HostKind::Heddle, Variant::Taps), Some(Encryption::Agreed))?;
-    let kernel = start(lineup, "clear", (HostKind::Kernel, Variant::Default), None)?;
+    let heddle =
+        start(context, "esp", (HostKind::Heddle, Variant::Taps), Some(Encryption::Agreed))?;
+    let kernel = start(context, "clear", (HostKind::Kernel, Variant::Default), None)?;
     let tunnel =
-        table.available(wireguard::PROGRAM, Tunnel::start(lineup.lab, Underlay::default()))?;
+        table.available(wireguard::PROGRAM, Tunnel::start(context.lab, Underlay::default()))?;
     let mut subjects =
         vec![(HEDDLE, heddle.pair(0, 1, Family::V4)), (KERNEL, kernel.pair(0, 1, Family::V4))];
     subjects.extend(tunnel.as_ref().map(|tunnel| (wireguard::PROGRAM, tunnel.pair(false))));
-    subjects.retain(|(name, _)| lineup.includes(name, KERNEL));
-    for work in WORKLOADS {
-        for turn in lineup.turns(subjects.len()) {
-            let (name, pair) = &subjects[turn];
-            work.add(pair, (name, table), lineup)?;
+    subjects.retain(|(name, _)| context.includes(name, KERNEL));
+    for workload in WORKLOADS {
+        for index in context.interleaved(subjects.len()) {
+            let (name, pair) = &subjects[index];
+            workload.measure(pair, name, table, context)?;
         }
     }
     table.target(ONE_STREAM.name(), THROUGHPUT, KERNEL, 0.9);

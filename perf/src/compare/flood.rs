@@ -26,8 +26,8 @@ use crate::lab::traffic::tcp::{self, Bulk};
 use crate::pipeline::traffic::Random;
 use crate::spread::Spread;
 
-/// The loss that the other containers may have while the flooding one has [`LIMITS`], in percent.
-const BOUND: f64 = 25.0;
+/// The maximum throughput loss of the other containers while the flooding one has [`LIMITS`], in percent.
+const MAX_LOSS_PERCENT: f64 = 25.0;
 const LIMITS: &str = "limits = { rate = [\"1Gbps\", \"20kpps\"] }\n";
 /// Samples per round with limits. On few cores, consecutive samples differ by up to half.
 const SAMPLES: usize = 49;
@@ -37,35 +37,31 @@ const UNCERTAINTY: f64 = 8.0;
 const MAX_ROUNDS: u8 = 10;
 const DURATION: Duration = Duration::from_millis(300);
 const LOSS: &str = "throughput lost";
-/// The flooding container's number in the network, after the site's two.
-const MEMBER: u8 = 2;
+/// The flooding container's index in the network, after the testbed's two.
+const FLOODER_INDEX: u8 = 2;
 
 /// Frames that are sent in a loop.
 type Frames = Vec<Vec<u8>>;
 type HostAddresses = (MacAddr, Ipv4Addr);
 
-/// Measures each flood, without and with limits.
-///
-/// # Errors
-/// If the lab fails or is cancelled.
-pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
         "One TCP stream between two containers while a third floods heddle, relative to the same frames sent to its \
          loopback device. Nothing is pinned.",
     );
     for (label, limits) in [("unlimited", ""), ("limited to 20 kpps", LIMITS)] {
-        let name = lineup.name("flood");
-        let site = Testbed::new(lineup.lab, &lineup.options.heddle, &name, lineup.cores[1])?;
-        let attacker = lineup.lab.container(&format!("{name}-3"))?;
-        let port = network::port(&NETWORK, Kind::Tap, MEMBER, &attacker) + limits;
-        let running = Heddle { kind: Kind::Tap, pinned: false }.start_with(&site, &port)?;
-        attacker.wait_until_running(DEVICE, netlink::TIMEOUT, lineup.cancel)?;
-        for (flood, frames) in floods(lineup, &site, &attacker)? {
+        let name = context.name("flood");
+        let testbed = Testbed::new(context.lab, &context.options.heddle, &name, context.cores[1])?;
+        let attacker = context.lab.container(&format!("{name}-3"))?;
+        let port = network::port(&NETWORK, Kind::Tap, FLOODER_INDEX, &attacker) + limits;
+        let running = Heddle { kind: Kind::Tap, pinned: false }.start_with(&testbed, &port)?;
+        attacker.wait_until_running(DEVICE, netlink::TIMEOUT, context.cancel)?;
+        for (flood, frames) in floods(context, &testbed, &attacker)? {
             let workload = format!("{flood}, {label}");
-            lineup.begin(&workload);
-            let sample = || loss(lineup, &site, &attacker, &frames);
-            let losses = if limits.is_empty() || lineup.options.quick {
-                (0..lineup.effort.repeats).map(|_| sample()).collect()
+            context.show_progress(&workload);
+            let sample = || loss(context, &testbed, &attacker, &frames);
+            let losses = if limits.is_empty() || context.options.quick {
+                (0..context.length.repeats).map(|_| sample()).collect()
             } else {
                 sample_until_clear(sample)
             };
@@ -73,7 +69,7 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
                 table.add(&workload, HEDDLE, Reading::new(LOSS, "%", Better::Lower, loss));
             }
             if !limits.is_empty() {
-                table.target(&workload, LOSS, HEDDLE, BOUND);
+                table.target(&workload, LOSS, HEDDLE, MAX_LOSS_PERCENT);
             }
         }
         running.switch.stop()?;
@@ -89,22 +85,24 @@ fn sample_until_clear(sample: impl Fn() -> Result<f64, Error>) -> Result<Vec<f64
             losses.push(sample()?);
         }
         let margin = UNCERTAINTY / f64::from(round).sqrt();
-        if Spread::of(losses.iter().copied()).is_some_and(|all| all.median + margin < BOUND) {
+        if Spread::of(losses.iter().copied())
+            .is_some_and(|all| all.median + margin < MAX_LOSS_PERCENT)
+        {
             break;
         }
     }
     Ok(losses)
 }
 
-/// One sample, in percent.
+/// Measures the throughput loss once, in percent.
 fn loss(
-    lineup: &Comparison<'_>,
-    site: &Testbed<'_>,
+    context: &Comparison<'_>,
+    testbed: &Testbed<'_>,
     attacker: &Container,
     frames: &Frames,
 ) -> Result<f64, Error> {
-    let time = if lineup.options.quick { lineup.effort.time } else { DURATION };
-    let (pair, plan, cancel) = (site.pair(false), Bulk::throughput(1, time), lineup.cancel);
+    let time = if context.options.quick { context.length.time } else { DURATION };
+    let (pair, plan, cancel) = (testbed.pair(false), Bulk::throughput(1, time), context.cancel);
     let throughput = |device| {
         let injector = Injector::open(attacker.netns(), device)?;
         let transfer = thread::scope(|scope| {
@@ -120,15 +118,14 @@ fn loss(
     Ok(100.0 * (1.0 - throughput(DEVICE)? / baseline))
 }
 
-/// The floods, by name.
 fn floods(
-    lineup: &Comparison<'_>,
-    site: &Testbed<'_>,
+    context: &Comparison<'_>,
+    testbed: &Testbed<'_>,
     attacker: &Container,
 ) -> Result<[(&'static str, Frames); 5], Error> {
-    let own = resolve(lineup, &site.containers[0], site.address(MEMBER, false))?;
-    let victim = resolve(lineup, attacker, site.address(1, false))?;
-    let gateway = resolve(lineup, attacker, NETWORK.gateways()[0])?;
+    let own = resolve(context, &testbed.containers[0], testbed.address(FLOODER_INDEX, false))?;
+    let victim = resolve(context, attacker, testbed.address(1, false))?;
+    let gateway = resolve(context, attacker, NETWORK.gateways()[0])?;
     let broadcast = (MacAddr::BROADCAST, Ipv4Addr::BROADCAST);
     let query = b"\0\x43\x01\0\0\x01\0\0\0\0\0\0\x04none\x04test\0\0\x01\0\x01";
     let small = |source, destination| datagram(source, destination, 9, &[0; 18]);
@@ -143,12 +140,12 @@ fn floods(
 
 /// Resolves an IPv4 address by ARP from a container.
 fn resolve(
-    lineup: &Comparison<'_>,
+    context: &Comparison<'_>,
     container: &Container,
     address: IpAddr,
 ) -> Result<HostAddresses, Error> {
     let within = netlink::TIMEOUT;
-    until_answered(container.netns(), address, within, lineup.cancel)?;
+    until_answered(container.netns(), address, within, context.cancel)?;
     let mac = container.arp_entry(address)?.and_then(|mac| mac.parse().ok());
     match (mac, address) {
         (Some(mac), IpAddr::V4(address)) if mac != MacAddr([0; 6]) => Ok((mac, address)),

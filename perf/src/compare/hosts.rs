@@ -10,7 +10,7 @@ use crate::lab::peers::{Subject, Variant};
 use crate::lab::underlay::Underlay;
 use crate::lab::{Error, esp};
 
-/// What two hosts of the kernel's are called.
+/// Subject name of kernel VXLAN.
 pub(super) const KERNEL: &str = "kernel VXLAN";
 
 /// Subject name of kernel VXLAN inside ESP.
@@ -19,44 +19,42 @@ const KERNEL_ESP: &str = "kernel VXLAN in ESP";
 /// Subject name of heddle with encryption.
 const HEDDLE_ENCRYPTED: &str = "heddle, encrypted";
 
-/// What heddle is to reach beside the kernel's.
+/// Target ratios of heddle's throughput to kernel VXLAN's.
 const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.1), ("TCP v4, 8 streams", 1.1)];
 
-/// Measures both by turns.
-///
-/// # Errors
-/// If the lab fails or is cancelled.
-pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
         "Two hosts as namespaces, joined by a veth with segmentation and checksum offloads \
          disabled. CPU seconds cover both hosts.",
     );
     let (heddle, veth, off) = (HostKind::Heddle, Variant::Default, Variant::OffloadOff);
     let subjects = [
-        (HEDDLE, "ours", (heddle, veth), None),
+        (HEDDLE, "default", (heddle, veth), None),
         (off.name(), "off", (heddle, off), None),
         (Variant::Taps.name(), "taps", (heddle, Variant::Taps), None),
         (KERNEL, "kernel", (HostKind::Kernel, veth), None),
-        (HEDDLE_ENCRYPTED, "secret", (heddle, Variant::Taps), Some(Encryption::Agreed)),
+        (HEDDLE_ENCRYPTED, "encrypted", (heddle, Variant::Taps), Some(Encryption::Agreed)),
     ];
-    let mut contestants = Vec::new();
+    let mut topologies = Vec::new();
     for (subject, name, kind, encryption) in subjects {
-        if lineup.includes(subject, KERNEL) {
-            contestants.push((subject, start(lineup, name, kind, encryption)?));
+        if context.includes(subject, KERNEL) {
+            topologies.push((subject, start(context, name, kind, encryption)?));
         }
     }
-    if lineup.includes(KERNEL_ESP, KERNEL) {
-        let sealed = start(lineup, "sealed", (HostKind::Kernel, veth), None)?;
-        match esp::seal(&sealed) {
-            Ok(()) => contestants.push((KERNEL_ESP, sealed)),
-            Err(error) => table.lacks(KERNEL_ESP, format!("cannot configure kernel ESP: {error}")),
+    if context.includes(KERNEL_ESP, KERNEL) {
+        let with_esp = start(context, "sealed", (HostKind::Kernel, veth), None)?;
+        match esp::enable(&with_esp) {
+            Ok(()) => topologies.push((KERNEL_ESP, with_esp)),
+            Err(error) => {
+                table.add_unavailable(KERNEL_ESP, format!("cannot configure kernel ESP: {error}"))
+            }
         }
     }
-    for work in SocketWorkload::ALL {
-        for turn in lineup.turns(contestants.len()) {
-            let (name, topology) = &contestants[turn];
-            let family = if work.is_v6() { Family::V6 } else { Family::V4 };
-            work.add(&topology.pair(0, 1, family), (name, table), lineup)?;
+    for workload in SocketWorkload::ALL {
+        for index in context.interleaved(topologies.len()) {
+            let (name, topology) = &topologies[index];
+            let family = if workload.is_v6() { Family::V6 } else { Family::V4 };
+            workload.measure(&topology.pair(0, 1, family), name, table, context)?;
         }
     }
     for (workload, ratio) in TARGETS {
@@ -66,15 +64,15 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
 }
 
 pub(super) fn start(
-    lineup: &Comparison<'_>,
+    context: &Comparison<'_>,
     name: &str,
-    (by, variant): (HostKind, Variant),
+    (host_kind, variant): (HostKind, Variant),
     encryption: Option<Encryption>,
 ) -> Result<Topology, Error> {
-    lineup.begin(&format!("building two hosts: {name}"));
+    context.show_progress(&format!("building two hosts: {name}"));
     let underlay = Underlay { family: Family::V4, ..Underlay::default() };
-    let mut plan = Plan::pair(&format!("{name}-"), underlay, [by; 2]);
+    let mut plan = Plan::pair(&format!("{name}-"), underlay, [host_kind; 2]);
     (plan.kind, plan.encryption) = (variant.kind(), encryption);
     plan.settings.host = variant.setting().to_owned();
-    Topology::start(lineup.lab, &lineup.options.heddle, plan)
+    Topology::start(context.lab, &context.options.heddle, plan)
 }

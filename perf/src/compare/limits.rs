@@ -28,30 +28,26 @@ const MINIMUM_UNLIMITED: f64 = 400.0;
 
 const DURATION: Duration = Duration::from_secs(3);
 
-/// Measures both directions of each case.
-///
-/// # Errors
-/// If the lab fails or is cancelled.
-pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note("Payload of two TCP streams while both send. Limits also count headers.");
     for (kind, limits) in CASES {
-        let name = lineup.name("limits");
-        let site = Testbed::new(lineup.lab, &lineup.options.heddle, &name, lineup.cores[1])?;
+        let name = context.name("limits");
+        let testbed = Testbed::new(context.lab, &context.options.heddle, &name, context.cores[1])?;
         // The configuration ends with the table of the server's port, so this key belongs to it.
         let key = limits.map_or(String::new(), |[egress, ingress]| {
             format!(
                 "limits.egress.rate = \"{egress}Mbps\"\nlimits.ingress.rate = \"{ingress}Mbps\"\n"
             )
         });
-        let running = Heddle { kind, pinned: false }.start_with(&site, &key)?;
+        let running = Heddle { kind, pinned: false }.start_with(&testbed, &key)?;
         let directions = [("egress", Direction::ServerSends), ("ingress", Direction::ClientSends)];
         for (index, (name, direction)) in directions.into_iter().enumerate() {
             let limit = limits.map(|limits| f64::from(limits[index]));
             let shown = limit.map_or("unlimited".to_owned(), |limit| format!("{limit} Mbit/s"));
             let workload = format!("{}, {name} {shown}", kind.mode());
-            lineup.begin(&workload);
-            for _ in 0..lineup.effort.repeats {
-                let rate = steady_rate(lineup, &site, direction)?;
+            context.show_progress(&workload);
+            for _ in 0..context.length.repeats {
+                let rate = steady_rate(context, &testbed, direction)?;
                 let reading = Reading::new(THROUGHPUT, "Mbit/s", Better::Higher, rate);
                 table.add(&workload, HEDDLE, reading);
             }
@@ -66,11 +62,11 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
 /// The rate of two streams while both send, in Mbit/s. The tail is excluded, because the stream that ends last does not
 /// speed up to use the whole limit.
 fn steady_rate(
-    lineup: &Comparison<'_>,
-    site: &Testbed<'_>,
+    context: &Comparison<'_>,
+    testbed: &Testbed<'_>,
     direction: Direction,
 ) -> Result<f64, Error> {
-    let time = if lineup.options.quick { lineup.effort.time } else { DURATION };
+    let time = if context.options.quick { context.length.time } else { DURATION };
     let plan = Bulk { streams: 2, amount: Amount::Time(time), direction, verify: Some(67) };
     let (started, received) = (Instant::now(), [0, 0].map(AtomicU64::new));
     let record = |stream: usize, bytes| {
@@ -78,7 +74,13 @@ fn steady_rate(
             received[stream].store(bytes, Ordering::Relaxed);
         }
     };
-    tcp::watched_bulk(&site.pair(false), &plan, lineup.cancel, &AtomicBool::new(false), &record)?;
+    tcp::watched_bulk(
+        &testbed.pair(false),
+        &plan,
+        context.cancel,
+        &AtomicBool::new(false),
+        &record,
+    )?;
     let bytes: u64 = received.map(AtomicU64::into_inner).iter().sum();
     Ok(bytes as f64 * 8e-6 / time.as_secs_f64())
 }

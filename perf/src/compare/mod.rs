@@ -28,14 +28,14 @@ use crate::pipeline::{self, measure};
 use crate::search::{Goal, Search};
 use table::Table;
 
-/// What to compare.
+/// The options of a comparison run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Options {
     /// The heddle binary.
     pub heddle: PathBuf,
-    /// Names of tables; none for all.
+    /// The names of the tables to measure; empty for all.
     pub tables: Vec<String>,
-    /// Few and short repeats, to see that all of it works: no figures to be quoted.
+    /// Use few, short repeats as a smoke test. The figures are then unreliable.
     pub quick: bool,
 }
 
@@ -45,10 +45,10 @@ impl Options {
     }
 }
 
-/// A table by its name on the command line.
+/// The function that measures one table.
 type Measure = fn(&Comparison<'_>, &mut Table<'_>) -> Result<(), Error>;
 
-/// All tables: the command line's name, the heading, and who fills it.
+/// All tables: the name on the command line, the heading, and the measuring function.
 const TABLES: [(&str, &str, Measure); 10] = [
     ("packets", "small packets, container to container", packets::measure),
     ("tcp", "TCP and UDP by the kernel, container to container", tcp::measure),
@@ -70,16 +70,14 @@ pub fn tables() -> impl Iterator<Item = &'static str> {
 /// Measures the tables that the options name, and adds them to `document`.
 ///
 /// # Errors
-/// If the lab can't be made, heddle fails, or `cancel` was set. A peer that can't be had is in the document.
+/// If the lab cannot be built, heddle fails, or `cancel` was set. An unavailable baseline is only noted in the
+/// document.
 pub fn run(options: &Options, cancel: &Cancel, document: &mut Document) -> Result<(), Error> {
     run_pairs(options, None, cancel, document)
 }
 
 /// As [`run`]. With `pairs`, the tables of TCP compare only heddle's default with their main baseline, in that many
 /// short pairs of measurements.
-///
-/// # Errors
-/// As [`run`].
 pub fn run_pairs(
     options: &Options,
     pairs: Option<NonZeroUsize>,
@@ -87,16 +85,16 @@ pub fn run_pairs(
     document: &mut Document,
 ) -> Result<(), Error> {
     let lab = Lab::new(cancel.clone())?;
-    let lineup = Comparison { pairs, ..Comparison::new(&lab, options)? };
+    let context = Comparison { pairs, ..Comparison::new(&lab, options)? };
     for (name, heading, measure) in TABLES.into_iter().filter(|(name, ..)| options.selects(name)) {
-        measure(&lineup, &mut Table::new(heading, document))?;
+        measure(&context, &mut Table::new(heading, document))?;
         cancel.check()?;
-        lineup.begin(&format!("{name} is done"));
+        context.show_progress(&format!("{name} is done"));
     }
     if options.selects(PIPELINE) {
-        lineup.begin("in-memory pipeline");
-        // On a thread of its own, which it pins.
-        let options = lineup.effort.pipeline(lineup.cores[1]);
+        context.show_progress("in-memory pipeline");
+        // The benchmark pins its thread, so it gets a separate one.
+        let options = context.length.pipeline(context.cores[1]);
         let report = thread::scope(|scope| scope.spawn(|| pipeline::run(&options)).join());
         let report = report.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
         let Document { figures, notes, .. } = report.document([PIPELINE]);
@@ -118,9 +116,9 @@ pub fn limits(
     document: &mut Document,
 ) -> Result<Vec<String>, Error> {
     let lab = Lab::new(cancel.clone())?;
-    let lineup = Comparison::new(&lab, options)?;
-    limits::measure(&lineup, &mut Table::new("TCP under a rate limit", document))?;
-    flood::measure(&lineup, &mut Table::new("TCP during a flood", document))?;
+    let context = Comparison::new(&lab, options)?;
+    limits::measure(&context, &mut Table::new("TCP under a rate limit", document))?;
+    flood::measure(&context, &mut Table::new("TCP during a flood", document))?;
     Ok(document.figures.iter().filter_map(missed_target).collect())
 }
 
@@ -162,25 +160,25 @@ fn missed_target(figure: &Figure) -> Option<String> {
     })
 }
 
-/// The table of the pipeline alone, which has no peer here.
+/// The name of the in-memory pipeline's table, which has no baseline.
 const PIPELINE: &str = "pipeline";
 
 /// Short, because the speed of a virtual machine changes within seconds.
-const TIME_IN_PAIRS: Duration = Duration::from_millis(50);
+const PAIRED_DURATION: Duration = Duration::from_millis(50);
 
 /// The number and duration of measurements.
 #[derive(Clone, Copy, Debug)]
 struct RunLength {
     repeats: usize,
-    /// How often a repeat is made, at most, until nobody is disturbed.
+    /// The maximum number of attempts at an undisturbed repeat.
     attempts: usize,
-    /// Of one measurement.
+    /// The duration of one measurement.
     time: Duration,
-    /// Frame sizes of small packets.
+    /// How many frame sizes the packet rate benchmark uses.
     sizes: usize,
-    /// Of a search's trials: the first ones, those that count, and all of them at one load.
+    /// A search's initial trial duration, final trial duration, and duration sum per load.
     trials: [Duration; 3],
-    /// How far apart a search's bounds may be.
+    /// The relative width of a search's result.
     width: f64,
 }
 
@@ -203,16 +201,23 @@ impl RunLength {
         width: 0.1,
     };
 
-    /// Clocks in full batches, cost curves and scaling.
+    /// The options of the pipeline benchmark: cycles per packet, cost curves and scaling.
     fn pipeline(&self, core: usize) -> pipeline::Options {
-        let usual = pipeline::Options::default();
-        let batches = if self.repeats > 1 { usual.batches.clone() } else { vec![256] };
-        let repeats = if self.repeats > 1 { usual.repeats } else { 3 };
-        let thorough = self.repeats > 1;
-        pipeline::Options { batches, repeats, core, curves: thorough, scaling: thorough, ..usual }
+        let defaults = pipeline::Options::default();
+        let batches = if self.repeats > 1 { defaults.batches.clone() } else { vec![256] };
+        let repeats = if self.repeats > 1 { defaults.repeats } else { 3 };
+        let is_full_run = self.repeats > 1;
+        pipeline::Options {
+            batches,
+            repeats,
+            core,
+            curves: is_full_run,
+            scaling: is_full_run,
+            ..defaults
+        }
     }
 
-    /// For the rate without a loss, and that with 0.5 %.
+    /// The search for the zero-loss and the 0.5 %-loss rate.
     fn search(&self) -> Search {
         let [initial_trial, final_trial, duration_sum] = self.trials;
         let goal =
@@ -230,15 +235,15 @@ impl RunLength {
 struct Comparison<'a> {
     lab: &'a Lab,
     options: &'a Options,
-    effort: RunLength,
+    length: RunLength,
     /// See [`run_pairs`].
     pairs: Option<NonZeroUsize>,
     cancel: &'a Cancel,
-    /// For testers, and for who is measured; the same one twice where there is no other.
+    /// The cores of the tester and of the system under test; the same on a single-core machine.
     cores: [usize; 2],
     bar: ProgressBar,
-    /// Sites made so far.
-    sites: AtomicU32,
+    /// The number of testbeds created so far.
+    testbeds: AtomicU32,
 }
 
 impl<'a> Comparison<'a> {
@@ -247,12 +252,12 @@ impl<'a> Comparison<'a> {
         Ok(Self {
             lab,
             options,
-            effort: if options.quick { RunLength::QUICK } else { RunLength::FULL },
+            length: if options.quick { RunLength::QUICK } else { RunLength::FULL },
             pairs: None,
             cancel: lab.cancel(),
             cores: measure::pair(last)?,
             bar: crate::progress::spinner("{spinner} {elapsed} {msg}"),
-            sites: AtomicU32::new(0),
+            testbeds: AtomicU32::new(0),
         })
     }
 
@@ -263,41 +268,42 @@ impl<'a> Comparison<'a> {
 
     /// The indices of the subjects in the order of their measurements. Every second repeat is reversed, so that a
     /// drift of the machine's speed favours none.
-    fn turns(&self, subjects: usize) -> impl Iterator<Item = usize> + use<> {
-        let repeats = self.pairs.map_or(self.effort.repeats, NonZeroUsize::get);
+    fn interleaved(&self, subjects: usize) -> impl Iterator<Item = usize> + use<> {
+        let repeats = self.pairs.map_or(self.length.repeats, NonZeroUsize::get);
         (0..repeats).flat_map(move |repeat| {
-            (0..subjects).map(move |turn| if repeat % 2 == 0 { turn } else { subjects - 1 - turn })
+            (0..subjects)
+                .map(move |index| if repeat % 2 == 0 { index } else { subjects - 1 - index })
         })
     }
 
     /// The duration of one measurement of TCP.
     fn time(&self) -> Duration {
-        self.pairs.map_or(self.effort.time, |_| TIME_IN_PAIRS)
+        self.pairs.map_or(self.length.time, |_| PAIRED_DURATION)
     }
 
-    /// A name that no site has.
+    /// Returns a unique testbed name.
     fn name(&self, kind: &str) -> String {
-        format!("{kind}-{}", self.sites.fetch_add(1, Ordering::Relaxed))
+        format!("{kind}-{}", self.testbeds.fetch_add(1, Ordering::Relaxed))
     }
 
-    /// Says what is done now.
-    fn begin(&self, what: &str) {
+    fn show_progress(&self, what: &str) {
         self.bar.set_message(what.to_owned());
     }
 
-    /// Two containers that a peer connects.
+    /// Creates two containers and connects them through `subject`.
     fn connect(
         &self,
-        peer: &dyn Subject,
+        subject: &dyn Subject,
         kind: &str,
     ) -> Result<(Testbed<'_>, Box<dyn Connection>), Error> {
-        self.begin(&format!("building {}", peer.name()));
-        if let Some(lacks) = peer.lacks() {
+        self.show_progress(&format!("building {}", subject.name()));
+        if let Some(lacks) = subject.lacks() {
             return Err(Error::Unavailable(lacks));
         }
-        let site = Testbed::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])?;
-        let connection = peer.connect(&site)?;
-        Ok((site, connection))
+        let testbed =
+            Testbed::new(self.lab, &self.options.heddle, &self.name(kind), self.cores[1])?;
+        let connection = subject.connect(&testbed)?;
+        Ok((testbed, connection))
     }
 }
 

@@ -12,17 +12,16 @@ use crate::lab::peers::{
 };
 use crate::pipeline::measure::on_core;
 
-/// What is sent: bytes of a frame without FCS.
+/// Workload names and frame sizes, in bytes without FCS.
 const SIZES: [(&str, u16); 2] = [("64 B", 64), ("1514 B", 1514)];
 
-/// Frames that leave together: as a sender hands them to its device.
+/// Frames per burst, like a sender's batch to its device.
 const BURST: u64 = 16;
 
-/// The parts of the zero-loss rate at which latencies are taken.
+/// The fractions of the zero-loss rate at which latency is measured.
 const LOADS: [(&str, f64); 3] = [("10 %", 0.1), ("50 %", 0.5), ("90 %", 0.9)];
 
-/// Who competes.
-fn peers() -> Vec<Box<dyn Subject>> {
+fn systems_under_test() -> Vec<Box<dyn Subject>> {
     vec![
         Box::new(Heddle { kind: Kind::VethByAfXdp, pinned: true }),
         Box::new(BareForwarder),
@@ -32,65 +31,66 @@ fn peers() -> Vec<Box<dyn Subject>> {
     ]
 }
 
-/// Measures all who can be had, by turns.
-///
-/// # Errors
-/// If the lab fails or is cancelled. A peer that can't be had is told in the table.
-pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let [tester, worker] = lineup.cores;
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let [tester, worker] = context.cores;
     table.note(format!(
         "One thread on core {tester} sends and verifies frames in bursts of {BURST}, with AF_XDP \
          on the containers' devices. The switch runs on core {worker}, except the Linux bridge, \
          which runs on the tester's core. Latency is measured from a frame's scheduled send time."
     ));
-    for (workload, size) in SIZES.into_iter().take(lineup.effort.sizes) {
-        let mut contestants = Vec::new();
-        for peer in peers() {
-            contestants
-                .extend(table.available(peer.name(), SystemUnderTest::new(lineup, &*peer, size))?);
+    for (workload, size) in SIZES.into_iter().take(context.length.sizes) {
+        let mut subjects = Vec::new();
+        for system in systems_under_test() {
+            subjects.extend(
+                table.available(system.name(), SystemUnderTest::new(context, &*system, size))?,
+            );
         }
         on_core(tester, || {
-            for _ in 0..lineup.effort.repeats {
-                for contestant in &mut contestants {
-                    lineup.begin(&format!("{workload}: {}", contestant.name));
-                    for (workload, reading) in contestant.compete(lineup, workload)? {
-                        table.add(&workload, contestant.name, reading);
+            for _ in 0..context.length.repeats {
+                for subject in &mut subjects {
+                    context.show_progress(&format!("{workload}: {}", subject.name));
+                    for (workload, reading) in subject.measure_with_retries(context, workload)? {
+                        table.add(&workload, subject.name, reading);
                     }
                 }
             }
             Ok::<_, Error>(())
         })??;
-        contestants.into_iter().try_for_each(|contestant| contestant.wire.close())?;
+        subjects.into_iter().try_for_each(|subject| subject.attached.close())?;
         table.target(workload, ZERO_LOSS, BareForwarder.name(), 0.95);
     }
     Ok(())
 }
 
 const ZERO_LOSS: &str = "zero-loss rate";
-const HALF_PERCENT: &str = "0.5 %-loss rate";
+const PARTIAL_LOSS: &str = "0.5 %-loss rate";
 
 /// A switch between two containers, with a tester attached to their devices.
 struct SystemUnderTest<'a> {
     name: &'static str,
     connection: Box<dyn Connection>,
-    wire: AttachedTester,
+    attached: AttachedTester,
     _site: Testbed<'a>,
 }
 
 impl<'a> SystemUnderTest<'a> {
-    fn new(lineup: &'a Comparison<'a>, peer: &dyn Subject, size: u16) -> Result<Self, Error> {
-        let (site, mut connection) = lineup.connect(peer, "packets")?;
-        let wire = site.wire(size, SendBackend::PacketSocket)?;
+    fn new(context: &'a Comparison<'a>, system: &dyn Subject, size: u16) -> Result<Self, Error> {
+        let (testbed, mut connection) = context.connect(system, "packets")?;
+        let attached = testbed.wire(size, SendBackend::PacketSocket)?;
         connection.rest(true)?;
-        Ok(Self { name: peer.name(), connection, wire, _site: site })
+        Ok(Self { name: system.name(), connection, attached, _site: testbed })
     }
 
-    /// One repeat of everything, and again where somebody was kept from working.
-    fn compete(&mut self, lineup: &Comparison<'_>, workload: &str) -> Result<Readings, Error> {
+    /// Measures one repeat, and retries it if a thread was descheduled.
+    fn measure_with_retries(
+        &mut self,
+        context: &Comparison<'_>,
+        workload: &str,
+    ) -> Result<Readings, Error> {
         let mut readings = Vec::new();
-        for _ in 0..lineup.effort.attempts {
+        for _ in 0..context.length.attempts {
             self.connection.rest(false)?;
-            readings = self.measure(lineup, workload)?;
+            readings = self.measure(context, workload)?;
             self.connection.rest(true)?;
             if readings.iter().all(|(_, reading)| !reading.is_disturbed()) {
                 break;
@@ -99,15 +99,15 @@ impl<'a> SystemUnderTest<'a> {
         Ok(readings)
     }
 
-    fn measure(&mut self, lineup: &Comparison<'_>, workload: &str) -> Result<Readings, Error> {
+    fn measure(&mut self, context: &Comparison<'_>, workload: &str) -> Result<Readings, Error> {
         let mut readings = Vec::new();
         let mut add = |workload: &str, reading| readings.push((workload.to_owned(), reading));
-        let mut trials = self.wire.trials(self.connection.worker(), BURST, lineup.cancel);
-        let found = throughputs(lineup, &mut trials)?;
-        for (quantity, load) in [ZERO_LOSS, HALF_PERCENT].into_iter().zip(found) {
+        let mut trials = self.attached.trials(self.connection.worker(), BURST, context.cancel);
+        let found = throughputs(context, &mut trials)?;
+        for (quantity, load) in [ZERO_LOSS, PARTIAL_LOSS].into_iter().zip(found) {
             add(workload, Reading { conditions: trials.conditions, ..rate(quantity, load) });
         }
-        let time = lineup.effort.time;
+        let time = context.length.time;
         let full = trials.run(None, time);
         let received = rate("received at full load", full.received_per_second());
         add(workload, Reading { conditions: Some(full.conditions), ..received });
@@ -122,13 +122,13 @@ impl<'a> SystemUnderTest<'a> {
     }
 }
 
-/// What was measured in one repeat, each with its workload.
+/// The readings of one repeat, each with its workload.
 type Readings = Vec<(String, Reading)>;
 
-/// What gets through without a loss and with half a percent, in frames per second; zero where even the least load loses more.
-fn throughputs(lineup: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2], Error> {
-    let found = lineup.effort.search().run(trials);
-    lineup.cancel.check()?;
+/// The zero-loss and 0.5 %-loss rates in frames per second; zero if even the minimum load loses more.
+fn throughputs(context: &Comparison<'_>, trials: &mut Trials<'_>) -> Result<[f64; 2], Error> {
+    let found = context.length.search().run(trials);
+    context.cancel.check()?;
     let found = found.map_err(|error| Error::Search(error.to_string()))?;
     let load =
         |goal: usize| found.get(goal).copied().flatten().map_or(0.0, |found| found.lower_bound);

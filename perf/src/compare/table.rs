@@ -3,7 +3,7 @@
 use crate::document::{Better, Conditions, Cost, Document, Figure, Key, Note, Point, Unavailable};
 use crate::lab::Error;
 
-/// One measured value, to be one of a figure's repeats.
+/// One repeat of a figure.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) struct Reading {
     pub(super) quantity: &'static str,
@@ -13,7 +13,7 @@ pub(super) struct Reading {
     pub(super) value: f64,
     pub(super) cpu: Option<Cost>,
     pub(super) conditions: Option<Conditions>,
-    /// Why it is none to be quoted.
+    /// The reason why the value is unreliable, if it is.
     pub(super) disturbed: Option<String>,
 }
 
@@ -28,7 +28,6 @@ impl Reading {
         Self { quantity, at, unit, better, value, cpu, conditions, disturbed }
     }
 
-    /// Whether it is none to be quoted.
     pub(super) fn is_disturbed(&self) -> bool {
         self.disturbed.is_some() || self.conditions.is_some_and(|c| !c.undisturbed())
     }
@@ -45,13 +44,12 @@ impl<'a> Table<'a> {
         Self { name, document }
     }
 
-    /// Adds a repeat to the figure that it belongs to.
     pub(super) fn add(&mut self, workload: &str, subject: &str, reading: Reading) {
         let Reading { quantity, at, unit, better, value, cpu, conditions, disturbed } = reading;
         let key = Key { at, ..Key::new(self.name, workload, quantity, subject) };
         let figures = &mut self.document.figures;
         let figure = match figures.iter().rposition(|figure| figure.key == key) {
-            Some(place) => &mut figures[place],
+            Some(index) => &mut figures[index],
             None => {
                 figures.push(Figure::new(key, unit, better, []));
                 figures.last_mut().unwrap_or_else(|| unreachable!("it was just added"))
@@ -64,7 +62,7 @@ impl<'a> Table<'a> {
         figure.disturbed = figure.disturbed.take().or(disturbed);
     }
 
-    /// What heddle is to reach beside a peer, as a ratio.
+    /// Sets a figure's target: a value for heddle's own figure, and heddle's ratio to it for a baseline's.
     pub(super) fn target(&mut self, workload: &str, quantity: &str, subject: &str, ratio: f64) {
         let key = Key::new(self.name, workload, quantity, subject);
         for figure in self.document.figures.iter_mut().filter(|figure| figure.key == key) {
@@ -72,13 +70,13 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// A contestant that is missing.
-    pub(super) fn lacks(&mut self, subject: &str, reason: impl Into<String>) {
+    /// Records a subject that cannot be measured.
+    pub(super) fn add_unavailable(&mut self, subject: &str, reason: impl Into<String>) {
         let (table, subject, reason) = (self.name.to_owned(), subject.to_owned(), reason.into());
         self.document.unavailable.push(Unavailable { table, subject, reason });
     }
 
-    /// Records a baseline's failure as a missing contestant. Only a cancellation remains an error.
+    /// Records a baseline's failure as an unavailable subject. Only a cancellation remains an error.
     pub(super) fn available<T>(
         &mut self,
         subject: &str,
@@ -88,19 +86,18 @@ impl<'a> Table<'a> {
             Ok(value) => Ok(Some(value)),
             Err(Error::Cancelled) => Err(Error::Cancelled),
             Err(error) => {
-                self.lacks(subject, error.to_string());
+                self.add_unavailable(subject, error.to_string());
                 Ok(None)
             }
         }
     }
 
-    /// A sentence for who reads the table.
     pub(super) fn note(&mut self, text: impl Into<String>) {
         self.document.notes.push(Note { table: self.name.to_owned(), text: text.into() });
     }
 }
 
-/// The mean of so many repeats and a new one.
+/// Adds a repeat's CPU cost to the running mean of `repeats` earlier ones.
 fn mean(before: Option<Cost>, repeats: usize, new: Option<Cost>) -> Option<Cost> {
     let Some((before, new)) = before.clone().zip(new.clone()) else { return before.or(new) };
     let seconds = before.seconds + (new.seconds - before.seconds) / (repeats + 1) as f64;

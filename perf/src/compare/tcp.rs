@@ -13,25 +13,22 @@ use crate::lab::peers::{
 use crate::lab::traffic::tcp::{self, Bulk};
 use crate::lab::traffic::{Pair, udp};
 
-/// What heddle is to reach beside the Linux bridge.
+/// Target ratios of heddle's throughput to the Linux bridge's.
 const TARGETS: [(&str, f64); 2] = [("TCP v4, 1 stream", 1.0), ("TCP v4, 8 streams", 1.0)];
 
-const THROUGH_NAT: [SocketWorkload; 3] = [
+const NAT_WORKLOADS: [SocketWorkload; 3] = [
     SocketWorkload::Bulk { streams: 1, v6: false },
     SocketWorkload::Bulk { streams: 8, v6: false },
     SocketWorkload::Connections,
 ];
 
-/// Containers by their own addresses.
-///
-/// # Errors
-/// If the lab fails or is cancelled. A peer that can't be had is told in the table.
-pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+/// Measures TCP and UDP between two containers' own addresses.
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note(
         "Kernel sockets in both containers, with separate threads for each end. Nothing is \
          pinned, as in a default installation. CPU seconds cover the whole machine.",
     );
-    let peers: [&dyn Subject; 9] = [
+    let systems: [&dyn Subject; 9] = [
         &Variant::Default,
         &Variant::OffloadOff,
         &Variant::Taps,
@@ -42,61 +39,49 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
         &DockerBridge,
         &OpenVSwitch(Interface::System),
     ];
-    run_interleaved(lineup, table, (&peers, LinuxBridge.name()), &SocketWorkload::ALL)?;
+    run_interleaved(context, table, &systems, LinuxBridge.name(), &SocketWorkload::ALL)?;
     for (workload, ratio) in TARGETS {
         table.target(workload, THROUGHPUT, LinuxBridge.name(), ratio);
     }
     Ok(())
 }
 
-/// A container by a virtual IP.
-///
-/// # Errors
-/// As [`measure`].
-pub(super) fn services(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    let peers: [&dyn Subject; 5] = [
+/// Measures traffic to a virtual IP.
+pub(super) fn services(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    let systems: [&dyn Subject; 5] = [
         &VirtualIp::Heddle,
         &ServiceWithAffinity,
         &Service(Variant::OffloadOff),
         &VirtualIp::Nftables,
         &VirtualIp::Ipvs,
     ];
-    let works = [&THROUGH_NAT[..], &[SocketWorkload::RoundTrips]].concat();
-    run_interleaved(lineup, table, (&peers, VirtualIp::Nftables.name()), &works)?;
+    let workloads = [&NAT_WORKLOADS[..], &[SocketWorkload::RoundTrips]].concat();
+    run_interleaved(context, table, &systems, VirtualIp::Nftables.name(), &workloads)?;
     set_targets(table, VirtualIp::Nftables.name());
     Ok(())
 }
 
-/// A container by a port that its host publishes.
-///
-/// # Errors
-/// As [`measure`].
-pub(super) fn published(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    run_host_nat(lineup, table, Direction::Published)
+/// Measures traffic to a published port.
+pub(super) fn published(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    run_host_nat(context, table, Direction::Published)
 }
 
-/// A server outside the host, from a container.
-///
-/// # Errors
-/// As [`measure`].
-pub(super) fn egress(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
-    run_host_nat(lineup, table, Direction::Egress)
+/// Measures traffic from a container to a server outside its host.
+pub(super) fn egress(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+    run_host_nat(context, table, Direction::Egress)
 }
 
-/// A machine on the host's LAN, from a container on a network with a parent.
-///
-/// # Errors
-/// As [`measure`].
-pub(super) fn parent(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+/// Measures traffic from a container on a network with a parent to a machine on the LAN.
+pub(super) fn parent(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     table.note("The parent is a veth with its default offloads. The container sends.");
     let [veths, taps] = [Variant::Default, Variant::Taps].map(Parent::Sockets);
-    let works = [&THROUGH_NAT[..], &[SocketWorkload::RoundTrips]].concat();
-    let peers: [&dyn Subject; 4] = [&veths, &taps, &Parent::AfXdp, &Parent::Macvlan];
-    run_interleaved(lineup, table, (&peers, Parent::Macvlan.name()), &works)
+    let workloads = [&NAT_WORKLOADS[..], &[SocketWorkload::RoundTrips]].concat();
+    let systems: [&dyn Subject; 4] = [&veths, &taps, &Parent::AfXdp, &Parent::Macvlan];
+    run_interleaved(context, table, &systems, Parent::Macvlan.name(), &workloads)
 }
 
 fn run_host_nat(
-    lineup: &Comparison<'_>,
+    context: &Comparison<'_>,
     table: &mut Table<'_>,
     direction: Direction,
 ) -> Result<(), Error> {
@@ -107,40 +92,42 @@ fn run_host_nat(
     let baseline = HostNat::Nftables(direction);
     let [veths, taps] =
         [Variant::Default, Variant::Taps].map(|one| HostNat::Heddle(one, direction));
-    run_interleaved(lineup, table, (&[&veths, &taps, &baseline], baseline.name()), &THROUGH_NAT)?;
+    run_interleaved(context, table, &[&veths, &taps, &baseline], baseline.name(), &NAT_WORKLOADS)?;
     set_targets(table, baseline.name());
     Ok(())
 }
 
 /// The target of TCP through NAT is to equal `baseline`.
 fn set_targets(table: &mut Table<'_>, baseline: &str) {
-    for work in THROUGH_NAT {
-        let quantity = if work == SocketWorkload::Connections { CONNECTIONS } else { THROUGHPUT };
-        table.target(work.name(), quantity, baseline, 1.0);
+    for workload in NAT_WORKLOADS {
+        let quantity =
+            if workload == SocketWorkload::Connections { CONNECTIONS } else { THROUGHPUT };
+        table.target(workload.name(), quantity, baseline, 1.0);
     }
 }
 
 fn run_interleaved(
-    lineup: &Comparison<'_>,
+    context: &Comparison<'_>,
     table: &mut Table<'_>,
-    (peers, baseline): (&[&dyn Subject], &str),
-    works: &[SocketWorkload],
+    systems: &[&dyn Subject],
+    baseline: &str,
+    workloads: &[SocketWorkload],
 ) -> Result<(), Error> {
-    let mut contestants = Vec::new();
-    for peer in peers.iter().filter(|peer| lineup.includes(peer.name(), baseline)) {
-        let connected = table.available(peer.name(), lineup.connect(*peer, "kernel"))?;
-        if let Some((site, mut connection)) = connected {
+    let mut subjects = Vec::new();
+    for system in systems.iter().filter(|system| context.includes(system.name(), baseline)) {
+        let connected = table.available(system.name(), context.connect(*system, "kernel"))?;
+        if let Some((testbed, mut connection)) = connected {
             connection.rest(true)?;
-            contestants.push((peer.name(), site, connection));
+            subjects.push((system.name(), testbed, connection));
         }
     }
-    for work in works {
-        for turn in lineup.turns(contestants.len()) {
-            let (name, site, connection) = &mut contestants[turn];
+    for workload in workloads {
+        for index in context.interleaved(subjects.len()) {
+            let (name, testbed, connection) = &mut subjects[index];
             connection.rest(false)?;
-            let pair = site.pair(work.is_v6());
+            let pair = testbed.pair(workload.is_v6());
             let address = connection.address().unwrap_or(pair.address);
-            work.add(&Pair { address, ..pair }, (name, table), lineup)?;
+            workload.measure(&Pair { address, ..pair }, name, table, context)?;
             connection.rest(true)?;
         }
     }
@@ -153,11 +140,7 @@ const CONNECTIONS: &str = "connections";
 /// The traffic between two containers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SocketWorkload {
-    /// So many streams, over IPv6 or not.
-    Bulk {
-        streams: usize,
-        v6: bool,
-    },
+    Bulk { streams: usize, v6: bool },
     Connections,
     RoundTrips,
 }
@@ -187,30 +170,31 @@ impl SocketWorkload {
         matches!(self, Self::Bulk { v6: true, .. })
     }
 
-    /// Has it done once, and adds what came out.
-    pub(super) fn add(
+    /// Runs the workload once, and adds its readings to the table.
+    pub(super) fn measure(
         self,
         pair: &Pair<'_>,
-        (subject, table): (&str, &mut Table<'_>),
-        lineup: &Comparison<'_>,
+        subject: &str,
+        table: &mut Table<'_>,
+        context: &Comparison<'_>,
     ) -> Result<(), Error> {
-        lineup.begin(&format!("{}: {subject}", self.name()));
-        let (time, cancel) = (lineup.time(), lineup.cancel);
+        context.show_progress(&format!("{}: {subject}", self.name()));
+        let (time, cancel) = (context.time(), context.cancel);
         let mut add = |reading| table.add(self.name(), subject, reading);
         match self {
             Self::Bulk { streams, .. } => {
                 let meter = Meter::start(None);
-                let done = tcp::bulk(pair, &Bulk::throughput(streams, time), cancel)?;
-                let seconds = cpu::per_gigabit(meter.read().busy_seconds, done.bytes);
-                let value = done.bits_per_second() / 1e9;
+                let transfer = tcp::bulk(pair, &Bulk::throughput(streams, time), cancel)?;
+                let seconds = cpu::per_gigabit(meter.read().busy_seconds, transfer.bytes);
+                let value = transfer.bits_per_second() / 1e9;
                 add(Reading {
                     cpu: Some(Cost { seconds, per: "Gbit".to_owned() }),
                     ..Reading::new(THROUGHPUT, "Gbit/s", Better::Higher, value)
                 });
             }
             Self::Connections => {
-                let made = tcp::connections(pair, time, cancel)?;
-                add(Reading::new(CONNECTIONS, "/s", Better::Higher, made.per_second()));
+                let connections = tcp::connections(pair, time, cancel)?;
+                add(Reading::new(CONNECTIONS, "/s", Better::Higher, connections.per_second()));
             }
             Self::RoundTrips => {
                 let trips = udp::round_trips(pair, 64, time, cancel)?;

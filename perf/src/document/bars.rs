@@ -5,7 +5,7 @@ use maud::{Markup, html};
 use super::number::number;
 use super::{Better, Document, Figure, HEDDLE};
 
-/// All bars of one quantity, which have one scale.
+/// The bars of one quantity, which share a scale.
 pub(super) struct Bars<'a> {
     first: &'a Figure,
     /// Figures by workload, in the document's order.
@@ -13,7 +13,7 @@ pub(super) struct Bars<'a> {
 }
 
 impl<'a> Bars<'a> {
-    /// What of a table is shown as bars: throughput, and whatever else has something to stand beside.
+    /// The bar charts of a table: throughput, and every figure with a baseline, target or reference.
     pub(super) fn of(document: &'a Document, table: &str) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
         for figure in &document.figures {
@@ -29,7 +29,7 @@ impl<'a> Bars<'a> {
             }
         }
         for bars in &mut all {
-            bars.workloads.retain(|figures| is_worth_a_look(figures));
+            bars.workloads.retain(|figures| needs_chart(figures));
         }
         all.retain(|bars| !bars.workloads.is_empty());
         all
@@ -42,16 +42,16 @@ impl<'a> Bars<'a> {
         }
     }
 
-    /// The bars; `class` gives each subject's colour.
+    /// Renders the chart. `class` returns the CSS class of a subject's colour.
     pub(super) fn draw(&self, class: impl Fn(&str) -> String) -> Markup {
-        let most = self
+        let scale_max = self
             .workloads
             .iter()
             .flatten()
             .copied()
-            .flat_map(reach)
+            .flat_map(scale_values)
             .fold(f64::MIN_POSITIVE, f64::max);
-        let percent = |value: f64| format!("{:.2}%", (value / most * 100.0).clamp(0.0, 100.0));
+        let percent = |value: f64| format!("{:.2}%", (value / scale_max * 100.0).clamp(0.0, 100.0));
         html! {
             figure.bars {
                 figcaption {
@@ -80,24 +80,24 @@ impl<'a> Bars<'a> {
     }
 }
 
-fn is_worth_a_look(figures: &[&Figure]) -> bool {
-    let beside = |figure: &&Figure| figure.target.is_some() || figure.reference.is_some();
-    figures.len() > 1 || figures[0].better == Some(Better::Higher) || figures.iter().any(beside)
+fn needs_chart(figures: &[&Figure]) -> bool {
+    let has_mark = |figure: &&Figure| figure.target.is_some() || figure.reference.is_some();
+    figures.len() > 1 || figures[0].better == Some(Better::Higher) || figures.iter().any(has_mark)
 }
 
-/// Everything that the scale must have room for.
-fn reach(figure: &Figure) -> impl Iterator<Item = f64> {
+/// The values that must fit on the scale.
+fn scale_values(figure: &Figure) -> impl Iterator<Item = f64> {
     let values = figure.spread().filter(|_| figure.disturbed.is_none()).map(|values| values.high);
     [values, target(figure), figure.reference.as_ref().map(|other| other.value)]
         .into_iter()
         .flatten()
 }
 
-/// The bar itself, its spread, and where heddle's is to end.
-fn fill(figure: &Figure, beside: &[&Figure], percent: &impl Fn(f64) -> String) -> Markup {
+/// Renders one bar with its spread, and on heddle's bar the targets.
+fn fill(figure: &Figure, compared: &[&Figure], percent: &impl Fn(f64) -> String) -> Markup {
     let values = figure.spread().filter(|_| figure.disturbed.is_none());
     let targets =
-        beside.iter().filter(|_| figure.key.subject == HEDDLE).filter_map(|other| target(other));
+        compared.iter().filter(|_| figure.key.subject == HEDDLE).filter_map(|other| target(other));
     html! {
         @if let Some(values) = values {
             i.fill style=(format!("width:{}", percent(values.median))) {}
@@ -109,7 +109,7 @@ fn fill(figure: &Figure, beside: &[&Figure], percent: &impl Fn(f64) -> String) -
     }
 }
 
-/// heddle's own target, or what its target beside a peer comes to.
+/// heddle's target in the figure's unit. A baseline's figure has it as a ratio.
 fn target(figure: &Figure) -> Option<f64> {
     let target = figure.target?;
     if figure.key.subject == HEDDLE { Some(target) } else { Some(target * figure.spread()?.median) }

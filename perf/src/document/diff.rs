@@ -24,68 +24,67 @@ use crate::spread::Spread;
 /// The difference of two documents.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Diff {
-    /// What differs, worse ones first.
+    /// The changed figures, regressions first.
     pub changes: Vec<Change>,
     /// How many figures do not differ beyond the noise.
     pub unchanged: usize,
-    /// Those that can't be compared, and why.
+    /// The figures that cannot be compared.
     pub incomparable: Vec<Incomparable>,
     /// Figures of the old document that the new one lacks.
     pub only_old: Vec<Key>,
     /// Figures of the new document that the old one lacks.
     pub only_new: Vec<Key>,
-    /// Whether the processor, its number of cores or the kernel differ. Then so may values that are
-    /// no ratios.
+    /// Whether the processor, the core count or the kernel differ, in which case only ratios are comparable.
     pub other_machine: bool,
 }
 
-/// A figure that is another one now.
+/// A figure that changed between two reports.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Change {
-    /// What it is about.
+    /// The figure's key.
     #[serde(flatten)]
     pub key: Key,
-    /// The peer, if these are ratios to one.
+    /// The baseline, if the values are ratios to one.
     pub peer: Option<String>,
     /// The unit; `times` for ratios.
     pub unit: String,
-    /// Before.
+    /// The values in the old report.
     pub old: Spread,
-    /// Now.
+    /// The values in the new report.
     pub new: Spread,
-    /// What that means.
+    /// Whether the change is an improvement.
     pub verdict: Verdict,
 }
 
-/// Whether a change is welcome.
+/// The direction of a change.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// It is not.
+    /// A regression.
     Worse,
-    /// It is.
+    /// An improvement.
     Better,
-    /// The figure does not say which way is better.
+    /// The figure has no preferred direction.
     Other,
 }
 
-/// A figure of both documents that says nothing.
+/// A figure that is in both reports but cannot be compared.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Incomparable {
-    /// What it is about.
+    /// The figure's key.
     #[serde(flatten)]
     pub key: Key,
-    /// Why.
+    /// Why it cannot be compared.
     pub reason: String,
 }
 
 /// The highest accepted probability of reporting a change that is only noise.
 const SIGNIFICANCE_LEVEL: f64 = 0.05;
 
-/// Units of what is counted, not measured: one value says all.
-const EXACT: [&str; 3] = ["instructions", "allocations", "bytes"];
+/// Units of deterministic counts, for which one repeat is enough.
+const EXACT_UNITS: [&str; 3] = ["instructions", "allocations", "bytes"];
 
-/// What was measured some times.
+/// The spread and the number of a figure's repeats.
 #[derive(Clone, Copy)]
 struct Sample {
     spread: Spread,
@@ -93,7 +92,7 @@ struct Sample {
 }
 
 impl Diff {
-    /// Compares every figure of heddle that both have.
+    /// Compares each of heddle's figures that is in both reports.
     pub fn between(old: &Document, new: &Document) -> Self {
         let (mut changes, mut incomparable, mut unchanged) = (Vec::new(), Vec::new(), 0);
         for (before, now) in old.figures.iter().filter_map(|f| Some((f, new.figure(&f.key)?))) {
@@ -107,7 +106,7 @@ impl Diff {
         }
         changes.sort_by_key(|change| change.verdict);
         let (only_old, only_new) = (missing(old, new), missing(new, old));
-        let other_machine = !old.origin.is_like(&new.origin);
+        let other_machine = !old.origin.is_same_machine(&new.origin);
         Self { changes, unchanged, incomparable, only_old, only_new, other_machine }
     }
 
@@ -117,7 +116,7 @@ impl Diff {
     }
 }
 
-/// The keys that one document has and the other one lacks.
+/// The keys that are in `from` but not in `to`.
 fn missing(from: &Document, to: &Document) -> Vec<Key> {
     let keys = from.figures.iter().map(|figure| &figure.key);
     keys.filter(|key| to.figure(key).is_none()).cloned().collect()
@@ -125,7 +124,7 @@ fn missing(from: &Document, to: &Document) -> Vec<Key> {
 
 type Comparison = Result<Option<Change>, String>;
 
-/// A figure of heddle in both documents: by its ratio to each peer that both have, or by its values.
+/// Compares one of heddle's figures: by its ratio to each baseline that both reports have, or else by value.
 fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> {
     let [old, new] = figures;
     if old.key.subject != HEDDLE {
@@ -138,15 +137,15 @@ fn compare(documents: [&Document; 2], figures: [&Figure; 2]) -> Vec<Comparison> 
         .figures
         .iter()
         .filter(|peer| peer.key.subject != HEDDLE && peer.key.is_beside(&old.key));
-    let by_turns: Vec<Comparison> = peers
+    let by_ratio: Vec<Comparison> = peers
         .filter_map(|peer| {
             let before = ratio(old, peer)?;
             let now = ratio(new, documents[1].figure(&peer.key)?)?;
             Some(change(new, Some(&peer.key.subject), [before, now]))
         })
         .collect();
-    if !by_turns.is_empty() {
-        return by_turns;
+    if !by_ratio.is_empty() {
+        return by_ratio;
     }
     let values =
         |figure: &Figure| Some(Sample { spread: figure.spread()?, repeats: figure.values.len() });
@@ -161,20 +160,20 @@ fn ratio(heddle: &Figure, peer: &Figure) -> Option<Sample> {
     Some(Sample { spread, repeats: heddle.values.len() })
 }
 
-/// What changed between two samples of what `figure` is about.
+/// Compares two samples of one figure.
 fn change(figure: &Figure, peer: Option<&str>, [old, new]: [Sample; 2]) -> Comparison {
-    let counted = old.repeats == 1 && new.repeats == 1 && EXACT.contains(&&*figure.unit);
-    if !counted && chance(old.repeats, new.repeats) > SIGNIFICANCE_LEVEL {
+    let counted = old.repeats == 1 && new.repeats == 1 && EXACT_UNITS.contains(&&*figure.unit);
+    if !counted && p_value(old.repeats, new.repeats) > SIGNIFICANCE_LEVEL {
         return Err(format!("too few repeats: {} and {}", old.repeats, new.repeats));
     }
     let (old, new) = (old.spread, new.spread);
-    let way = match (new.low > old.high, new.high < old.low) {
+    let direction = match (new.low > old.high, new.high < old.low) {
         (true, _) => Better::Higher,
         (_, true) => Better::Lower,
         _ => return Ok(None),
     };
     let verdict = match figure.better {
-        Some(better) if better == way => Verdict::Better,
+        Some(better) if better == direction => Verdict::Better,
         Some(_) => Verdict::Worse,
         None => Verdict::Other,
     };
@@ -183,13 +182,13 @@ fn change(figure: &Figure, peer: Option<&str>, [old, new]: [Sample; 2]) -> Compa
     Ok(Some(Change { key, peer, unit, old, new, verdict }))
 }
 
-/// How often all of `n` lie above or below all of `m`, if both are samples of the same: two of the
-/// (n + m)! / (n! m!) orders.
-fn chance(n: usize, m: usize) -> f64 {
+/// The probability that `n` values all lie above or below `m` values of the same distribution: two of the (n +
+/// m)! / (n! m!) orders.
+fn p_value(n: usize, m: usize) -> f64 {
     2.0 * (1..=n).map(|i| i as f64 / (m + i) as f64).product::<f64>()
 }
 
-/// What matters most comes last, where a terminal shows it.
+/// Prints the summary last, where it stays visible in a terminal.
 impl fmt::Display for Diff {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.only_old.iter().try_for_each(|key| writeln!(f, "only in the old report: {key}"))?;
@@ -231,7 +230,7 @@ impl Change {
         [
             verdict.to_owned(),
             key.table.clone(),
-            key.place(),
+            key.workload_label(),
             key.quantity.clone(),
             spread(old),
             spread(new),
@@ -246,7 +245,6 @@ mod tests {
     use super::super::tests::{document, figure};
     use super::*;
 
-    /// A document of these figures only.
     fn of(figures: Vec<Figure>) -> Document {
         Document { figures, ..document() }
     }
@@ -258,18 +256,18 @@ mod tests {
     const OLD: [f64; 5] = [10.0, 10.5, 11.0, 10.2, 10.1];
 
     #[test]
-    fn a_change_is_one_when_the_ranges_are_apart() {
+    fn only_disjoint_ranges_count_as_a_change() {
         let with =
             |values: &[f64]| verdicts(vec![figure(HEDDLE, &OLD)], vec![figure(HEDDLE, values)]);
         assert_eq!(with(&[11.1, 12.0, 11.5, 11.2, 11.3]), [Verdict::Better]);
         assert_eq!(with(&[11.0, 12.0, 11.5, 11.2, 11.3]), []);
         assert_eq!(with(&[9.0, 9.9, 9.5, 9.6, 9.7]), [Verdict::Worse]);
-        // Two against five are once in 10 apart by chance.
+        // Two values are disjoint from five by chance in 1 of 10 cases.
         assert_eq!(with(&[1.0, 2.0]), []);
     }
 
     #[test]
-    fn a_slower_machine_is_no_worse_heddle() {
+    fn slowdown_shared_with_the_baseline_is_not_a_regression() {
         let slower = OLD.map(|value| value / 2.0);
         let both = |values: &[f64]| vec![figure(HEDDLE, values), figure("bridge", values)];
         assert_eq!(verdicts(both(&OLD), both(&slower)), []);
@@ -283,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_change_by_anything_and_single_measurements_say_nothing() {
+    fn exact_counts_are_compared_but_single_measurements_are_not() {
         let one = |unit: &str, value| {
             let figure = figure(HEDDLE, &[value]);
             vec![Figure { unit: unit.to_owned(), better: Some(Better::Lower), ..figure }]
@@ -299,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_document_lacks_or_was_disturbed_is_listed() {
+    fn missing_and_disturbed_figures_are_listed() {
         let disturbed = Figure { disturbed: Some("load".to_owned()), ..figure(HEDDLE, &[1.0; 5]) };
         let old = of(vec![figure(HEDDLE, &OLD), figure("bridge", &OLD)]);
         let diff = Diff::between(&old, &of(vec![disturbed, figure("OVS", &OLD)]));
@@ -314,9 +312,9 @@ mod tests {
     }
 
     #[test]
-    fn chance_is_what_tables_of_the_test_say() {
-        assert!((chance(5, 5) - 2.0 / 252.0).abs() < 1e-12);
-        assert!((chance(3, 3) - 0.1).abs() < 1e-12);
-        assert!((chance(1, 1) - 1.0).abs() < 1e-12);
+    fn p_value_matches_the_mann_whitney_tables() {
+        assert!((p_value(5, 5) - 2.0 / 252.0).abs() < 1e-12);
+        assert!((p_value(3, 3) - 0.1).abs() < 1e-12);
+        assert!((p_value(1, 1) - 1.0).abs() < 1e-12);
     }
 }

@@ -9,69 +9,69 @@ use thiserror::Error;
 
 use super::{Document, SCHEMA};
 
-/// Why a document can't be read or written.
+/// An error in reading or writing a report.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// A file or directory failed.
+    /// An I/O error on a file or directory.
     #[error("{}: {source}", path.display())]
     File {
         /// The file or directory.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The file is no report.
+    /// The file is not a valid report.
     #[error("{}: not a report of `heddle perf`: {source}", path.display())]
     Json {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it, and where.
+        /// The parse error, with its position.
         source: serde_json::Error,
     },
-    /// Another heddle wrote the report.
+    /// The report has another format version.
     #[error("{}: unsupported report format `{found}`: expected `{SCHEMA}`", path.display())]
     Schema {
         /// The file.
         path: PathBuf,
-        /// The form that it says it has.
+        /// The format version in the file.
         found: String,
     },
 }
 
-/// What every form of a report begins with.
+/// The field that all format versions have.
 #[derive(Deserialize)]
-struct Head {
+struct VersionField {
     schema: String,
 }
 
 impl Document {
-    /// Reads what [`Self::json`] made.
+    /// Reads a report that [`Self::json`] produced.
     ///
     /// # Errors
     ///
-    /// [`Error::File`] when the file can't be read, [`Error::Schema`] when it has another form, and
-    /// [`Error::Json`] when it is something else.
+    /// [`Error::File`] if the file cannot be read, [`Error::Schema`] for another format version, and
+    /// [`Error::Json`] if it is not a report.
     pub fn read(path: &Path) -> Result<Self, Error> {
         let text = fs::read_to_string(path).map_err(|source| failed(path, source))?;
         let json = |source| Error::Json { path: path.to_owned(), source };
-        let Head { schema } = serde_json::from_str(&text).map_err(json)?;
+        let VersionField { schema } = serde_json::from_str(&text).map_err(json)?;
         if schema != SCHEMA {
             return Err(Error::Schema { path: path.to_owned(), found: schema });
         }
         serde_json::from_str(&text).map_err(json)
     }
 
-    /// For programs: `perf/report.schema.json` describes it.
+    /// The report as JSON, which `perf/report.schema.json` describes.
     pub fn json(&self) -> String {
-        // Strings and numbers only: nothing in it can fail.
+        // Serialising strings and numbers cannot fail.
         serde_json::to_string_pretty(self).unwrap_or_default()
     }
 
-    /// Writes `report.json` and `report.html` into a directory, which is made if there is none.
+    /// Writes `report.json` and `report.html` into a directory, which is created if necessary.
     ///
     /// # Errors
     ///
-    /// [`Error::File`] when one can't be written.
+    /// [`Error::File`] if a file cannot be written.
     pub fn write(&self, directory: &Path) -> Result<(), Error> {
         fs::create_dir_all(directory).map_err(|source| failed(directory, source))?;
         let write = |name, text| {
@@ -93,32 +93,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_written_is_read() {
+    fn report_round_trips_through_its_files() {
         let directory = tempfile::tempdir().unwrap();
-        let (document, made) = (document(), directory.path().join("a/b"));
-        document.write(&made).unwrap();
-        assert_eq!(Document::read(&made.join("report.json")).unwrap(), document);
+        let (document, subdirectory) = (document(), directory.path().join("a/b"));
+        document.write(&subdirectory).unwrap();
+        assert_eq!(Document::read(&subdirectory.join("report.json")).unwrap(), document);
         assert!(
-            fs::read_to_string(made.join("report.html")).unwrap().starts_with("<!DOCTYPE html>")
+            fs::read_to_string(subdirectory.join("report.html"))
+                .unwrap()
+                .starts_with("<!DOCTYPE html>")
         );
     }
 
     #[test]
-    fn a_file_that_is_no_report_says_what_it_is() {
+    fn invalid_report_files_give_specific_errors() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let refused = |text: &str| {
+        let read_error = |text: &str| {
             fs::write(file.path(), text).unwrap();
             Document::read(file.path()).unwrap_err().to_string()
         };
         let path = file.path().display().to_string();
-        let other = refused(r#"{"schema": "heddle-perf/67", "figures": {}}"#);
+        let other = read_error(r#"{"schema": "heddle-perf/67", "figures": {}}"#);
         assert_eq!(
             other,
             format!("{path}: unsupported report format `heddle-perf/67`: expected `{SCHEMA}`")
         );
-        assert!(refused("{\n\n7}").ends_with("key must be a string at line 3 column 1"));
-        assert!(refused("{}").contains("missing field `schema`"));
-        let short = refused(&format!("{{\"schema\": \"{SCHEMA}\"}}"));
+        assert!(read_error("{\n\n7}").ends_with("key must be a string at line 3 column 1"));
+        assert!(read_error("{}").contains("missing field `schema`"));
+        let short = read_error(&format!("{{\"schema\": \"{SCHEMA}\"}}"));
         assert!(short.contains("missing field `command`"), "{short}");
         let missing = Document::read(Path::new("/nonexistent/report.json"));
         assert!(matches!(missing, Err(Error::File { .. })));

@@ -5,17 +5,17 @@ use maud::{DOCTYPE, Markup, PreEscaped, html};
 use super::bars::Bars;
 use super::pair::{HEADINGS, Pair};
 use super::plot::{Line, Plot};
-use super::text::ABOUT;
+use super::text::LEGEND;
 use super::{Document, Figure, HEDDLE};
 
 const STYLE: &str = include_str!("page.css");
 
-const BARS: &str = "\
+const BARS_LEGEND: &str = "\
     In bar charts, the thin line spans the lowest to the highest repeat, and the double line marks \
     heddle's target.";
 
 impl Document {
-    /// The whole page.
+    /// Renders the report as an HTML page.
     pub fn html(&self) -> String {
         let Self { command, origin, seconds, .. } = self;
         let subjects = Subjects::of(self);
@@ -31,7 +31,7 @@ impl Document {
                 body {
                     h1 { "heddle " (command.join(" ")) }
                     p { (origin) "; took " (format!("{seconds:.0}")) " s." }
-                    p { (ABOUT) " " (BARS) }
+                    p { (LEGEND) " " (BARS_LEGEND) }
                     @for table in self.tables() { (self.section(table, &subjects)) }
                     (self.missing())
                 }
@@ -111,7 +111,7 @@ fn draw(curve: &[&Figure], subjects: &Subjects<'_>) -> Markup {
     }
 }
 
-/// Everybody who was measured, heddle first: each has one colour on the whole page.
+/// All subjects of a report, heddle first. Each has one colour throughout the page.
 struct Subjects<'a>(Vec<&'a str>);
 
 impl<'a> Subjects<'a> {
@@ -125,16 +125,16 @@ impl<'a> Subjects<'a> {
         Self(subjects)
     }
 
-    /// There are six colours beside heddle's.
+    /// The CSS class of a subject's colour. Baselines cycle through six colours.
     fn class(&self, subject: &str) -> String {
         match self.0.iter().position(|one| *one == subject) {
             None | Some(0) => "s0".to_owned(),
-            Some(place) => format!("s{}", (place - 1) % 6 + 1),
+            Some(index) => format!("s{}", (index - 1) % 6 + 1),
         }
     }
 }
 
-/// The table, without columns in which nothing is; folded up if it is long.
+/// Renders a table without its empty columns, collapsed if it is long.
 fn rows(pairs: &[Pair<'_>]) -> Markup {
     let rows: Vec<_> = pairs.iter().copied().map(Pair::cells).collect();
     let columns: Vec<usize> = (0..HEADINGS.len())
@@ -160,7 +160,7 @@ mod tests {
     use super::super::tests::document;
 
     #[test]
-    fn texts_never_become_elements() {
+    fn html_in_report_text_is_escaped() {
         let page = document().html();
         assert!(!page.contains("<script") && !page.contains("<b>OVS"), "{page}");
         assert!(page.contains("&lt;script&gt;") && page.contains("&lt;b&gt;OVS&lt;/b&gt;"));
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_needs_nothing_else() {
+    fn page_references_no_external_resources() {
         let page = document().html();
         for foreign in ["http:", "https:", "src=", "href=", "url(", "@import"] {
             assert!(!page.contains(foreign), "{foreign}");

@@ -26,13 +26,13 @@ pub use file::Error;
 pub(crate) use origin::disturbance;
 pub use pair::Pair;
 
-/// The form of a [`Document`]: the number grows when a program that reads it has to change.
+/// The format version of a [`Document`]. It is raised when readers have to change.
 pub const SCHEMA: &str = "heddle-perf/1";
 
 /// A thread that got less than this share of its core counts as disturbed.
 pub const MIN_CPU_SHARE: f64 = 0.98;
 
-/// The axis of latency's distribution: [`Point::value`] is 99.9 for what 999 of 1,000 are below.
+/// The axis name of a latency distribution, on which [`Point::value`] is a percentile such as 99.9.
 pub const PERCENTILE: &str = "percentile";
 
 /// The subject that all others are compared with.
@@ -75,7 +75,7 @@ pub struct Origin {
     pub started: u64,
 }
 
-/// What a figure is about.
+/// The identity of a figure.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Key {
@@ -83,11 +83,11 @@ pub struct Key {
     pub table: String,
     /// The workload: `bridge-learned-1k, hot, batch 256`.
     pub workload: String,
-    /// What was measured: `throughput`, `zero-loss rate`, `instructions per packet`.
+    /// The measured quantity: `throughput`, `zero-loss rate`, `instructions per packet`.
     pub quantity: String,
     /// The system under test: `heddle`, or the name of a baseline.
     pub subject: String,
-    /// Its position on a curve, if it is part of one.
+    /// The figure's position on a curve, if it is part of one.
     pub at: Option<Point>,
 }
 
@@ -95,7 +95,7 @@ pub struct Key {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Point {
-    /// What the axis counts: `MACs`, `percentile`.
+    /// The name of the axis: `MACs`, `percentile`.
     pub axis: String,
     /// The value on that axis.
     pub value: f64,
@@ -105,7 +105,7 @@ pub struct Point {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Figure {
-    /// What it is about.
+    /// The figure's identity.
     #[serde(flatten)]
     pub key: Key,
     /// The unit: `Gbit/s`, `µs`, `clocks` (TSC cycles).
@@ -122,7 +122,7 @@ pub struct Figure {
     pub cpu: Option<Cost>,
     /// Scheduling conditions of the measured thread.
     pub conditions: Option<Conditions>,
-    /// What disturbed the measurement. If set, the values should not be quoted.
+    /// The disturbance of the measurement. If set, the values should not be quoted.
     pub disturbed: Option<String>,
 }
 
@@ -190,8 +190,8 @@ pub struct Note {
 }
 
 impl Document {
-    /// An empty one of a run that begins now on this machine. `command` are the program's arguments.
-    /// Who fills it also says in [`Self::seconds`] how long that took.
+    /// Creates an empty report of a run that starts now on this machine. `command` is the program's arguments.
+    /// The caller sets [`Self::seconds`] at the end.
     pub fn new<T: Into<String>>(command: impl IntoIterator<Item = T>) -> Self {
         Self {
             schema: SCHEMA.to_owned(),
@@ -220,21 +220,20 @@ impl Document {
         self.figures.iter().find(|figure| figure.key == *key)
     }
 
-    /// What is said about a table.
     fn notes_of(&self, table: &str) -> impl Iterator<Item = &str> {
         self.notes.iter().filter(move |note| note.table == table).map(|note| &*note.text)
     }
 }
 
 impl Key {
-    /// A figure's that is on no curve.
+    /// Creates the key of a figure that is not on a curve.
     pub fn new(table: &str, workload: &str, quantity: &str, subject: &str) -> Self {
         let [table, workload, quantity, subject] =
             [table, workload, quantity, subject].map(str::to_owned);
         Self { table, workload, quantity, subject, at: None }
     }
 
-    /// Whether it differs in nothing but the subject.
+    /// Whether the keys are equal except for the subject.
     pub fn is_beside(&self, other: &Self) -> bool {
         // Workloads differ most often.
         self.workload == other.workload
@@ -245,7 +244,7 @@ impl Key {
 }
 
 impl Figure {
-    /// A figure with nothing to stand beside.
+    /// Creates a figure without a target or reference.
     pub fn new(
         key: Key,
         unit: &str,
@@ -265,14 +264,14 @@ impl Figure {
         }
     }
 
-    /// With how undisturbed it was, and disturbed if that is so.
+    /// Attaches the scheduling conditions, and marks the figure as disturbed if they were poor.
     #[must_use]
     pub fn under(self, conditions: Conditions) -> Self {
         let disturbed = self.disturbed.or_else(|| conditions.disturbance());
         Self { conditions: Some(conditions), disturbed, ..self }
     }
 
-    /// The middle and the ends of all repeats.
+    /// The median, minimum and maximum of the repeats.
     pub fn spread(&self) -> Option<Spread> {
         Spread::of(self.values.iter().copied())
     }
@@ -282,13 +281,12 @@ impl Figure {
 mod tests {
     use super::*;
 
-    /// A figure of TCP throughput.
     pub(super) fn figure(subject: &str, values: &[f64]) -> Figure {
         let key = Key::new("tcp", "one stream", "throughput", subject);
         Figure::new(key, "Gbit/s", Better::Higher, values.iter().copied())
     }
 
-    /// Everything that a document can have, with texts that must not become elements of a page.
+    /// A report that uses every field, with text that needs HTML escaping.
     pub(super) fn document() -> Document {
         let cost = |seconds| Some(Cost { seconds, per: "Gbit".to_owned() });
         let heddle = Figure { cpu: cost(0.0625), ..figure(HEDDLE, &[14.0, 15.0, 16.0]) };
@@ -323,30 +321,30 @@ mod tests {
     }
 
     #[test]
-    fn a_document_survives_json() {
+    fn document_round_trips_through_json() {
         let document = document();
         let text = serde_json::to_string(&document).unwrap();
         assert_eq!(serde_json::from_str::<Document>(&text).unwrap(), document);
     }
 
     #[test]
-    fn the_committed_schema_is_that_of_these_types() {
+    fn committed_schema_matches_the_types() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/report.schema.json");
         let schema = schemars::schema_for!(Document);
-        let made = serde_json::to_string_pretty(&schema).unwrap() + "\n";
+        let generated = serde_json::to_string_pretty(&schema).unwrap() + "\n";
         if std::env::var_os("HEDDLE_BLESS").is_some() {
-            std::fs::write(path, &made).unwrap();
+            std::fs::write(path, &generated).unwrap();
         }
         let committed = std::fs::read_to_string(path).unwrap_or_default();
         assert!(
-            committed == made,
-            "{path} is not what the types say. If they are right, run this test with HEDDLE_BLESS=1, \
+            committed == generated,
+            "{path} differs from the types. If the types are right, run this test with HEDDLE_BLESS=1, \
              and raise the number in SCHEMA if programs that read reports have to change."
         );
     }
 
     #[test]
-    fn tables_come_in_their_order() {
+    fn tables_are_listed_in_insertion_order() {
         assert_eq!(document().tables(), ["tcp", "latency"]);
     }
 }

@@ -2,12 +2,12 @@
 
 use crate::spread::Spread;
 
-/// At least three digits that count.
+/// Formats a value with at least three significant digits.
 pub(super) fn number(value: f64) -> String {
     format!("{value:.*}", digits(value))
 }
 
-/// A spread with the digits that its median deserves.
+/// Formats a spread with the precision of its median.
 pub(super) fn spread(spread: &Spread) -> String {
     format!("{spread:.*}", digits(spread.median))
 }
@@ -20,7 +20,7 @@ pub(super) fn label(value: f64) -> String {
         1e3.. => (value / 1e3, "k"),
         _ => (value, ""),
     };
-    // Rounded first, so that no error of the division is shown.
+    // Rounding hides the floating-point error of the division.
     format!("{}{suffix}", (scaled * 1e6).round() / 1e6)
 }
 
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digits_fit_the_size() {
+    fn precision_depends_on_the_magnitude() {
         let numbers = [34_812.6, 257.4, 67.25, 1.5, 0.0625, 0.000_67, 0.0].map(number);
         assert_eq!(numbers, ["34813", "257", "67.2", "1.50", "0.062", "0.00067", "0"]);
         let labels = [1e6, 257_000.0, 300.0, 0.05, 99.9].map(label);

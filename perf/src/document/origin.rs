@@ -8,7 +8,7 @@ use super::{Conditions, MIN_CPU_SHARE, Origin};
 use crate::machine::Machine;
 
 impl Origin {
-    /// This machine, now.
+    /// Describes this machine and the current time.
     pub fn current() -> Self {
         let started = SystemTime::now().duration_since(UNIX_EPOCH);
         Self {
@@ -19,16 +19,12 @@ impl Origin {
             started: started.map_or(0, |time| time.as_secs()),
         }
     }
-}
-
-impl Origin {
-    /// When it began.
     fn date(&self) -> String {
         httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(self.started))
     }
 
-    /// Whether figures from both can be compared as they are.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    /// Whether both runs had the same processor, kernel and core count.
+    pub(super) fn is_same_machine(&self, other: &Self) -> bool {
         let machine = |origin: &Self| {
             let Machine { kernel, cores, .. } = origin.machine.clone();
             (origin.processor.clone(), kernel, cores)
@@ -50,7 +46,7 @@ impl fmt::Display for Origin {
 }
 
 impl Conditions {
-    /// The least share and the longest gap of two that may be known.
+    /// Combines two optional conditions into the lower CPU share and the longer stall.
     pub(crate) fn worse(one: Option<Self>, other: Option<Self>) -> Option<Self> {
         let Some((one, other)) = one.zip(other) else { return one.or(other) };
         Some(Self {
@@ -64,13 +60,13 @@ impl Conditions {
         self.share >= MIN_CPU_SHARE
     }
 
-    /// What disturbed it, if anything did.
+    /// Describes the disturbance, if there was one.
     pub fn disturbance(self) -> Option<String> {
         (!self.undisturbed()).then(|| disturbance(self.share))
     }
 }
 
-/// The sentence about a thread that had less than [`MIN_CPU_SHARE`] of its core.
+/// The message for a thread that had less than [`MIN_CPU_SHARE`] of its core.
 pub(crate) fn disturbance(share: f64) -> String {
     format!("the measured thread had {share:.3} of its core")
 }
@@ -83,7 +79,7 @@ fn processor() -> String {
     name.map_or_else(|| "unknown".to_owned(), |(_, name)| name.trim().to_owned())
 }
 
-/// The revision that was built, if the build was told, else that of the directory we are in.
+/// `HEDDLE_COMMIT` at build time, or else the Git revision of the current directory.
 fn commit() -> String {
     if let Some(commit) = option_env!("HEDDLE_COMMIT") {
         return commit.to_owned();
@@ -99,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_without_its_core_is_disturbed() {
+    fn low_cpu_share_is_reported_as_a_disturbance() {
         let conditions = |share| Conditions { share, longest_gap_us: 67.0 };
         assert_eq!(conditions(0.98).disturbance(), None);
         assert!(conditions(0.9757).disturbance().unwrap().contains("0.976 of its core"));

@@ -6,30 +6,30 @@ use super::number::{label, number, spread};
 use super::{Better, Conditions, Document, Figure, HEDDLE, Key};
 use crate::spread::{Spread, median_interval};
 
-/// heddle's figure and a peer's of the same work; at least one of them is there.
+/// heddle's figure and a baseline's for the same workload. At least one is present.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Pair<'a> {
-    /// heddle's.
+    /// heddle's figure.
     pub heddle: Option<&'a Figure>,
-    /// The peer's.
+    /// The baseline's figure.
     pub peer: Option<&'a Figure>,
 }
 
 impl Document {
-    /// heddle's figures of a table, once beside each peer, or alone where there is none; and those of
-    /// peers that heddle has none for.
+    /// Pairs each of heddle's figures in a table with each baseline's. A figure without a counterpart stands
+    /// alone.
     pub fn pairs(&self, table: &str) -> Vec<Pair<'_>> {
         let figures: Vec<&Figure> =
             self.figures.iter().filter(|figure| figure.key.table == table).collect();
-        let beside = |figure: &Figure, ours: bool| {
+        let counterparts = |figure: &Figure, is_heddle: bool| {
             let wanted = |other: &&&Figure| {
-                (other.key.subject == HEDDLE) == ours && other.key.is_beside(&figure.key)
+                (other.key.subject == HEDDLE) == is_heddle && other.key.is_beside(&figure.key)
             };
             figures.iter().filter(wanted).copied().collect::<Vec<_>>()
         };
         let pairs = figures.iter().flat_map(|&figure| {
-            let ours = figure.key.subject == HEDDLE;
-            match (ours, beside(figure, !ours)) {
+            let is_heddle = figure.key.subject == HEDDLE;
+            match (is_heddle, counterparts(figure, !is_heddle)) {
                 (true, peers) if peers.is_empty() => {
                     vec![Pair { heddle: Some(figure), peer: None }]
                 }
@@ -37,7 +37,9 @@ impl Document {
                     let pair = |peer| Pair { heddle: Some(figure), peer: Some(peer) };
                     peers.into_iter().map(pair).collect()
                 }
-                (false, ours) if ours.is_empty() => vec![Pair { heddle: None, peer: Some(figure) }],
+                (false, heddle) if heddle.is_empty() => {
+                    vec![Pair { heddle: None, peer: Some(figure) }]
+                }
                 (false, _) => Vec::new(),
             }
         });
@@ -46,36 +48,37 @@ impl Document {
 }
 
 impl<'a> Pair<'a> {
-    /// heddle's values by the peer's, one by one. `None` where one is missing or disturbed, or
-    /// where they were not measured by turns.
+    /// The ratio of heddle to the baseline, per repeat. `None` if a figure is missing or disturbed, or if the
+    /// repeats were not interleaved.
     pub fn ratio(self) -> Option<Spread> {
         Spread::of(self.ratios()?)
     }
 
     fn ratios(self) -> Option<Vec<f64>> {
         let (heddle, peer) = (self.heddle?, self.peer?);
-        let by_turns = heddle.values.len() == peer.values.len();
-        if !by_turns || heddle.disturbed.is_some() || peer.disturbed.is_some() {
+        let is_interleaved = heddle.values.len() == peer.values.len();
+        if !is_interleaved || heddle.disturbed.is_some() || peer.disturbed.is_some() {
             return None;
         }
-        let ratios = heddle.values.iter().zip(&peer.values).map(|(ours, theirs)| ours / theirs);
+        let ratios =
+            heddle.values.iter().zip(&peer.values).map(|(heddle, baseline)| heddle / baseline);
         ratios.map(|ratio| ratio.is_finite().then_some(ratio)).collect()
     }
 
-    /// heddle's figure, or else the peer's.
+    /// heddle's figure, or else the baseline's.
     pub(super) fn any(self) -> Option<&'a Figure> {
         self.heddle.or(self.peer)
     }
 
-    /// What a table says about it, under [`HEADINGS`].
+    /// The pair's table row, in the order of [`HEADINGS`].
     pub(super) fn cells(self) -> [String; HEADINGS.len()] {
         let Some(figure) = self.any() else { return Default::default() };
-        let value = |figure: Option<&Figure>| figure.map_or(String::new(), Figure::shown);
+        let value = |figure: Option<&Figure>| figure.map_or(String::new(), Figure::formatted);
         let interval = self.ratios().and_then(median_interval);
         let reference =
             figure.reference.as_ref().map(|other| format!("{} {}", other.subject, other.value));
         [
-            figure.key.place(),
+            figure.key.workload_label(),
             figure.key.quantity.clone(),
             value(self.heddle),
             figure.unit.clone(),
@@ -91,7 +94,7 @@ impl<'a> Pair<'a> {
         ]
     }
 
-    /// heddle's own, and the one of its ratio to the peer.
+    /// heddle's absolute target, and its target ratio to the baseline.
     fn target(self) -> String {
         let of = |figure: Option<&Figure>, times: &str| {
             figure.and_then(|figure| {
@@ -102,7 +105,7 @@ impl<'a> Pair<'a> {
         targets.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 
-    /// CPU seconds of both.
+    /// The CPU cost of both subjects.
     fn cpu(self) -> String {
         let cost = |figure: Option<&'a Figure>| figure.and_then(|figure| figure.cpu.as_ref());
         let (heddle, peer) = (cost(self.heddle), cost(self.peer));
@@ -112,7 +115,7 @@ impl<'a> Pair<'a> {
         format!("{seconds} per {}", any.per)
     }
 
-    /// How much of their cores the measured threads had, and the longest time in which one did nothing.
+    /// The CPU share and the longest stall of the measured threads.
     fn conditions(self) -> String {
         let shown = |figure: Option<&Figure>| {
             let conditions = figure.and_then(|figure| figure.conditions);
@@ -127,7 +130,7 @@ impl<'a> Pair<'a> {
         all.into_iter().filter(Option::is_some).map(shown).collect::<Vec<_>>().join(" / ")
     }
 
-    /// What disturbed either.
+    /// The disturbances of both figures.
     fn note(self) -> String {
         let disturbed = [self.heddle, self.peer].into_iter().flatten().filter_map(|figure| {
             figure.disturbed.as_ref().map(|why| format!("{}: {why}", figure.key.subject))
@@ -136,7 +139,7 @@ impl<'a> Pair<'a> {
     }
 }
 
-/// What a table of pairs has in its columns.
+/// The column headings of a table of pairs.
 pub(super) const HEADINGS: [&str; 13] = [
     "workload",
     "quantity",
@@ -168,8 +171,8 @@ impl Figure {
         if quantity.contains(unit) { quantity.clone() } else { format!("{quantity}, {unit}") }
     }
 
-    /// The middle and the ends, unless something disturbed them: then they are nothing to quote.
-    fn shown(&self) -> String {
+    /// The median and range as text, or "disturbed" if they are unreliable.
+    fn formatted(&self) -> String {
         match self.spread() {
             _ if self.disturbed.is_some() => "disturbed".to_owned(),
             Some(values) => spread(&values),
@@ -178,17 +181,17 @@ impl Figure {
     }
 }
 
-/// In one line, with the subject if that is a peer.
+/// One line, which includes the subject if that is a baseline.
 impl fmt::Display for Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}, {}", self.table, self.place(), self.quantity)?;
+        write!(f, "{}: {}, {}", self.table, self.workload_label(), self.quantity)?;
         if self.subject == HEDDLE { Ok(()) } else { write!(f, " ({})", self.subject) }
     }
 }
 
 impl Key {
-    /// The workload, and where on its curve.
-    pub(super) fn place(&self) -> String {
+    /// The workload, with the position on its curve.
+    pub(super) fn workload_label(&self) -> String {
         match &self.at {
             None => self.workload.clone(),
             Some(at) if at.axis == super::PERCENTILE => format!("{}, p{}", self.workload, at.value),
@@ -203,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_peer_stands_beside_heddle_once() {
+    fn each_baseline_is_paired_with_heddle_once() {
         let document = document();
         let subjects = |pair: &Pair<'_>| {
             let name = |figure: Option<&Figure>| figure.map(|figure| figure.key.subject.clone());
@@ -218,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ratio_is_taken_value_by_value() {
+    fn ratio_is_computed_per_repeat() {
         let (heddle, peer) = (figure(HEDDLE, &[2.0, 9.0, 4.0]), figure("peer", &[1.0, 3.0, 4.0]));
         let ratio = |heddle: &Figure, peer: &Figure| {
             Pair { heddle: Some(heddle), peer: Some(peer) }.ratio()

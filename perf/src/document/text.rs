@@ -18,7 +18,7 @@ impl fmt::Display for Document {
             self.notes_of(table).try_for_each(|note| writeln!(f, "{note}"))?;
         }
         if !self.figures.is_empty() {
-            writeln!(f, "\n{ABOUT}")?;
+            writeln!(f, "\n{LEGEND}")?;
         }
         for Unavailable { table, subject, reason } in &self.unavailable {
             writeln!(f, "not available: {subject} ({table}): {reason}")?;
@@ -27,16 +27,16 @@ impl fmt::Display for Document {
     }
 }
 
-/// Of latencies a terminal shows the middle and the end that matters; the page has the whole curve.
+/// The terminal shows only the median and p99 of a latency distribution. The HTML page has the whole curve.
 fn is_shown(pair: &Pair<'_>) -> bool {
     let percentile = pair.any().and_then(|figure| figure.key.at.as_ref());
-    percentile.is_none_or(|at| at.axis != PERCENTILE || SHOWN.contains(&at.value))
+    percentile.is_none_or(|at| at.axis != PERCENTILE || SHOWN_PERCENTILES.contains(&at.value))
 }
 
-const SHOWN: [f64; 2] = [50.0, 99.0];
+const SHOWN_PERCENTILES: [f64; 2] = [50.0, 99.0];
 
-/// What all tables have in common.
-pub(super) const ABOUT: &str = "\
+/// The legend for all tables.
+pub(super) const LEGEND: &str = "\
     Values are median (min-max). Ratios are heddle / baseline, computed per repeat. A reference is \
     a fixed value that was not measured in this run.";
 
@@ -45,7 +45,7 @@ mod tests {
     use super::super::tests::document;
 
     #[test]
-    fn a_table_says_who_did_what_and_who_is_missing() {
+    fn text_report_lists_figures_and_unavailable_subjects() {
         let text = document().to_string();
         let line = |word: &str| text.lines().find(|line| line.contains(word)).unwrap();
         assert!(text.starts_with("heddle perf compare <script>\nheddle "), "{text}");

@@ -12,7 +12,7 @@ use super::tester::{Plan, Run, Source, Tester};
 use crate::cancel::Cancel;
 use crate::pipeline;
 
-/// Why frames can't be sent.
+/// An error in setting up a [`Bench`].
 #[derive(Debug, Error)]
 pub enum BenchError {
     /// A device can't be used.
@@ -23,11 +23,11 @@ pub enum BenchError {
     Inside(#[from] pipeline::Error),
 }
 
-/// What frames are sent through.
+/// A tester and the ports through which it sends.
 pub struct Bench {
     tester: Tester,
-    /// Ends with the bench, behind the tester.
-    way: BenchPorts,
+    /// Declared after the tester, so that it is dropped after it.
+    ports: BenchPorts,
 }
 
 enum BenchPorts {
@@ -36,30 +36,22 @@ enum BenchPorts {
 }
 
 impl Bench {
-    /// From one device to another, if its arrivals are to be judged.
-    ///
-    /// # Errors
-    ///
-    /// [`BenchError::End`].
+    /// Sends on one device, and verifies what arrives on `receiver`, if there is one.
     pub fn between(
         pins: &Pins,
         sender: (DeviceRef<'_>, SendBackend),
         receiver: Option<DeviceRef<'_>>,
         source: Source,
     ) -> Result<Self, BenchError> {
-        let (ends, wiring) = devices::open(pins, sender, receiver)?;
-        Ok(Self { tester: Tester::new(wiring, source), way: BenchPorts::Devices(Box::new(ends)) })
+        let (devices, io) = devices::open(pins, sender, receiver)?;
+        Ok(Self { tester: Tester::new(io, source), ports: BenchPorts::Devices(Box::new(devices)) })
     }
 
-    /// Through heddle's own pipeline, by a worker on `core`, with in-memory ports.
-    ///
-    /// # Errors
-    ///
-    /// [`BenchError::Inside`].
+    /// Sends through heddle's pipeline on in-memory ports, with a worker on `core`.
     pub fn in_memory(core: usize, source: Source) -> Result<Self, BenchError> {
-        let (worker, wiring) = memory::open(core, source.destinations())?;
-        let way = BenchPorts::Memory { _worker: worker };
-        Ok(Self { tester: Tester::new(wiring, source), way })
+        let (worker, io) = memory::open(core, source.destinations())?;
+        let ports = BenchPorts::Memory { _worker: worker };
+        Ok(Self { tester: Tester::new(io, source), ports })
     }
 
     /// Sets how long a run waits for missing frames after the last arrival. The default is 50 ms.
@@ -67,7 +59,7 @@ impl Bench {
         self.tester.drain_timeout = timeout;
     }
 
-    /// Carries a plan out, on the calling thread.
+    /// Runs a plan on the calling thread.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
         let before = self.missed();
         let run = self.tester.run(plan, cancel);
@@ -75,21 +67,17 @@ impl Bench {
     }
 
     fn missed(&self) -> u64 {
-        match &self.way {
-            BenchPorts::Devices(ends) => ends.missed(),
+        match &self.ports {
+            BenchPorts::Devices(devices) => devices.missed(),
             BenchPorts::Memory { .. } => 0,
         }
     }
 
-    /// Gives devices back.
-    ///
-    /// # Errors
-    ///
-    /// [`BenchError::End`].
+    /// Releases the devices.
     pub fn close(self) -> Result<(), BenchError> {
         drop(self.tester.close());
-        match self.way {
-            BenchPorts::Devices(ends) => Ok(ends.close()?),
+        match self.ports {
+            BenchPorts::Devices(devices) => Ok(devices.close()?),
             BenchPorts::Memory { .. } => Ok(()),
         }
     }
@@ -97,14 +85,13 @@ impl Bench {
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
 
     use dataplane::device::xdp::MOUNT_POINT;
     use dataplane::ids::MacAddr;
     use ipnet::IpNet;
 
     use super::*;
-    use crate::generator::{AddressRange, Amount, Flows, Order, Stream, StreamSpec, Transport};
+    use crate::generator::{AddressRange, Amount, Stream, StreamSpec};
     use crate::lab::bridge::{self, Member};
     use crate::lab::host::Lab;
 
@@ -112,18 +99,11 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(15);
 
     fn source(macs: [MacAddr; 2], sizes: Vec<(u16, f64)>) -> Source {
-        let address = |host| IpAddr::from([198, 18, 0, host]);
-        let flows = Flows {
-            sources: AddressRange::one(macs[0], address(1)),
-            destinations: AddressRange::one(macs[1], address(2)),
-            port: 9,
-            count: 67,
-            order: Order::Uniform,
-            connection: None,
-        };
-        let (tags, tunnel) = (Vec::new(), None);
-        let shape = StreamSpec { flows, transport: Transport::Udp, sizes, tags, tunnel, seed: 1 };
-        Source::Stream(Box::new(Stream::new(shape, 257).unwrap()))
+        let [from, to] = [0, 1]
+            .map(|end: u8| AddressRange::one(macs[usize::from(end)], [198, 18, 0, end + 1].into()));
+        let mut spec = StreamSpec { sizes, ..StreamSpec::udp(from, to, 67, 0) };
+        spec.flows.order = crate::generator::Order::Uniform;
+        Source::Stream(Box::new(Stream::new(spec, 257).unwrap()))
     }
 
     fn plan(rate: Option<f64>, amount: Amount) -> Plan {
@@ -150,24 +130,23 @@ mod tests {
     }
 
     #[test]
-    fn frames_cross_a_bridge_and_the_devices_are_given_back() {
+    fn frames_cross_a_bridge_and_the_devices_are_released() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let containers = [lab.container("a").unwrap(), lab.container("b").unwrap()];
         let addresses = ["198.18.0.1/24", "198.18.0.2/24"].map(|a| [a.parse::<IpNet>().unwrap()]);
-        let members = containers.iter().zip(&addresses);
-        let members: Vec<_> = members
-            .map(|(container, addresses)| Member { container, device: DEVICE, addresses })
-            .collect();
+        let members = Member::all(&containers, DEVICE, &addresses);
         bridge::connect(&lab, "bridge", 1500, &members).unwrap();
-        let place = |member: usize| DeviceRef { netns: containers[member].netns(), device: DEVICE };
+        let device =
+            |member: usize| DeviceRef { netns: containers[member].netns(), device: DEVICE };
         let pins = Pins::open(MOUNT_POINT, containers[0].netns_name()).unwrap();
-        for (by, burst) in [(SendBackend::AfXdp, 1), (SendBackend::PacketSocket, 67)] {
+        for (backend, burst) in [(SendBackend::AfXdp, 1), (SendBackend::PacketSocket, 67)] {
             let link = |member: usize| {
                 containers[member].wait_until_running(DEVICE, TIMEOUT, lab.cancel())
             };
             let macs = [0, 1].map(|member| link(member).unwrap().mac);
             let source = source(macs, vec![(67, 1.0)]);
-            let mut bench = Bench::between(&pins, (place(0), by), Some(place(1)), source).unwrap();
+            let mut bench =
+                Bench::between(&pins, (device(0), backend), Some(device(1)), source).unwrap();
             link(1).unwrap();
             bench.set_drain_timeout(TIMEOUT);
             // A run fits into a veth's ring.
@@ -187,6 +166,6 @@ mod tests {
             56,
             lab.cancel(),
         );
-        assert!(pair.unwrap().received > 0, "the kernel has its device back");
+        assert!(pair.unwrap().received > 0, "the kernel receives on the device again");
     }
 }

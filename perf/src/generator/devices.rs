@@ -14,49 +14,50 @@ use thiserror::Error;
 
 use super::tester::TesterIo;
 
-/// Frames that wait for arrivals, at each queue: what may come while the tester sends.
-const FRAMES: u32 = 4096;
+/// Receive buffers per queue, for the frames that arrive while the tester is sending.
+const RX_BUFFERS: u32 = 4096;
 
-/// For both ends, their transmit rings, and what is on its way in memory. Jumbo frames are in runs.
-const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * FRAMES as usize, runs: 512 };
+/// Enough for both devices, their transmit rings and frames in flight. Jumbo frames use the large buffers.
+const GEOMETRY: Geometry = Geometry { owners: 1, small: 6 * RX_BUFFERS as usize, runs: 512 };
 
 /// The I/O backend for sending.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SendBackend {
-    /// AF_XDP: each frame as it is.
+    /// AF_XDP, which sends each frame separately.
     AfXdp,
-    /// A packet socket: bursts of UDP are handed over whole, and the kernel cuts them. That costs the sender less than half.
+    /// A packet socket, which sends UDP bursts as GSO packets. That takes less than half of the sender's CPU
+    /// time.
     PacketSocket,
 }
 
 /// A device and its network namespace.
 #[derive(Clone, Copy, Debug)]
 pub struct DeviceRef<'a> {
-    /// Its namespace.
+    /// The network namespace.
     pub netns: &'a Netns,
-    /// Its name there.
+    /// The device's name in that namespace.
     pub device: &'a str,
 }
 
 /// Why a device cannot be used.
 #[derive(Debug, Error)]
 pub enum DeviceError {
-    /// No packet memory.
+    /// Packet memory cannot be allocated.
     #[error(transparent)]
     Memory(#[from] ArenaError),
     /// A namespace can't be entered.
     #[error(transparent)]
     Netns(#[from] netns::Error),
-    /// The kernel says nothing of devices.
+    /// A netlink request failed.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
-    /// It can't send, or memory can't be registered.
+    /// An AF_XDP socket or its UMEM cannot be set up.
     #[error(transparent)]
     Socket(#[from] af_xdp::Error),
-    /// It has no packet sockets.
+    /// A packet socket cannot be opened.
     #[error(transparent)]
     PacketSocket(#[from] SocketError),
-    /// It can't be had.
+    /// The device cannot be claimed for AF_XDP.
     #[error(transparent)]
     Claim(#[from] ClaimError),
 }
@@ -69,45 +70,45 @@ pub struct OpenDevices {
     _umem: Umem,
 }
 
-/// Opens a device to send by, and one whose arrivals are all taken, if there is to be one; they may be
-/// the same. Answers what a tester needs.
-///
-/// # Errors
-///
-/// [`DeviceError`].
+/// Opens the sending device, and optionally a receiving device, all of whose traffic is redirected to the
+/// tester. They may be the same device.
 pub fn open(
     pins: &Pins,
-    (sender, by): (DeviceRef<'_>, SendBackend),
+    (sender, backend): (DeviceRef<'_>, SendBackend),
     receiver: Option<DeviceRef<'_>>,
 ) -> Result<(OpenDevices, TesterIo), DeviceError> {
     let pool = Arena::create(GEOMETRY)?.remove(0);
-    let ledger = Arc::new(Ledger::new(Arc::clone(pool.arena())));
-    let umem = sender.netns.run(|| Umem::register(ledger))??;
+    let frame_owners = Arc::new(Ledger::new(Arc::clone(pool.arena())));
+    let umem = sender.netns.run(|| Umem::register(frame_owners))??;
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     let mut claimed = None;
     if let Some(DeviceRef { netns, device }) = receiver {
-        let settings = (PortId(1), FRAMES);
+        let settings = (PortId(1), RX_BUFFERS);
         let (claim, queues) = netns.run(|| Claim::take(&umem, pins, device, settings))??;
         ports.extend(queues.into_iter().map(|port| Box::new(port) as Box<dyn Port>));
         claimed = Some((Netns::open(netns.path())?, claim));
     }
-    // One queue can't have two sockets, but the one that it has sends as well.
-    let is_both = |receiver: DeviceRef<'_>| {
+    // A queue can have only one AF_XDP socket, so the receiving socket also sends.
+    let is_also_sender = |receiver: DeviceRef<'_>| {
         let same = receiver.netns.identity()? == sender.netns.identity()?;
         Ok::<_, netns::Error>(same && receiver.device == sender.device)
     };
-    if !receiver.map(is_both).transpose()?.unwrap_or(false) {
-        let port = sender.netns.run(|| open_sender(&umem, sender.device, by))??;
+    if !receiver.map(is_also_sender).transpose()?.unwrap_or(false) {
+        let port = sender.netns.run(|| open_sender(&umem, sender.device, backend))??;
         ports.insert(0, port);
     }
     Ok((OpenDevices { receiver: claimed, _umem: umem }, TesterIo { pool, ports }))
 }
 
-/// Without a program nothing arrives here: what the device receives stays the kernel's.
-fn open_sender(umem: &Umem, name: &str, by: SendBackend) -> Result<Box<dyn Port>, DeviceError> {
+/// Attaches no XDP program, so the kernel still gets what the device receives.
+fn open_sender(
+    umem: &Umem,
+    name: &str,
+    backend: SendBackend,
+) -> Result<Box<dyn Port>, DeviceError> {
     let link = Netlink::open()?.link(name)?;
     let link = link.ok_or_else(|| ClaimError::NoDevice(name.to_owned()))?;
-    if by == SendBackend::PacketSocket {
+    if backend == SendBackend::PacketSocket {
         let socket = socket::open(link.index, &socket::Options::default())?.remove(0);
         return Ok(Box::new(af_packet::Queue::new(PortId(0), socket)));
     }
@@ -117,12 +118,13 @@ fn open_sender(umem: &Umem, name: &str, by: SendBackend) -> Result<Box<dyn Port>
 }
 
 impl OpenDevices {
-    /// Frames that arrived and that the tester was too late for: they are not the subject's loss.
+    /// Frames that arrived but were dropped because the tester fell behind. The system under test did not lose
+    /// them.
     pub fn missed(&self) -> u64 {
         self.receiver.as_ref().map_or(0, |(_, claim)| claim.lost())
     }
 
-    /// Gives the receiving device back, when the tester is closed.
+    /// Releases the receiving device. Close the tester first.
     ///
     /// # Errors
     ///

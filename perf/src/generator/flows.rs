@@ -11,23 +11,22 @@ pub use crate::released::generator::flows::*;
 /// Consecutive hosts: host `i` has the first host's MAC and IP address plus `i`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AddressRange {
-    /// The first one's station address.
+    /// The first host's MAC address.
     pub mac: MacAddr,
-    /// The first one's address.
+    /// The first host's IP address.
     pub address: IpAddr,
-    /// How many there are, at least one.
+    /// The number of hosts, at least one.
     pub count: u32,
-    /// Whether all of them are behind the first one's station address, as behind a router.
+    /// Whether all hosts share the first one's MAC address, as behind a router.
     pub routed: bool,
 }
 
 impl AddressRange {
-    /// A single one.
+    /// A range of one host.
     pub const fn one(mac: MacAddr, address: IpAddr) -> Self {
         Self { mac, address, count: 1, routed: false }
     }
 
-    /// The station address of one of them.
     #[inline(always)]
     pub(super) fn mac(&self, number: u32) -> MacAddr {
         if self.routed || number == 0 {
@@ -37,37 +36,37 @@ impl AddressRange {
     }
 }
 
-/// In which order flows send.
+/// The order in which flows send.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
 pub enum Order {
-    /// One after the other.
+    /// Each flow in turn.
     #[default]
     RoundRobin,
-    /// Each as likely as the others.
+    /// Uniformly at random.
     Uniform,
-    /// The k-th of them in proportion to k to the power of minus this: few send most.
+    /// A Zipf distribution with this exponent: flow k sends in proportion to k^-exponent.
     Zipf(f64),
 }
 
-/// Flows between two groups of stations.
+/// Flows between two ranges of hosts.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Flows {
-    /// Who sends.
+    /// The sending hosts.
     pub sources: AddressRange,
-    /// Who is sent to.
+    /// The receiving hosts.
     pub destinations: AddressRange,
-    /// The port that all of them are for.
+    /// The destination port of all flows.
     pub port: u16,
-    /// How many flows there are, at least one. They differ in stations and in source ports.
+    /// The number of flows, at least one. They differ in addresses and source ports.
     pub count: u32,
-    /// Who sends next.
+    /// The order in which flows send.
     pub order: Order,
-    /// Packets of a TCP connection, its SYN and FIN among them; then the flow goes on with a new one, from
-    /// another port. None: one that is established goes on for ever.
+    /// Packets per TCP connection, including SYN and FIN. The flow then opens a new connection from another
+    /// port. `None` for one endless established connection.
     pub connection: Option<u32>,
 }
 
-/// The lowest source port, and how many there are from there on.
+/// The lowest source port, and the number of source ports.
 const PORTS: (u16, u32) = (1024, 64_512);
 
 /// The addresses and source port of one packet.
@@ -75,20 +74,21 @@ const PORTS: (u16, u32) = (1024, 64_512);
 pub(super) struct FlowAddresses {
     /// Source and destination.
     pub(super) macs: [MacAddr; 2],
-    /// How far both addresses are behind the first ones.
+    /// The offsets of the source and destination from the first address of their ranges.
     pub(super) hosts: [u32; 2],
     pub(super) source_port: u16,
 }
 
 impl Flows {
-    /// The ends of a flow in its `connection`-th connection. Flows of one source have different ports, as
-    /// long as there are some.
+    /// The addresses of a flow in its `connection`-th connection. Flows of one source have distinct ports,
+    /// until the ports run out.
     #[inline(always)]
-    pub(super) fn ends(&self, flow: u32, connection: u32) -> FlowAddresses {
-        let (source, of_source) = (flow % self.sources.count, flow / self.sources.count);
-        let destination = flow.wrapping_add(of_source) % self.destinations.count;
-        let each = self.count.div_ceil(self.sources.count);
-        let port = of_source.wrapping_add(connection.wrapping_mul(each)) % PORTS.1;
+    pub(super) fn addresses_of(&self, flow: u32, connection: u32) -> FlowAddresses {
+        let (source, index_in_source) = (flow % self.sources.count, flow / self.sources.count);
+        let destination = flow.wrapping_add(index_in_source) % self.destinations.count;
+        let flows_per_source = self.count.div_ceil(self.sources.count);
+        let port =
+            index_in_source.wrapping_add(connection.wrapping_mul(flows_per_source)) % PORTS.1;
         #[expect(clippy::cast_possible_truncation, reason = "below 64,512")]
         let source_port = PORTS.0 + port as u16;
         let macs = [self.sources.mac(source), self.destinations.mac(destination)];
@@ -100,7 +100,7 @@ impl Flows {
 /// cost per packet.
 #[derive(Clone, Debug)]
 pub(super) struct Samples {
-    drawn: Vec<u32>,
+    values: Vec<u32>,
     next: usize,
 }
 
@@ -108,11 +108,11 @@ pub(super) struct Samples {
 const MIN_SAMPLES: usize = 1 << 16;
 
 impl Samples {
-    /// Of `count` flows. Each is drawn some eight times on average before the draws repeat, but for those
-    /// beyond two million.
+    /// Samples of `count` flows. Each flow occurs about eight times per cycle, or less often above two million
+    /// flows.
     pub(super) fn of_flows(count: u32, order: Order, random: &mut Random) -> Self {
         let length = (8 * count as usize).clamp(MIN_SAMPLES, 1 << 24);
-        let drawn = match order {
+        let values = match order {
             Order::RoundRobin => (0..count).collect(),
             Order::Uniform => (0..length).map(|_| random.below(count)).collect(),
             Order::Zipf(exponent) => {
@@ -120,31 +120,31 @@ impl Samples {
                 weighted(weights, length, random)
             }
         };
-        Self { drawn, next: 0 }
+        Self { values, next: 0 }
     }
 
-    /// Of things with such weights, which are not all zero.
+    /// Samples of indices with these weights, which must not all be zero.
     pub(super) fn weighted(weights: impl Iterator<Item = f64>, random: &mut Random) -> Self {
-        Self { drawn: weighted(weights, MIN_SAMPLES, random), next: 0 }
+        Self { values: weighted(weights, MIN_SAMPLES, random), next: 0 }
     }
 
     #[inline(always)]
     pub(super) fn next(&mut self) -> u32 {
-        let draw = self.drawn[self.next];
+        let draw = self.values[self.next];
         self.next += 1;
-        if self.next == self.drawn.len() {
+        if self.next == self.values.len() {
             self.next = 0;
         }
         draw
     }
 
-    /// All draws, each as often as it comes.
+    /// One whole cycle of samples.
     pub(super) fn all(&self) -> &[u32] {
-        &self.drawn
+        &self.values
     }
 }
 
-/// Finds each draw in the sums of the weights.
+/// Draws indices by binary search in the cumulative weights.
 fn weighted(weights: impl Iterator<Item = f64>, length: usize, random: &mut Random) -> Vec<u32> {
     let sums: Vec<f64> = weights
         .scan(0.0, |sum, weight| {
@@ -167,49 +167,53 @@ mod tests {
 
     use super::*;
 
-    fn stations(count: u32) -> AddressRange {
+    fn hosts(count: u32) -> AddressRange {
         let address = Ipv4Addr::new(10, 0, 0, 1).into();
         AddressRange { count, ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, 255]), address) }
     }
 
     fn flows(count: u32) -> Flows {
-        let (sources, destinations) = (stations(67), stations(10));
+        let (sources, destinations) = (hosts(67), hosts(10));
         let order = Order::RoundRobin;
         Flows { sources, destinations, port: 9, count, order, connection: None }
     }
 
     #[test]
-    fn flows_differ_and_reach_everybody() {
+    fn flows_are_distinct_and_cover_all_hosts() {
         let flows = flows(10_007);
-        let all: Vec<FlowAddresses> = (0..flows.count).map(|flow| flows.ends(flow, 0)).collect();
-        let distinct: HashSet<_> = all.iter().map(|ends| (ends.hosts, ends.source_port)).collect();
+        let all: Vec<FlowAddresses> =
+            (0..flows.count).map(|flow| flows.addresses_of(flow, 0)).collect();
+        let distinct: HashSet<_> =
+            all.iter().map(|addresses| (addresses.hosts, addresses.source_port)).collect();
         assert_eq!(distinct.len(), 10_007);
-        let reached: HashSet<_> = all.iter().map(|ends| ends.hosts[1]).collect();
+        let reached: HashSet<_> = all.iter().map(|addresses| addresses.hosts[1]).collect();
         assert_eq!(reached.len(), 10);
-        let macs: HashSet<_> = all.iter().map(|ends| ends.macs[0]).collect();
+        let macs: HashSet<_> = all.iter().map(|addresses| addresses.macs[0]).collect();
         assert_eq!(macs.len(), 67);
         assert!(macs.contains(&MacAddr([2, 0, 0, 0, 1, 0])), "carries go on to the next octet");
     }
 
     #[test]
-    fn a_new_connection_has_a_port_that_no_flow_of_the_source_has() {
+    fn new_connection_gets_an_unused_source_port() {
         let flows = flows(1009);
         let ports = |connection| {
             let of_one = (0..flows.count).step_by(67);
-            of_one.map(|flow| flows.ends(flow, connection).source_port).collect::<HashSet<_>>()
+            of_one
+                .map(|flow| flows.addresses_of(flow, connection).source_port)
+                .collect::<HashSet<_>>()
         };
         assert!(ports(0).is_disjoint(&ports(1)));
     }
 
     #[test]
-    fn few_flows_send_most_by_zipf_and_all_alike_by_chance() {
+    fn samples_follow_the_uniform_zipf_and_round_robin_orders() {
         let share_of_first_ten = |order| {
             let draws = Samples::of_flows(1009, order, &mut Random(67));
             let first = draws.all().iter().filter(|flow| **flow < 10).count();
             first as f64 / draws.all().len() as f64
         };
         assert!((0.005..0.015).contains(&share_of_first_ten(Order::Uniform)));
-        // The sum of 1/k up to 10 by that up to 1009: 2.93 / 7.49.
+        // The ratio of the harmonic numbers H(10) / H(1009) is 2.93 / 7.49.
         assert!((0.37..0.41).contains(&share_of_first_ten(Order::Zipf(1.0))));
         let mut draws = Samples::of_flows(3, Order::RoundRobin, &mut Random(67));
         assert_eq!([0; 7].map(|_| draws.next()), [0, 1, 2, 0, 1, 2, 0]);

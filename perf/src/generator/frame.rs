@@ -15,27 +15,27 @@ use super::stream::{StreamSpec, StreamSpecError};
 use crate::headers::{at, length, over_ethernet, over_ipv4, over_ipv6, over_udp};
 use crate::pipeline::traffic::Random;
 
-/// What is above IP.
+/// The transport protocol of generated frames.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Transport {
-    /// RFC 768.
+    /// UDP (RFC 768).
     #[default]
     Udp,
-    /// One side of RFC 9293: nobody has to answer.
+    /// One direction of TCP (RFC 9293). No reply is expected.
     Tcp,
     /// Echo requests of ICMP, or of ICMPv6.
     Echo,
 }
 
-/// Outer headers of VXLAN (RFC 7348), as a switch on another host writes them. The source port follows from the
-/// flow. There is a UDP checksum over IPv6 only.
+/// Outer VXLAN headers (RFC 7348), as a remote VTEP writes them. The source port is derived from the flow. The
+/// UDP checksum is set only over IPv6.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Tunnel {
-    /// The network.
+    /// The VXLAN network identifier.
     pub vni: Vni,
-    /// Station addresses of sender and receiver, or of the next router.
+    /// The outer source and destination MAC addresses.
     pub macs: [MacAddr; 2],
-    /// Addresses of both, of one family.
+    /// The outer source and destination IP addresses, of one family.
     pub addresses: [IpAddr; 2],
     /// The receiver's UDP port.
     pub port: u16,
@@ -43,7 +43,7 @@ pub struct Tunnel {
     pub tags: Vec<Tag>,
 }
 
-/// A frame that is right but for what differs from flow to flow and from packet to packet.
+/// A frame that is complete except for its per-flow and per-packet fields.
 #[derive(Clone, Debug)]
 pub(super) struct Template {
     pub(super) bytes: Vec<u8>,
@@ -52,15 +52,15 @@ pub(super) struct Template {
     pub(super) l3: usize,
     pub(super) l4: usize,
     pub(super) payload: usize,
-    /// Of the payload without its stamp.
+    /// The checksum sum of the payload without its stamp.
     pub(super) body: Sum,
-    /// Of the pseudo-header without its addresses: protocol and length.
+    /// The checksum sum of the pseudo-header's protocol and length.
     pub(super) pseudo: Sum,
 }
 
 impl Template {
-    pub(super) fn new(shape: &StreamSpec, size: u16) -> Result<Self, StreamSpecError> {
-        let StreamSpec { flows, transport, tags, tunnel, .. } = shape;
+    pub(super) fn new(spec: &StreamSpec, size: u16) -> Result<Self, StreamSpecError> {
+        let StreamSpec { flows, transport, tags, tunnel, .. } = spec;
         let v4 = flows.sources.address.is_ipv4();
         let l3 = ethernet::HEADER_LEN + tags.len() * ethernet::TAG_LEN;
         let l4 = l3 + if v4 { ipv4::HEADER_LEN } else { ipv6::HEADER_LEN };
@@ -71,7 +71,7 @@ impl Template {
         }
         let payload = pattern(usize::from(size) - headers);
         let body = Sum::of(&payload[..payload.len() - STAMP_LEN]);
-        let segment = transport.over(v4, flows.port, &payload);
+        let segment = transport.build_segment(v4, flows.port, &payload);
         let number = transport.protocol(v4);
         let (ethertype, packet) = match v4 {
             true => (ethernet::IPV4, over_ipv4(number, &segment)),
@@ -95,9 +95,9 @@ impl Template {
         })
     }
 
-    /// Makes the headers those of a super-packet that is cut into datagrams with so many bytes of payload.
+    /// Turns the headers into those of a UDP GSO packet with segments of `payload` bytes.
     #[inline(always)]
-    pub(super) fn lengthen(&self, frame: &mut [u8], payload: usize) -> Offload {
+    pub(super) fn make_gso(&self, frame: &mut [u8], payload: usize) -> Offload {
         let (packet, datagram) = (length(frame.len() - self.l3), length(frame.len() - self.l4));
         match self.l4 - self.l3 {
             ipv4::HEADER_LEN => at::<ipv4::Header>(frame, self.l3).total_length = packet,
@@ -113,9 +113,9 @@ impl Template {
         }
     }
 
-    /// Leaves the sum of the pseudo-header in a datagram, for whoever completes it.
+    /// Writes the source port and the pseudo-header sum, as a partial checksum for the kernel to complete.
     #[inline(always)]
-    pub(super) fn begin_checksum(&self, frame: &mut [u8], source_port: u16) {
+    pub(super) fn write_partial_checksum(&self, frame: &mut [u8], source_port: u16) {
         let sum =
             Sum::of(addresses(&frame[self.l3..self.l4])).combine(Sum::word(protocol::UDP.into()));
         let header: &mut udp::Header = at(frame, self.l4);
@@ -123,13 +123,13 @@ impl Template {
         header.checksum = sum.combine(Sum::word(header.length.get())).fold();
     }
 
-    /// Writes station and IP addresses, and the IPv4 header's checksum.
+    /// Writes the MAC and IP addresses, and the IPv4 header checksum.
     #[inline(always)]
-    pub(super) fn address(&self, frame: &mut [u8], flows: &Flows, ends: &FlowAddresses) {
+    pub(super) fn address(&self, frame: &mut [u8], flows: &Flows, flow: &FlowAddresses) {
         let l2: &mut ethernet::Header = at(frame, self.l2);
-        [l2.source, l2.destination] = ends.macs;
+        [l2.source, l2.destination] = flow.macs;
         let first = [flows.sources.address, flows.destinations.address];
-        let [source, destination] = ends.hosts;
+        let [source, destination] = flow.hosts;
         match first {
             [IpAddr::V4(from), IpAddr::V4(to)] => {
                 let l3: &mut ipv4::Header = at(frame, self.l3);
@@ -143,7 +143,7 @@ impl Template {
                 let to = to.to_bits().wrapping_add(destination.into());
                 l3.destination_address = to.to_be_bytes();
             }
-            _ => unreachable!("families were compared"),
+            _ => unreachable!("Stream::new checked the address families"),
         }
     }
 }
@@ -166,8 +166,8 @@ impl Transport {
         }
     }
 
-    /// What is above IP, but for what differs from packet to packet.
-    fn over(self, v4: bool, port: u16, payload: &[u8]) -> Vec<u8> {
+    /// Builds the transport header and payload, without the per-packet fields.
+    fn build_segment(self, v4: bool, port: u16, payload: &[u8]) -> Vec<u8> {
         match self {
             Self::Udp => over_udp(0, port, payload),
             Self::Tcp => {
@@ -194,10 +194,10 @@ impl Transport {
 }
 
 impl Tunnel {
-    /// Everything in front of an inner frame, but for what differs from packet to packet.
+    /// Builds the outer headers for an inner frame, without the per-packet fields.
     fn headers(&self, frame: &[u8]) -> Vec<u8> {
-        let carried = [vxlan::Header::new(self.vni).as_bytes(), frame].concat();
-        let datagram = over_udp(0, self.port, &carried);
+        let udp_payload = [vxlan::Header::new(self.vni).as_bytes(), frame].concat();
+        let datagram = over_udp(0, self.port, &udp_payload);
         let (ethertype, packet) = match self.addresses {
             [IpAddr::V4(from), IpAddr::V4(to)] => {
                 let mut packet = over_ipv4(protocol::UDP, &datagram);
@@ -212,15 +212,15 @@ impl Tunnel {
                 (header.source_address, header.destination_address) = (from.octets(), to.octets());
                 (ethernet::IPV6, packet)
             }
-            _ => unreachable!("families were compared"),
+            _ => unreachable!("Stream::new checked the address families"),
         };
-        let mut whole = over_ethernet(self.macs, &self.tags, ethertype, &packet);
-        whole.truncate(whole.len() - frame.len());
-        whole
+        let mut headers = over_ethernet(self.macs, &self.tags, ethertype, &packet);
+        headers.truncate(headers.len() - frame.len());
+        headers
     }
 }
 
-/// Writes the outer source port, which follows from the flow, and the checksum that IPv6 wants.
+/// Writes the flow's outer source port, and the UDP checksum that IPv6 requires.
 #[inline(always)]
 pub(super) fn finish_outer(tunnel: &Tunnel, frame: &mut [u8], l2: usize, flow: u32) {
     let l4 = l2 - vxlan::HEADER_LEN - udp::HEADER_LEN;
@@ -245,7 +245,7 @@ pub(super) fn low_half(word: u32) -> u16 {
     word as u16
 }
 
-/// Bytes that no shift leaves as they are.
+/// A pseudo-random payload, so that a shift of its bytes is detected.
 fn pattern(length: usize) -> Vec<u8> {
     let mut random = Random(0x9e37_79b9_7f4a_7c15);
     (0..length).map(|_| random.below(256).to_le_bytes()[0]).collect()

@@ -28,31 +28,31 @@ use crate::pipeline::workload::{Network, SEGMENT, empty_fdb};
 pub use crate::released::generator::memory::*;
 
 /// Frames that each port holds in each direction: as many as the queue of an AF_XDP port.
-const DEPTH: usize = 1024;
+const QUEUE_DEPTH: usize = 1024;
 
-/// The rings of both ports, and as much again for who works on frames.
-const GEOMETRY: Geometry = Geometry { owners: 2, small: 8 * DEPTH, runs: 64 };
+/// Enough for the rings of both ports, and as much again for frames in processing.
+const GEOMETRY: Geometry = Geometry { owners: 2, small: 8 * QUEUE_DEPTH, runs: 64 };
 
-/// Lines of the learned FDB.
+/// The size of the learned FDB, in cache lines.
 const FDB_LINES: usize = 1 << 16;
 
 /// A worker that bridges two in-memory ports with the production pipeline. It stops on drop.
 pub struct MemoryWorker {
     _handle: Handle<Switch>,
     _publication: Arc<Publication<Tables>>,
-    /// Of both ports.
+    /// The counters of both ports.
     pub counters: [Arc<PortCounters>; 2],
 }
 
 /// The name of the worker's thread.
 pub const THREAD: &str = "worker-0";
 
-/// Starts the worker on `core`. The stations of `destinations` are behind the second port, and anybody may
-/// send by the first. Answers what a [`Tester`](super::tester::Tester) needs.
+/// Starts the worker on `core`, and returns the I/O for a [`Tester`](super::tester::Tester). The MAC addresses
+/// in `destinations` are behind the second port. The first port accepts any source.
 ///
 /// # Errors
 ///
-/// [`Error`](enum@Error) when memory or a thread can't be had.
+/// [`Error`](enum@Error) if memory or a thread cannot be allocated.
 pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, TesterIo), Error> {
     let publication = Arc::new(Publication::new(Arc::new(tables(destinations)), 1));
     let mut pools = Arena::create(GEOMETRY)?;
@@ -60,17 +60,17 @@ pub fn open(core: usize, destinations: Vec<MacAddr>) -> Result<(MemoryWorker, Te
     let fdb = Arc::new(empty_fdb(FDB_LINES)?);
     let switch = Switch::new(WorkerState::new(fdb), publication.subscribe(WorkerId(0))?);
     let policy = Policy { core: Some(core), ..Policy::default() };
-    let (seat, origin) = (WorkerSlot::new(WorkerId(0))?, time::Instant::now());
-    let handle = pipelines::worker::start(seat, switch, worker, Rings::default(), policy, origin)?;
+    let (slot, origin) = (WorkerSlot::new(WorkerId(0))?, time::Instant::now());
+    let handle = pipelines::worker::start(slot, switch, worker, Rings::default(), policy, origin)?;
     let counters = <[Arc<PortCounters>; 2]>::default();
     let mut ports: Vec<Box<dyn Port>> = Vec::new();
     for (number, counters) in [PortId(0), PortId(1)].into_iter().zip(&counters) {
-        let (near, far) = Memory::pair(number, DEPTH, Capabilities::default());
+        let (near, far) = Memory::pair(number, QUEUE_DEPTH, Capabilities::default());
         handle.attach(number, Placement::Here(Box::new(near)), Arc::clone(counters))?;
-        ports.push(Box::new(TesterPort { far, bell: Arc::clone(handle.bell()) }));
+        ports.push(Box::new(TesterPort { far, waker: Arc::clone(handle.bell()) }));
     }
-    let inside = MemoryWorker { _handle: handle, _publication: publication, counters };
-    Ok((inside, TesterIo { pool: tester, ports }))
+    let worker = MemoryWorker { _handle: handle, _publication: publication, counters };
+    Ok((worker, TesterIo { pool: tester, ports }))
 }
 
 fn tables(destinations: Vec<MacAddr>) -> Tables {
@@ -84,7 +84,7 @@ fn tables(destinations: Vec<MacAddr>) -> Tables {
 /// The tester's end of an in-memory port.
 struct TesterPort {
     far: FarEnd,
-    bell: Arc<Bell>,
+    waker: Arc<Bell>,
 }
 
 impl Port for TesterPort {
@@ -96,11 +96,11 @@ impl Port for TesterPort {
         _now: Nanos,
         _counters: &PortCounters,
     ) -> ReceiveStatus {
-        let taken = self.far.rx.slots().min(budget);
-        if let Ok(chunk) = self.far.rx.read_chunk(taken) {
+        let count = self.far.rx.slots().min(budget);
+        if let Ok(chunk) = self.far.rx.read_chunk(count) {
             batch.extend(chunk);
         }
-        if taken > 0 { ReceiveStatus::More } else { ReceiveStatus::Empty }
+        if count > 0 { ReceiveStatus::More } else { ReceiveStatus::Empty }
     }
 
     fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
@@ -111,8 +111,8 @@ impl Port for TesterPort {
                 pool.give(packet.into_frame());
             }
         }
-        // A worker that can't be woken wakes by itself, later.
-        let _ = self.bell.ring();
+        // If the wake-up fails, the worker wakes at its next timeout.
+        let _ = self.waker.ring();
         refused
     }
 

@@ -15,56 +15,52 @@ use super::frame::Transport;
 use super::stream::StreamSpec;
 use super::tester::Amount;
 
-/// Where the kernel has it, for the namespace of the calling thread.
+/// pktgen's directory for the calling thread's network namespace.
 pub const ROOT: &str = "/proc/thread-self/net/pktgen";
 
-/// Why the kernel does not generate.
+/// An error of the kernel's pktgen.
 #[derive(Debug, Error)]
 pub enum KernelError {
-    /// There is no such generator.
+    /// The kernel has no pktgen.
     #[error("this kernel has no /proc/net/pktgen: load the module `pktgen`")]
     NotThere,
-    /// The generator is not made for this.
+    /// pktgen does not support this kind of stream.
     #[error("the kernel's pktgen does not support {0}: omit `--engine kernel`")]
     Unable(&'static str),
-    /// It refuses a command.
+    /// pktgen rejected a command.
     #[error("{}: `{command}`: {source}", path.display())]
     Refused {
         /// The file.
         path: PathBuf,
-        /// The line.
+        /// The command.
         command: String,
-        /// What the kernel said.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// What the kernel's generator did.
+/// The counters of a pktgen run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Sent {
-    /// Frames that the device took.
+    /// Frames that the device accepted.
     pub frames: u64,
-    /// Frames that it refused.
+    /// Frames that the device rejected.
     pub errors: u64,
 }
 
-/// Sends frames of a shape by a device of the calling thread's namespace, by the kernel thread of core `core`.
-/// Its frames have a header of their own, so a sink can only count them.
-///
-/// # Errors
-///
-/// [`KernelError`].
+/// Sends a stream on a device of the calling thread's namespace, from the kernel thread of `core`. pktgen's
+/// frames have no stamp, so a sink can only count them.
 pub fn run(
     root: &Path,
     (device, core): (&str, usize),
-    shape: &StreamSpec,
+    spec: &StreamSpec,
     rate: Option<f64>,
     amount: Amount,
 ) -> Result<Sent, KernelError> {
     if !root.join("pgctrl").exists() {
         return Err(KernelError::NotThere);
     }
-    let commands = commands(shape, rate, amount)?;
+    let commands = commands(spec, rate, amount)?;
     let kthread = root.join(format!("kpktgend_{core}"));
     command(&kthread, "rem_device_all")?;
     command(&kthread, &format!("add_device {device}"))?;
@@ -75,17 +71,17 @@ pub fn run(
         if let Amount::Time(time) = amount {
             scope.spawn(move || stop_after(control, time));
         }
-        // This comes back when everything was sent, or it was stopped.
+        // The write blocks until all frames are sent or pktgen is stopped.
         command(control, "start")
     })?;
-    let said = fs::read_to_string(&path).unwrap_or_default();
+    let status = fs::read_to_string(&path).unwrap_or_default();
     command(&kthread, "rem_device_all")?;
-    Ok(Sent { frames: field(&said, "pkts-sofar:"), errors: field(&said, "errors:") })
+    Ok(Sent { frames: field(&status, "pkts-sofar:"), errors: field(&status, "errors:") })
 }
 
 fn stop_after(control: &Path, time: Duration) {
     thread::sleep(time);
-    // Refused only if it has ended by itself.
+    // This fails only if pktgen has already finished.
     let _ = command(control, "stop");
 }
 
@@ -99,25 +95,25 @@ fn command(path: &Path, line: &str) -> Result<(), KernelError> {
     })
 }
 
-/// What the device's file is to be told.
+/// The commands for the device's file.
 fn commands(
-    shape: &StreamSpec,
+    spec: &StreamSpec,
     rate: Option<f64>,
     amount: Amount,
 ) -> Result<Vec<String>, KernelError> {
-    let StreamSpec { flows, transport, sizes, tags, tunnel, .. } = shape;
-    let unable = |is: bool, what| if is { Err(KernelError::Unable(what)) } else { Ok(()) };
-    unable(*transport != Transport::Udp, "protocols other than UDP")?;
-    unable(sizes.len() != 1, "multiple frame sizes")?;
-    unable(tunnel.is_some(), "tunnels")?;
-    unable(tags.len() > 1, "multiple VLAN tags")?;
-    unable(matches!(flows.order, Order::Zipf(_)), "Zipf-distributed flows")?;
-    unable(flows.sources.address.is_ipv6() && flows.count > 1, "multiple IPv6 flows")?;
+    let StreamSpec { flows, transport, sizes, tags, tunnel, .. } = spec;
+    let reject_if = |is: bool, what| if is { Err(KernelError::Unable(what)) } else { Ok(()) };
+    reject_if(*transport != Transport::Udp, "protocols other than UDP")?;
+    reject_if(sizes.len() != 1, "multiple frame sizes")?;
+    reject_if(tunnel.is_some(), "tunnels")?;
+    reject_if(tags.len() > 1, "multiple VLAN tags")?;
+    reject_if(matches!(flows.order, Order::Zipf(_)), "Zipf-distributed flows")?;
+    reject_if(flows.sources.address.is_ipv6() && flows.count > 1, "multiple IPv6 flows")?;
     let count = if let Amount::Frames(count) = amount { count } else { 0 };
     let mut commands = vec![
         format!("count {count}"),
         "clone_skb 0".to_owned(),
-        // It counts the FCS.
+        // pktgen's size includes the FCS.
         format!("pkt_size {}", u32::from(sizes[0].0) + 4),
         format!("src_mac {}", flows.sources.mac),
         format!("dst_mac {}", flows.destinations.mac),
@@ -136,20 +132,20 @@ fn commands(
     Ok(commands.iter().flat_map(|lines| lines.lines()).map(str::to_owned).collect())
 }
 
-/// The addresses of stations, which are `src` or `dst`.
-fn range(which: &str, stations: &AddressRange) -> Vec<String> {
-    match stations.address {
+/// The commands for an address range. `which` is `src` or `dst`.
+fn range(which: &str, hosts: &AddressRange) -> Vec<String> {
+    match hosts.address {
         IpAddr::V4(first) => {
-            let last = std::net::Ipv4Addr::from(first.to_bits().wrapping_add(stations.count - 1));
+            let last = std::net::Ipv4Addr::from(first.to_bits().wrapping_add(hosts.count - 1));
             vec![format!("{which}_min {first}"), format!("{which}_max {last}")]
         }
         IpAddr::V6(address) => vec![format!("{which}6 {address}")],
     }
 }
 
-/// The number behind a word of the device's file.
-fn field(said: &str, name: &str) -> u64 {
-    let after = said.split_once(name).map_or("", |(_, rest)| rest);
+/// The number after `name` in the device's status text.
+fn field(status: &str, name: &str) -> u64 {
+    let after = status.split_once(name).map_or("", |(_, rest)| rest);
     after.split_whitespace().next().and_then(|word| word.parse().ok()).unwrap_or(0)
 }
 
@@ -158,53 +154,44 @@ mod tests {
     use dataplane::ids::MacAddr;
 
     use super::*;
-    use crate::generator::flows::Flows;
 
-    fn shape() -> StreamSpec {
-        let stations = |host| AddressRange {
+    fn spec() -> StreamSpec {
+        let hosts = |host| AddressRange {
             count: 3,
             ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), [10, 0, 9, host].into())
         };
-        let flows = Flows {
-            sources: stations(1),
-            destinations: stations(101),
-            port: 53,
-            count: 67,
-            order: Order::Uniform,
-            connection: None,
-        };
-        let (sizes, tags) = (vec![(60, 1.0)], Vec::new());
-        StreamSpec { flows, transport: Transport::Udp, sizes, tags, tunnel: None, seed: 0 }
+        let mut spec = StreamSpec::udp(hosts(1), hosts(101), 67, 60);
+        spec.flows.order = Order::Uniform;
+        spec
     }
 
-    /// Files as the kernel has them: what is written to a device's is not what it says, so they only tell which
-    /// commands came, and in which order.
+    /// The fake files only record the commands and their order.
     #[test]
-    fn the_kernel_is_told_what_to_send() {
+    fn stream_is_translated_to_pktgen_commands() {
         let root = tempfile::tempdir().unwrap();
         for name in ["pgctrl", "kpktgend_1", "eth0"] {
             File::create(root.path().join(name)).unwrap();
         }
         fs::write(root.path().join("eth0"), "pkts-sofar: 257  errors: 3\n").unwrap();
-        let sent = run(root.path(), ("eth0", 1), &shape(), Some(1e5), Amount::Frames(257)).unwrap();
+        let sent = run(root.path(), ("eth0", 1), &spec(), Some(1e5), Amount::Frames(257)).unwrap();
         assert_eq!(sent, Sent { frames: 257, errors: 3 });
-        let said = |name| fs::read_to_string(root.path().join(name)).unwrap();
-        assert_eq!(said("kpktgend_1"), "rem_device_all\nadd_device eth0\nrem_device_all\n");
-        assert_eq!(said("pgctrl"), "start\n");
-        let device = said("eth0");
+        let status = |name| fs::read_to_string(root.path().join(name)).unwrap();
+        assert_eq!(status("kpktgend_1"), "rem_device_all\nadd_device eth0\nrem_device_all\n");
+        assert_eq!(status("pgctrl"), "start\n");
+        let device = status("eth0");
         let lines =
             ["count 257", "pkt_size 64", "src_max 10.0.9.3", "dst_min 10.0.9.101", "ratep 100000"];
-        assert!(lines.iter().all(|line| device.lines().any(|said| said == *line)), "{device}");
+        assert!(lines.iter().all(|line| device.lines().any(|status| status == *line)), "{device}");
     }
 
     #[test]
-    fn what_the_kernel_lacks_is_named() {
+    fn missing_pktgen_and_unsupported_streams_are_errors() {
         let run =
-            |root: &Path, shape: &StreamSpec| run(root, ("lo", 0), shape, None, Amount::Frames(1));
+            |root: &Path, spec: &StreamSpec| run(root, ("lo", 0), spec, None, Amount::Frames(1));
         let root = tempfile::tempdir().unwrap();
-        assert!(matches!(run(root.path(), &shape()), Err(KernelError::NotThere)));
+        assert!(matches!(run(root.path(), &spec()), Err(KernelError::NotThere)));
         File::create(root.path().join("pgctrl")).unwrap();
-        let tcp = StreamSpec { transport: Transport::Tcp, ..shape() };
+        let tcp = StreamSpec { transport: Transport::Tcp, ..spec() };
         assert!(
             run(root.path(), &tcp).unwrap_err().to_string().contains("protocols other than UDP")
         );

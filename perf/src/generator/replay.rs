@@ -17,18 +17,18 @@ pub const MAX_CAPTURE_BYTES: usize = 1 << 30;
 /// Why a capture can't be replayed.
 #[derive(Debug, Error)]
 pub enum BadCapture {
-    /// It can't be read.
+    /// The capture cannot be read.
     #[error(transparent)]
     Capture(#[from] CaptureError),
-    /// It is too long.
+    /// The capture exceeds [`MAX_CAPTURE_BYTES`].
     #[error("the capture exceeds {} MiB: split it (`editcap -c`)", MAX_CAPTURE_BYTES >> 20)]
     TooLarge,
-    /// No device takes it.
+    /// A frame is too long for any device.
     #[error("frame {number} has {length} bytes: the maximum is 65,535")]
     Frame {
-        /// Its number, counted from one.
+        /// The frame's number, from one.
         number: usize,
-        /// Its bytes.
+        /// The frame's length in bytes.
         length: usize,
     },
     /// There is nothing to send.
@@ -40,21 +40,17 @@ pub enum BadCapture {
 #[derive(Debug)]
 pub struct Replay {
     bytes: Vec<u8>,
-    /// When each frame is due, in clocks after the first one, and where its bytes are.
+    /// Each frame's send time, in cycles after the first frame, and its range in `bytes`.
     frames: Vec<(u64, Range<usize>)>,
     next: usize,
     start: Option<Instant>,
 }
 
 impl Replay {
-    /// Reads a capture whole. With a `speed` of 2 its frames follow each other in half the time.
-    ///
-    /// # Errors
-    ///
-    /// [`BadCapture`].
+    /// Loads a whole capture. A `speed` of 2 halves the time between frames.
     pub fn read(source: impl Read, speed: f64) -> Result<Self, BadCapture> {
         let mut reader = Reader::new(source)?;
-        let clocks_per_ns = cpu::tsc_frequency() as f64 / 1e9 / speed;
+        let cycles_per_ns = cpu::tsc_frequency() as f64 / 1e9 / speed;
         let (mut bytes, mut frames, mut first) = (Vec::new(), Vec::new(), None);
         while let Some(record) = reader.record()? {
             let length = record.bytes.len();
@@ -64,14 +60,9 @@ impl Replay {
             if bytes.len() + length > MAX_CAPTURE_BYTES {
                 return Err(BadCapture::TooLarge);
             }
-            // One that is out of order is due at once.
+            // A frame with an earlier timestamp than its predecessor is due at once.
             let after = record.time.0.saturating_sub(*first.get_or_insert(record.time.0));
-            #[expect(
-                clippy::cast_possible_truncation,
-                clippy::cast_sign_loss,
-                reason = "it saturates"
-            )]
-            let due = (after as f64 * clocks_per_ns) as u64;
+            let due = super::pace::truncate(after as f64 * cycles_per_ns);
             let start = bytes.len();
             bytes.extend_from_slice(&record.bytes);
             frames.push((due, start..bytes.len()));
@@ -82,26 +73,24 @@ impl Replay {
         Ok(Self { bytes, frames, next: 0, start: None })
     }
 
-    /// Bytes of a frame, on average.
+    /// The mean frame length in bytes.
     pub fn mean_len(&self) -> f64 {
         self.bytes.len() as f64 / self.frames.len() as f64
     }
 
-    /// The next frame, if its time has come. The first one's comes with the first question.
+    /// The next frame, if it is due. The first call starts the replay's clock.
     #[inline(always)]
     pub(super) fn due(&mut self, now: Instant) -> Option<&[u8]> {
         let start = *self.start.get_or_insert(now);
-        let (due, place) = self.frames.get(self.next)?;
-        if now.0 - start.0 < *due { None } else { self.bytes.get(place.clone()) }
+        let (due, range) = self.frames.get(self.next)?;
+        if now.0 - start.0 < *due { None } else { self.bytes.get(range.clone()) }
     }
 
-    /// Goes on to the frame behind that one.
     #[inline(always)]
     pub(super) fn advance(&mut self) {
         self.next += 1;
     }
 
-    /// Begins anew.
     pub(super) fn rewind(&mut self) {
         (self.next, self.start) = (0, None);
     }
@@ -124,15 +113,15 @@ mod tests {
 
     use super::*;
 
-    /// A capture of frames of 67 bytes at these microseconds.
+    /// A capture of 67-byte frames with these timestamps, in microseconds.
     fn capture(times: &[u64]) -> Vec<u8> {
         let path = tempfile::NamedTempFile::new().unwrap();
-        let tape = Arc::new(ReplayClock::default());
+        let clock = Arc::new(ReplayClock::default());
         let file = path.reopen().unwrap();
-        let mut port = Box::new(Capture::new(PortId(0), file, Arc::clone(&tape)).unwrap());
+        let mut port = Box::new(Capture::new(PortId(0), file, Arc::clone(&clock)).unwrap());
         let mut pool = Arena::create(Geometry { owners: 1, small: 4, runs: 1 }).unwrap().remove(0);
         for (time, mark) in times.iter().zip(0u8..) {
-            tape.set(Nanos(time * 1000));
+            clock.set(Nanos(time * 1000));
             let frame = Packet::holding(&mut pool, PortId(0), &[mark; 67]).unwrap();
             port.transmit(&mut pool, &mut vec![frame]);
         }
@@ -141,13 +130,13 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_at_their_times_by_the_speed() {
-        let clocks = |us: u64| us * cpu::tsc_frequency() / 1_000_000;
+    fn frames_are_replayed_at_their_timestamps_scaled_by_speed() {
+        let cycles = |us: u64| us * cpu::tsc_frequency() / 1_000_000;
         for (speed, at) in [(1.0, 40), (4.0, 10)] {
             let mut replay = Replay::read(&*capture(&[7, 7, 47]), speed).unwrap();
             let start = Instant(1 << 40);
             let mut due = |us| {
-                let now = Instant(start.0 + clocks(us));
+                let now = Instant(start.0 + cycles(us));
                 let next = || {
                     let mark = replay.due(now)?[0];
                     replay.advance();
@@ -163,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_frames_is_refused() {
+    fn empty_and_malformed_captures_are_rejected() {
         assert!(matches!(Replay::read(&*capture(&[]), 1.0), Err(BadCapture::Empty)));
         assert!(matches!(Replay::read(&[1, 2, 3][..], 1.0), Err(BadCapture::Capture(_))));
     }

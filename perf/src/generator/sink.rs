@@ -13,43 +13,43 @@ use super::stamp::{Instant, Stamp};
 /// Upper bound of the latency histogram, in cycles: about 15 seconds.
 const MAX_LATENCY_CYCLES: u64 = 1 << 35;
 
-/// What arrived.
+/// The counters of received frames.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Arrivals {
     /// Frames of the stream, each counted once.
     pub received: u64,
-    /// Their bytes.
+    /// The bytes of those frames.
     pub bytes: u64,
-    /// Those that a later one of their flow had overtaken (RFC 4737, 3.3).
+    /// Frames that a later frame of their flow had overtaken (RFC 4737, 3.3).
     pub reordered: u64,
-    /// Frames that had come before, or came so late that it can't be told.
+    /// Frames that were received before, or are too old for the duplicate window.
     pub duplicates: u64,
     /// Frames with a wrong checksum; they count as not received.
     pub corrupt: u64,
-    /// Frames of others.
+    /// Frames that do not belong to the stream.
     pub foreign: u64,
 }
 
-/// Judges frames one after the other. Its memory does not grow with them.
+/// Verifies received frames, in constant memory.
 #[derive(Debug)]
 pub struct Sink {
-    /// None if all frames are strangers', and only counted.
+    /// The run whose stamps are expected. `None` if frames have no stamp and are only counted.
     run: Option<u16>,
     flows: Vec<Flow>,
     arrivals: Arrivals,
     latencies: Histogram<u64>,
 }
 
-/// What has come of one flow: a sliding window as that of RFC 4303, 3.4.3.
+/// The sequence numbers received on one flow: a sliding window as in RFC 4303, 3.4.3.
 #[derive(Clone, Copy, Default, Debug)]
 struct Flow {
-    /// The place behind the furthest one that has come.
+    /// One more than the highest sequence number received.
     next: u32,
-    /// Which of the 64 places before that have come; the lowest bit is the furthest.
+    /// A bitmap of the 64 sequence numbers below `next`. The lowest bit is the highest number.
     seen: u64,
 }
 
-/// How a frame stands to those that came before.
+/// A frame's order relative to the earlier frames of its flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Arrival {
     InOrder,
@@ -58,18 +58,18 @@ enum Arrival {
 }
 
 impl Sink {
-    /// For the frames of a run with so many flows.
+    /// Creates a sink for the stamped frames of a run with `flows` flows.
     pub fn new(run: u16, flows: u32) -> Self {
         Self::of(Some(run), flows)
     }
 
-    /// For frames that have no stamp: they are counted.
+    /// Creates a sink that only counts frames, for traffic without stamps.
     pub fn of_strangers() -> Self {
         Self::of(None, 0)
     }
 
     fn of(run: Option<u16>, flows: u32) -> Self {
-        // Three digits: to within 0.1 %.
+        // Three significant digits give a precision of 0.1 %.
         let latencies = Histogram::new_with_max(MAX_LATENCY_CYCLES, 3);
         Self {
             run,
@@ -79,7 +79,7 @@ impl Sink {
         }
     }
 
-    /// Takes a frame that arrived `now`.
+    /// Verifies and counts a frame that arrived at `now`.
     #[inline]
     pub fn take(&mut self, packet: &Packet, now: Instant) {
         let frame = packet.data();
@@ -90,11 +90,11 @@ impl Sink {
             self.arrivals.foreign += 1;
             return;
         };
-        if !(stamp.is_intact(frame) && has_right_checksum(packet)) {
+        if !(stamp.is_intact(frame) && has_valid_checksum(packet)) {
             self.arrivals.corrupt += 1;
             return;
         }
-        match flow.note(stamp.sequence.get()) {
+        match flow.record(stamp.sequence.get()) {
             Arrival::Duplicate => return self.arrivals.duplicates += 1,
             Arrival::Late => self.arrivals.reordered += 1,
             Arrival::InOrder => {}
@@ -103,18 +103,18 @@ impl Sink {
         self.latencies.saturating_record(now.since(stamp.time));
     }
 
-    /// What has arrived so far.
+    /// The counters so far.
     pub fn arrivals(&self) -> Arrivals {
         self.arrivals
     }
 
-    /// From the moment at which each frame was to be sent until it was taken, in clocks. So a generator that was late
-    /// makes no latency look better than it was: coordinated omission is corrected at its root.
+    /// Latency in cycles, from each frame's scheduled send time to its reception. Using the scheduled time
+    /// avoids coordinated omission when the generator falls behind.
     pub fn latencies(&self) -> &Histogram<u64> {
         &self.latencies
     }
 
-    /// Begins anew with the counts; flows go on.
+    /// Clears the counters and latencies, and keeps the flows' windows.
     pub fn reset(&mut self) {
         self.arrivals = Arrivals::default();
         self.latencies.reset();
@@ -129,10 +129,10 @@ impl Arrivals {
     }
 }
 
-/// Whether the outermost transport checksum is right. What is not IP, or a fragment, has none; one that is left open on
-/// a machine's inside is not wrong.
+/// Whether the outermost transport checksum is valid. Non-IP frames, fragments and partial checksums count as
+/// valid.
 #[inline(always)]
-fn has_right_checksum(packet: &Packet) -> bool {
+fn has_valid_checksum(packet: &Packet) -> bool {
     let frame = packet.data();
     packet.offload.checksum != Checksum::Unverified
         || Layers::of(frame)
@@ -141,16 +141,16 @@ fn has_right_checksum(packet: &Packet) -> bool {
 
 impl Flow {
     #[inline(always)]
-    fn note(&mut self, place: u32) -> Arrival {
-        let ahead = place.wrapping_sub(self.next);
+    fn record(&mut self, sequence: u32) -> Arrival {
+        let ahead = sequence.wrapping_sub(self.next);
         if ahead < 1 << 31 {
             self.seen = self.seen.checked_shl(ahead.saturating_add(1)).unwrap_or(0) | 1;
-            self.next = place.wrapping_add(1);
+            self.next = sequence.wrapping_add(1);
             return Arrival::InOrder;
         }
-        let back = self.next.wrapping_sub(place).wrapping_sub(1);
-        let bit = 1_u64.checked_shl(back).unwrap_or(0);
-        // What is behind the window can't be told from a duplicate.
+        let age = self.next.wrapping_sub(sequence).wrapping_sub(1);
+        let bit = 1_u64.checked_shl(age).unwrap_or(0);
+        // A frame older than the window cannot be distinguished from a duplicate.
         if bit == 0 || self.seen & bit != 0 {
             return Arrival::Duplicate;
         }
@@ -166,10 +166,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_are_in_order_late_or_there_already() {
+    fn sequence_numbers_are_classified_as_in_order_late_or_duplicate() {
         use Arrival::{Duplicate, InOrder, Late};
         let mut flow = Flow::default();
-        let found = [0, 1, 4, 3, 3, 4, 2, 70, 6, 7, 7, 1].map(|place| flow.note(place));
+        let found = [0, 1, 4, 3, 3, 4, 2, 70, 6, 7, 7, 1].map(|sequence| flow.record(sequence));
         let expected = [
             InOrder, InOrder, InOrder, Late, Duplicate, Duplicate, Late, InOrder, Duplicate, Late,
             Duplicate, Duplicate,
@@ -177,18 +177,18 @@ mod tests {
         assert_eq!(found, expected);
         let mut wrapping = Flow { next: u32::MAX, seen: 0 };
         assert_eq!(
-            [u32::MAX, 0, u32::MAX].map(|place| wrapping.note(place)),
+            [u32::MAX, 0, u32::MAX].map(|sequence| wrapping.record(sequence)),
             [InOrder, InOrder, Duplicate]
         );
     }
 
     proptest! {
-        /// Whatever comes, in a window: what is received is what was sent but for losses.
+        /// Within the window, each distinct sequence number is accepted exactly once.
         #[test]
-        fn each_place_counts_once(places in proptest::collection::vec(0u32..60, 0..257)) {
+        fn each_sequence_number_is_counted_once(sequences in proptest::collection::vec(0u32..60, 0..257)) {
             let mut flow = Flow::default();
-            let new = places.iter().filter(|place| flow.note(**place) != Arrival::Duplicate).count();
-            let distinct: std::collections::HashSet<_> = places.iter().collect();
+            let new = sequences.iter().filter(|sequence| flow.record(**sequence) != Arrival::Duplicate).count();
+            let distinct: std::collections::HashSet<_> = sequences.iter().collect();
             prop_assert_eq!(new, distinct.len());
         }
     }

@@ -17,43 +17,44 @@ pub const STAMP_LEN: usize = size_of::<Stamp>();
 )]
 #[repr(C)]
 pub struct Stamp {
-    /// The run that the frame belongs to: others on the same wire are not ours.
+    /// The run that the frame belongs to. It separates the stream from other traffic on the link.
     pub run: U16,
-    /// Makes the one's-complement sum of the payload right (RFC 1071), stamp included. So the checksum
-    /// of a UDP datagram depends on its headers only.
+    /// Makes the one's-complement sum of the payload, including the stamp, verify (RFC 1071). A datagram's
+    /// checksum then depends only on its headers.
     pub check: U16,
     /// Bytes of the payload, this stamp included.
     pub payload: U16,
     /// The flow, counted from zero.
     pub flow: U32,
-    /// Its place in its flow, counted from zero.
+    /// The sequence number within the flow, from zero.
     pub sequence: U32,
-    /// When it was to be sent, as [`Instant::to_stamp`] says it.
+    /// The scheduled send time, as encoded by [`Instant::to_stamp`].
     pub time: U32,
 }
 
-/// A moment of the time-stamp counter, which all cores share.
+/// A reading of the time-stamp counter, which all cores share.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Instant(pub u64);
 
-/// Clocks of a unit of [`Stamp::time`], as a power of two: some 12 ns, so that it wraps after a minute.
+/// The base-2 logarithm of the cycles per unit of [`Stamp::time`]: about 12 ns, so the field wraps after a
+/// minute.
 const TIME_SHIFT: u32 = 5;
 
 impl Instant {
-    /// Now.
+    /// Reads the counter.
     #[inline(always)]
     pub fn now() -> Self {
         Self(cpu::tsc())
     }
 
-    /// Its lower bits, for a stamp.
+    /// The reading in the 32-bit format of a stamp.
     #[inline(always)]
     pub fn to_stamp(self) -> U32 {
         U32::new(self.in_units())
     }
 
-    /// Clocks that have passed since the time of a stamp, to within 32: right for latencies below 50
-    /// seconds. Zero for what is a moment ahead, which two clocks may seem to be.
+    /// The cycles since a stamp's time, to within 32, for latencies below 50 seconds. Zero for a stamp slightly
+    /// in the future, as clock skew between cores can cause.
     #[inline(always)]
     pub fn since(self, stamp: U32) -> u64 {
         let units = self.in_units().wrapping_sub(stamp.get());
@@ -68,7 +69,7 @@ impl Instant {
 }
 
 impl Stamp {
-    /// Writes a stamp to the end of `payload`, whose other bytes sum up to `body`.
+    /// Writes the stamp at the end of `payload`. `body` is the checksum sum of the other bytes.
     #[inline(always)]
     pub fn write(mut self, payload: &mut [u8], body: Sum) {
         let offset = payload.len() - STAMP_LEN;
@@ -84,7 +85,7 @@ impl Stamp {
         Self::read_from_suffix(frame).ok().map(|(_, stamp)| stamp)
     }
 
-    /// Whether no byte of the payload was changed that sums can tell.
+    /// Whether the payload's checksum verifies.
     #[inline(always)]
     pub fn is_intact(&self, frame: &[u8]) -> bool {
         let start = frame.len().checked_sub(self.payload.get().into());
@@ -112,7 +113,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_payload_sums_up_and_no_changed_one(
+        fn stamp_verifies_and_detects_a_corrupted_byte(
             body in proptest::collection::vec(any::<u8>(), 0..1500),
             at in any::<proptest::sample::Index>(),
             bits in 1..=255u8,
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn times_pass_through_a_stamp() {
+    fn latency_is_computed_across_a_timestamp_wrap() {
         let then = Instant((1 << 37) - 64);
         let later = Instant(then.0 + 6400);
         assert_eq!(later.since(then.to_stamp()), 6400);

@@ -9,7 +9,7 @@ use dataplane::wire::vlan::Tag;
 use dataplane::wire::{icmpv6, tcp, udp};
 use thiserror::Error;
 
-use super::flows::{Flows, Samples};
+use super::flows::{AddressRange, Flows, Order, Samples};
 use super::frame::{Template, Transport, Tunnel, addresses, finish_outer, low_half};
 use super::stamp::{Instant, Stamp};
 use crate::headers::{at, length};
@@ -23,19 +23,33 @@ const MAX_GSO_SEGMENTS: u32 = 64;
 /// The description of a stream.
 #[derive(Clone, PartialEq, Debug)]
 pub struct StreamSpec {
-    /// Who talks to whom.
+    /// The flows' addresses and order.
     pub flows: Flows,
-    /// What they speak.
+    /// The transport protocol.
     pub transport: Transport,
-    /// Lengths of frames, in bytes without FCS and without a tunnel's headers, and how often each
-    /// comes.
+    /// Frame lengths in bytes, without FCS and tunnel headers, each with its relative frequency.
     pub sizes: Vec<(u16, f64)>,
     /// VLAN tags of the frames, the outermost first.
     pub tags: Vec<Tag>,
-    /// The tunnel that they are in, if they are in one.
+    /// The outer headers, if the frames are tunnelled.
     pub tunnel: Option<Tunnel>,
-    /// What all choices follow from.
+    /// The seed of all random choices.
     pub seed: u64,
+}
+
+impl StreamSpec {
+    /// `flows` untagged UDP flows to the discard port, which send frames of `size` bytes in turn.
+    pub(crate) fn udp(
+        sources: AddressRange,
+        destinations: AddressRange,
+        flows: u32,
+        size: u16,
+    ) -> Self {
+        let order = Order::RoundRobin;
+        let flows = Flows { sources, destinations, port: 9, count: flows, order, connection: None };
+        let sizes = vec![(size, 1.0)];
+        Self { flows, transport: Transport::Udp, sizes, tags: Vec::new(), tunnel: None, seed: 1 }
+    }
 }
 
 /// Why a stream description is invalid.
@@ -47,9 +61,9 @@ pub enum StreamSpecError {
          {least}"
     )]
     TooShort {
-        /// What was asked for.
+        /// The requested size.
         size: u16,
-        /// The shortest length.
+        /// The minimum size.
         least: usize,
     },
     /// The frame with all its headers is longer than any IP packet.
@@ -58,7 +72,7 @@ pub enum StreamSpecError {
     /// There is no size, or none has a weight.
     #[error("no frame size")]
     NoSize,
-    /// There are no flows, or no stations.
+    /// There are no flows, or an address range is empty.
     #[error("no flows")]
     NoFlows,
     /// Source and destination are of different families.
@@ -66,143 +80,137 @@ pub enum StreamSpecError {
     Families(IpAddr, IpAddr),
 }
 
-/// The stream in the making.
+/// The state of a stream's generator.
 #[derive(Clone, Debug)]
 pub struct Stream {
-    shape: StreamSpec,
+    spec: StreamSpec,
     run: u16,
     templates: Vec<Template>,
     sizes: Samples,
     order: Samples,
-    /// By flow: the place of its next packet.
+    /// The next sequence number of each flow.
     sequences: Vec<u32>,
 }
 
 impl Stream {
-    /// The frames of a shape, from the first one on. `run` tells them from those of other streams.
-    ///
-    /// # Errors
-    ///
-    /// [`StreamSpecError`].
-    pub fn new(shape: StreamSpec, run: u16) -> Result<Self, StreamSpecError> {
-        let Flows { sources, destinations, count, order, .. } = shape.flows;
+    /// Creates a stream at its first frame. `run` distinguishes its frames from those of other streams.
+    pub fn new(spec: StreamSpec, run: u16) -> Result<Self, StreamSpecError> {
+        let Flows { sources, destinations, count, order, .. } = spec.flows;
         if count == 0 || sources.count == 0 || destinations.count == 0 {
             return Err(StreamSpecError::NoFlows);
         }
-        if shape.sizes.iter().map(|(_, weight)| weight).sum::<f64>() <= 0.0 {
+        if spec.sizes.iter().map(|(_, weight)| weight).sum::<f64>() <= 0.0 {
             return Err(StreamSpecError::NoSize);
         }
-        let of_tunnel = shape.tunnel.iter().map(|tunnel| tunnel.addresses);
-        for [one, other] in of_tunnel.chain([[sources.address, destinations.address]]) {
+        let tunnel_addresses = spec.tunnel.iter().map(|tunnel| tunnel.addresses);
+        for [one, other] in tunnel_addresses.chain([[sources.address, destinations.address]]) {
             if one.is_ipv4() != other.is_ipv4() {
                 return Err(StreamSpecError::Families(one, other));
             }
         }
-        let templates = shape.sizes.iter().map(|(size, _)| Template::new(&shape, *size));
+        let templates = spec.sizes.iter().map(|(size, _)| Template::new(&spec, *size));
         let templates = templates.collect::<Result<_, _>>()?;
         // Never zero, whatever the seed is.
-        let mut random = Random(0x8000_0000_0000_0001 ^ shape.seed << 1);
-        let sizes = Samples::weighted(shape.sizes.iter().map(|(_, weight)| *weight), &mut random);
+        let mut random = Random(0x8000_0000_0000_0001 ^ spec.seed << 1);
+        let sizes = Samples::weighted(spec.sizes.iter().map(|(_, weight)| *weight), &mut random);
         let order = Samples::of_flows(count, order, &mut random);
         let sequences = vec![0; count as usize];
-        Ok(Self { shape, run, templates, sizes, order, sequences })
+        Ok(Self { spec, run, templates, sizes, order, sequences })
     }
 
-    /// What tells its frames from others.
+    /// The run identifier in the frames' stamps.
     pub fn run(&self) -> u16 {
         self.run
     }
 
     /// The number of flows.
     pub fn flows(&self) -> u32 {
-        self.shape.flows.count
+        self.spec.flows.count
     }
 
-    /// The station addresses that frames are for.
+    /// The destination MAC addresses.
     pub fn destinations(&self) -> Vec<MacAddr> {
-        let stations = &self.shape.flows.destinations;
-        (0..stations.count).map(|number| stations.mac(number)).collect()
+        let hosts = &self.spec.flows.destinations;
+        (0..hosts.count).map(|number| hosts.mac(number)).collect()
     }
 
-    /// Bytes of a frame as it is sent, on average.
+    /// The mean length of a sent frame, in bytes.
     pub fn mean_len(&self) -> f64 {
         let lengths = self.sizes.all().iter().map(|size| self.template(*size).bytes.len() as f64);
         lengths.sum::<f64>() / self.sizes.all().len() as f64
     }
 
-    /// Bytes of the longest frame as it is sent.
+    /// The length of the longest sent frame, in bytes.
     pub fn longest(&self) -> usize {
         self.templates.iter().map(|template| template.bytes.len()).max().unwrap_or(0)
     }
 
-    /// Writes the next frame to the front of `room`, which takes the longest, and answers its length.
+    /// Writes the next frame to `room`, which must fit the longest one, and returns its length.
     #[inline]
     pub fn write(&mut self, room: &mut [u8], due: Instant) -> usize {
         let (size, flow) = (self.sizes.next(), self.order.next());
-        let place = self.next_places(flow, 1);
+        let sequence = self.take_sequence_numbers(flow, 1);
         let template = self.template(size);
         let frame = &mut room[..template.bytes.len()];
         frame.copy_from_slice(&template.bytes);
-        self.stamp(&mut frame[template.payload..], (flow, place), (due, template.body));
-        let (connection, within) = self.connection(place);
-        let ends = self.shape.flows.ends(flow, connection);
-        template.address(frame, &self.shape.flows, &ends);
-        self.speak(template, frame, ends.source_port, within);
-        if let Some(tunnel) = &self.shape.tunnel {
+        self.stamp(&mut frame[template.payload..], flow, sequence, due, template.body);
+        let (connection, index) = self.connection(sequence);
+        let addresses = self.spec.flows.addresses_of(flow, connection);
+        template.address(frame, &self.spec.flows, &addresses);
+        self.write_transport(template, frame, addresses.source_port, index);
+        if let Some(tunnel) = &self.spec.tunnel {
             finish_outer(tunnel, frame, template.l2, flow);
         }
         frame.len()
     }
 
-    /// How many frames a super-packet can have; none if the kernel can't cut them.
+    /// The maximum number of frames in a GSO packet; zero if the stream cannot use GSO.
     pub fn train(&self) -> u32 {
         let [template] = &self.templates[..] else { return 0 };
-        let is_plain = self.shape.transport == Transport::Udp && self.shape.tunnel.is_none();
+        let is_plain = self.spec.transport == Transport::Udp && self.spec.tunnel.is_none();
         let room = usize::from(u16::MAX) - template.payload;
-        let most = room / (template.bytes.len() - template.payload);
-        if is_plain { u32::try_from(most).unwrap_or(0).min(MAX_GSO_SEGMENTS) } else { 0 }
+        let max_segments = room / (template.bytes.len() - template.payload);
+        if is_plain { u32::try_from(max_segments).unwrap_or(0).min(MAX_GSO_SEGMENTS) } else { 0 }
     }
 
-    /// Writes the next `count` frames of one flow as a super-packet, whose segments are the frames, and answers its
-    /// length and what is left to the kernel: cutting it and summing up. There are at most [`Stream::train`].
+    /// Writes the next `count` frames of one flow as a GSO packet. Returns its length, and the segmentation and
+    /// checksum request for the kernel. `count` is at most [`Stream::train`].
     #[inline]
     pub fn write_train(&mut self, room: &mut [u8], due: Instant, count: u32) -> (usize, Offload) {
         let (size, flow) = (self.sizes.next(), self.order.next());
-        let first = self.next_places(flow, count);
+        let first = self.take_sequence_numbers(flow, count);
         let template = self.template(size);
         let (headers, payload) = template.bytes.split_at(template.payload);
         let length = headers.len() + payload.len() * count as usize;
         let frame = &mut room[..length];
         frame[..headers.len()].copy_from_slice(headers);
-        let pieces = frame[headers.len()..].chunks_exact_mut(payload.len());
-        for (piece, place) in pieces.zip(first..) {
-            piece.copy_from_slice(payload);
-            self.stamp(piece, (flow, place), (due, template.body));
+        let segments = frame[headers.len()..].chunks_exact_mut(payload.len());
+        for (segment, sequence) in segments.zip(first..) {
+            segment.copy_from_slice(payload);
+            self.stamp(segment, flow, sequence, due, template.body);
         }
-        let ends = self.shape.flows.ends(flow, 0);
-        let offload = template.lengthen(frame, payload.len());
-        template.address(frame, &self.shape.flows, &ends);
-        template.begin_checksum(frame, ends.source_port);
+        let addresses = self.spec.flows.addresses_of(flow, 0);
+        let offload = template.make_gso(frame, payload.len());
+        template.address(frame, &self.spec.flows, &addresses);
+        template.write_partial_checksum(frame, addresses.source_port);
         (length, offload)
     }
 
-    /// The place of a flow's next packet, and so many are taken.
+    /// Reserves `count` sequence numbers of a flow, and returns the first.
     #[inline(always)]
-    fn next_places(&mut self, flow: u32, count: u32) -> u32 {
-        let sequence = &mut self.sequences[flow as usize];
-        let place = *sequence;
-        *sequence = sequence.wrapping_add(count);
-        place
+    fn take_sequence_numbers(&mut self, flow: u32, count: u32) -> u32 {
+        let next = &mut self.sequences[flow as usize];
+        std::mem::replace(next, next.wrapping_add(count))
     }
 
     #[inline(always)]
-    fn stamp(&self, payload: &mut [u8], (flow, place): (u32, u32), (due, body): (Instant, Sum)) {
+    fn stamp(&self, payload: &mut [u8], flow: u32, sequence: u32, due: Instant, body: Sum) {
         let stamp = Stamp {
             run: self.run.into(),
             check: 0.into(),
             payload: length(payload.len()),
             flow: flow.into(),
-            sequence: place.into(),
+            sequence: sequence.into(),
             time: due.to_stamp(),
         };
         stamp.write(payload, body);
@@ -212,24 +220,23 @@ impl Stream {
         &self.templates[size as usize]
     }
 
-    /// Which connection of its flow a packet is in, and its place there; an established one starts
-    /// behind its SYN.
+    /// The index of a packet's connection in its flow, and the packet's index in that connection. An endless
+    /// connection starts after its SYN.
     #[inline(always)]
-    fn connection(&self, place: u32) -> (u32, u32) {
-        match self.shape.flows.connection {
-            Some(length) => (place / length.max(1), place % length.max(1)),
-            None => (0, place.saturating_add(1)),
+    fn connection(&self, sequence: u32) -> (u32, u32) {
+        match self.spec.flows.connection {
+            Some(length) => (sequence / length.max(1), sequence % length.max(1)),
+            None => (0, sequence.saturating_add(1)),
         }
     }
 
-    /// Fills the transport header in.
     #[inline(always)]
-    fn speak(&self, template: &Template, frame: &mut [u8], source_port: u16, within: u32) {
+    fn write_transport(&self, template: &Template, frame: &mut [u8], source_port: u16, index: u32) {
         let Template { l3, l4, payload, pseudo, .. } = *template;
         let addresses = addresses(&frame[l3..l4]);
         let sum = pseudo.combine(Sum::of(addresses));
         let bytes = u32::try_from(frame.len() - payload).unwrap_or(0);
-        match self.shape.transport {
+        match self.spec.transport {
             Transport::Udp => {
                 at::<udp::Header>(frame, l4).source_port = source_port.into();
                 let sum = sum.combine(Sum::of(&frame[l4..payload]));
@@ -238,15 +245,15 @@ impl Stream {
             Transport::Tcp => {
                 let header: &mut tcp::Header = at(frame, l4);
                 header.source_port = source_port.into();
-                header.sequence_number = within.wrapping_mul(bytes).into();
-                header.flags = self.flags(within);
+                header.sequence_number = index.wrapping_mul(bytes).into();
+                header.flags = self.flags(index);
                 let sum = sum.combine(Sum::of(&frame[l4..payload]));
                 at::<tcp::Header>(frame, l4).checksum = sum.checksum();
             }
             Transport::Echo => {
                 let header: &mut icmpv6::Echo = at(frame, l4 + icmpv6::HEADER_LEN);
                 header.identifier = source_port.into();
-                header.sequence_number = low_half(within).into();
+                header.sequence_number = low_half(index).into();
                 let sum = Sum::of(&frame[l4..payload]).combine(match self.is_v4() {
                     true => Sum::ZERO,
                     false => sum,
@@ -256,18 +263,18 @@ impl Stream {
         }
     }
 
-    /// The control bits of a connection's packet.
+    /// The TCP flags of the packet with this index in its connection.
     #[inline(always)]
-    fn flags(&self, within: u32) -> u8 {
-        match within {
+    fn flags(&self, index: u32) -> u8 {
+        match index {
             0 => tcp::SYN,
-            last if self.shape.flows.connection == Some(last + 1) => tcp::FIN | tcp::ACK,
+            last if self.spec.flows.connection == Some(last + 1) => tcp::FIN | tcp::ACK,
             _ => tcp::ACK,
         }
     }
 
     fn is_v4(&self) -> bool {
-        self.shape.flows.sources.address.is_ipv4()
+        self.spec.flows.sources.address.is_ipv4()
     }
 }
 
@@ -281,9 +288,8 @@ mod tests {
     use etherparse::{NetHeaders, PacketHeaders, TransportHeader};
 
     use super::*;
-    use crate::generator::flows::{AddressRange, Order};
 
-    fn shape(v6: bool, transport: Transport) -> StreamSpec {
+    fn spec(v6: bool, transport: Transport) -> StreamSpec {
         let address = |host: u8| -> IpAddr {
             if v6 {
                 [0xfd00, 9, 0, 0, 0, 0, 0, host.into()].into()
@@ -291,11 +297,11 @@ mod tests {
                 [10, 0, 9, host].into()
             }
         };
-        let stations = |host| AddressRange {
+        let hosts = |host| AddressRange {
             count: 3,
             ..AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), address(host))
         };
-        let (sources, destinations) = (stations(1), stations(101));
+        let (sources, destinations) = (hosts(1), hosts(101));
         let order = Order::RoundRobin;
         let flows = Flows { sources, destinations, port: 53, count: 67, order, connection: None };
         let sizes = vec![(101, 1.0), (257, 2.0), (1514, 1.0)];
@@ -323,8 +329,8 @@ mod tests {
         }
     }
 
-    fn frames(shape: StreamSpec, count: usize) -> Vec<Vec<u8>> {
-        let mut stream = Stream::new(shape, 7).unwrap();
+    fn frames(spec: StreamSpec, count: usize) -> Vec<Vec<u8>> {
+        let mut stream = Stream::new(spec, 7).unwrap();
         let mut room = vec![0; stream.longest()];
         let mut next = || {
             let length = stream.write(&mut room, Instant::now());
@@ -333,7 +339,7 @@ mod tests {
         (0..count).map(|_| next()).collect()
     }
 
-    /// That our own parser, another library and the stamp find the frame right.
+    /// Asserts that heddle's parser, `etherparse` and the stamp all accept the frame.
     fn check(frame: &[u8]) {
         let layers = Layers::of(frame).unwrap();
         assert!(layers.end == frame.len() && checksum::verify(frame, &layers), "{layers:?}");
@@ -350,13 +356,13 @@ mod tests {
     }
 
     #[test]
-    fn every_protocol_is_right_in_every_encapsulation() {
+    fn frames_are_valid_for_every_protocol_and_encapsulation() {
         for v6 in [false, true] {
             for transport in [Transport::Udp, Transport::Tcp, Transport::Echo] {
-                let plain = shape(v6, transport);
+                let plain = spec(v6, transport);
                 let tagged = StreamSpec { tags: tags(), ..plain.clone() };
-                for shape in [&plain, &tagged] {
-                    frames(shape.clone(), 257).iter().for_each(|frame| check(frame));
+                for spec in [&plain, &tagged] {
+                    frames(spec.clone(), 257).iter().for_each(|frame| check(frame));
                 }
                 for outer in [false, true] {
                     let tunnel = Some(tunnel(outer));
@@ -371,37 +377,39 @@ mod tests {
     }
 
     #[test]
-    fn a_train_is_cut_into_its_frames() {
+    fn gso_packet_segments_into_valid_frames() {
         for v6 in [false, true] {
             let plain =
-                StreamSpec { sizes: vec![(101, 1.0)], tags: tags(), ..shape(v6, Transport::Udp) };
+                StreamSpec { sizes: vec![(101, 1.0)], tags: tags(), ..spec(v6, Transport::Udp) };
             let mut stream = Stream::new(plain.clone(), 7).unwrap();
             assert_eq!(stream.train(), 64);
             let mut room = vec![0; usize::from(u16::MAX)];
             let (length, offload) = stream.write_train(&mut room, Instant::now(), 7);
-            let cut = Segmentation::plan(&room[..length], offload).unwrap();
-            assert_eq!(cut.count(), 7);
-            for place in 0..7 {
-                let mut frame = vec![0; cut.segment_len()];
-                cut.write(place, &room[..length], &mut frame, Finish::Complete).unwrap();
+            let segmentation = Segmentation::plan(&room[..length], offload).unwrap();
+            assert_eq!(segmentation.count(), 7);
+            for sequence in 0..7 {
+                let mut frame = vec![0; segmentation.segment_len()];
+                segmentation
+                    .write(sequence, &room[..length], &mut frame, Finish::Complete)
+                    .unwrap();
                 check(&frame);
-                assert_eq!(Stamp::read(&frame).unwrap().sequence.get() as usize, place);
+                assert_eq!(Stamp::read(&frame).unwrap().sequence.get() as usize, sequence);
             }
         }
-        let tcp = Stream::new(shape(false, Transport::Tcp), 7).unwrap();
+        let tcp = Stream::new(spec(false, Transport::Tcp), 7).unwrap();
         assert_eq!(tcp.train(), 0);
     }
 
     #[test]
-    fn connections_begin_and_end() {
-        let mut shape = shape(false, Transport::Tcp);
-        (shape.flows.count, shape.flows.connection) = (1, Some(3));
+    fn tcp_connections_start_with_syn_and_end_with_fin() {
+        let mut spec = spec(false, Transport::Tcp);
+        (spec.flows.count, spec.flows.connection) = (1, Some(3));
         let of = |frame: &Vec<u8>| {
             let headers = PacketHeaders::from_ethernet_slice(frame).unwrap();
             let Some(TransportHeader::Tcp(tcp)) = headers.transport else { panic!("TCP") };
             (tcp.source_port, tcp.syn, tcp.fin)
         };
-        let found: Vec<_> = frames(shape, 6).iter().map(of).collect();
+        let found: Vec<_> = frames(spec, 6).iter().map(of).collect();
         let expected = [(1024, true, false), (1024, false, false), (1024, false, true)];
         let next = expected.map(|(port, syn, fin)| (port + 1, syn, fin));
         assert_eq!(found, [expected, next].concat());
@@ -409,11 +417,11 @@ mod tests {
 
     #[test]
     fn the_smallest_frame_has_room_for_its_stamp() {
-        let with = |size| StreamSpec { sizes: vec![(size, 1.0)], ..shape(false, Transport::Udp) };
+        let with = |size| StreamSpec { sizes: vec![(size, 1.0)], ..spec(false, Transport::Udp) };
         assert_eq!(frames(with(60), 1)[0].len(), 60);
         let error = Stream::new(with(59), 7).unwrap_err();
         assert_eq!(error, StreamSpecError::TooShort { size: 59, least: 60 });
-        let mixed = Stream::new(shape(false, Transport::Udp), 7).unwrap();
+        let mixed = Stream::new(spec(false, Transport::Udp), 7).unwrap();
         assert!((500.0..565.0).contains(&mixed.mean_len()), "{}", mixed.mean_len());
         let none = StreamSpec { sizes: vec![], ..with(60) };
         assert_eq!(Stream::new(none, 7).unwrap_err(), StreamSpecError::NoSize);

@@ -7,29 +7,24 @@ use dataplane::cpu;
 use super::tester::Run;
 use crate::document::{Better, Figure, HEDDLE, Key, PERCENTILE, Point};
 
-/// Percentiles of latencies that are shown.
+/// The latency percentiles that are reported.
 pub const PERCENTILES: [f64; 6] = [50.0, 90.0, 99.0, 99.9, 99.99, 100.0];
 
 impl Run {
-    /// Frames per second that arrived.
+    /// The receive rate in frames per second.
     pub fn received_per_second(&self) -> f64 {
         self.arrivals.received as f64 / self.seconds
     }
 
-    /// The latency that so many in a hundred frames did not exceed, in microseconds.
+    /// A latency percentile, in microseconds.
     pub fn latency_us(&self, percentile: f64) -> f64 {
-        let clocks = self.latencies.value_at_percentile(percentile);
-        clocks as f64 / (cpu::tsc_frequency() as f64 / 1e6)
+        let cycles = self.latencies.value_at_percentile(percentile);
+        cycles as f64 / (cpu::tsc_frequency() as f64 / 1e6)
     }
-}
 
-/// The table of a generator's run.
-const TABLE: &str = "generator";
-
-impl Run {
-    /// What a document says of it.
+    /// The run's results as report figures.
     pub fn figures(&self) -> Vec<Figure> {
-        let key = |quantity| Key::new(TABLE, "one run", quantity, HEDDLE);
+        let key = |quantity| Key::new("generator", "one run", quantity, HEDDLE);
         let figure = |quantity, unit, better, value| {
             Figure::new(key(quantity), unit, better, [value]).under(self.conditions)
         };

@@ -10,7 +10,7 @@ use dataplane::port::Port;
 use dataplane::time::Nanos;
 use hdrhistogram::Histogram;
 
-use super::pace::{Pacer, duration, to_cycles};
+use super::pace::{Pacer, duration, to_cycles, truncate};
 use super::replay::Replay;
 use super::sink::{Arrivals, Sink};
 use super::stamp::Instant;
@@ -21,62 +21,62 @@ use crate::pipeline::measure::CpuShareMeter;
 #[doc(hidden)]
 pub use crate::released::generator::tester::*;
 
-/// Frames that are sent, and taken, at a time.
+/// Frames per send or receive call.
 const BATCH: usize = 64;
 
-/// The tester's frames are of no port.
+/// A placeholder for the ingress port of the tester's frames.
 const PORT: PortId = PortId(0);
 
 /// The default wait for frames after the last arrival. RFC 2544, section 23 specifies two seconds,
 /// for devices that buffer that long.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(50);
 
-/// What is sent.
+/// The source of the frames to send.
 #[derive(Debug)]
 pub enum Source {
-    /// Frames that are made.
+    /// Generated frames.
     Stream(Box<Stream>),
-    /// Frames of a capture, at their own times.
+    /// The frames of a capture, with their original timing.
     Replay(Replay),
 }
 
-/// How much is sent, and how fast.
+/// The rate, burst size and length of a run.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Plan {
-    /// Frames per second; `None` for as many as go. A replay has its own times.
+    /// Frames per second; `None` for the maximum rate. A replay uses its own timing.
     pub rate: Option<f64>,
-    /// Frames that leave together, at least one.
+    /// Frames per burst, at least one.
     pub burst: u64,
-    /// When it ends.
+    /// When sending stops.
     pub amount: Amount,
 }
 
 /// When sending ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Amount {
-    /// After so long.
+    /// After this duration.
     Time(Duration),
-    /// After so many frames.
+    /// After this number of frames.
     Frames(u64),
 }
 
-/// What came of a plan.
+/// The result of running a plan.
 #[derive(Clone, Debug)]
 pub struct Run {
     /// Frames that were due.
     pub intended: u64,
-    /// Frames that the first device took.
+    /// Frames that the sending device accepted.
     pub sent: u64,
     /// From the first frame until the last was sent, in seconds.
     pub seconds: f64,
-    /// Frames that arrived, and that the kernel has lost since the tester was late: the subject is not to be
-    /// blamed for them.
+    /// Frames that arrived but were dropped because the tester fell behind. The system under test did not lose
+    /// them.
     pub missed: u64,
-    /// What arrived.
+    /// The counters of received frames.
     pub arrivals: Arrivals,
-    /// From the moment at which each was due until it was taken, in clocks.
+    /// Latency from each frame's scheduled send time to its reception, in cycles.
     pub latencies: Histogram<u64>,
-    /// How undisturbed the tester was.
+    /// The scheduling conditions of the tester's thread.
     pub conditions: Conditions,
 }
 
@@ -95,26 +95,27 @@ pub struct Tester {
     source: Source,
     sink: Sink,
     batch: Vec<Packet>,
-    /// Frames of each packet that is sent.
-    train: u64,
+    /// Frames per sent packet: more than one with GSO.
+    gso_segments: u64,
     counters: PortCounters,
     pub(super) drain_timeout: Duration,
 }
 
 impl Source {
-    /// The next frames, if they are due and there is memory: one, or a train of so many.
+    /// The next packet, if it is due and a buffer is free: one frame, or a GSO packet of `count`.
     #[inline(always)]
     fn next(
         &mut self,
         pool: &mut Pool,
-        pace: &mut Pacer,
-        (now, count): (Instant, u64),
+        pacer: &mut Pacer,
+        now: Instant,
+        count: u64,
     ) -> Option<Packet> {
         match self {
             Self::Stream(stream) => {
                 let room = stream.longest() * usize::try_from(count).unwrap_or(1);
                 let mut packet = Packet::with_room(pool, PORT, room).ok()?;
-                let Some(due) = pace.next(now, count) else {
+                let Some(due) = pacer.next(now, count) else {
                     pool.give(packet.into_frame());
                     return None;
                 };
@@ -138,7 +139,7 @@ impl Source {
         }
     }
 
-    /// Bytes of a frame, on average.
+    /// The mean frame length in bytes.
     pub fn mean_len(&self) -> f64 {
         match self {
             Self::Stream(stream) => stream.mean_len(),
@@ -146,7 +147,7 @@ impl Source {
         }
     }
 
-    /// Station addresses that the frames are for, if they are known before.
+    /// The destination MAC addresses; empty for a replay.
     pub fn destinations(&self) -> Vec<MacAddr> {
         match self {
             Self::Stream(stream) => stream.destinations(),
@@ -160,30 +161,24 @@ impl Source {
         }
     }
 
-    /// Whether there will be no more frames.
     fn is_over(&self) -> bool {
         matches!(self, Self::Replay(replay) if replay.is_over())
     }
 }
 
 impl Plan {
-    /// Frames that it has, if that is known before.
+    /// The number of frames to send, or zero if that is not known in advance.
     fn planned(&self) -> u64 {
         match (self.amount, self.rate) {
             (Amount::Frames(count), _) => count,
-            #[expect(
-                clippy::cast_possible_truncation,
-                clippy::cast_sign_loss,
-                reason = "it saturates"
-            )]
-            (Amount::Time(time), Some(rate)) => (time.as_secs_f64() * rate) as u64,
+            (Amount::Time(time), Some(rate)) => truncate(time.as_secs_f64() * rate),
             (Amount::Time(_), None) => 0,
         }
     }
 }
 
 impl Amount {
-    /// Frames that may still be sent after so much time and so many frames.
+    /// The number of frames that remain after `passed` time and `sent` frames.
     #[inline(always)]
     fn left(self, passed: Duration, sent: u64) -> u64 {
         match self {
@@ -202,7 +197,7 @@ impl Run {
 }
 
 impl Tester {
-    /// Sends what `source` makes by the first port, and judges what comes by any of them.
+    /// Creates a tester that sends from `source` on the first port, and verifies what arrives on any port.
     pub fn new(TesterIo { pool, ports }: TesterIo, source: Source) -> Self {
         let sink = match &source {
             Source::Stream(stream) => Sink::new(stream.run(), stream.flows()),
@@ -215,22 +210,22 @@ impl Tester {
             source,
             sink,
             batch,
-            train: 1,
+            gso_segments: 1,
             counters: PortCounters::default(),
             drain_timeout: DRAIN_TIMEOUT,
         }
     }
 
-    /// Carries a plan out. What was on its way before is forgotten first.
+    /// Runs a plan, after discarding the frames that earlier runs left in the receive queues.
     pub fn run(&mut self, plan: &Plan, cancel: &Cancel) -> Run {
-        while self.take() > 0 {}
+        while self.receive() > 0 {}
         self.sink.reset();
         self.source.rewind();
-        let watch = CpuShareMeter::start();
-        let mut pace = Pacer::new(plan.rate, plan.burst);
-        self.train = self.longest_train().min(plan.burst).max(1);
+        let meter = CpuShareMeter::start();
+        let mut pacer = Pacer::new(plan.rate, plan.burst);
+        self.gso_segments = self.max_gso_segments().min(plan.burst).max(1);
         let (mut intended, mut sent) = (0, 0);
-        let (start, mut last, mut longest_gap) = (pace.start(), pace.start(), 0);
+        let (start, mut last, mut longest_gap) = (pacer.start(), pacer.start(), 0);
         while !cancel.is_cancelled() {
             let now = Instant::now();
             longest_gap = longest_gap.max(now.0 - last.0);
@@ -239,22 +234,22 @@ impl Tester {
             if left == 0 || self.source.is_over() {
                 break;
             }
-            let made = self.make(&mut pace, now, left);
-            intended += made;
-            sent += self.send(made);
-            self.take();
+            let built = self.build_batch(&mut pacer, now, left);
+            intended += built;
+            sent += self.send(built);
+            self.receive();
         }
         let seconds = duration(last.0 - start.0).as_secs_f64();
-        let conditions = watch.stop(longest_gap);
-        self.settle(sent);
+        let conditions = meter.stop(longest_gap);
+        self.drain(sent);
         let (arrivals, latencies) = (self.sink.arrivals(), self.sink.latencies().clone());
         // A capture can end before the plan does.
         let intended = if self.source.is_over() { intended } else { intended.max(plan.planned()) };
         Run { intended, sent, seconds, missed: 0, arrivals, latencies, conditions }
     }
 
-    /// How many frames of a burst can go as a super-packet, which the kernel cuts.
-    fn longest_train(&self) -> u64 {
+    /// The maximum number of frames in one GSO packet.
+    fn max_gso_segments(&self) -> u64 {
         match (&self.source, self.ports.first()) {
             (Source::Stream(stream), Some(out)) if out.capabilities().udp_gso => {
                 stream.train().into()
@@ -263,51 +258,51 @@ impl Tester {
         }
     }
 
-    /// Makes the frames that are due, at most so many and a batch, and answers how many there are.
-    fn make(&mut self, pace: &mut Pacer, now: Instant, most: u64) -> u64 {
-        let Self { pool, source, batch, train, .. } = self;
-        let (most, mut made) = (most.min(BATCH as u64), 0);
-        while made < most {
-            let each = most.min(*train);
-            let Some(packet) = source.next(pool, pace, (now, each)) else { break };
+    /// Builds the frames that are due, up to `limit` and one batch, and returns their number.
+    fn build_batch(&mut self, pacer: &mut Pacer, now: Instant, limit: u64) -> u64 {
+        let Self { pool, source, batch, gso_segments, .. } = self;
+        let (limit, mut built) = (limit.min(BATCH as u64), 0);
+        while built < limit {
+            let segments = limit.min(*gso_segments);
+            let Some(packet) = source.next(pool, pacer, now, segments) else { break };
             batch.push(packet);
-            made += each;
+            built += segments;
         }
-        made
+        built
     }
 
-    /// Answers how many of `made` frames the device took.
-    fn send(&mut self, made: u64) -> u64 {
-        let Some(out) = self.ports.first_mut().filter(|_| made > 0) else { return 0 };
+    /// Transmits the batch of `built` frames, and returns how many the device accepted.
+    fn send(&mut self, built: u64) -> u64 {
+        let Some(out) = self.ports.first_mut().filter(|_| built > 0) else { return 0 };
         let refused = out.transmit(&mut self.pool, &mut self.batch);
-        made.saturating_sub((refused.full + refused.failed) * self.train)
+        built.saturating_sub((refused.full + refused.failed) * self.gso_segments)
     }
 
-    /// Judges a batch of each port; answers how many frames there were.
-    fn take(&mut self) -> usize {
+    /// Receives and verifies one batch from each port, and returns the number of frames.
+    fn receive(&mut self) -> usize {
         let Self { pool, ports, sink, batch, counters, .. } = self;
-        let mut taken = 0;
+        let mut received = 0;
         pool.collect();
         for port in ports {
             port.receive(pool, batch, BATCH, Nanos::default(), counters);
             let now = Instant::now();
-            taken += batch.len();
+            received += batch.len();
             for packet in batch.drain(..) {
                 sink.take(&packet, now);
                 pool.give(packet.into_frame());
             }
         }
-        taken
+        received
     }
 
-    /// Takes what is still on its way.
-    fn settle(&mut self, sent: u64) {
+    /// Receives the frames still in flight, until all have arrived or the drain timeout passes.
+    fn drain(&mut self, sent: u64) {
         let mut last = Instant::now();
         let timeout = to_cycles(self.drain_timeout);
         while self.sink.arrivals().received < sent {
             // The clock is read first, so that a delay of this thread cannot count as a loss.
             let (now, before) = (Instant::now(), self.sink.arrivals().received);
-            self.take();
+            self.receive();
             if self.sink.arrivals().received > before {
                 last = now;
             } else if now.0 - last.0 >= timeout {
@@ -316,7 +311,7 @@ impl Tester {
         }
     }
 
-    /// Lets the ports go; answers the memory, with the frames that they had.
+    /// Closes the ports, and returns the pool with their buffers.
     pub fn close(self) -> Pool {
         let Self { mut pool, ports, .. } = self;
         let mut frames: Vec<Frame> = Vec::new();

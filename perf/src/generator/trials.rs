@@ -11,55 +11,56 @@ use crate::document::Conditions;
 use crate::machine::Worker;
 use crate::search::{Device, Trial};
 
-/// Who is measured, and by what.
+/// Runs trials on a bench, and records their scheduling conditions.
 pub struct Trials<'a> {
-    /// By what.
+    /// The bench that sends and receives.
     pub bench: &'a mut Bench,
-    /// The thread that forwards, if there is one to be watched.
+    /// The forwarding thread whose scheduling delay is measured, if there is one.
     pub worker: Option<Worker>,
-    /// Frames that leave together.
+    /// Frames per burst.
     pub burst: u64,
     /// Ends the trials early.
     pub cancel: &'a Cancel,
-    /// How undisturbed the trials were that decided something against the one that is measured.
+    /// The worst scheduling conditions of the trials that lost frames.
     pub conditions: Option<Conditions>,
 }
 
 /// Retries of a trial whose loss may be due to scheduling noise.
 const MAX_RETRIES: usize = 3;
 
-/// Frames that come at once after the tester was kept from sending, and that nobody has to bear: half of what a queue of
-/// heddle's holds.
-const BACKLOG: f64 = 512.0;
+/// The largest burst after a stall of the tester that the system under test must absorb: half of a heddle
+/// queue.
+const MAX_BACKLOG: f64 = 512.0;
 
 /// The largest burst that is tried.
 const MAX_BURST: u64 = 1 << 16;
 
 impl Trials<'_> {
-    /// Frames for so long: so many per second, or as many as go. The share is that of tester or worker, whoever had less of
-    /// its core.
+    /// Sends for `time` at `rate` frames per second, or at the maximum rate. The result has the lower of the
+    /// tester's and the worker's CPU share.
     pub fn run(&mut self, rate: Option<f64>, time: Duration) -> Run {
-        self.carry_out(&Plan { rate, burst: self.burst, amount: Amount::Time(time) })
+        self.run_plan(&Plan { rate, burst: self.burst, amount: Amount::Time(time) })
     }
 
-    fn carry_out(&mut self, plan: &Plan) -> Run {
+    fn run_plan(&mut self, plan: &Plan) -> Run {
         let worker = self.worker.clone();
         let waited = || worker.as_ref().map_or(Duration::ZERO, Worker::waited);
-        let (begun, before) = (Instant::now(), waited());
+        let (started, before) = (Instant::now(), waited());
         let mut run = self.bench.run(plan, self.cancel);
-        // Of all the time: who sleeps between frames waits a little each time that it wakes.
-        let missed = (waited() - before).as_secs_f64() / begun.elapsed().as_secs_f64();
+        // Divide by the elapsed time, not the runnable time: a worker that sleeps between frames waits briefly
+        // at every wake-up.
+        let missed = (waited() - before).as_secs_f64() / started.elapsed().as_secs_f64();
         run.conditions.share = run.conditions.share.min(1.0 - missed);
         run
     }
 
-    /// How many frames can come as fast as they are sent, before one is lost: to within a tenth.
+    /// The longest back-to-back burst without loss, to within 10 %.
     pub fn longest_burst(&mut self) -> u64 {
         let (mut survived, mut lost) = (1, MAX_BURST);
         while lost > survived + survived / 10 + 1 {
             let middle = survived.midpoint(lost);
             let amount = Amount::Frames(middle);
-            let run = self.carry_out(&Plan { rate: None, burst: middle, amount });
+            let run = self.run_plan(&Plan { rate: None, burst: middle, amount });
             if run.lost() == 0 { survived = middle } else { lost = middle }
         }
         survived
@@ -72,7 +73,7 @@ impl Device for Trials<'_> {
     fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, Infallible> {
         let mut run = self.run(Some(load), duration);
         for _ in 0..MAX_RETRIES {
-            // A cancelled one is over, whatever it lost.
+            // A cancelled trial is not retried.
             if run.lost() == 0 || !is_noisy(&run, load) || self.cancel.is_cancelled() {
                 break;
             }
@@ -88,7 +89,7 @@ impl Device for Trials<'_> {
 /// Whether a loss may be due to the tester or the worker being descheduled.
 fn is_noisy(run: &Run, load: f64) -> bool {
     let backlog = run.conditions.longest_gap_us / 1e6 * load;
-    !run.conditions.undisturbed() || backlog > BACKLOG
+    !run.conditions.undisturbed() || backlog > MAX_BACKLOG
 }
 
 #[cfg(test)]
@@ -96,25 +97,16 @@ mod tests {
     use dataplane::ids::MacAddr;
 
     use super::*;
-    use crate::generator::{AddressRange, Flows, Order, Source, Stream, StreamSpec, Transport};
+    use crate::generator::{AddressRange, Source, Stream, StreamSpec};
     use crate::search::{Goal, Search};
 
-    /// With a tester that shares its core with the worker, next to nothing is certain but that some load gets through.
+    /// The tester shares its core with the worker, so the test only checks that some load passes.
     #[test]
-    fn a_search_finds_what_a_pipeline_in_memory_forwards() {
-        let station =
+    fn search_finds_a_rate_for_the_in_memory_pipeline() {
+        let host_range =
             |host| AddressRange::one(MacAddr([2, 0, 0, 0, 0, host]), [10, 0, 9, host].into());
-        let flows = Flows {
-            sources: station(1),
-            destinations: station(2),
-            port: 9,
-            count: 67,
-            order: Order::RoundRobin,
-            connection: None,
-        };
-        let (sizes, tags, tunnel) = (vec![(60, 1.0)], Vec::new(), None);
-        let shape = StreamSpec { flows, transport: Transport::Udp, sizes, tags, tunnel, seed: 1 };
-        let source = Source::Stream(Box::new(Stream::new(shape, 67).unwrap()));
+        let spec = StreamSpec::udp(host_range(1), host_range(2), 67, 60);
+        let source = Source::Stream(Box::new(Stream::new(spec, 67).unwrap()));
         let mut bench = Bench::in_memory(0, source).unwrap();
         let cancel = Cancel::new();
         let mut trials =

@@ -9,29 +9,40 @@ use ipnet::IpNet;
 use super::Error;
 use super::host::{Container, Lab};
 
-/// What the bridge is called in its namespace.
+/// The bridge's device name.
 pub(super) const BRIDGE: &str = "br0";
-/// The one beside it, while the wire is parted.
-const OTHER: &str = "br1";
+/// The second bridge, which holds the isolated members during a partition.
+const PARTITION_BRIDGE: &str = "br1";
 /// The settings of `br_netfilter`.
-const NETFILTER: &str = "/proc/sys/net/bridge";
+const NETFILTER_SYSCTLS: &str = "/proc/sys/net/bridge";
 
-/// A container's place on the bridge.
+/// A container to attach to the bridge.
 #[derive(Debug)]
 pub struct Member<'a> {
     /// The container.
     pub container: &'a Container,
-    /// What the device is called inside.
+    /// The device's name in the container.
     pub device: &'a str,
     /// The addresses that the device gets.
     pub addresses: &'a [IpNet],
 }
 
-/// Plugs containers into a new bridge, each by a veth, and waits until packets get through. The bridge lives
-/// in a namespace of its own, which is returned and goes with the lab.
-///
-/// # Errors
-/// [`Error::Netns`], [`Error::Netlink`].
+impl<'a> Member<'a> {
+    /// One member per container, each with its entry of `addresses`.
+    pub(crate) fn all(
+        containers: impl IntoIterator<Item = &'a Container>,
+        device: &'a str,
+        addresses: &'a [impl AsRef<[IpNet]>],
+    ) -> Vec<Self> {
+        let members = containers.into_iter().zip(addresses);
+        members
+            .map(|(container, own)| Self { container, device, addresses: own.as_ref() })
+            .collect()
+    }
+}
+
+/// Attaches containers to a new bridge by veths, and waits until the links are up. Returns the bridge's
+/// namespace, which is removed with the lab.
 pub fn connect(
     lab: &Lab,
     name: &str,
@@ -40,30 +51,25 @@ pub fn connect(
 ) -> Result<Container, Error> {
     let host = lab.container(name)?;
     set_netfilter(&host, false)?;
-    plug(lab, &host, mtu, members)?;
+    attach(lab, &host, mtu, members)?;
     Ok(host)
 }
 
 /// Whether `br_netfilter` is loaded.
 pub(super) fn has_netfilter() -> bool {
-    Path::new(NETFILTER).exists()
+    Path::new(NETFILTER_SYSCTLS).exists()
 }
 
 /// Sets whether a host's bridges pass IP packets to netfilter, which is the module's default.
 pub(super) fn set_netfilter(host: &Container, is_on: bool) -> Result<(), Error> {
     for tool in ["iptables", "ip6tables"].into_iter().filter(|_| has_netfilter()) {
-        let path = Path::new(NETFILTER).join(format!("bridge-nf-call-{tool}"));
-        let written = host.netns().run(|| std::fs::write(&path, if is_on { "1" } else { "0" }))?;
-        written.map_err(|error| Error::file("write", &path, error))?;
+        host.set_sysctl(&format!("bridge/bridge-nf-call-{tool}"), if is_on { "1" } else { "0" })?;
     }
     Ok(())
 }
 
-/// Plugs containers into a new bridge of a host that is there, called [`BRIDGE`].
-///
-/// # Errors
-/// As [`connect`].
-pub(super) fn plug(
+/// As [`connect`], with the bridge [`BRIDGE`] in an existing namespace.
+pub(super) fn attach(
     lab: &Lab,
     host: &Container,
     mtu: u32,
@@ -95,14 +101,11 @@ pub(super) fn plug(
 
 /// Moves these members to a second bridge, and all others to the first.
 pub(crate) fn partition(netlink: &mut Netlink, members: &[usize]) -> Result<(), netlink::Error> {
-    if netlink.link(OTHER)?.is_none() {
-        netlink.add_bridge(OTHER)?;
-        let other = index_of(netlink, OTHER)?;
-        netlink.set_up(other)?;
+    if netlink.link(PARTITION_BRIDGE)?.is_none() {
+        netlink.add_bridge(PARTITION_BRIDGE)?;
+        set_up(netlink, PARTITION_BRIDGE)?;
     }
-    let bridges = [BRIDGE, OTHER].map(|bridge| index_of(netlink, bridge));
-    let [first, other] = bridges;
-    let (first, other) = (first?, other?);
+    let (first, other) = (index_of(netlink, BRIDGE)?, index_of(netlink, PARTITION_BRIDGE)?);
     for member in 0.. {
         let Some(port) = netlink.link(&port_name(member))? else { break };
         let bridge = if members.contains(&member) { other } else { first };
@@ -126,12 +129,30 @@ pub(crate) fn address(
     Ok(())
 }
 
+/// Brings a device up.
+pub(crate) fn set_up(netlink: &mut Netlink, device: &str) -> Result<(), netlink::Error> {
+    let index = index_of(netlink, device)?;
+    netlink.set_up(index)
+}
+
+/// Adds a default route to a container.
+pub(super) fn add_default_route(
+    container: &Container,
+    device: &str,
+    gateway: std::net::IpAddr,
+) -> Result<(), Error> {
+    container.netlink(|netlink| {
+        let index = index_of(netlink, device)?;
+        netlink.add_default_route(gateway, index)
+    })
+}
+
 fn port_name(number: usize) -> String {
     format!("port{number}")
 }
 
-/// The index of a device that was just made. If it is gone, zero lets the next step be refused
-/// with the reason.
+/// The index of a device. For a missing device it is zero, so that the next netlink request fails with the
+/// kernel's error.
 pub(crate) fn index_of(netlink: &mut Netlink, name: &str) -> Result<u32, netlink::Error> {
     Ok(netlink.link(name)?.map_or(0, |link| link.index))
 }
@@ -149,14 +170,14 @@ mod tests {
     use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
     use crate::lab::traffic::{self, Pair, ping, udp};
 
-    struct Two {
+    struct BridgedPair {
         cancel: Cancel,
         containers: [Container; 2],
-        // Last, so that it goes after its users.
+        // Declared last, so that it is dropped after the containers.
         lab: Lab,
     }
 
-    impl Two {
+    impl BridgedPair {
         fn new(mtu: u32) -> Self {
             let lab = Lab::new(Cancel::new()).unwrap();
             let containers = [lab.container("a").unwrap(), lab.container("b").unwrap()];
@@ -164,11 +185,7 @@ mod tests {
                 ["192.0.2.11/24", "2001:db8::11/64"].map(|a| a.parse().unwrap()),
                 ["192.0.2.12/24", "2001:db8::12/64"].map(|a| a.parse().unwrap()),
             ];
-            let members: Vec<_> = containers
-                .iter()
-                .zip(&addresses)
-                .map(|(container, addresses)| Member { container, device: "eth0", addresses })
-                .collect();
+            let members = Member::all(&containers, "eth0", &addresses);
             connect(&lab, "bridge", mtu, &members).unwrap();
             Self { cancel: lab.cancel().clone(), containers, lab }
         }
@@ -184,92 +201,97 @@ mod tests {
         container.netlink(down).unwrap();
     }
 
-    const BOTH: [&str; 2] = ["192.0.2.12", "2001:db8::12"];
-    const SHORT: Duration = Duration::from_millis(100);
+    const SERVER_ADDRESSES: [&str; 2] = ["192.0.2.12", "2001:db8::12"];
+    const SHORT_TEST: Duration = Duration::from_millis(100);
 
     #[test]
     fn tcp_is_intact_in_both_directions_and_families() {
-        let two = Two::new(1500);
-        for address in BOTH {
+        let bridged = BridgedPair::new(1500);
+        for address in SERVER_ADDRESSES {
             for direction in [Direction::ClientSends, Direction::ServerSends] {
                 let amount = Amount::BytesPerStream((1 << 20) + 257);
                 let plan = Bulk { streams: 3, amount, direction, verify: Some(1) };
-                let done = tcp::bulk(&two.pair(address), &plan, &two.cancel).unwrap();
-                assert_eq!(done.bytes, 3 * ((1 << 20) + 257));
-                assert_eq!(done.checksum_errors(), 0);
+                let transfer = tcp::bulk(&bridged.pair(address), &plan, &bridged.cancel).unwrap();
+                assert_eq!(transfer.bytes, 3 * ((1 << 20) + 257));
+                assert_eq!(transfer.checksum_errors(), 0);
             }
         }
     }
 
     #[test]
-    fn throughput_and_jumbo_frames() {
-        let two = Two::new(9000);
-        let plan = Bulk::throughput(2, SHORT);
-        let done = tcp::bulk(&two.pair(BOTH[0]), &plan, &two.cancel).unwrap();
-        assert!(done.seconds >= 0.1 && done.bits_per_second() > 1e6);
+    fn bridge_carries_bulk_tcp_and_jumbo_frames() {
+        let bridged = BridgedPair::new(9000);
+        let plan = Bulk::throughput(2, SHORT_TEST);
+        let transfer =
+            tcp::bulk(&bridged.pair(SERVER_ADDRESSES[0]), &plan, &bridged.cancel).unwrap();
+        assert!(transfer.seconds >= 0.1 && transfer.bits_per_second() > 1e6);
         let largest = 9000 - 20 - 8;
         let whole = ping::ping(
-            two.containers[0].netns(),
-            two.pair(BOTH[0]).address,
+            bridged.containers[0].netns(),
+            bridged.pair(SERVER_ADDRESSES[0]).address,
             1,
             largest,
-            &two.cancel,
+            &bridged.cancel,
         );
         assert_eq!(whole.unwrap().received, 1);
     }
 
     #[test]
-    fn small_packets_come_back() {
-        let two = Two::new(1500);
-        for address in BOTH {
-            let pair = two.pair(address);
-            let pings = ping::ping(pair.client, pair.address, 3, 57, &two.cancel).unwrap();
+    fn ping_udp_and_tcp_connections_succeed_in_both_families() {
+        let bridged = BridgedPair::new(1500);
+        for address in SERVER_ADDRESSES {
+            let pair = bridged.pair(address);
+            let pings = ping::ping(pair.client, pair.address, 3, 57, &bridged.cancel).unwrap();
             assert_eq!((pings.sent, pings.received), (3, 3));
-            let trips = udp::round_trips(&pair, 67, SHORT, &two.cancel).unwrap();
+            let trips = udp::round_trips(&pair, 67, SHORT_TEST, &bridged.cancel).unwrap();
             assert!(trips.received > 0 && trips.lost() == 0 && trips.p50_us <= trips.p99_us);
-            let made = tcp::connections(&pair, SHORT, &two.cancel).unwrap();
-            assert!(made.count > 0 && made.per_second() > 0.0);
-            assert!(tcp::reaches(&pair, SHORT).unwrap());
+            let connections = tcp::connections(&pair, SHORT_TEST, &bridged.cancel).unwrap();
+            assert!(connections.count > 0 && connections.per_second() > 0.0);
+            assert!(tcp::reaches(&pair, SHORT_TEST).unwrap());
         }
     }
 
     #[test]
     fn a_paced_flow_shows_losses_and_gaps() {
-        let two = Two::new(1500);
-        let pair = two.pair(BOTH[0]);
-        let plan = udp::Flow { interval: Duration::from_millis(1), payload: 67, time: SHORT };
-        let whole = udp::flow(&pair, &plan, &two.cancel).unwrap();
+        let bridged = BridgedPair::new(1500);
+        let pair = bridged.pair(SERVER_ADDRESSES[0]);
+        let plan = udp::Flow { interval: Duration::from_millis(1), payload: 67, time: SHORT_TEST };
+        let whole = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
         assert_eq!((whole.sent, whole.received, whole.out_of_order), (100, 100, 0));
         assert!(whole.longest_gap_us > 0);
-        take_down(&two.containers[1]);
+        take_down(&bridged.containers[1]);
         // The far side's device is down, but its address still binds.
-        let none = udp::flow(&pair, &plan, &two.cancel).unwrap();
+        let none = udp::flow(&pair, &plan, &bridged.cancel).unwrap();
         assert_eq!((none.sent, none.received), (100, 0));
     }
 
     #[test]
-    fn what_is_not_connected_is_not_reached() {
-        let two = Two::new(1500);
-        let stranger: IpAddr = "192.0.2.99".parse().unwrap();
-        let lone = two.lab.container("lone").unwrap();
-        let pings = ping::ping(two.containers[0].netns(), stranger, 1, 8, &two.cancel).unwrap();
+    fn absent_and_unconnected_hosts_are_unreachable() {
+        let bridged = BridgedPair::new(1500);
+        let absent: IpAddr = "192.0.2.99".parse().unwrap();
+        let unconnected = bridged.lab.container("lone").unwrap();
+        let pings =
+            ping::ping(bridged.containers[0].netns(), absent, 1, 8, &bridged.cancel).unwrap();
         assert_eq!((pings.sent, pings.received), (1, 0));
-        let pair = Pair { client: lone.netns(), ..two.pair(BOTH[0]) };
-        assert!(!tcp::reaches(&pair, SHORT).unwrap());
-        assert_eq!(ping::ping(lone.netns(), pair.address, 1, 8, &two.cancel).unwrap().received, 0);
-        let plan = Bulk::throughput(1, SHORT);
-        let failed = tcp::bulk(&pair, &plan, &two.cancel).unwrap_err();
+        let pair = Pair { client: unconnected.netns(), ..bridged.pair(SERVER_ADDRESSES[0]) };
+        assert!(!tcp::reaches(&pair, SHORT_TEST).unwrap());
+        assert_eq!(
+            ping::ping(unconnected.netns(), pair.address, 1, 8, &bridged.cancel).unwrap().received,
+            0
+        );
+        let plan = Bulk::throughput(1, SHORT_TEST);
+        let failed = tcp::bulk(&pair, &plan, &bridged.cancel).unwrap_err();
         assert!(failed.to_string().starts_with("cannot connect to 192.0.2.12:"), "{failed}");
     }
 
-    /// Runs a transfer, and `disturb` once it moves bytes.
-    fn disturbed(two: &Two, disturb: impl FnOnce()) -> traffic::Error {
-        let pair = two.pair(BOTH[1]);
+    /// Starts a transfer, calls `disturb` once data flows, and returns the transfer's error.
+    fn disturbed(bridged: &BridgedPair, disturb: impl FnOnce()) -> traffic::Error {
+        let pair = bridged.pair(SERVER_ADDRESSES[1]);
         let plan = Bulk::throughput(1, Duration::from_secs(60));
         thread::scope(|scope| {
-            let transfer = scope.spawn(|| tcp::bulk(&pair, &plan, &two.cancel));
+            let transfer = scope.spawn(|| tcp::bulk(&pair, &plan, &bridged.cancel));
             let deadline = Instant::now() + Duration::from_secs(10);
-            while received_bytes(two.containers[1].netns()) < 1 << 20 {
+            while received_bytes(bridged.containers[1].netns()) < 1 << 20 {
                 assert!(Instant::now() < deadline, "no traffic");
             }
             disturb();
@@ -285,18 +307,18 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_path_is_a_stall() {
-        let two = Two::new(1500);
-        let ended = disturbed(&two, || take_down(&two.containers[1]));
+    fn link_down_during_a_transfer_is_reported_as_a_stall() {
+        let bridged = BridgedPair::new(1500);
+        let ended = disturbed(&bridged, || take_down(&bridged.containers[1]));
         assert!(matches!(ended, traffic::Error::Stalled { bytes, .. } if bytes > 0), "{ended}");
     }
 
     #[test]
     fn cancelling_ends_a_transfer_at_once() {
-        let two = Two::new(1500);
+        let bridged = BridgedPair::new(1500);
         let mut cancelled_at = None;
-        let ended = disturbed(&two, || {
-            two.cancel.cancel();
+        let ended = disturbed(&bridged, || {
+            bridged.cancel.cancel();
             cancelled_at = Some(Instant::now());
         });
         assert!(matches!(ended, traffic::Error::Cancelled), "{ended}");

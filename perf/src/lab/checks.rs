@@ -1,29 +1,33 @@
 //! Runs and records the checks of a scenario, including interleaved comparisons with a baseline.
 
+use std::time::Instant;
+
 use indicatif::ProgressBar;
 
 use super::Error;
 use super::cpu::{self, Meter};
-use super::report::{Figure, Row, Unit};
+use super::report::{Figure, Machine, Report, Row, Unit};
 use super::switch::Switch;
 use super::traffic::tcp::{self, Amount, Bulk, Direction};
 use super::traffic::{Pair, RoundTrips, ping};
 use crate::cancel::Cancel;
 use crate::spread::Spread;
 
-/// The families, in the order of all addresses.
+/// The names of the IP versions, in the order of every address pair.
 pub(super) const FAMILIES: [&str; 2] = ["v4", "v6"];
 
-/// Bytes that have to arrive intact, of all streams.
+/// Bytes in an integrity check, over all streams.
 const INTACT_BYTES: u64 = 48 << 20;
-/// So that no stream ends at the end of a page.
+/// Extra bytes, so that no stream ends on a page boundary.
 const ODD_BYTES: u64 = 67;
 const PINGS: u16 = 5;
 
-/// The checks that were made, and how far they are.
+/// The rows of the completed checks, and the progress spinner.
 pub(super) struct Checks {
     pub(super) cancel: Cancel,
     pub(super) rows: Vec<Row>,
+    machine: Machine,
+    started: Instant,
     bar: ProgressBar,
 }
 
@@ -38,16 +42,24 @@ pub(super) struct Sample {
 impl Checks {
     pub(super) fn new(cancel: &Cancel) -> Self {
         let bar = crate::progress::spinner("{spinner} {elapsed} {pos} checks done: {msg}");
-        Self { cancel: cancel.clone(), rows: Vec::new(), bar }
+        let (machine, started) = (Machine::current(), Instant::now());
+        Self { cancel: cancel.clone(), rows: Vec::new(), machine, started, bar }
     }
 
-    /// Says what is done now.
+    /// Builds the scenario's report from the recorded rows.
+    pub(super) fn finish(self, scenario: &'static str, baseline: &'static str) -> Report {
+        let Self { machine, rows, started, .. } = self;
+        let seconds = started.elapsed().as_secs_f64();
+        Report { scenario, peer: baseline, machine, rows, seconds, kept: Vec::new() }
+    }
+
+    /// Shows the name of the running check.
     pub(super) fn begin(&self, check: &str) {
         self.bar.set_message(check.to_owned());
     }
 
-    /// Keeps a row; every heddle must still be there, or all further rows would say the same.
-    pub(super) fn note<'a>(
+    /// Records a row. Fails if a heddle has exited, because all further checks would fail too.
+    pub(super) fn record<'a>(
         &mut self,
         row: Row,
         switches: impl IntoIterator<Item = &'a mut Switch>,
@@ -59,7 +71,7 @@ impl Checks {
         Ok(())
     }
 
-    /// The row of echoes with so many bytes, by heddle and, if it is to be compared, by its peer.
+    /// Pings with `bytes` of payload through heddle, and through the baseline if there is one.
     pub(super) fn ping(
         &self,
         check: String,
@@ -71,17 +83,20 @@ impl Checks {
         let trips =
             |pair: &Pair<'_>| ping::ping(pair.client, pair.address, PINGS, bytes, &self.cancel);
         match (trips(heddle), peer.map(trips).transpose()) {
-            (Ok(ours), Ok(theirs)) => {
-                let row = Row::plain(check, ours.lost() == 0, lost(&ours));
-                Ok(Row { heddle: latency(&ours), peer: theirs.as_ref().and_then(latency), ..row })
+            (Ok(trips), Ok(baseline)) => {
+                let row = Row::plain(check, trips.lost() == 0, lost(&trips));
+                Ok(Row {
+                    heddle: latency(&trips),
+                    peer: baseline.as_ref().and_then(latency),
+                    ..row
+                })
             }
             (Err(error), _) | (_, Err(error)) => failed(check, error),
         }
     }
 
-    /// The row of TCP that has to deliver every byte right, both ways: the classic failure is a
-    /// wrong checksum.
-    pub(super) fn contents(
+    /// Checks that TCP delivers every byte intact in both directions. The usual failure is a wrong checksum.
+    pub(super) fn tcp_integrity(
         &self,
         check: String,
         streams: usize,
@@ -100,7 +115,7 @@ impl Checks {
         }
     }
 
-    /// The row of a throughput, heddle's pair first.
+    /// Compares TCP throughput. `sides` has heddle's pair first.
     pub(super) fn throughput(
         &self,
         check: &str,
@@ -109,15 +124,14 @@ impl Checks {
         mut sides: [Pair<'_>; 2],
     ) -> Result<Row, Error> {
         self.compare(check, repeats, Unit::GigabitsPerSecond, &mut sides, |pair| {
-            let done = tcp::bulk(pair, plan, &self.cancel)?;
-            let retransmissions = done.retransmissions();
-            let value = done.bits_per_second() / 1e9;
-            Ok(Sample { value, bytes: done.bytes, retransmissions })
+            let transfer = tcp::bulk(pair, plan, &self.cancel)?;
+            let retransmissions = transfer.retransmissions();
+            let value = transfer.bits_per_second() / 1e9;
+            Ok(Sample { value, bytes: transfer.bytes, retransmissions })
         })
     }
 
-    /// Measures heddle, the first of `sides`, and its peer by turns, so that a disturbance meets
-    /// both.
+    /// Measures heddle, the first of `sides`, and the baseline alternately, so that a disturbance affects both.
     pub(super) fn compare<Side>(
         &self,
         check: &str,
@@ -130,7 +144,7 @@ impl Checks {
         match measure_interleaved(repeats, sides, measure) {
             Ok([heddle, peer]) => {
                 let row = Row::plain(check, true, heddle.note(&peer));
-                Ok(heddle.beside(&peer, unit, row))
+                Ok(heddle.compared_with(&peer, unit, row))
             }
             Err(error) => failed(check.to_owned(), error),
         }
@@ -166,11 +180,11 @@ impl Series {
         self.busy_seconds += busy_seconds;
     }
 
-    /// A row with the figures of heddle, its peer, and their ratio pair by pair.
-    pub(super) fn beside(&self, peer: &Self, unit: Unit, row: Row) -> Row {
+    /// Adds heddle's figure, the baseline's, and their ratio per repeat to a row.
+    pub(super) fn compared_with(&self, peer: &Self, unit: Unit, row: Row) -> Row {
         let pairs = self.samples.iter().zip(&peer.samples);
         Row {
-            ratio: Spread::of(pairs.map(|(ours, theirs)| ours.value / theirs.value)),
+            ratio: Spread::of(pairs.map(|(own, other)| own.value / other.value)),
             heddle: self.figure(unit),
             peer: peer.figure(unit),
             ..row
@@ -183,24 +197,27 @@ impl Series {
 
     fn figure(&self, unit: Unit) -> Option<Figure> {
         let bytes: u64 = self.samples.iter().map(|sample| sample.bytes).sum();
-        let moves = unit == Unit::GigabitsPerSecond && bytes > 0;
+        let is_throughput = unit == Unit::GigabitsPerSecond && bytes > 0;
         Some(Figure {
             unit,
             value: Spread::of(self.samples.iter().map(|sample| sample.value))?,
-            cpu_seconds_per_gigabit: moves.then(|| cpu::per_gigabit(self.busy_seconds, bytes)),
-            retransmissions: moves.then(|| self.retransmissions()),
+            cpu_seconds_per_gigabit: is_throughput
+                .then(|| cpu::per_gigabit(self.busy_seconds, bytes)),
+            retransmissions: is_throughput.then(|| self.retransmissions()),
         })
     }
 
     fn note(&self, peer: &Self) -> String {
         match (self.retransmissions(), peer.retransmissions()) {
             (0, 0) => String::new(),
-            (ours, theirs) => format!("{ours} / {theirs} retransmissions"),
+            (heddle_result, baseline_result) => {
+                format!("{heddle_result} / {baseline_result} retransmissions")
+            }
         }
     }
 }
 
-/// The row of a check whose traffic failed; only a cancelled lab goes no further.
+/// Turns an error into a failed row. Only a cancellation remains an error.
 pub(super) fn failed(check: String, error: impl Into<Error>) -> Result<Row, Error> {
     match error.into() {
         Error::Cancelled => Err(Error::Cancelled),
@@ -221,7 +238,6 @@ fn lost(trips: &RoundTrips) -> String {
     }
 }
 
-/// So many streams, as people say it.
 pub(super) fn streams_text(streams: usize) -> String {
     if streams == 1 { "1 stream".to_owned() } else { format!("{streams} streams") }
 }
@@ -231,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeats_are_summed_up() {
+    fn series_aggregates_cpu_cost_and_retransmissions() {
         let mut series = Series::default();
         for (value, bytes, retransmissions) in [(2.0, 100_000_000, 3), (4.0, 25_000_000, 0)] {
             series.add(Sample { value, bytes, retransmissions }, 0.5);
@@ -245,15 +261,20 @@ mod tests {
     }
 
     #[test]
-    fn sides_take_turns() {
+    fn heddle_and_baseline_are_measured_alternately() {
         let mut order = Vec::new();
-        let [ours, theirs] = measure_interleaved(2, &mut [3.0, 2.0], |&mut value| {
-            order.push(value);
-            Ok(Sample { value, ..Sample::default() })
-        })
-        .unwrap();
+        let [heddle_result, baseline_result] =
+            measure_interleaved(2, &mut [3.0, 2.0], |&mut value| {
+                order.push(value);
+                Ok(Sample { value, ..Sample::default() })
+            })
+            .unwrap();
         assert_eq!(order, [3.0, 2.0, 3.0, 2.0]);
-        let row = ours.beside(&theirs, Unit::PerSecond, Row::plain("", true, ""));
+        let row = heddle_result.compared_with(
+            &baseline_result,
+            Unit::PerSecond,
+            Row::plain("", true, ""),
+        );
         assert!((row.ratio.unwrap().low - 1.5).abs() < 1e-9);
     }
 }

@@ -9,32 +9,32 @@ use serde::Serialize;
 #[doc(hidden)]
 pub use crate::released::lab::cpu::*;
 
-/// What was spent between two moments, in CPU seconds (all cores together).
+/// The CPU time used in an interval, in seconds over all cores.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
 pub struct Usage {
-    /// By the whole machine: user, system and interrupts.
+    /// The whole machine's user, system and interrupt time.
     pub busy_seconds: f64,
-    /// Taken away by the hypervisor; a measurement with much of it says little.
+    /// Steal time. A measurement with much of it is unreliable.
     pub stolen_seconds: f64,
-    /// By the process in question, all threads.
+    /// The time of all threads of the metered process.
     pub process_seconds: Option<f64>,
 }
 
-/// A running account. The kernel counts in steps of 10 ms, so account for long stretches.
+/// Measures CPU usage. The kernel counts in ticks of 10 ms, so measure long intervals.
 #[derive(Clone, Debug)]
 pub struct Meter {
     pid: Option<u32>,
-    machine: Machine,
+    machine: CpuTimes,
     process: Option<Duration>,
 }
 
 impl Meter {
-    /// Starts an account of the machine and, if given, of one process.
+    /// Starts metering the machine, and optionally one process.
     pub fn start(pid: Option<u32>) -> Self {
-        Self { pid, machine: Machine::read(), process: pid.and_then(procfs::cpu_time) }
+        Self { pid, machine: CpuTimes::read(), process: pid.and_then(procfs::cpu_time) }
     }
 
-    /// What was spent since the start. A process that has ended has no account.
+    /// The usage since the start. `process_seconds` is `None` if the process has exited.
     pub fn read(&self) -> Usage {
         let now = Self::start(self.pid);
         let process = now.process.zip(self.process).map(|(now, then)| now.saturating_sub(then));
@@ -46,20 +46,20 @@ impl Meter {
     }
 }
 
-/// CPU seconds per gigabit (10^9 bits) of contents moved.
+/// CPU seconds per gigabit (10^9 bits) of payload.
 pub fn per_gigabit(cpu_seconds: f64, bytes: u64) -> f64 {
     cpu_seconds / (bytes as f64 * 8e-9)
 }
 
 /// The first line of `/proc/stat` (proc_stat(5)): time of all cores since the machine's start.
 #[derive(Clone, Copy, Debug, Default)]
-struct Machine {
+struct CpuTimes {
     busy: Duration,
     stolen: Duration,
 }
 
-impl Machine {
-    /// Zero if `/proc/stat` can't be read, so that an account shows nothing.
+impl CpuTimes {
+    /// Returns zero if `/proc/stat` cannot be read.
     fn read() -> Self {
         fs::read_to_string("/proc/stat").map(|text| Self::parse(&text)).unwrap_or_default()
     }
@@ -81,14 +81,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_line_is_read_by_field() {
-        let machine = Machine::parse("cpu  100 20 30 4000 500 6 7 80 90 9\ncpu0 1 2 3\n");
+    fn proc_stat_is_parsed_into_busy_and_steal_time() {
+        let machine = CpuTimes::parse("cpu  100 20 30 4000 500 6 7 80 90 9\ncpu0 1 2 3\n");
         assert_eq!(machine.busy, Duration::from_millis(1630));
         assert_eq!(machine.stolen, Duration::from_millis(800));
     }
 
     #[test]
-    fn work_shows_in_both_accounts() {
+    fn cpu_work_is_counted_for_the_process_and_the_machine() {
         let meter = Meter::start(Some(std::process::id()));
         while meter.read().process_seconds.unwrap() < 0.03 {
             std::hint::black_box(load_average());

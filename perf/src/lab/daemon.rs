@@ -59,8 +59,8 @@ impl Daemon {
         while !path.exists() {
             if let Ok(Some(status)) = self.child.try_wait() {
                 let log = fs::read_to_string(&self.log).unwrap_or_default();
-                let said = format!("{status}: {}", log.lines().last().unwrap_or_default());
-                return Err(Error::Command { command: self.program.clone(), said });
+                let message = format!("{status}: {}", log.lines().last().unwrap_or_default());
+                return Err(Error::Command { command: self.program.clone(), said: message });
             }
             if started.elapsed() > START_TIMEOUT {
                 return Err(Error::file("wait for", path, io::ErrorKind::TimedOut.into()));

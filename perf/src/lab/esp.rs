@@ -11,16 +11,16 @@ use super::{Error, bridge, process};
 /// Key and salt, which protect nothing: everything stays on this machine.
 const KEY: &str = "0x000102030405060708090a0b0c0d0e0f10111213";
 
-/// What is left inside for everybody: ESP in UDP takes 42 bytes more than VXLAN does over IPv4.
+/// The inner MTU for all subjects. ESP in UDP over IPv4 takes 42 bytes more than VXLAN.
 const MTU: u32 = 1408;
 
-/// Seals what the first two hosts of a topology send each other.
+/// Encrypts the VXLAN traffic between the first two hosts of a topology.
 ///
 /// # Errors
 /// [`Error::Command`] if the kernel has no ESP; [`Error::Netlink`].
-pub(crate) fn seal(topology: &Topology) -> Result<(), Error> {
+pub(crate) fn enable(topology: &Topology) -> Result<(), Error> {
     let [one, other] = [0, 1].map(|host| topology.plan().host_address(host));
-    for (host, here, there) in [(0, one, other), (1, other, one)] {
+    for (host, local, remote) in [(0, one, other), (1, other, one)] {
         let netns = topology.host(host).netns();
         let run = |words: Vec<String>| {
             netns.run(|| process::run(Command::new("ip").arg("xfrm").args(words)))?
@@ -28,8 +28,8 @@ pub(crate) fn seal(topology: &Topology) -> Result<(), Error> {
         for (from, to, spi) in [(one, other, 0x1001), (other, one, 0x1002)] {
             run(association(from, to, spi))?;
         }
-        run(policy(here, there, "out", topology.plan().port))?;
-        run(policy(there, here, "in", topology.plan().port))?;
+        run(policy(local, remote, "out", topology.plan().port))?;
+        run(policy(remote, local, "in", topology.plan().port))?;
     }
     for member in [0, 1] {
         topology.container(member).netlink(|netlink| {

@@ -21,8 +21,8 @@ use crate::cancel::Cancel;
 
 const PREFIX: &str = "hdl";
 
-/// A lab in the making or in use. Dropping it removes all its namespaces and files, and ends
-/// the processes that it recorded.
+/// The owner of a lab's resources. Dropping it removes its namespaces and files, and kills the processes that
+/// it recorded.
 #[derive(Debug)]
 pub struct Lab {
     prefix: String,
@@ -31,7 +31,7 @@ pub struct Lab {
 }
 
 impl Lab {
-    /// An empty lab. First removes what labs of processes that are gone have left behind.
+    /// Creates an empty lab, after removing the leftovers of labs whose process has exited.
     ///
     /// # Errors
     /// [`Error::File`] if its directory can't be made; [`Error::NeedsRoot`].
@@ -49,7 +49,7 @@ impl Lab {
         Ok(Self { prefix, directory, cancel })
     }
 
-    /// Makes a container. Its namespace is called by the lab's prefix and `name`.
+    /// Creates a container. Its namespace's name is the lab's prefix and `name`.
     ///
     /// # Errors
     /// [`Error::Netns`], for example if the lab has a container of this name.
@@ -57,10 +57,10 @@ impl Lab {
         self.container_in(name, name)
     }
 
-    /// Makes a container whose namespace is called by the lab's prefix and `netns`.
+    /// Creates a container whose namespace's name is the lab's prefix and `netns`.
     pub(crate) fn container_in(&self, name: &str, netns: &str) -> Result<Container, Error> {
-        let full = format!("{}-{netns}", self.prefix);
-        Ok(Container { name: name.to_owned(), netns: Netns::create(&full)?, full })
+        let netns_name = format!("{}-{netns}", self.prefix);
+        Ok(Container { name: name.to_owned(), netns: Netns::create(&netns_name)?, netns_name })
     }
 
     /// A directory for files of the lab.
@@ -73,13 +73,10 @@ impl Lab {
         &self.cancel
     }
 
-    /// Remembers a process, so that it ends with the lab, or at the next lab's start.
-    ///
-    /// # Errors
-    /// [`Error::File`].
+    /// Records a process, so that it is killed with the lab, or after a crash by the next lab.
     pub fn record(&self, process: Identity) -> Result<(), Error> {
         let path = self.directory.join(format!("{}.pid", process.pid));
-        fs::write(&path, process.start.to_string()).map_err(|e| Error::file("write", &path, e))
+        super::write_file(&path, &process.start.to_string())
     }
 }
 
@@ -93,35 +90,32 @@ impl Drop for Lab {
 #[derive(Debug)]
 pub struct Container {
     name: String,
-    full: String,
+    netns_name: String,
     netns: Netns,
 }
 
 impl Container {
-    /// The name that the lab's author gave it.
+    /// The container's name within the lab.
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// The name of its namespace, for `ip netns` and heddle's configuration.
     pub fn netns_name(&self) -> &str {
-        &self.full
+        &self.netns_name
     }
 
-    /// What is to be the name of the own namespace of a heddle here.
+    /// The name for the private namespace (`host.netns`) of a heddle that runs in this container.
     pub fn own_netns(&self) -> String {
-        format!("{}-own", self.full)
+        format!("{}-own", self.netns_name)
     }
 
-    /// Its namespace.
+    /// The container's network namespace.
     pub fn netns(&self) -> &Netns {
         &self.netns
     }
 
-    /// Runs `work` with a connection to rtnetlink inside.
-    ///
-    /// # Errors
-    /// [`Error::Netns`], [`Error::Netlink`].
+    /// Runs `work` with an rtnetlink socket in the container.
     pub fn netlink<R: Send>(
         &self,
         work: impl FnOnce(&mut Netlink) -> Result<R, netlink::Error> + Send,
@@ -129,7 +123,7 @@ impl Container {
         Ok(self.netns.run(|| work(&mut Netlink::open()?))??)
     }
 
-    /// Waits until a device inside lets packets through.
+    /// Waits until a device in the container is running and has carrier.
     ///
     /// # Errors
     /// [`Error::NotRunning`] after `within`; [`Error::Cancelled`].
@@ -149,10 +143,20 @@ impl Container {
                     let (container, device) = (self.name.clone(), device.to_owned());
                     return Err(Error::NotRunning { container, device, within });
                 }
-                // A state in the kernel without an event that is worth a subscription here.
+                // Polling is simpler than a netlink subscription for this short wait.
                 None => std::thread::sleep(Duration::from_millis(2)),
             }
         }
+    }
+
+    /// Writes a sysctl of the container's namespace. `key` is a path below `/proc/sys/net`.
+    pub(crate) fn set_sysctl(&self, key: &str, value: &str) -> Result<(), Error> {
+        self.netns.run(|| super::write_file(&Path::new("/proc/sys/net").join(key), value))?
+    }
+
+    /// Disables IPv6 on devices that are created later, so that they send no packets of their own.
+    pub(crate) fn disable_ipv6(&self) -> Result<(), Error> {
+        self.set_sysctl("ipv6/conf/default/disable_ipv6", "1")
     }
 
     /// The MAC address of `address` in the container's ARP table, as the kernel prints it.
@@ -166,9 +170,9 @@ impl Container {
 
 /// Removes namespaces, files and recorded processes of labs whose process is gone.
 pub fn remove_leftovers() {
-    let mut gone: Vec<String> = names_in(Path::new(netns::RUN_DIR));
-    gone.extend(names_in(&std::env::temp_dir()));
-    let mut prefixes: Vec<&str> = gone.iter().filter_map(|name| prefix_of_dead(name)).collect();
+    let mut names: Vec<String> = names_in(Path::new(netns::RUN_DIR));
+    names.extend(names_in(&std::env::temp_dir()));
+    let mut prefixes: Vec<&str> = names.iter().filter_map(|name| prefix_of_dead(name)).collect();
     prefixes.sort_unstable();
     prefixes.dedup();
     for prefix in prefixes {
@@ -176,10 +180,10 @@ pub fn remove_leftovers() {
     }
 }
 
-/// Removes what one lab made. It goes as far as it can: whatever fails stays for the next lab.
+/// Removes one lab's resources. Whatever cannot be removed is left for the next lab.
 fn remove(prefix: &str, directory: &Path) {
     for name in names_in(directory) {
-        end_recorded(directory, &name);
+        kill_recorded(directory, &name);
     }
     let start = format!("{prefix}-");
     for name in names_in(Path::new(netns::RUN_DIR)).iter().filter(|name| name.starts_with(&start)) {
@@ -192,8 +196,8 @@ fn remove(prefix: &str, directory: &Path) {
     let _ = fs::remove_dir_all(directory);
 }
 
-/// Ends the process recorded in `PID.pid`, if it is still the same.
-fn end_recorded(directory: &Path, file: &str) {
+/// Kills the process recorded in `PID.pid`, unless its pid has been reused.
+fn kill_recorded(directory: &Path, file: &str) {
     let recorded = file.strip_suffix(".pid").and_then(|pid| pid.parse().ok()).and_then(|pid| {
         let start = fs::read_to_string(directory.join(file)).ok()?.parse().ok()?;
         Some(Identity { pid, start })
@@ -232,7 +236,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn a_lab_leaves_nothing_behind() {
+    fn dropping_a_lab_removes_its_namespaces_and_files() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let name = lab.container("one").unwrap().netns_name().to_owned();
         let directory = lab.directory().to_owned();
@@ -245,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn leftovers_of_a_dead_process_go_and_only_those() {
+    fn only_leftovers_of_a_dead_process_are_removed() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let dead = Identity::of(child.id()).unwrap();
         let prefix = format!("{PREFIX}-{}-{}-0", dead.pid, dead.start);
@@ -258,7 +262,7 @@ mod tests {
         let orphan_identity = Identity::of(orphan.id()).unwrap();
         let record = directory.join(format!("{}.pid", orphan.id()));
         fs::write(record, orphan_identity.start.to_string()).unwrap();
-        // Until now it could have come back for them: others that look for leftovers meanwhile leave them alone, too.
+        // Only now does the owner exit, so concurrent clean-ups by other tests have left these resources alone.
         child.kill().unwrap();
         child.wait().unwrap();
 

@@ -1,6 +1,5 @@
 //! Generates key files and `[[sa]]` tables for static security associations between lab hosts.
 
-use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write as _};
 use std::os::unix::fs::OpenOptionsExt;
@@ -9,32 +8,29 @@ use std::path::{Path, PathBuf};
 use super::Error;
 use super::host::Lab;
 
-/// The cores of a host's workers. Each worker sends by an association of its own.
+/// The cores of a host's workers. Each worker has its own outbound SA.
 pub(super) const CORES: [usize; 2] = [0, 1];
 
 /// The security associations of all pairs of hosts.
 #[derive(Debug)]
 pub struct Keys {
     directory: PathBuf,
-    /// Where the files' names begin.
+    /// The prefix of the key files' names.
     name: String,
 }
 
 impl Keys {
-    /// Draws those of so many hosts.
-    ///
-    /// # Errors
-    /// [`Error::File`].
-    pub(super) fn draw(lab: &Lab, name: &str, hosts: usize) -> Result<Self, Error> {
+    /// Generates random keys for all pairs of `hosts` hosts.
+    pub(super) fn generate(lab: &Lab, name: &str, hosts: usize) -> Result<Self, Error> {
         let keys = Self { directory: lab.directory().to_owned(), name: name.to_owned() };
         let pairs = (0..hosts).flat_map(|from| (0..hosts).map(move |to| [from, to]));
         for (_, path) in pairs.flat_map(|ends| keys.of(ends)) {
-            draw(&path).map_err(|source| Error::file("write", &path, source))?;
+            write_random_key(&path).map_err(|source| Error::file("write", &path, source))?;
         }
         Ok(keys)
     }
 
-    /// Those by which packets go from one host to another, by number: index and file of the key.
+    /// The SPI and key file of each SA from one host to another.
     pub fn of(&self, [from, to]: [usize; 2]) -> impl Iterator<Item = (usize, PathBuf)> {
         (0..CORES.len()).map(move |worker| {
             let spi = 0x1000 + (from * 256 + to) * CORES.len() + worker;
@@ -42,14 +38,12 @@ impl Keys {
         })
     }
 
-    /// The tables of a host's configuration for its peer of this name.
+    /// The `[[sa]]` tables of a host's configuration for one peer.
     pub(super) fn tables(&self, [host, peer]: [usize; 2], name: &str) -> String {
         let mut text = String::new();
         for (direction, ends) in [("out", [host, peer]), ("in", [peer, host])] {
             for (spi, file) in self.of(ends) {
-                // Writing to a string can't fail.
-                let _ = write!(
-                    text,
+                text += &format!(
                     "\n[[sa]]\npeer = \"{name}\"\ndirection = \"{direction}\"\nspi = {spi}\n\
                      key_file = \"{}\"\n",
                     file.display()
@@ -60,8 +54,8 @@ impl Keys {
     }
 }
 
-/// Writes 16 bytes of key and 4 of salt in hex, for its owner alone.
-fn draw(path: &Path) -> io::Result<()> {
+/// Writes 16 bytes of key and 4 of salt in hex, readable only by the owner.
+fn write_random_key(path: &Path) -> io::Result<()> {
     let mut key = [0; 20];
     File::open("/dev/urandom")?.read_exact(&mut key)?;
     let hex: String = key.iter().map(|octet| format!("{octet:02x}")).collect();

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::host::Container;
 use super::{Error, process};
 
-/// For a daemon to start or stop, and for a command.
+/// The time allowed for a command, and for a daemon to start or stop.
 pub const TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Mounts the host's directories and is its init process. When its input is closed, all processes of the host
@@ -59,7 +59,8 @@ const IMAGE: &str = r#"
     tar -c . | docker import --change 'CMD ["/serve"]' - web
 "#;
 
-/// A network namespace with its own mount, UTS and PID namespaces. Dropping it is a power failure.
+/// A network namespace with its own mount, UTS and PID namespaces. Dropping it kills all processes, like a
+/// power failure.
 #[derive(Debug)]
 pub struct Machine {
     init: Child,
@@ -106,18 +107,12 @@ impl Machine {
         command
     }
 
-    /// What a command line prints.
-    ///
-    /// # Errors
-    /// [`Error::Command`].
+    /// Runs a command line and returns its output.
     pub fn run(&self, line: &str) -> Result<String, Error> {
         process::output(&mut self.command(line))
     }
 
     /// Starts a program in the background, with the log `/var/log/NAME` and the file `/run/NAME.pid`.
-    ///
-    /// # Errors
-    /// [`Error::Command`].
     pub fn spawn(&self, name: &str, program: &str) -> Result<(), Error> {
         let script = format!("echo $$ > /run/{name}.pid; exec {program}");
         self.run(&format!("setsid --fork sh -c '{script}' < /dev/null >> /var/log/{name} 2>&1"))
@@ -125,18 +120,12 @@ impl Machine {
     }
 
     /// Starts Docker Engine with its default firewall, and does not wait.
-    ///
-    /// # Errors
-    /// [`Error::Command`].
     pub fn spawn_docker(&self) -> Result<(), Error> {
         // A swarm prefers a card's address to those of virtual devices, but `eth0` is a veth here.
         self.spawn("dockerd", "dockerd --storage-driver=vfs --swarm-default-advertise-addr=eth0")
     }
 
     /// Gives the engine the image `web`, unless it has it.
-    ///
-    /// # Errors
-    /// [`Error::Command`].
     pub fn import_image(&self) -> Result<(), Error> {
         self.run(&format!("docker image inspect web || {{ {IMAGE} }}")).map(drop)
     }

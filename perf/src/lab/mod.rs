@@ -56,8 +56,7 @@ use crate::pipeline;
 pub use crate::released::lab::*;
 pub use report::Report;
 
-/// Why a lab could not be made or did not end. A check that fails is not an error but a row of
-/// the [`Report`].
+/// An error that aborts a lab. A failed check is not an error, but a row of the [`Report`].
 #[derive(Debug, Error)]
 pub enum Error {
     /// Namespaces and devices need root.
@@ -66,31 +65,31 @@ pub enum Error {
     /// `/proc` can't be read.
     #[error("/proc is not mounted")]
     NoProc,
-    /// No scenario is called like this.
+    /// The scenario name is unknown.
     #[error("`{0}` is not a scenario: expected one of {names}", names = Scenario::NAMES.join(", "))]
     UnknownScenario(String),
-    /// A namespace failed.
+    /// A namespace operation failed.
     #[error(transparent)]
     Netns(#[from] netns::Error),
-    /// A device failed.
+    /// A netlink request failed.
     #[error(transparent)]
     Netlink(#[from] netlink::Error),
     /// A device's features can't be read or set.
     #[error(transparent)]
     Features(#[from] ethtool::Error),
-    /// Traffic failed where it had to succeed.
+    /// A traffic test failed.
     #[error(transparent)]
     Traffic(traffic::Error),
     /// The bare forwarder failed.
     #[error(transparent)]
     Forwarder(#[from] dataplane::forwarder::ForwarderError),
-    /// An XDP program failed.
+    /// An XDP program cannot be loaded or attached.
     #[error(transparent)]
     Program(#[from] xdp::Error),
     /// A packet socket failed.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// No memory for packets.
+    /// Packet memory cannot be allocated.
     #[error(transparent)]
     Memory(#[from] ArenaError),
     /// A thread can't be pinned to its core.
@@ -99,37 +98,37 @@ pub enum Error {
     /// A thread can't be started.
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),
-    /// heddle does not say what it is asked.
+    /// heddle's response was unexpected.
     #[error("unexpected response from heddle: {0}")]
     Shown(String),
-    /// A file of the lab failed.
+    /// An I/O error on one of the lab's files.
     #[error("cannot {operation} {}: {source}", path.display())]
     File {
         /// The operation, as a verb.
         operation: &'static str,
         /// The file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A peer can't be had on this machine.
+    /// A baseline is not available on this machine.
     #[error("{0}")]
     Unavailable(String),
     /// A generator or its devices failed.
     #[error(transparent)]
     Generator(#[from] BenchError),
-    /// A search for throughput has found no bounds.
+    /// A throughput search failed.
     #[error("throughput search failed: {0}")]
     Search(String),
-    /// Frames can't be made.
+    /// The stream description is invalid.
     #[error(transparent)]
     Shape(#[from] StreamSpecError),
-    /// A program is not there, or did not do what it was asked.
+    /// A program is missing or failed.
     #[error("`{command}`: {said}")]
     Command {
         /// The command line.
         command: String,
-        /// What it said, or the kernel.
+        /// Its standard error, or the error from starting it.
         said: String,
     },
     /// A container's device did not come up.
@@ -139,7 +138,7 @@ pub enum Error {
         container: String,
         /// The device.
         device: String,
-        /// How long it was given.
+        /// The timeout.
         within: Duration,
     },
     /// Hosts do not reach each other.
@@ -147,34 +146,34 @@ pub enum Error {
     Unreachable {
         /// The host's name.
         host: String,
-        /// Whom it asked.
+        /// The address that it pinged.
         address: IpAddr,
-        /// How long that was tried.
+        /// The timeout.
         within: Duration,
     },
-    /// heddle ended by itself.
+    /// heddle exited unexpectedly.
     #[error("heddle exited with {status}; its log ends with:\n{log}")]
     Ended {
-        /// How it ended.
+        /// The exit status.
         status: ExitStatus,
         /// The last lines of its log.
         log: String,
     },
-    /// heddle did not say that it is ready.
+    /// heddle did not report readiness in time.
     #[error("heddle was not ready after {within:?}; its log ends with:\n{log}")]
     NotReady {
-        /// How long it was given.
+        /// The timeout.
         within: Duration,
         /// The last lines of its log.
         log: String,
     },
-    /// The end was wished for.
+    /// The lab was cancelled.
     #[error("cancelled")]
     Cancelled,
 }
 
 impl Cancel {
-    /// Ends a sequence of steps early.
+    /// Checks the flag between two steps.
     ///
     /// # Errors
     /// [`Error::Cancelled`] once the flag is set.
@@ -187,6 +186,10 @@ impl Error {
     pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
         Self::File { operation, path: path.to_owned(), source }
     }
+}
+
+pub(crate) fn write_file(path: &Path, text: &str) -> Result<(), Error> {
+    std::fs::write(path, text).map_err(|error| Error::file("write", path, error))
 }
 
 impl From<traffic::Error> for Error {
@@ -204,15 +207,15 @@ pub enum Scenario {
     /// Containers on two networks of one host.
     #[default]
     Bridge,
-    /// Containers by every kind of port.
+    /// Containers on every kind of port.
     Ports,
     /// Containers on an overlay network of two hosts.
     Overlay,
-    /// An encrypted network, and somebody on the wire.
+    /// An encrypted network with an on-path attacker.
     Secure,
     /// A service with backends on three hosts, and clients inside and outside.
     Services,
-    /// Five hosts that become one network by a token.
+    /// Five hosts that form a cluster with a join token.
     Cluster,
 }
 
@@ -237,32 +240,32 @@ impl FromStr for Scenario {
     }
 }
 
-/// What `heddle lab` is to do.
+/// The options of `heddle lab`.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Which topology and traffic.
+    /// The scenario to run.
     pub scenario: Scenario,
     /// The heddle binary to test.
     pub heddle: PathBuf,
-    /// Leave the underlay of several hosts what a veth offers, instead of making it a wire.
+    /// Keep the offloads of the underlay's veths, instead of disabling them to resemble hardware.
     pub plain_underlay: bool,
-    /// Leave the lab as it is at the end, until [`Cancel`] is set, to look around in it.
+    /// Keep the lab running for inspection until [`Cancel`] is set.
     pub keep: bool,
 }
 
-/// Builds the scenario, sends its traffic, hands the report to `show`, and removes everything.
-/// A progress bar on standard error shows how far it is, if that is a terminal.
+/// Builds the scenario, runs its checks, passes the report to `show`, and removes everything. Progress is shown
+/// on standard error, if that is a terminal.
 ///
 /// # Errors
-/// If the lab could not be made, heddle ended, or `cancel` was set before the report was
-/// complete. Nothing is left behind in any case.
+/// If the lab could not be built, heddle exited, or `cancel` was set before the report was complete. The lab is
+/// removed in every case.
 pub fn run(
     options: &Options,
     cancel: &Cancel,
     mut show: impl FnMut(&Report),
 ) -> Result<Report, Error> {
     let lab = host::Lab::new(cancel.clone())?;
-    let (mut report, standing) = match options.scenario {
+    let (mut report, running) = match options.scenario {
         Scenario::Bridge => scenario_bridge::run(&lab, &options.heddle)?,
         Scenario::Ports => scenario_ports::run(&lab, &options.heddle)?,
         Scenario::Overlay => scenario_overlay::run(&lab, options)?,
@@ -271,13 +274,13 @@ pub fn run(
         Scenario::Cluster => scenario_cluster::run(&lab, options)?,
     };
     if options.keep {
-        report.kept.clone_from(&standing.containers);
+        report.kept.clone_from(&running.containers);
     }
     show(&report);
     while options.keep && !cancel.is_cancelled() {
         thread::sleep(crate::cancel::CANCEL_POLL_INTERVAL);
     }
-    standing.stop()?;
+    running.stop()?;
     Ok(report)
 }
 
@@ -301,13 +304,13 @@ impl RunningScenario {
         Self { containers: containers.collect(), switches }
     }
 
-    fn and(mut self, other: Self) -> Self {
+    fn merge(mut self, other: Self) -> Self {
         self.containers.extend(other.containers);
         self.switches.extend(other.switches);
         self
     }
 
-    /// Stops every heddle in good order.
+    /// Stops every heddle gracefully.
     fn stop(self) -> Result<(), Error> {
         self.switches.into_iter().try_for_each(switch::Switch::stop)
     }
@@ -336,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn cancelling_leaves_nothing_behind() {
+    fn cancelling_removes_the_lab_and_kills_heddle() {
         let cancel = Cancel::new();
         let heddle = switch::tests::stand_in();
         let options =
@@ -361,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn scenarios_are_known_by_name() {
+    fn scenario_names_parse_and_an_unknown_one_lists_the_choices() {
         assert!(Scenario::NAMES.iter().all(|name| name.parse::<Scenario>().is_ok()));
         let unknown = "brigde".parse::<Scenario>().unwrap_err();
         assert_eq!(

@@ -1,6 +1,5 @@
 //! The networks of a scenario: their addresses and their heddle configuration.
 
-use std::fmt::Write;
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -16,18 +15,18 @@ pub const DEVICE: &str = "eth0";
 pub(crate) struct Network {
     pub(crate) name: &'static str,
     pub(crate) number: u8,
-    /// What its containers are plugged in by.
+    /// The port kinds of its two containers.
     pub(crate) kinds: [Kind; 2],
 }
 
-/// What a container's device is, and how heddle drives it.
+/// A container's device type and heddle's I/O backend for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     /// A TAP.
     Tap,
-    /// A veth by packet sockets.
+    /// A veth with AF_PACKET.
     VethByPacketSockets,
-    /// A veth by AF_XDP.
+    /// A veth with AF_XDP.
     VethByAfXdp,
 }
 
@@ -36,25 +35,25 @@ impl Network {
         self.hosts(1)
     }
 
-    /// The addresses of a container, by family, counted from zero.
-    pub(crate) fn hosts_of(&self, member: u8) -> [IpAddr; 2] {
+    /// The IPv4 and IPv6 address of the container with this index.
+    pub(crate) fn member_ips(&self, member: u8) -> [IpAddr; 2] {
         self.hosts(member.saturating_add(2))
     }
 
-    /// The same with the lengths of their prefixes.
+    /// A container's addresses with their prefix lengths.
     pub(crate) fn addresses(&self, member: u8) -> [IpNet; 2] {
-        let [four, six] = self.hosts_of(member);
+        let [four, six] = self.member_ips(member);
         // Both lengths are in range.
         [(four, 24), (six, 64)].map(|(address, length)| IpNet::new_assert(address, length))
     }
 
-    /// Its subnets, as the configuration lists them.
+    /// The subnets as a TOML array.
     pub(crate) fn subnets(&self) -> String {
         let number = self.number;
         format!("[\"10.200.{number}.0/24\", \"fd00:200:{number}::/64\"]")
     }
 
-    /// Its table in the configuration, and those of these containers' ports.
+    /// The network's `[[network]]` table, and the `[[port]]` tables of these containers.
     pub(crate) fn tables(&self, containers: &[Container]) -> String {
         let (name, subnets) = (self.name, self.subnets());
         let members = (0..).zip(containers.iter().zip(self.kinds));
@@ -70,7 +69,7 @@ impl Network {
 }
 
 impl Kind {
-    /// The keys of a port.
+    /// The keys that select this kind in a `[[port]]` table.
     fn keys(self) -> &'static str {
         match self {
             Self::Tap => "kind = \"tap\"",
@@ -79,7 +78,7 @@ impl Kind {
         }
     }
 
-    /// How `show ports` begins to say it.
+    /// The prefix of the mode that `heddle show ports` reports.
     pub(crate) fn mode(self) -> &'static str {
         match self {
             Self::Tap => "tap",
@@ -89,13 +88,12 @@ impl Kind {
     }
 }
 
-/// Where the heddle of a host listens.
+/// The API socket of a host's heddle.
 pub(crate) fn api(lab: &Lab, host: &Container) -> PathBuf {
     lab.directory().join(format!("{}.sock", host.name()))
 }
 
-/// The configuration file of a host: what a user would write. Workers are pinned to `cores`, or
-/// without any left to heddle.
+/// A host's configuration file. Workers are pinned to `cores`; if that is empty, heddle chooses.
 pub(crate) fn configuration(
     lab: &Lab,
     host: &Container,
@@ -103,11 +101,11 @@ pub(crate) fn configuration(
     networks: &[(Network, &[Container; 2])],
 ) -> String {
     let tables = networks.iter().map(|(network, containers)| network.tables(&containers[..]));
-    heading(lab, host, cores) + &tables.collect::<String>()
+    host_table(lab, host, cores) + &tables.collect::<String>()
 }
 
-/// The table of the host itself.
-pub(crate) fn heading(lab: &Lab, host: &Container, cores: &[usize]) -> String {
+/// The `[host]` table of a host's configuration.
+pub(crate) fn host_table(lab: &Lab, host: &Container, cores: &[usize]) -> String {
     let (name, directory, netns) = (host.name(), lab.directory().display(), host.own_netns());
     let api = api(lab, host).display().to_string();
     let mut text = format!(
@@ -115,13 +113,12 @@ pub(crate) fn heading(lab: &Lab, host: &Container, cores: &[usize]) -> String {
          netns = \"{netns}\"\n"
     );
     if !cores.is_empty() {
-        // Writing to a string can't fail.
-        let _ = writeln!(text, "workers = {cores:?}");
+        text += &format!("workers = {cores:?}\n");
     }
     text
 }
 
-/// The table of a container's port.
+/// The `[[port]]` table of a container.
 pub(crate) fn port(network: &Network, kind: Kind, member: u8, container: &Container) -> String {
     let [four, six] = network.addresses(member);
     format!(
@@ -142,7 +139,7 @@ mod tests {
     const DB: Network = Network { name: "db", number: 2, kinds: [Kind::Tap, Kind::VethByAfXdp] };
 
     #[test]
-    fn the_configuration_is_what_a_user_would_write() {
+    fn configuration_has_host_network_and_port_tables() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let host = lab.container("host").unwrap();
         let db = [lab.container("db-1").unwrap(), lab.container("db-2").unwrap()];

@@ -30,12 +30,12 @@ pub use super::underlay::Family;
 pub use crate::released::lab::overlay::*;
 pub use plan::{Encryption, HostKind, Plan, Settings};
 
-/// The number of the overlay network.
+/// The VNI of the overlay network.
 pub const VNI: Vni = Vni::new(4097).unwrap();
 
 const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::Tap; 2] };
 
-/// The network beside it, if there is one, and its number.
+/// The optional second, unencrypted network, and its VNI.
 const OPEN: Network = Network { name: "open", number: 2, kinds: [Kind::Tap; 2] };
 const OPEN_VNI: Vni = Vni::new(4098).unwrap();
 
@@ -43,42 +43,41 @@ fn number(member: usize) -> u8 {
     u8::try_from(member).unwrap_or(u8::MAX)
 }
 
-/// The hosts and containers, alive.
+/// A running topology of hosts and containers.
 #[derive(Debug)]
 pub struct Topology {
     plan: Plan,
-    wire: Fabric,
-    sites: Vec<TopologyHost>,
-    /// If they are given.
+    fabric: Fabric,
+    nodes: Vec<TopologyHost>,
+    /// The static keys, with [`Encryption::Given`].
     keys: Option<Keys>,
-    /// What hosts are known by, once they are to agree on keys.
+    /// The hosts' certificate fingerprints, with [`Encryption::Agreed`].
     fingerprints: Vec<String>,
     containers: Vec<Container>,
-    /// Those of the second network.
+    /// The containers of the second network.
     open: Vec<Container>,
 }
 
 #[derive(Debug)]
 struct TopologyHost {
     host: Container,
-    /// The first table of heddle's configuration.
-    heading: String,
+    host_table: String,
     api: PathBuf,
     switch: Option<Switch>,
 }
 
 impl Topology {
-    /// Builds all of it, starts `heddle` on its hosts, and waits until every container's device
-    /// lets packets through.
-    ///
-    /// # Errors
-    /// That of the step that failed.
+    /// Builds the topology, starts `heddle` on its hosts, and waits until every container's device is running.
     pub fn start(lab: &Lab, heddle: &Path, plan: Plan) -> Result<Self, Error> {
         let hosts = 0..plan.hosts.len();
-        let sites = hosts.map(|number| TopologyHost::new(lab, &plan, number));
-        let sites = sites.collect::<Result<Vec<_>, Error>>()?;
-        let hosts: Vec<_> = sites.iter().map(|site| &site.host).collect();
-        let wire = Fabric::join(lab, &plan.name, plan.underlay, &hosts)?;
+        let nodes = hosts.map(|number| TopologyHost::new(lab, &plan, number));
+        let nodes = nodes.collect::<Result<Vec<_>, Error>>()?;
+        let fabric = Fabric::join(
+            lab,
+            &plan.name,
+            plan.underlay,
+            &Vec::from_iter(nodes.iter().map(|node| &node.host)),
+        )?;
         let members = |network: &Network| {
             let name = |number: usize| format!("{}{}-{number}", plan.name, network.name);
             let containers = (1..=plan.places.len()).map(|number| lab.container(&name(number)));
@@ -86,19 +85,20 @@ impl Topology {
         };
         let containers = members(&WEB)?;
         let open = if plan.has_open { members(&OPEN)? } else { Vec::new() };
-        let draw = || Keys::draw(lab, &plan.name, plan.hosts.len());
-        let given = plan.encryption == Some(Encryption::Given);
-        let keys = given.then(draw).transpose()?;
+        let has_static_keys = plan.encryption == Some(Encryption::Given);
+        let keys = has_static_keys
+            .then(|| Keys::generate(lab, &plan.name, plan.hosts.len()))
+            .transpose()?;
         let fingerprints = Vec::new();
-        let mut topology = Self { plan, wire, sites, keys, fingerprints, containers, open };
-        for host in 0..topology.sites.len() {
+        let mut topology = Self { plan, fabric, nodes, keys, fingerprints, containers, open };
+        for host in 0..topology.nodes.len() {
             match topology.plan.hosts[host] {
-                HostKind::Kernel => topology.set_up(lab, host)?,
+                HostKind::Kernel => topology.set_up_kernel_host(lab, host)?,
                 HostKind::Heddle => topology.launch(lab, heddle, host)?,
             }
         }
         if topology.plan.encryption == Some(Encryption::Agreed) {
-            topology.introduce(heddle)?;
+            topology.exchange_fingerprints(heddle)?;
         }
         for container in topology.containers.iter().chain(&topology.open) {
             container.wait_until_running(DEVICE, netlink::TIMEOUT, lab.cancel())?;
@@ -106,70 +106,67 @@ impl Topology {
         Ok(topology)
     }
 
-    /// Tells every heddle by what it knows the others, and has it encrypt from then on.
-    fn introduce(&mut self, heddle: &Path) -> Result<(), Error> {
-        let fingerprint = |site: &TopologyHost| {
-            let shown = query::topic(heddle, &site.api, "keys")?;
+    /// Adds the peers' fingerprints to every host's configuration, and enables encryption.
+    fn exchange_fingerprints(&mut self, heddle: &Path) -> Result<(), Error> {
+        let fingerprint = |node: &TopologyHost| {
+            let shown = query::topic(heddle, &node.api, "keys")?;
             let fingerprint = shown["fingerprint"].as_str().map(ToOwned::to_owned);
             fingerprint.ok_or_else(|| Error::Shown(shown.to_string()))
         };
-        self.fingerprints = self.sites.iter().map(fingerprint).collect::<Result<_, Error>>()?;
+        self.fingerprints = self.nodes.iter().map(fingerprint).collect::<Result<_, Error>>()?;
         self.replan(self.plan.clone())
     }
 
-    /// What was built.
+    /// The topology's description.
     pub fn plan(&self) -> &Plan {
         &self.plan
     }
 
-    /// What is between the hosts.
+    /// The underlay between the hosts.
     pub fn wire(&self) -> &Fabric {
-        &self.wire
+        &self.fabric
     }
 
     /// A host's namespace.
     pub fn host(&self, host: usize) -> &Container {
-        &self.sites[host].host
+        &self.nodes[host].host
     }
 
-    /// Where a host's heddle listens.
+    /// The API socket of a host's heddle.
     pub fn api(&self, host: usize) -> &Path {
-        &self.sites[host].api
+        &self.nodes[host].api
     }
 
-    /// A container.
+    /// The container with this index.
     pub fn container(&self, member: usize) -> &Container {
         &self.containers[member]
     }
 
-    /// One container that talks to another.
+    /// A client and a server container of the overlay network.
     pub fn pair(&self, client: usize, server: usize, family: Family) -> Pair<'_> {
         pair(&WEB, &self.containers, [client, server], family)
     }
 
-    /// The same in the second network.
+    /// A client and a server container of the second network.
     pub fn open_pair(&self, client: usize, server: usize, family: Family) -> Pair<'_> {
         pair(&OPEN, &self.open, [client, server], family)
     }
 
     /// A host's heddle, if one runs there.
     pub fn switch(&mut self, host: usize) -> Option<&mut Switch> {
-        self.sites[host].switch.as_mut()
+        self.nodes[host].switch.as_mut()
     }
 
-    /// All heddles that run.
+    /// All running heddle processes.
     pub fn switches(&mut self) -> impl Iterator<Item = &mut Switch> {
-        self.sites.iter_mut().filter_map(|site| site.switch.as_mut())
+        self.nodes.iter_mut().filter_map(|node| node.switch.as_mut())
     }
 
     /// Starts heddle on a host, or starts it there again after [`Topology::take`].
-    ///
-    /// # Errors
-    /// As [`Switch::start`].
     pub fn launch(&mut self, lab: &Lab, heddle: &Path, host: usize) -> Result<(), Error> {
         let configuration = self.configuration(host);
-        let site = &mut self.sites[host];
-        site.switch = Some(Switch::start(lab, &site.host, heddle, &configuration)?);
+        let node = &mut self.nodes[host];
+        node.switch = Some(Switch::start(lab, &node.host, heddle, &configuration)?);
         Ok(())
     }
 
@@ -178,21 +175,18 @@ impl Topology {
         self.plan = plan;
     }
 
-    /// Takes a host's heddle out, for example to kill it.
+    /// Removes a host's heddle from the topology and returns it, for example to kill it.
     pub fn take(&mut self, host: usize) -> Option<Switch> {
-        self.sites[host].switch.take()
+        self.nodes[host].switch.take()
     }
 
-    /// Takes another plan up, with the same hosts and at most as many containers, of which some
-    /// may be elsewhere: every heddle gets its configuration and is told to read it.
-    ///
-    /// # Errors
-    /// [`Error::File`], [`Error::Ended`].
+    /// Applies a new plan by rewriting and reloading every heddle's configuration. The plan must have the same
+    /// hosts and no more containers, but containers may move.
     pub fn replan(&mut self, plan: Plan) -> Result<(), Error> {
         self.plan = plan;
-        for host in 0..self.sites.len() {
+        for host in 0..self.nodes.len() {
             let configuration = self.configuration(host);
-            if let Some(switch) = &mut self.sites[host].switch {
+            if let Some(switch) = &mut self.nodes[host].switch {
                 switch.configure(&configuration)?;
                 switch.reload()?;
             }
@@ -200,19 +194,19 @@ impl Topology {
         Ok(())
     }
 
-    /// Removes a container and makes it anew on another host, as schedulers do it.
+    /// Removes a container and recreates it on another host, as a scheduler does.
     ///
     /// # Errors
     /// [`Error::Netns`], [`Error::Netlink`]; as [`Topology::replan`].
     pub fn relocate(&mut self, lab: &Lab, member: usize, host: usize) -> Result<(), Error> {
-        let gone = &self.containers[member];
-        let name = gone.name().to_owned();
-        // As long as heddle has its device, its kernel would answer.
-        gone.netlink(|netlink| {
+        let old = &self.containers[member];
+        let name = old.name().to_owned();
+        // The old namespace lives while heddle holds its device, and its kernel would still reply.
+        old.netlink(|netlink| {
             let index = index_of(netlink, DEVICE)?;
             netlink.set_down(index)
         })?;
-        Netns::remove(gone.netns_name())?;
+        Netns::remove(old.netns_name())?;
         // All hosts of a lab see the same namespaces. Under the old name, the previous host could
         // create its device in the new one before it reloads, and the next host would have to wait.
         let netns = format!("{name}-on-{}", self.plan.host_name(host));
@@ -222,32 +216,25 @@ impl Topology {
         self.replan(plan)
     }
 
-    /// Makes a host one of the kernel's.
-    fn set_up(&self, lab: &Lab, host: usize) -> Result<(), Error> {
+    /// Sets up kernel VXLAN on a host.
+    fn set_up_kernel_host(&self, lab: &Lab, host: usize) -> Result<(), Error> {
         let Plan { underlay, port, .. } = self.plan;
         let own: Vec<_> = self.plan.members_of(host).collect();
         let addresses: Vec<_> = own.iter().map(|&member| self.plan.prefixes(member)).collect();
-        let members: Vec<_> = own
-            .iter()
-            .zip(&addresses)
-            .map(|(&member, addresses)| Member {
-                container: &self.containers[member],
-                device: DEVICE,
-                addresses,
-            })
-            .collect();
-        let stations = self.plan.places.iter().enumerate().filter(|(_, place)| **place != host);
+        let containers = own.iter().map(|&member| &self.containers[member]);
+        let members = Member::all(containers, DEVICE, &addresses);
+        let remote_macs = self.plan.places.iter().enumerate().filter(|(_, place)| **place != host);
         let tunnels = Tunnels {
             vni: VNI,
             port,
             local: self.plan.host_address(host),
             mtu: underlay.inner_mtu(),
             peers: self.plan.others(host).map(|peer| self.plan.host_address(peer)).collect(),
-            stations: stations
+            remote_macs: remote_macs
                 .map(|(member, place)| (self.plan.mac(member), self.plan.host_address(*place)))
                 .collect(),
         };
-        vxlan::set_up(lab, &self.sites[host].host, &members, &tunnels)?;
+        vxlan::set_up(lab, &self.nodes[host].host, &members, &tunnels)?;
         for member in own {
             self.containers[member].netlink(|netlink| {
                 let index = index_of(netlink, DEVICE)?;
@@ -257,11 +244,11 @@ impl Topology {
         Ok(())
     }
 
-    /// What stays until the lab ends.
+    /// Converts the topology into the resources that stay until the lab ends.
     pub fn standing(self) -> RunningScenario {
-        let switches = self.sites.into_iter();
+        let switches = self.nodes.into_iter();
         let (hosts, switches): (Vec<_>, Vec<_>) =
-            switches.map(|site| (site.host, site.switch)).unzip();
+            switches.map(|node| (node.host, node.switch)).unzip();
         let containers = self.containers.iter().chain(&self.open).chain(&hosts);
         RunningScenario::new(containers, switches.into_iter().flatten().collect())
     }
@@ -273,17 +260,17 @@ fn pair<'a>(
     [client, server]: [usize; 2],
     family: Family,
 ) -> Pair<'a> {
-    let address = network.hosts_of(number(server))[usize::from(family == Family::V6)];
+    let address = network.member_ips(number(server))[usize::from(family == Family::V6)];
     Pair { client: containers[client].netns(), server: containers[server].netns(), address }
 }
 
 impl TopologyHost {
     fn new(lab: &Lab, plan: &Plan, number: usize) -> Result<Self, Error> {
         let host = lab.container(&plan.host_name(number))?;
-        let given = plan.encryption == Some(Encryption::Given);
-        let cores: &[usize] = if given { &keys::CORES } else { &[] };
-        let (heading, api) = (network::heading(lab, &host, cores), network::api(lab, &host));
-        Ok(Self { host, heading, api, switch: None })
+        let has_static_keys = plan.encryption == Some(Encryption::Given);
+        let cores: &[usize] = if has_static_keys { &keys::CORES } else { &[] };
+        let (host_table, api) = (network::host_table(lab, &host, cores), network::api(lab, &host));
+        Ok(Self { host, host_table, api, switch: None })
     }
 }
 
@@ -295,7 +282,7 @@ mod tests {
     use crate::lab::traffic::tcp::{self, Amount, Bulk, Direction};
     use crate::lab::underlay::Underlay;
 
-    /// Hosts of the kernel only.
+    /// Starts a topology of kernel VXLAN hosts.
     fn kernel(underlay: Underlay, hosts: usize) -> (Topology, Lab) {
         let lab = Lab::new(Cancel::new()).unwrap();
         let plan =
@@ -303,14 +290,14 @@ mod tests {
         (Topology::start(&lab, Path::new("/nonexistent"), plan).unwrap(), lab)
     }
 
-    /// Whether an echo comes back whose packets are as large as the inner MTU, less `less`.
+    /// Whether pings succeed in both families with packets of the inner MTU minus `less`.
     fn echoes(topology: &Topology, cancel: &Cancel, [from, to]: [usize; 2], less: u32) -> bool {
         let mtu = usize::try_from(topology.plan.underlay.inner_mtu() - less).unwrap();
         let exact = |family: Family, headers: usize| {
             let pair = topology.pair(from, to, family);
-            let asked = ping(pair.client, pair.address, 5, mtu - headers, cancel).unwrap();
-            println!("{family:?}: {asked:?}");
-            asked.received > 0
+            let pings = ping(pair.client, pair.address, 5, mtu - headers, cancel).unwrap();
+            println!("{family:?}: {pings:?}");
+            pings.received > 0
         };
         exact(Family::V4, 28) && exact(Family::V6, 48)
     }
@@ -325,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn hosts_of_the_kernel_understand_each_other() {
+    fn kernel_vxlan_hosts_exchange_full_size_pings_and_tcp() {
         for (family, mtu) in [(Family::V4, 1500), (Family::V6, 9000)] {
             let underlay = Underlay { family, mtu, ..Underlay::default() };
             let (topology, lab) = kernel(underlay, 2);
@@ -336,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn three_hosts_share_a_wire() {
+    fn three_hosts_reach_each_other_over_a_bridged_underlay() {
         for family in Family::BOTH {
             let (topology, lab) = kernel(Underlay { family, ..Underlay::default() }, 3);
             for pair in [[0, 1], [1, 2], [2, 0]] {
@@ -346,19 +333,19 @@ mod tests {
     }
 
     #[test]
-    fn routers_lead_from_host_to_host_until_the_path_narrows() {
+    fn routed_underlay_drops_packets_above_the_path_mtu() {
         for family in Family::BOTH {
             let (topology, lab) =
                 kernel(Underlay { family, routed: true, ..Underlay::default() }, 2);
             assert!(echoes(&topology, lab.cancel(), [0, 1], 0));
             topology.wire().set_path_mtu(1, 1400).unwrap();
             assert!(echoes(&topology, lab.cancel(), [0, 1], 100));
-            assert!(!echoes(&topology, lab.cancel(), [0, 1], 95), "it vanishes at the far router");
+            assert!(!echoes(&topology, lab.cancel(), [0, 1], 95), "the far router drops it");
         }
     }
 
     #[test]
-    fn the_configuration_names_all_that_is_elsewhere() {
+    fn configuration_lists_all_peers_and_remotes() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let plan = Plan::new("a-", Underlay::default())
             .host(HostKind::Kernel, 1)

@@ -4,18 +4,15 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use dataplane::device::netlink::Netlink;
-
 use super::Error;
 use super::daemon::Daemon;
 use super::host::{Container, Lab};
 use super::network::DEVICE;
 
-/// What the Debian package `openvswitch-switch` brings.
+/// The database schema that the Debian package `openvswitch-switch` installs.
 pub const SCHEMA: &str = "/usr/share/openvswitch/vswitch.ovsschema";
 
-/// A bridge of Open vSwitch's, in its userspace datapath. It takes super-packets whole. It ends with
-/// this value.
+/// An Open vSwitch bridge with the userspace datapath and TSO. Its daemons are killed on drop.
 #[derive(Debug)]
 pub struct Ovs {
     directory: PathBuf,
@@ -23,12 +20,11 @@ pub struct Ovs {
 }
 
 impl Ovs {
-    /// Starts it in the namespace of a container, after which its files are called. `columns` are set in the table
-    /// `Open_vSwitch` before the switch starts, such as `other_config:pmd-cpu-mask=0x2`.
+    /// Starts Open vSwitch in a container's namespace, with a directory named after the container. `columns`
+    /// are set in the table `Open_vSwitch` first, such as `other_config:pmd-cpu-mask=0x2`.
     ///
     /// # Errors
-    /// [`Error::Command`] if a program of its package is not there or refuses, [`Error::File`],
-    /// [`Error::NotReady`].
+    /// [`Error::Command`] if one of its programs is missing or fails, [`Error::File`], [`Error::NotReady`].
     pub fn start(lab: &Lab, container: &Container, columns: &[&str]) -> Result<Self, Error> {
         let directory = lab.directory().join(format!("{}.ovs", container.name()));
         std::fs::create_dir(&directory).map_err(|e| Error::file("create", &directory, e))?;
@@ -41,8 +37,10 @@ impl Ovs {
             Daemon::spawn(lab, container.netns(), this.command("ovsdb-server", &arguments))?;
         this.daemons.push_mut(server).wait_for(&this.directory.join("db.sock"))?;
         this.configure(&["--no-wait", "init"])?;
-        let whole = "other_config:userspace-tso-enable=true";
-        this.configure(&[&["--no-wait", "set", "Open_vSwitch", ".", whole], columns].concat())?;
+        let enable_tso = "other_config:userspace-tso-enable=true";
+        this.configure(
+            &[&["--no-wait", "set", "Open_vSwitch", ".", enable_tso], columns].concat(),
+        )?;
         let (database, control) = (this.database(), this.control("switch"));
         let arguments = [&*database, &control, "--disable-system"];
         this.daemons.push(Daemon::spawn(
@@ -59,7 +57,7 @@ impl Ovs {
         self.daemons.last().map_or(0, Daemon::pid)
     }
 
-    /// Makes a device of the namespace a port, with these columns of the port's (`tag=10`).
+    /// Adds a device of the namespace as a port, with these port columns, such as `tag=10`.
     ///
     /// # Errors
     /// [`Error::Command`] if Open vSwitch refuses.
@@ -68,11 +66,8 @@ impl Ovs {
         self.configure(&add.chain(columns.iter().copied()).collect::<Vec<_>>())
     }
 
-    /// A container behind a port of this name, with these columns; its device is [`DEVICE`]. The
-    /// switch is in `container`.
-    ///
-    /// # Errors
-    /// [`Error::Netns`], [`Error::Netlink`], [`Error::Command`].
+    /// Creates a container whose [`DEVICE`] is attached to a new port `name` with these columns. `container` is
+    /// the switch's namespace.
     pub fn station(
         &self,
         lab: &Lab,
@@ -80,29 +75,22 @@ impl Ovs {
         name: &str,
         columns: &[&str],
     ) -> Result<Container, Error> {
-        let station = lab.container(name)?;
-        self.connect(container, &station, name, columns)?;
-        Ok(station)
+        let endpoint = lab.container(name)?;
+        self.connect(container, &endpoint, name, columns)?;
+        Ok(endpoint)
     }
 
-    /// Connects a container that is there, as [`Ovs::station`] does it.
-    ///
-    /// # Errors
-    /// [`Error::Netns`], [`Error::Netlink`], [`Error::Command`].
+    /// As [`Ovs::station`], for an existing container.
     pub fn connect(
         &self,
         container: &Container,
-        station: &Container,
+        endpoint: &Container,
         port: &str,
         columns: &[&str],
     ) -> Result<(), Error> {
-        container.netlink(|netlink| netlink.add_veth(port, DEVICE, 1, Some(station.netns())))?;
-        for (container, device) in [(container, port), (station, DEVICE)] {
-            container.netlink(|netlink: &mut Netlink| {
-                // If it is gone, zero is refused with the reason.
-                let index = netlink.link(device)?.map_or(0, |link| link.index);
-                netlink.set_up(index)
-            })?;
+        container.netlink(|netlink| netlink.add_veth(port, DEVICE, 1, Some(endpoint.netns())))?;
+        for (container, device) in [(container, port), (endpoint, DEVICE)] {
+            container.netlink(|netlink| super::bridge::set_up(netlink, device))?;
         }
         self.plug(port, columns)
     }
@@ -116,7 +104,7 @@ impl Ovs {
         super::process::run(&mut self.command(program, arguments))
     }
 
-    /// A program with everything of its own in the directory.
+    /// Builds the command for an Open vSwitch program that keeps all its files in the private directory.
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
         for variable in ["OVS_RUNDIR", "OVS_LOGDIR", "OVS_DBDIR"] {

@@ -9,17 +9,17 @@ use super::Error;
 #[doc(hidden)]
 pub use crate::released::lab::process::*;
 
-/// A process, told from a later one that got the same pid by the time of its start.
+/// A process, identified by its pid and start time so that a reused pid does not match.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Identity {
     /// The process id.
     pub pid: u32,
-    /// When it started, in clock ticks after the machine's start.
+    /// The start time, in clock ticks since boot.
     pub start: u64,
 }
 
 impl Identity {
-    /// This process.
+    /// The identity of the calling process.
     pub fn own() -> Option<Self> {
         Self::of(std::process::id())
     }
@@ -29,13 +29,13 @@ impl Identity {
         Some(Self { pid, start: procfs::start_ticks(pid)? })
     }
 
-    /// Whether this very process still runs (or waits for its parent to notice its end).
+    /// Whether this process still exists, running or as a zombie.
     pub fn is_alive(self) -> bool {
         Self::of(self.pid) == Some(self)
     }
 }
 
-/// Runs a program to its end.
+/// Runs a program and waits for it to exit.
 ///
 /// # Errors
 /// [`Error::Command`] if it can't be started, or fails.
@@ -45,7 +45,7 @@ pub fn run(command: &mut Command) -> Result<(), Error> {
 
 /// As [`run`], and returns the standard output without surrounding white space.
 pub(crate) fn output(command: &mut Command) -> Result<String, Error> {
-    let said = match command.output() {
+    let stderr = match command.output() {
         Ok(output) if output.status.success() => {
             return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
         }
@@ -54,7 +54,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String, Error> {
     };
     let words = [command.get_program()].into_iter().chain(command.get_args());
     let words: Vec<_> = words.map(|word| word.to_string_lossy()).collect();
-    Err(Error::Command { command: words.join(" "), said })
+    Err(Error::Command { command: words.join(" "), said: stderr })
 }
 
 #[cfg(test)]

@@ -10,10 +10,10 @@ use serde_json::Value;
 
 use super::Error;
 
-/// What `heddle show` says of a topic.
+/// Runs `heddle show TOPIC --json` and parses its output.
 ///
 /// # Errors
-/// [`Error::File`] if it can't be run, [`Error::Shown`] if it says something else.
+/// [`Error::File`] if heddle cannot be run, [`Error::Shown`] if the output is not JSON.
 pub(crate) fn topic(heddle: &Path, api: &Path, topic: &str) -> Result<Value, Error> {
     let mut command = Command::new(heddle);
     command.arg("--api").arg(api).args(["show", topic, "--json"]);
@@ -66,14 +66,14 @@ fn exchange(api: &Path, request: &str, timeout: Duration) -> io::Result<String> 
     Ok(response)
 }
 
-/// How the port is driven whose `key` is `value`, or why it is not.
+/// The I/O mode of the port whose field `key` equals `value`, or the reason why it is not served.
 pub(super) fn mode(shown: &Value, key: &str, value: &str) -> String {
     let ports = shown["ports"].as_array().map_or(&[][..], Vec::as_slice);
     let Some(port) = ports.iter().find(|found| found[key] == value) else {
         return "no such port".to_owned();
     };
-    let said = ["reason", "io", "kind"].iter().find_map(|&key| port[key].as_str());
-    said.unwrap_or_default().to_owned()
+    let mode = ["reason", "io", "kind"].iter().find_map(|&key| port[key].as_str());
+    mode.unwrap_or_default().to_owned()
 }
 
 #[cfg(test)]
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn modes_are_read_from_what_heddle_shows() {
+    fn port_modes_are_read_from_show_ports() {
         let shown = serde_json::json!({ "ports": [
             { "name": "a", "kind": "tap", "io": null, "reason": null },
             { "name": "b", "kind": "veth", "io": "af_packet", "reason": null },

@@ -8,7 +8,7 @@ use serde::Serialize;
 pub use crate::machine::Machine;
 use crate::spread::Spread;
 
-/// What heddle is compared with on one host.
+/// The baseline of the single-host scenarios.
 pub(super) const BRIDGE: &str = "a Linux bridge";
 
 /// The outcome of a scenario.
@@ -16,19 +16,19 @@ pub(super) const BRIDGE: &str = "a Linux bridge";
 pub struct Report {
     /// The scenario's name.
     pub scenario: &'static str,
-    /// What heddle is compared with, where a check names nothing else.
+    /// The baseline, unless a check names another.
     pub peer: &'static str,
-    /// Where it ran.
+    /// The machine that ran the scenario.
     pub machine: Machine,
     /// One row per check, in the order in which they were made.
     pub rows: Vec<Row>,
-    /// How long all of it took.
+    /// The duration of the scenario, in seconds.
     pub seconds: f64,
-    /// What stays until the lab is cancelled, if it was to be kept.
+    /// The containers that stay until the lab is cancelled, with `--keep`.
     pub kept: Vec<Kept>,
 }
 
-/// A container that stays for a look around.
+/// A container that is kept for inspection.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Kept {
     /// The container's name in the scenario.
@@ -40,31 +40,30 @@ pub struct Kept {
 /// One check: whether it passed, and figures if it measured.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Row {
-    /// What was checked.
+    /// The name of the check.
     pub check: String,
-    /// Whether it went as it should.
+    /// Whether the check passed.
     pub passed: bool,
-    /// What people should know: the reason of a failure, or a detail.
+    /// The reason for a failure, or a detail.
     pub note: String,
-    /// What heddle did.
+    /// heddle's measurement.
     pub heddle: Option<Figure>,
-    /// What the peer did, interleaved with heddle: the kernel's bridge, where the check names no
-    /// other.
+    /// The baseline's measurement, interleaved with heddle's.
     pub peer: Option<Figure>,
-    /// heddle's figure by the peer's, repeat by repeat.
+    /// The ratio of heddle to the baseline, per repeat.
     pub ratio: Option<Spread>,
 }
 
 /// A measured quantity.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Figure {
-    /// In what it is measured.
+    /// The unit of `value`.
     pub unit: Unit,
-    /// Over the repeats.
+    /// The median and range of the repeats.
     pub value: Spread,
     /// CPU seconds of the whole machine per gigabit moved, both ends' work included.
     pub cpu_seconds_per_gigabit: Option<f64>,
-    /// TCP segments sent again, over all repeats.
+    /// TCP retransmissions, over all repeats.
     pub retransmissions: Option<u64>,
 }
 
@@ -72,7 +71,7 @@ pub struct Figure {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Unit {
-    /// Gigabits (10^9 bits) of contents per second.
+    /// Gigabits (10^9 bits) of payload per second.
     GigabitsPerSecond,
     /// Microseconds.
     Microseconds,
@@ -134,7 +133,7 @@ impl Row {
 }
 
 impl Unit {
-    /// The unit as people write it.
+    /// The unit's symbol.
     pub fn symbol(self) -> &'static str {
         match self {
             Self::GigabitsPerSecond => "Gbit/s",

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dataplane::device::netlink;
 
@@ -16,20 +16,19 @@ use super::switch::Switch;
 use super::traffic::tcp::{self, Bulk};
 use super::traffic::{self, Pair, ping, udp};
 use super::{Error, RunningScenario};
-use crate::machine::Machine;
 
 /// Repeats of each measurement, for heddle and for the bridge.
 const REPEATS: usize = 3;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(600);
 const ROUND_TRIP_TIME: Duration = Duration::from_millis(200);
-/// How long a connection that must not come about is waited for.
+/// How long the isolation check waits for a connection that must fail.
 const ISOLATION_TIME: Duration = Duration::from_millis(300);
 const MTU: u32 = 1500;
 
 const WEB: Network = Network { name: "web", number: 1, kinds: [Kind::VethByPacketSockets; 2] };
 const DB: Network = Network { name: "db", number: 2, kinds: [Kind::VethByPacketSockets; 2] };
 
-/// The scenario's namespaces and processes, alive.
+/// The scenario's namespaces and its heddle process.
 struct Topology {
     switch: Switch,
     web: [Container; 2],
@@ -37,24 +36,18 @@ struct Topology {
     bridged: [Container; 2],
 }
 
-/// Builds the scenario and makes its checks.
+/// Builds the scenario and runs its checks.
 ///
 /// # Errors
-/// If it can't be built, heddle ends, or the lab is cancelled; a check that fails is a row.
+/// If it cannot be built, heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
-    let machine = Machine::current();
-    let started = Instant::now();
-    let topology = Topology::start(lab, heddle)?;
-    let mut scenario = Bridge { topology, checks: Checks::new(lab.cancel()) };
+    let checks = Checks::new(lab.cancel());
+    let mut scenario = Bridge { topology: Topology::start(lab, heddle)?, checks };
     scenario.neighbours()?;
-    scenario.contents()?;
-    scenario.speed()?;
+    scenario.tcp_integrity()?;
+    scenario.performance()?;
     scenario.isolation()?;
-    let seconds = started.elapsed().as_secs_f64();
-    let rows = scenario.checks.rows;
-    let report =
-        Report { scenario: "bridge", peer: BRIDGE, machine, rows, seconds, kept: Vec::new() };
-    Ok((report, scenario.topology.standing()))
+    Ok((scenario.checks.finish("bridge", BRIDGE), scenario.topology.into_running()))
 }
 
 impl Topology {
@@ -69,37 +62,31 @@ impl Topology {
             container.wait_until_running(DEVICE, netlink::TIMEOUT, lab.cancel())?;
         }
         let addresses = [0, 1].map(|member| WEB.addresses(member));
-        let members: Vec<Member<'_>> = bridged
-            .iter()
-            .zip(&addresses)
-            .map(|(container, addresses)| Member { container, device: DEVICE, addresses })
-            .collect();
-        bridge::connect(lab, "bridge", MTU, &members)?;
+        bridge::connect(lab, "bridge", MTU, &Member::all(&bridged, DEVICE, &addresses))?;
         Ok(Self { switch, web, db, bridged })
     }
 
-    fn standing(self) -> RunningScenario {
+    fn into_running(self) -> RunningScenario {
         let containers = self.web.iter().chain(&self.db).chain(&self.bridged);
         RunningScenario::new(containers, vec![self.switch])
     }
 }
 
-/// The scenario while its checks are made.
 struct Bridge {
     topology: Topology,
     checks: Checks,
 }
 
 impl Bridge {
-    /// ARP, ND and echo: neighbours on both networks, and the gateways.
+    /// Pings a neighbour in each network and the gateway, which also exercises ARP and ND.
     fn neighbours(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILIES.iter().enumerate() {
             let check = format!("ping {name} to a neighbour");
-            self.ping(check, WEB.hosts_of(1)[family], |t| &t.web[0], Some(|t| &t.bridged[0]))?;
+            self.ping(check, WEB.member_ips(1)[family], |t| &t.web[0], Some(|t| &t.bridged[0]))?;
             let check = format!("ping {name} to the gateway");
             self.ping(check, WEB.gateways()[family], |t| &t.web[0], None)?;
             let check = format!("ping {name} on the other network");
-            self.ping(check, DB.hosts_of(1)[family], |t| &t.db[0], None)?;
+            self.ping(check, DB.member_ips(1)[family], |t| &t.db[0], None)?;
         }
         self.arp()
     }
@@ -116,73 +103,72 @@ impl Bridge {
             Pair { client, server: client, address }
         };
         let row = self.checks.ping(check, 56, &pair(heddle), bridge.map(pair).as_ref())?;
-        self.note(row)
+        self.record(row)
     }
 
-    /// That the neighbour's MAC address, as ARP found it, is that of its device.
+    /// Checks that ARP resolved the neighbour's address to its device's MAC address.
     fn arp(&mut self) -> Result<(), Error> {
         let [near, far] = &self.topology.web;
         let device = far.netlink(|netlink| netlink.link(DEVICE))?;
         let expected = device.map_or(String::new(), |link| link.mac.to_string());
-        let address = WEB.hosts_of(1)[0];
+        let address = WEB.member_ips(1)[0];
         let found = near.arp_entry(address)?.unwrap_or_else(|| "nothing".to_owned());
         let note = format!("{address} is at {found}");
-        self.note(Row::plain("ARP resolves the neighbour", found == expected, note))
+        self.record(Row::plain("ARP resolves the neighbour", found == expected, note))
     }
 
-    /// That TCP delivers every byte right.
-    fn contents(&mut self) -> Result<(), Error> {
+    fn tcp_integrity(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILIES.iter().enumerate() {
             let check = format!("TCP {name} data intact, both directions");
-            let row = self.checks.contents(check, 3, &pair(&self.topology.web, family))?;
-            self.note(row)?;
+            let row = self.checks.tcp_integrity(check, 3, &pair(&self.topology.web, family))?;
+            self.record(row)?;
         }
         Ok(())
     }
 
-    /// Latency, connections and throughput beside the bridge.
-    fn speed(&mut self) -> Result<(), Error> {
+    /// Compares latency, connection rate and throughput with the bridge.
+    fn performance(&mut self) -> Result<(), Error> {
         let cancel = self.checks.cancel.clone();
         self.compare("UDP round trip, p50", Unit::Microseconds, |pair| {
             let trips = udp::round_trips(pair, 64, ROUND_TRIP_TIME, &cancel)?;
             Ok(Sample { value: trips.p50_us, ..Sample::default() })
         })?;
         self.compare("TCP connections", Unit::PerSecond, |pair| {
-            let made = tcp::connections(pair, ROUND_TRIP_TIME, &cancel)?;
-            Ok(Sample { value: made.per_second(), ..Sample::default() })
+            let connections = tcp::connections(pair, ROUND_TRIP_TIME, &cancel)?;
+            Ok(Sample { value: connections.per_second(), ..Sample::default() })
         })?;
         for (family, name) in FAMILIES.iter().enumerate() {
             for streams in [1, 8] {
                 let check = format!("TCP {name}, {}", streams_text(streams));
                 let plan = Bulk::throughput(streams, THROUGHPUT_TIME);
                 let row = self.checks.throughput(&check, REPEATS, &plan, self.sides(family))?;
-                self.note(row)?;
+                self.record(row)?;
             }
         }
         Ok(())
     }
 
-    /// That there is no way from one network into the other.
+    /// Checks that no traffic passes between the two networks.
     fn isolation(&mut self) -> Result<(), Error> {
         for (family, name) in FAMILIES.iter().enumerate() {
             let check = format!("web and db are isolated, {name}");
             self.checks.begin(&check);
             let (web, db) = (&self.topology.web[0], &self.topology.db[0]);
-            let address = DB.hosts_of(0)[family];
-            let there = Pair { client: web.netns(), server: db.netns(), address };
-            let address = WEB.hosts_of(0)[family];
-            let back = Pair { client: db.netns(), server: web.netns(), address };
+            let address = DB.member_ips(0)[family];
+            let outbound = Pair { client: web.netns(), server: db.netns(), address };
+            let address = WEB.member_ips(0)[family];
+            let inbound = Pair { client: db.netns(), server: web.netns(), address };
             let connected = |pair: &Pair<'_>| -> Result<bool, traffic::Error> {
-                let answered =
+                let replies =
                     ping::ping(pair.client, pair.address, 1, 56, &self.checks.cancel)?.received;
-                Ok(tcp::reaches(pair, ISOLATION_TIME)? || answered > 0)
+                Ok(tcp::reaches(pair, ISOLATION_TIME)? || replies > 0)
             };
-            let row = match connected(&there).and_then(|one| Ok((one, connected(&back)?))) {
+            let row = match connected(&outbound).and_then(|one| Ok((one, connected(&inbound)?))) {
                 Ok((false, false)) => Row::plain(check, true, "no TCP connection, no ping reply"),
                 Ok(_) => Row::plain(check, false, "a packet got through"),
                 Err(error) => failed(check, error)?,
             };
-            self.note(row)?;
+            self.record(row)?;
         }
         Ok(())
     }
@@ -195,20 +181,20 @@ impl Bridge {
     ) -> Result<(), Error> {
         let row =
             self.checks.compare(check, REPEATS, unit, &mut self.sides(0), |pair| measure(pair))?;
-        self.note(row)
+        self.record(row)
     }
 
-    /// Who talks by heddle, and by the bridge.
+    /// The client and server pairs through heddle and through the bridge.
     fn sides(&self, family: usize) -> [Pair<'_>; 2] {
         [&self.topology.web, &self.topology.bridged].map(|containers| pair(containers, family))
     }
 
-    fn note(&mut self, row: Row) -> Result<(), Error> {
-        self.checks.note(row, [&mut self.topology.switch])
+    fn record(&mut self, row: Row) -> Result<(), Error> {
+        self.checks.record(row, [&mut self.topology.switch])
     }
 }
 
 fn pair(containers: &[Container; 2], family: usize) -> Pair<'_> {
     let [client, server] = [containers[0].netns(), containers[1].netns()];
-    Pair { client, server, address: WEB.hosts_of(1)[family] }
+    Pair { client, server, address: WEB.member_ips(1)[family] }
 }

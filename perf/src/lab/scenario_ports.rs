@@ -2,7 +2,7 @@
 //! bridge between the same namespaces, and small AF_XDP packets against a bare forwarder.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use dataplane::device::netlink;
 
@@ -16,7 +16,6 @@ use super::switch::Switch;
 use super::traffic::Pair;
 use super::traffic::tcp::Bulk;
 use super::{Error, RunningScenario, forwarding, query};
-use crate::machine::Machine;
 
 const REPEATS: usize = 3;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(400);
@@ -32,42 +31,31 @@ const NETWORKS: [Network; 4] = [
 /// The network that is measured in both families.
 const BOTH_FAMILIES: &str = "af-packet";
 
-/// By which the same containers reach the bridge.
-const BRIDGED: &str = "eth1";
+/// The device by which the same containers are attached to the Linux bridge.
+const BRIDGE_DEVICE: &str = "eth1";
 
-/// The addresses there.
+/// The addresses on the Linux bridge.
 const BRIDGE: Network = Network { name: "bridge", number: 5, kinds: [Tap; 2] };
 
-/// Builds the scenario and makes its checks.
+/// Builds the scenario and runs its checks.
 ///
 /// # Errors
-/// If it can't be built, heddle ends, or the lab is cancelled; a check that fails is a row.
+/// If it cannot be built, heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, heddle: &Path) -> Result<(Report, RunningScenario), Error> {
-    let machine = Machine::current();
-    let started = Instant::now();
     let mut checks = Checks::new(lab.cancel());
-    let fast = forwarding::compare(lab, heddle, &mut checks)?;
+    let af_xdp = forwarding::compare(lab, heddle, &mut checks)?;
     let topology = Topology::start(lab, heddle)?;
     let mut scenario = Ports { topology, checks };
     scenario.modes(heddle)?;
     for (index, network) in NETWORKS.iter().enumerate() {
-        scenario.contents(index, network)?;
-        scenario.speed(index, network)?;
+        scenario.tcp_integrity(index, network)?;
+        scenario.measure_throughput(index, network)?;
     }
     let Ports { topology, checks } = scenario;
-    let (seconds, rows) = (started.elapsed().as_secs_f64(), checks.rows);
-    let report = Report {
-        scenario: "ports",
-        peer: report::BRIDGE,
-        machine,
-        rows,
-        seconds,
-        kept: Vec::new(),
-    };
-    Ok((report, fast.and(topology.standing())))
+    Ok((checks.finish("ports", report::BRIDGE), af_xdp.merge(topology.into_running())))
 }
 
-/// The scenario's namespaces and processes, alive.
+/// The scenario's namespaces and its heddle process.
 struct Topology {
     switch: Switch,
     api: PathBuf,
@@ -84,28 +72,24 @@ impl Topology {
         for container in containers.iter().flatten() {
             container.wait_until_running(DEVICE, netlink::TIMEOUT, lab.cancel())?;
         }
-        let all = containers.iter().flatten();
-        let placed: Vec<_> =
-            all.zip(0..).map(|(one, member)| (one, BRIDGE.addresses(member))).collect();
-        let member = |(container, addresses)| Member { container, device: BRIDGED, addresses };
-        let members: Vec<_> =
-            placed.iter().map(|(one, at)| member((*one, at.as_slice()))).collect();
+        let addresses: Vec<_> = (0..8).map(|member| BRIDGE.addresses(member)).collect();
+        let members = Member::all(containers.iter().flatten(), BRIDGE_DEVICE, &addresses);
         bridge::connect(lab, "bridge", MTU, &members)?;
         Ok(Self { switch, api: network::api(lab, &host), containers })
     }
 
-    /// Two containers of a network, by heddle and by the bridge.
+    /// A network's two containers as a pair through heddle, and as a pair through the bridge.
     fn sides(&self, index: usize, family: usize) -> [Pair<'_>; 2] {
         let [client, server] = self.containers[index].each_ref().map(Container::netns);
         let member = u8::try_from(2 * index + 1).unwrap_or(u8::MAX);
-        [NETWORKS[index].hosts_of(1), BRIDGE.hosts_of(member)].map(|addresses| Pair {
+        [NETWORKS[index].member_ips(1), BRIDGE.member_ips(member)].map(|addresses| Pair {
             client,
             server,
             address: addresses[family],
         })
     }
 
-    fn standing(self) -> RunningScenario {
+    fn into_running(self) -> RunningScenario {
         RunningScenario::new(self.containers.iter().flatten(), vec![self.switch])
     }
 }
@@ -119,14 +103,13 @@ fn containers(lab: &Lab) -> Result<[[Container; 2]; 4], Error> {
     Ok([pair(one)?, pair(two)?, pair(three)?, pair(four)?])
 }
 
-/// The scenario while its checks are made.
 struct Ports {
     topology: Topology,
     checks: Checks,
 }
 
 impl Ports {
-    /// That every port is driven as it is to be, by heddle's own account.
+    /// Checks that `heddle show ports` reports the requested I/O mode for every port.
     fn modes(&mut self, heddle: &Path) -> Result<(), Error> {
         let shown = query::topic(heddle, &self.topology.api, "ports")?;
         for (network, containers) in NETWORKS.iter().zip(&self.topology.containers) {
@@ -136,19 +119,19 @@ impl Ports {
             let passed = is(network.kinds[0], &one) && is(network.kinds[1], &other);
             let note = if one == other { one } else { format!("{one}; {other}") };
             let row = Row::plain(format!("{}: I/O mode", network.name), passed, note);
-            self.checks.note(row, [&mut self.topology.switch])?;
+            self.checks.record(row, [&mut self.topology.switch])?;
         }
         Ok(())
     }
 
-    fn contents(&mut self, index: usize, network: &Network) -> Result<(), Error> {
+    fn tcp_integrity(&mut self, index: usize, network: &Network) -> Result<(), Error> {
         let check = format!("{}: TCP v4 data intact, both directions", network.name);
         let [heddle, _] = self.topology.sides(index, 0);
-        let row = self.checks.contents(check, 3, &heddle)?;
-        self.checks.note(row, [&mut self.topology.switch])
+        let row = self.checks.tcp_integrity(check, 3, &heddle)?;
+        self.checks.record(row, [&mut self.topology.switch])
     }
 
-    fn speed(&mut self, index: usize, network: &Network) -> Result<(), Error> {
+    fn measure_throughput(&mut self, index: usize, network: &Network) -> Result<(), Error> {
         let families = if network.name == BOTH_FAMILIES { 2 } else { 1 };
         for (family, name) in FAMILIES.iter().enumerate().take(families) {
             for streams in [1, 8] {
@@ -156,7 +139,7 @@ impl Ports {
                 let plan = Bulk::throughput(streams, THROUGHPUT_TIME);
                 let sides = self.topology.sides(index, family);
                 let row = self.checks.throughput(&check, REPEATS, &plan, sides)?;
-                self.checks.note(row, [&mut self.topology.switch])?;
+                self.checks.record(row, [&mut self.topology.switch])?;
             }
         }
         Ok(())

@@ -18,7 +18,6 @@ use super::traffic::tcp::Bulk;
 use super::tunnelled::Tunnelled;
 use super::underlay::Underlay;
 use super::{Error, Options, RunningScenario, query};
-use crate::machine::Machine;
 
 const BASELINE: &str = "an unencrypted network between the same hosts";
 
@@ -26,22 +25,19 @@ const REPEATS: usize = 5;
 const THROUGHPUT_TIME: Duration = Duration::from_millis(250);
 /// Time allowed for the key exchange, and for injected frames to be counted.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Frames of each kind that somebody else sends.
-const FORGED: usize = 67;
+/// The maximum number of injected frames of each kind.
+const MAX_INJECTED: usize = 67;
 
-/// Where a frame over IPv4 has UDP's checksum; the number of its network, in VXLAN's header; and ESP's
-/// sequence number in UDP.
-const CHECKSUM: usize = 14 + 20 + 6;
-const NUMBER: usize = 14 + 20 + 8 + 4;
-const SEQUENCE_NUMBER: usize = 14 + 20 + 8 + 4;
+/// Offsets in an IPv4 underlay frame: the UDP checksum, the VXLAN VNI, and the sequence number of ESP in UDP.
+const CHECKSUM_OFFSET: usize = 14 + 20 + 6;
+const VNI_OFFSET: usize = 14 + 20 + 8 + 4;
+const SEQUENCE_OFFSET: usize = 14 + 20 + 8 + 4;
 
-/// Builds the scenario and makes its checks.
+/// Builds the scenario and runs its checks.
 ///
 /// # Errors
-/// If it can't be built, a heddle ends, or the lab is cancelled; a check that fails is a row.
+/// If it cannot be built, a heddle exits, or the lab is cancelled. A failed check is only a row of the report.
 pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Error> {
-    let machine = Machine::current();
-    let started = Instant::now();
     let checks = Checks::new(lab.cancel());
     checks.begin("building two hosts");
     let underlay = Underlay { tapped: true, plain: options.plain_underlay, ..Underlay::default() };
@@ -54,15 +50,11 @@ pub fn run(lab: &Lab, options: &Options) -> Result<(Report, RunningScenario), Er
     let mut secure = Secure { options, topology, checks };
     secure.keys()?;
     secure.traffic()?;
-    secure.wire()?;
-    secure.speed()?;
-    let (seconds, rows) = (started.elapsed().as_secs_f64(), secure.checks.rows);
-    let report =
-        Report { scenario: "secure", peer: BASELINE, machine, rows, seconds, kept: Vec::new() };
-    Ok((report, secure.topology.standing()))
+    secure.attack()?;
+    secure.measure_throughput()?;
+    Ok((secure.checks.finish("secure", BASELINE), secure.topology.standing()))
 }
 
-/// The scenario while its checks are made.
 struct Secure<'a> {
     options: &'a Options,
     topology: Topology,
@@ -70,39 +62,39 @@ struct Secure<'a> {
 }
 
 impl Secure<'_> {
-    fn note(&mut self, row: Row) -> Result<(), Error> {
-        self.checks.note(row, self.topology.switches())
+    fn record(&mut self, row: Row) -> Result<(), Error> {
+        self.checks.record(row, self.topology.switches())
     }
 
     fn show(&self, host: usize, topic: &str) -> Result<Value, Error> {
         query::topic(&self.options.heddle, self.topology.api(host), topic)
     }
 
-    /// That the hosts agree on keys by themselves.
+    /// Checks that the hosts negotiate keys automatically.
     fn keys(&mut self) -> Result<(), Error> {
-        let begun = Instant::now();
+        let started = Instant::now();
         let cipher = loop {
             let keys = self.show(0, "keys")?;
             match keys["peers"][0]["cipher"].as_str() {
                 Some(cipher) => break Some(cipher.to_owned()),
-                None if begun.elapsed() > STEP_TIMEOUT => break None,
+                None if started.elapsed() > STEP_TIMEOUT => break None,
                 None => thread::sleep(Duration::from_millis(5)),
             }
         };
         let check = "the hosts negotiate keys".to_owned();
         let note = cipher.as_deref().unwrap_or("no keys were negotiated").to_owned();
-        self.note(Row::plain(check, cipher.is_some(), note))
+        self.record(Row::plain(check, cipher.is_some(), note))
     }
 
-    /// That containers notice nothing of it.
+    /// Checks that ping and TCP work through the encrypted network.
     fn traffic(&mut self) -> Result<(), Error> {
         for (family, name) in Family::BOTH.into_iter().zip(FAMILIES) {
-            let [ours, clear] = self.sides(family);
-            let row = self.checks.ping(format!("ping {name}"), 56, &ours, Some(&clear))?;
-            self.note(row)?;
+            let [encrypted, clear] = self.sides(family);
+            let row = self.checks.ping(format!("ping {name}"), 56, &encrypted, Some(&clear))?;
+            self.record(row)?;
             let check = format!("TCP {name}, 8 streams, data intact, both directions");
-            let row = self.checks.contents(check, 8, &self.topology.pair(0, 1, family))?;
-            self.note(row)?;
+            let row = self.checks.tcp_integrity(check, 8, &self.topology.pair(0, 1, family))?;
+            self.record(row)?;
         }
         Ok(())
     }
@@ -111,98 +103,107 @@ impl Secure<'_> {
         [self.topology.pair(0, 1, family), self.topology.open_pair(0, 1, family)]
     }
 
-    /// What somebody on the wire can do.
-    fn wire(&mut self) -> Result<(), Error> {
-        let middle = self.topology.wire().middle();
-        let middle = middle.ok_or_else(|| {
+    /// Checks that an on-path attacker can neither read, replay nor forge traffic.
+    fn attack(&mut self) -> Result<(), Error> {
+        let bridge = self.topology.wire().middle();
+        let bridge = bridge.ok_or_else(|| {
             Error::Unavailable("the underlay has no bridge to capture on".to_owned())
         })?;
-        let (secret, clear) = (self.overhear(middle, 0)?, self.overhear(middle, 1)?);
-        let injector = Injector::open(middle.netns(), BRIDGE)?;
-        let [here, there] = self.sides(Family::V4).map(|pair| pair.address);
-        let read = |frames: &[Vec<u8>], address| {
-            frames.iter().filter(|frame| names(frame, address)).count()
+        let (encrypted, clear) = (self.capture(bridge, 0)?, self.capture(bridge, 1)?);
+        let injector = Injector::open(bridge.netns(), BRIDGE)?;
+        let [encrypted_ip, clear_ip] = self.sides(Family::V4).map(|pair| pair.address);
+        let count_visible = |frames: &[Vec<u8>], address| {
+            frames.iter().filter(|frame| contains_mac_of(frame, address)).count()
         };
-        let (of_secret, of_clear) = (read(&secret, here), read(&clear, there));
+        let (visible_encrypted, visible_clear) =
+            (count_visible(&encrypted, encrypted_ip), count_visible(&clear, clear_ip));
         let check = "underlay traffic is encrypted".to_owned();
         let note = format!(
-            "inner MAC visible in {of_secret} of {} encrypted and {of_clear} of {} unencrypted \
+            "inner MAC visible in {visible_encrypted} of {} encrypted and {visible_clear} of {} unencrypted \
              frames",
-            secret.len(),
+            encrypted.len(),
             clear.len()
         );
-        let row = Row::plain(check, of_secret == 0 && !secret.is_empty() && of_clear > 0, note);
-        self.note(row)?;
+        let row = Row::plain(
+            check,
+            visible_encrypted == 0 && !encrypted.is_empty() && visible_clear > 0,
+            note,
+        );
+        self.record(row)?;
 
-        // As packets that are still to come: of those that have, nobody looks at the rest.
+        // A new sequence number passes the replay check, so that the ICV is verified.
         let altered = |mut frame: Vec<u8>| {
-            frame[CHECKSUM..CHECKSUM + 2].fill(0);
-            frame[SEQUENCE_NUMBER] ^= 1;
+            frame[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].fill(0);
+            frame[SEQUENCE_OFFSET] ^= 1;
             frame
         };
-        let disguised = |mut frame: Vec<u8>| {
-            frame[CHECKSUM..CHECKSUM + 2].fill(0);
-            frame[NUMBER..NUMBER + 3].copy_from_slice(&VNI.to_u32().to_be_bytes()[1..]);
+        let with_encrypted_vni = |mut frame: Vec<u8>| {
+            frame[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 2].fill(0);
+            frame[VNI_OFFSET..VNI_OFFSET + 3].copy_from_slice(&VNI.to_u32().to_be_bytes()[1..]);
             frame
         };
         let clear = clear.into_iter().filter(|frame| Tunnelled::parse(frame).is_some());
         let forgeries: [(&str, &str, Vec<_>); 3] = [
-            ("replayed packets are dropped", "replayed", secret.clone()),
-            ("modified packets are dropped", "bad_icv", secret.into_iter().map(altered).collect()),
-            ("cleartext packets are dropped", "cleartext", clear.map(disguised).collect()),
+            ("replayed packets are dropped", "replayed", encrypted.clone()),
+            (
+                "modified packets are dropped",
+                "bad_icv",
+                encrypted.into_iter().map(altered).collect(),
+            ),
+            ("cleartext packets are dropped", "cleartext", clear.map(with_encrypted_vni).collect()),
         ];
         for (check, reason, frames) in forgeries {
-            let row = self.forge(check, reason, &frames, &injector)?;
-            self.note(row)?;
+            let row = self.inject(check, reason, &frames, &injector)?;
+            self.record(row)?;
         }
         Ok(())
     }
 
-    /// What is heard on the wire for the second host while containers of one network talk.
-    fn overhear(&self, middle: &Container, network: usize) -> Result<Vec<Vec<u8>>, Error> {
-        let listener = Listener::open(middle.netns())?;
+    /// Captures the underlay frames to the second host during pings in one network.
+    fn capture(&self, bridge: &Container, network: usize) -> Result<Vec<Vec<u8>>, Error> {
+        let listener = Listener::open(bridge.netns())?;
         let pair = &self.sides(Family::V4)[network];
         let row = self.checks.ping(String::new(), 56, pair, None)?;
         let mut frames = listener.frames()?;
         let receiver = self.topology.plan().host_address(1);
         frames.retain(|frame| row.passed && is_for(frame, receiver));
-        frames.truncate(FORGED);
+        frames.truncate(MAX_INJECTED);
         Ok(frames)
     }
 
-    /// Sends frames to the second host, which is to refuse them all for this reason.
-    fn forge(
+    /// Injects frames towards the second host, and checks that it drops all of them for `reason`.
+    fn inject(
         &self,
         check: &str,
         reason: &str,
         frames: &[Vec<u8>],
         injector: &Injector,
     ) -> Result<Row, Error> {
-        let refused = || {
+        let dropped = || {
             let drops = self.show(1, "drops")?;
             let found = drops["drops"].as_array().into_iter().flatten();
             let found = found.filter(|drop| drop["reason"] == reason);
             Ok::<_, Error>(found.filter_map(|drop| drop["count"].as_u64()).sum::<u64>())
         };
-        let (before, begun) = (refused()?, Instant::now());
+        let (before, started) = (dropped()?, Instant::now());
         frames.iter().for_each(|frame| injector.send(frame));
         let mut count = 0;
-        while count < frames.len() as u64 && begun.elapsed() < STEP_TIMEOUT {
+        while count < frames.len() as u64 && started.elapsed() < STEP_TIMEOUT {
             thread::sleep(Duration::from_millis(5));
-            count = refused()? - before;
+            count = dropped()? - before;
         }
         let note = format!("{count} of {} frames: {reason}", frames.len());
         let passed = !frames.is_empty() && count == frames.len() as u64;
         Ok(Row::plain(check.to_owned(), passed, note))
     }
 
-    /// What it costs.
-    fn speed(&mut self) -> Result<(), Error> {
+    /// Compares encrypted with unencrypted TCP throughput.
+    fn measure_throughput(&mut self) -> Result<(), Error> {
         for streams in [1, 8] {
             let check = format!("TCP v4, {}", streams_text(streams));
             let plan = Bulk::throughput(streams, THROUGHPUT_TIME);
             let row = self.checks.throughput(&check, REPEATS, &plan, self.sides(Family::V4))?;
-            self.note(row)?;
+            self.record(row)?;
         }
         Ok(())
     }
@@ -213,8 +214,8 @@ fn is_for(frame: &[u8], receiver: IpAddr) -> bool {
     matches!(receiver, IpAddr::V4(v4) if frame.get(30..34) == Some(&v4.octets()))
 }
 
-/// Whether the address of a container's device, which is made of its IPv4 address, is in a frame.
-fn names(frame: &[u8], address: IpAddr) -> bool {
+/// Whether a frame contains the MAC address that is derived from a container's IPv4 address.
+fn contains_mac_of(frame: &[u8], address: IpAddr) -> bool {
     let IpAddr::V4(v4) = address else { return false };
     let mac = [&[0x02, 0x42][..], &v4.octets()].concat();
     frame.windows(mac.len()).any(|window| window == mac)

@@ -17,29 +17,28 @@ use super::host::{Container, Lab};
 use super::process::Identity;
 use crate::cancel::CANCEL_POLL_INTERVAL;
 
-/// How long heddle may take until it is ready, with hundreds of ports.
+/// The startup timeout, which allows for hundreds of ports.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long heddle may take to stop after SIGTERM.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How much of the log an error shows.
+/// The number of log lines that an error includes.
 const TAIL_LINES: usize = 20;
 
 /// A running heddle. Dropping it kills it at once.
 #[derive(Debug)]
 pub struct Switch {
     child: Child,
-    /// The process that has taken over from the first one, or from another.
+    /// The current process, if a hot restart has replaced the child.
     successor: Option<Identity>,
     log: PathBuf,
 }
 
 impl Switch {
-    /// Starts `heddle run` in a host's namespace with this configuration (TOML), and waits
-    /// until it says that it is ready (sd_notify(3)). Configuration, log and socket are files
-    /// in the lab's directory, called by the host's name; the log of an earlier run of the
-    /// same host is continued.
+    /// Starts `heddle run` in a host's namespace with this TOML configuration, and waits for its readiness
+    /// notification (sd_notify(3)). The configuration, log and socket are in the lab's directory, named after
+    /// the host. The log of an earlier run is appended to.
     ///
     /// # Errors
     /// [`Error::File`] if it can't be started, [`Error::Ended`] or [`Error::NotReady`] with
@@ -52,16 +51,16 @@ impl Switch {
     ) -> Result<Self, Error> {
         let file = |kind: &str| lab.directory().join(format!("{}.{kind}", host.name()));
         let (config, log, socket) = (file("toml"), file("log"), file("notify"));
-        fs::write(&config, configuration).map_err(|e| Error::file("write", &config, e))?;
+        super::write_file(&config, configuration)?;
         let notify = listen(&socket).map_err(|e| Error::file("listen at", &socket, e))?;
         let output = File::options().create(true).append(true).open(&log);
         let output = output.map_err(|e| Error::file("open", &log, e))?;
         let mut command = Command::new(heddle);
         command.arg("run").arg("--config").arg(&config).env("NOTIFY_SOCKET", &socket);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(output);
-        // Ctrl-C on the terminal is for the lab, which stops heddle in its turn.
+        // A separate process group keeps Ctrl-C from heddle, so that the lab stops it in order.
         command.process_group(0);
-        // A child is born into the namespace of the thread that makes it.
+        // A child inherits the network namespace of the spawning thread.
         let child = host.netns().run(|| command.spawn())?;
         let child = child.map_err(|e| Error::file("start", heddle, e))?;
         let mut switch = Self { child, successor: None, log };
@@ -72,34 +71,29 @@ impl Switch {
         Ok(switch)
     }
 
-    /// Its process id, for accounting and signals.
+    /// The current process ID.
     pub fn pid(&self) -> u32 {
         self.successor.map_or_else(|| self.child.id(), |successor| successor.pid)
     }
 
-    /// Goes on with the process that has taken over from this one, as `heddle upgrade` says, once that has ended.
+    /// Switches to the new process `pid` that `heddle upgrade` reported, after the old one has exited.
     ///
     /// # Errors
-    /// [`Error::File`], [`Error::Ended`] if it is not there any more, [`Error::NotReady`] if this one does not end.
+    /// [`Error::File`], [`Error::Ended`] if the new process has exited, [`Error::NotReady`] if the old one does
+    /// not exit.
     pub fn follow(&mut self, lab: &Lab, pid: u32) -> Result<(), Error> {
         let status = ExitStatus::default();
         let ended = || Error::Ended { status, log: self.log_tail() };
         let successor = Identity::of(pid).ok_or_else(ended)?;
         lab.record(successor)?;
-        if !self
-            .wait(STOP_TIMEOUT)
-            .map_err(|e| Error::file("wait for the writer of", &self.log, e))?
-        {
+        if !self.wait(STOP_TIMEOUT).map_err(|e| self.wait_error(e))? {
             return Err(Error::NotReady { within: STOP_TIMEOUT, log: self.log_tail() });
         }
         self.successor = Some(successor);
         Ok(())
     }
 
-    /// Makes sure that it still runs.
-    ///
-    /// # Errors
-    /// [`Error::Ended`].
+    /// Checks that heddle is still running.
     pub fn check(&mut self) -> Result<(), Error> {
         let ended = match self.successor {
             Some(_) => self.wait(Duration::ZERO).unwrap_or(true).then(ExitStatus::default),
@@ -111,11 +105,7 @@ impl Switch {
         }
     }
 
-    /// Makes it read its configuration again (SIGHUP), which may have been changed by
-    /// [`Switch::configure`].
-    ///
-    /// # Errors
-    /// [`Error::Ended`].
+    /// Sends SIGHUP, so that heddle reloads the configuration that [`Switch::configure`] wrote.
     pub fn reload(&mut self) -> Result<(), Error> {
         self.check()?;
         self.signal(Signal::HUP);
@@ -123,33 +113,29 @@ impl Switch {
     }
 
     /// Writes another configuration for [`Switch::reload`].
-    ///
-    /// # Errors
-    /// [`Error::File`].
     pub fn configure(&self, configuration: &str) -> Result<(), Error> {
-        let path = self.log.with_extension("toml");
-        fs::write(&path, configuration).map_err(|e| Error::file("write", &path, e))
+        super::write_file(&self.log.with_extension("toml"), configuration)
     }
 
-    /// Ends it without a chance to clean up (SIGKILL), as a crash would.
+    /// Kills heddle with SIGKILL, like a crash.
     ///
     /// # Errors
     /// [`Error::File`] if it can't be waited for.
     pub fn kill(mut self) -> Result<(), Error> {
-        self.end().map(drop).map_err(|e| Error::file("wait for the writer of", &self.log, e))
+        self.kill_and_wait().map(drop).map_err(|e| self.wait_error(e))
     }
 
-    /// Asks it to stop (SIGTERM) and waits; after five seconds, kills it.
+    /// Sends SIGTERM and waits for the exit. Kills heddle after five seconds.
     ///
     /// # Errors
-    /// [`Error::Ended`] if it ended before, did not stop in time, or not with success.
+    /// [`Error::Ended`] if it had already exited, did not stop in time, or exited with an error.
     pub fn stop(mut self) -> Result<(), Error> {
         self.check()?;
         self.signal(Signal::TERM);
         let ended = self
             .wait(STOP_TIMEOUT)
-            .and_then(|in_time| if in_time { self.child.wait() } else { self.end() });
-        let status = ended.map_err(|e| Error::file("wait for the writer of", &self.log, e))?;
+            .and_then(|in_time| if in_time { self.child.wait() } else { self.kill_and_wait() });
+        let status = ended.map_err(|e| self.wait_error(e))?;
         if status.success() { Ok(()) } else { Err(Error::Ended { status, log: self.log_tail() }) }
     }
 
@@ -175,8 +161,9 @@ impl Switch {
         Err(Error::NotReady { within: READY_TIMEOUT, log: self.log_tail() })
     }
 
-    /// Kills it, and waits until it has ended. What another process has started has no status here.
-    fn end(&mut self) -> io::Result<ExitStatus> {
+    /// Kills heddle and waits for the exit. The status is the child's, because a successor is not a child of
+    /// this process.
+    fn kill_and_wait(&mut self) -> io::Result<ExitStatus> {
         if self.successor.is_some_and(Identity::is_alive) {
             self.signal(Signal::KILL);
             self.wait(STOP_TIMEOUT)?;
@@ -186,13 +173,13 @@ impl Switch {
         self.child.wait()
     }
 
-    /// Only after [`Switch::check`]: a process that ends after it is not reaped yet, so its pid
-    /// can't be another's.
+    /// Call this only after [`Switch::check`]. A process that exits after that is not yet reaped, so its pid
+    /// cannot be reused.
     fn signal(&self, signal: Signal) {
         let _ = self.process().map(|pid| kill_process(pid, signal));
     }
 
-    /// Waits for its end without reaping it; false if `time` passed.
+    /// Waits for the exit without reaping the process. Returns false on timeout.
     fn wait(&self, time: Duration) -> io::Result<bool> {
         let process = self.process().ok_or(io::ErrorKind::NotFound)?;
         let fd = match pidfd_open(process, PidfdFlags::empty()) {
@@ -205,6 +192,10 @@ impl Switch {
         Ok(ready > 0)
     }
 
+    fn wait_error(&self, error: io::Error) -> Error {
+        Error::file("wait for the writer of", &self.log, error)
+    }
+
     fn process(&self) -> Option<Pid> {
         i32::try_from(self.pid()).ok().and_then(Pid::from_raw)
     }
@@ -212,11 +203,11 @@ impl Switch {
 
 impl Drop for Switch {
     fn drop(&mut self) {
-        let _ = self.end();
+        let _ = self.kill_and_wait();
     }
 }
 
-/// A socket for sd_notify(3), which looks around often.
+/// Binds the sd_notify(3) socket, with a read timeout so that the caller can check for cancellation.
 fn listen(path: &Path) -> io::Result<UnixDatagram> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
@@ -232,14 +223,14 @@ pub(super) mod tests {
     use super::*;
     use crate::cancel::Cancel;
 
-    /// A script that behaves as the first line of its configuration says. It is not written by
-    /// the tests: a file that was just written can't be run while another thread forks.
+    /// A fake heddle whose behaviour is selected by the first line of its configuration. The script is
+    /// committed, because a newly written file cannot be executed while another thread forks (ETXTBSY).
     pub(in crate::lab) fn stand_in() -> PathBuf {
         Path::new(env!("CARGO_MANIFEST_DIR")).join("src/lab/testdata/stand-in.sh")
     }
 
     #[test]
-    fn it_starts_inside_its_host_and_stops_when_asked() {
+    fn heddle_runs_in_the_host_namespace_reloads_and_stops() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let host = lab.container("host").unwrap();
         let mut switch = Switch::start(&lab, &host, &stand_in(), "works").unwrap();
@@ -255,7 +246,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_killed_one_is_gone_and_another_takes_its_place() {
+    fn killed_heddle_can_be_started_again() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let host = lab.container("host").unwrap();
         let first = Switch::start(&lab, &host, &stand_in(), "works").unwrap();
@@ -266,7 +257,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_early_end_shows_the_log() {
+    fn startup_failure_is_reported_with_the_log() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let host = lab.container("host").unwrap();
         let failed = Switch::start(&lab, &host, &stand_in(), "fails").unwrap_err();

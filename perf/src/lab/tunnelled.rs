@@ -3,10 +3,10 @@
 
 use std::net::IpAddr;
 
-/// Bytes of Ethernet's header.
-const ETHERNET: usize = 14;
-/// Bytes of UDP's header and of VXLAN's (RFC 7348, 5).
-const TUNNEL: usize = 8 + 8;
+/// The length of the Ethernet header.
+const ETHERNET_LEN: usize = 14;
+/// The length of the UDP and VXLAN headers (RFC 7348, 5).
+const UDP_VXLAN_LEN: usize = 8 + 8;
 const IPV4: [u8; 2] = [0x08, 0x00];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 const ARP: [u8; 2] = [0x08, 0x06];
@@ -20,10 +20,10 @@ const NEIGHBOR_SOLICITATION: u8 = 135;
 pub struct Tunnelled<'a>(&'a [u8]);
 
 impl<'a> Tunnelled<'a> {
-    /// The inner frame, if `frame` is a UDP packet with one: to port 4789, without options,
-    /// extension headers or tags.
+    /// Returns the inner frame of a VXLAN packet to port 4789, which must have no IP options, extension headers
+    /// or VLAN tags.
     pub fn parse(frame: &'a [u8]) -> Option<Self> {
-        let packet = frame.get(ETHERNET..)?;
+        let packet = frame.get(ETHERNET_LEN..)?;
         let (protocol, header) = match <[u8; 2]>::try_from(frame.get(12..14)?).ok()? {
             IPV4 => (packet.get(9)?, 20),
             IPV6 => (packet.get(6)?, 40),
@@ -31,7 +31,7 @@ impl<'a> Tunnelled<'a> {
         };
         let port = packet.get(header + 2..header + 4)?;
         let is_vxlan = *protocol == UDP && port == 4789_u16.to_be_bytes();
-        packet.get(header + TUNNEL..).filter(|_| is_vxlan).map(Self)
+        packet.get(header + UDP_VXLAN_LEN..).filter(|_| is_vxlan).map(Self)
     }
 
     /// Whether it is an ARP request or a neighbour solicitation for `address`.
@@ -40,14 +40,14 @@ impl<'a> Tunnelled<'a> {
         match address {
             IpAddr::V4(v4) => {
                 part(12, 2) == Some(&ARP)
-                    && part(ETHERNET + 6, 2) == Some(&[0, 1])
-                    && part(ETHERNET + 24, 4) == Some(&v4.octets())
+                    && part(ETHERNET_LEN + 6, 2) == Some(&[0, 1])
+                    && part(ETHERNET_LEN + 24, 4) == Some(&v4.octets())
             }
             IpAddr::V6(v6) => {
                 part(12, 2) == Some(&IPV6)
-                    && part(ETHERNET + 6, 1) == Some(&[ICMPV6])
-                    && part(ETHERNET + 40, 1) == Some(&[NEIGHBOR_SOLICITATION])
-                    && part(ETHERNET + 48, 16) == Some(&v6.octets())
+                    && part(ETHERNET_LEN + 6, 1) == Some(&[ICMPV6])
+                    && part(ETHERNET_LEN + 40, 1) == Some(&[NEIGHBOR_SOLICITATION])
+                    && part(ETHERNET_LEN + 48, 16) == Some(&v6.octets())
             }
         }
     }
@@ -58,40 +58,40 @@ mod tests {
     use super::*;
 
     /// A frame with an outer IPv4 header around `inner`.
-    fn around(inner: &[u8]) -> Vec<u8> {
-        let mut frame = vec![0; ETHERNET + 20 + TUNNEL];
+    fn encapsulate(inner: &[u8]) -> Vec<u8> {
+        let mut frame = vec![0; ETHERNET_LEN + 20 + UDP_VXLAN_LEN];
         frame[12..14].copy_from_slice(&IPV4);
-        frame[ETHERNET + 9] = UDP;
-        frame[ETHERNET + 22..ETHERNET + 24].copy_from_slice(&4789_u16.to_be_bytes());
+        frame[ETHERNET_LEN + 9] = UDP;
+        frame[ETHERNET_LEN + 22..ETHERNET_LEN + 24].copy_from_slice(&4789_u16.to_be_bytes());
         [&frame, inner].concat()
     }
 
     #[test]
-    fn requests_are_told_from_answers() {
+    fn arp_requests_match_but_replies_do_not() {
         let address = IpAddr::from([10, 200, 1, 3]);
-        let mut arp = vec![0; ETHERNET + 28];
+        let mut arp = vec![0; ETHERNET_LEN + 28];
         arp[12..14].copy_from_slice(&ARP);
-        arp[ETHERNET + 7] = 1;
-        arp[ETHERNET + 24..].copy_from_slice(&[10, 200, 1, 3]);
-        let request = around(&arp);
+        arp[ETHERNET_LEN + 7] = 1;
+        arp[ETHERNET_LEN + 24..].copy_from_slice(&[10, 200, 1, 3]);
+        let request = encapsulate(&arp);
         assert!(Tunnelled::parse(&request).unwrap().asks_for(address));
         assert!(!Tunnelled::parse(&request).unwrap().asks_for([10, 200, 1, 4].into()));
-        arp[ETHERNET + 7] = 2;
-        assert!(!Tunnelled::parse(&around(&arp)).unwrap().asks_for(address));
+        arp[ETHERNET_LEN + 7] = 2;
+        assert!(!Tunnelled::parse(&encapsulate(&arp)).unwrap().asks_for(address));
         assert!(Tunnelled::parse(&arp).is_none() && Tunnelled::parse(&[]).is_none());
     }
 
     #[test]
-    fn solicitations_are_found() {
+    fn neighbor_solicitations_match_but_advertisements_do_not() {
         let address: IpAddr = "fd00:200:1::3".parse().unwrap();
         let IpAddr::V6(six) = address else { unreachable!("an IPv6 address") };
-        let mut frame = vec![0; ETHERNET + 64];
+        let mut frame = vec![0; ETHERNET_LEN + 64];
         frame[12..14].copy_from_slice(&IPV6);
-        frame[ETHERNET + 6] = ICMPV6;
-        frame[ETHERNET + 48..].copy_from_slice(&six.octets());
-        frame[ETHERNET + 40] = NEIGHBOR_SOLICITATION + 1;
-        assert!(!Tunnelled::parse(&around(&frame)).unwrap().asks_for(address));
-        frame[ETHERNET + 40] = NEIGHBOR_SOLICITATION;
-        assert!(Tunnelled::parse(&around(&frame)).unwrap().asks_for(address));
+        frame[ETHERNET_LEN + 6] = ICMPV6;
+        frame[ETHERNET_LEN + 48..].copy_from_slice(&six.octets());
+        frame[ETHERNET_LEN + 40] = NEIGHBOR_SOLICITATION + 1;
+        assert!(!Tunnelled::parse(&encapsulate(&frame)).unwrap().asks_for(address));
+        frame[ETHERNET_LEN + 40] = NEIGHBOR_SOLICITATION;
+        assert!(Tunnelled::parse(&encapsulate(&frame)).unwrap().asks_for(address));
     }
 }

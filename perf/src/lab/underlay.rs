@@ -4,12 +4,11 @@
 //! checksums, and drops what it has no room for. To resemble hardware, by default the sending side
 //! has its offloads disabled and gets a qdisc, and the receiving side has GRO enabled.
 
-use std::fs;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Instant;
 
 use dataplane::device::ethtool;
-use dataplane::device::netlink::{self, Netlink};
+use dataplane::device::netlink;
 use ipnet::IpNet;
 
 use super::Error;
@@ -22,12 +21,11 @@ pub use crate::released::lab::underlay::*;
 /// A host's device on the underlay.
 pub const DEVICE: &str = "underlay";
 
-/// A router's device on the side of its host, and on that of the other routers.
-const NEAR: &str = "near";
-const CORE: &str = "core";
+/// A router's devices towards its host and towards the other routers.
+const EDGE_DEVICE: &str = "near";
+const CORE_DEVICE: &str = "core";
 
-/// What a veth would spare its host: cutting super-packets, and checksums. Gathering stays, which
-/// hardware does as well.
+/// The segmentation and checksum offloads to disable. Scatter-gather stays on, since hardware has it too.
 const OFFLOADS: [&str; 11] = [
     "tx-checksum-ipv4",
     "tx-checksum-ip-generic",
@@ -48,19 +46,19 @@ const GRO_FEATURE: &str = "rx-gro";
 /// Maximum number of hosts on a routed underlay.
 pub const MAX_ROUTED_HOSTS: usize = 4;
 
-/// How hosts reach each other.
+/// The description of the network between hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Underlay {
     /// The family of its addresses.
     pub family: Family,
     /// The largest layer 3 packet of every device, in bytes.
     pub mtu: u32,
-    /// Whether the veths stay as they are, so that super-packets go from host to host whole.
+    /// Whether the veths keep their offloads, so that GSO packets cross between hosts unsegmented.
     pub plain: bool,
     /// Whether each host has a router of its own between itself and the others. With routers the
     /// path's MTU can become less than that of the devices: [`Fabric::set_path_mtu`].
     pub routed: bool,
-    /// Whether two hosts are joined by a bridge as well, so that somebody can sit on the wire:
+    /// Whether even two hosts are joined by a bridge, on which frames can be captured and injected:
     /// [`Fabric::middle`].
     pub tapped: bool,
 }
@@ -76,10 +74,10 @@ pub enum Family {
 }
 
 impl Family {
-    /// The one and the other, in the order of all addresses.
+    /// Both families, in the order of every address pair.
     pub const BOTH: [Self; 2] = [Self::V4, Self::V6];
 
-    /// Bytes of the outer headers of VXLAN: Ethernet's inside, VXLAN's, UDP's and IP's (RFC 7348, 5).
+    /// The VXLAN overhead in bytes: the inner Ethernet, VXLAN, UDP and outer IP headers (RFC 7348, 5).
     pub fn overhead(self) -> u32 {
         match self {
             Self::V4 => 14 + 8 + 8 + 20,
@@ -89,7 +87,7 @@ impl Family {
 }
 
 impl Default for Underlay {
-    /// IPv4 over Ethernet, which segments as a wire does.
+    /// IPv4 with an MTU of 1,500 and without offloads.
     fn default() -> Self {
         Self { family: Family::V4, mtu: 1500, plain: false, routed: false, tapped: false }
     }
@@ -106,15 +104,15 @@ impl Underlay {
         self.mtu - self.family.overhead()
     }
 
-    /// An address on a host's link, which without routers is that of all.
+    /// An address on a host's link. Without routers, all hosts share one link.
     fn on_link(&self, host: usize, number: u8) -> IpNet {
         let host = u8::try_from(host).unwrap_or(u8::MAX);
         // All lengths are in range.
         match (self.family, self.routed) {
             (Family::V4, false) => IpNet::new_assert([192, 0, 2, number + host].into(), 24),
             (Family::V4, true) => IpNet::new_assert([192, 0, 2, 64 * host + number].into(), 26),
-            (Family::V6, false) => IpNet::new_assert(documentation(0, number + host), 64),
-            (Family::V6, true) => IpNet::new_assert(documentation(host.into(), number), 64),
+            (Family::V6, false) => IpNet::new_assert(documentation_address(0, number + host), 64),
+            (Family::V6, true) => IpNet::new_assert(documentation_address(host.into(), number), 64),
         }
     }
 
@@ -128,14 +126,13 @@ impl Underlay {
         let number = u8::try_from(host + 1).unwrap_or(u8::MAX);
         match self.family {
             Family::V4 => IpNet::new_assert([198, 51, 100, number].into(), 24),
-            Family::V6 => IpNet::new_assert(documentation(0xffff, number), 64),
+            Family::V6 => IpNet::new_assert(documentation_address(0xffff, number), 64),
         }
     }
 
-    /// Has a device be like hardware without offloads, unless the underlay is plain: it cuts and
-    /// sums nothing, merges what it receives, and has a queue in front. Without that, a veth loses
-    /// what comes while it is busy, which no sender learns of.
-    fn dress(&self, container: &Container, device: &str) -> Result<(), Error> {
+    /// Makes a veth resemble hardware without offloads, unless the underlay is plain: no segmentation or
+    /// checksum offload, GRO, and a qdisc. Without a qdisc, a busy veth drops packets without backpressure.
+    fn emulate_hardware(&self, container: &Container, device: &str) -> Result<(), Error> {
         if self.plain {
             return Ok(());
         }
@@ -151,7 +148,7 @@ impl Underlay {
     }
 }
 
-fn documentation(link: u16, number: u8) -> IpAddr {
+fn documentation_address(link: u16, number: u8) -> IpAddr {
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, link, 0, 0, 0, number.into()))
 }
 
@@ -164,8 +161,8 @@ pub struct Fabric {
 }
 
 impl Fabric {
-    /// Joins hosts, which get a device called [`DEVICE`] with their address, and waits until they
-    /// reach each other. `name` is where the names of what is between them begin.
+    /// Gives each host a device [`DEVICE`] with its address, and waits until all reach each other. `name` is
+    /// the prefix of the bridge's and routers' namespace names.
     ///
     /// # Errors
     /// [`Error::Netns`], [`Error::Netlink`], [`Error::Features`], [`Error::NotRunning`],
@@ -180,34 +177,34 @@ impl Fabric {
         hosts: &[&Container],
     ) -> Result<Self, Error> {
         assert!(!underlay.routed || hosts.len() <= MAX_ROUTED_HOSTS, "{} hosts", hosts.len());
-        let mut wire = Self { underlay, routers: Vec::new(), middle: None };
+        let mut fabric = Self { underlay, routers: Vec::new(), middle: None };
         if underlay.routed {
             for (number, host) in hosts.iter().enumerate() {
                 let router = lab.container(&format!("{name}router-{}", number + 1))?;
-                wire.link(
+                fabric.link(
                     lab,
                     [
                         (host, DEVICE, underlay.on_link(number, 11)),
-                        (&router, NEAR, underlay.near(number)),
+                        (&router, EDGE_DEVICE, underlay.near(number)),
                     ],
                 )?;
-                wire.routers.push(router);
+                fabric.routers.push(router);
             }
-            wire.route(lab, name, hosts)?;
+            fabric.route(lab, name, hosts)?;
         } else if let (&[one, other], false) = (hosts, underlay.tapped) {
-            let [here, there] = [0, 1].map(|number| underlay.on_link(number, 11));
-            wire.link(lab, [(one, DEVICE, here), (other, DEVICE, there)])?;
+            let [first, second] = [0, 1].map(|number| underlay.on_link(number, 11));
+            fabric.link(lab, [(one, DEVICE, first), (other, DEVICE, second)])?;
         } else {
             let addresses: Vec<_> = (0..hosts.len()).map(|n| underlay.on_link(n, 11)).collect();
-            wire.plug(lab, name, hosts, DEVICE, &addresses)?;
+            fabric.add_bridge(lab, name, hosts, DEVICE, &addresses)?;
         }
-        wire.wait_until_passable(lab, hosts)?;
-        Ok(wire)
+        fabric.wait_until_reachable(lab, hosts)?;
+        Ok(fabric)
     }
 
-    /// Sets the MTU of the path at the router of one host. What comes from that host and does not
-    /// fit is answered by the router with an ICMP error; what comes from the others for that host
-    /// vanishes if it is more than 4 bytes longer, unless their routers have the same MTU.
+    /// Sets the path MTU at one host's router. Larger packets from that host get an ICMP error. Packets to that
+    /// host are silently dropped if they are more than 4 bytes larger, unless the sender's router has the same
+    /// MTU.
     ///
     /// # Errors
     /// [`Error::Netlink`].
@@ -216,12 +213,12 @@ impl Fabric {
     /// If the underlay has no routers.
     pub fn set_path_mtu(&self, host: usize, mtu: u32) -> Result<(), Error> {
         self.routers[host].netlink(|netlink| {
-            let index = index_of(netlink, CORE)?;
+            let index = index_of(netlink, CORE_DEVICE)?;
             netlink.set_mtu(index, mtu)
         })
     }
 
-    /// Parts the wire: these hosts reach each other, and the others do, but nobody beyond. Without any, it is whole.
+    /// Partitions the underlay into these hosts and all others. An empty list heals the partition.
     ///
     /// # Errors
     /// [`Error::Netlink`].
@@ -233,7 +230,7 @@ impl Fabric {
         middle.netlink(|netlink| bridge::partition(netlink, hosts))
     }
 
-    /// Where all hosts' frames pass, if a bridge joins them.
+    /// The namespace of the bridge between the hosts, if there is one.
     pub fn middle(&self) -> Option<&Container> {
         self.middle.as_ref()
     }
@@ -243,8 +240,8 @@ impl Fabric {
         self.routers.get(host)
     }
 
-    /// A running device is not yet a way: there are bridges and routers on it.
-    fn wait_until_passable(&self, lab: &Lab, hosts: &[&Container]) -> Result<(), Error> {
+    /// Pings between all hosts, because a running device does not prove that the bridges and routers forward.
+    fn wait_until_reachable(&self, lab: &Lab, hosts: &[&Container]) -> Result<(), Error> {
         let deadline = Instant::now() + netlink::TIMEOUT;
         for (number, host) in hosts.iter().enumerate() {
             for far in (0..hosts.len()).filter(|&far| far != number) {
@@ -260,13 +257,14 @@ impl Fabric {
         Ok(())
     }
 
-    /// A veth with its two ends in place.
+    /// Creates and configures a veth pair between two namespaces.
     fn link(&self, lab: &Lab, ends: [(&Container, &str, IpNet); 2]) -> Result<(), Error> {
         let [(near, name, _), (far, peer, _)] = ends;
         near.netlink(|netlink| netlink.add_veth(name, peer, 1, Some(far.netns())))?;
         for (container, device, address) in ends {
-            container.netlink(|netlink| set_up(netlink, device, address, self.underlay.mtu))?;
-            self.underlay.dress(container, device)?;
+            let member = Member { container, device, addresses: &[address] };
+            container.netlink(|netlink| bridge::address(netlink, &member, self.underlay.mtu))?;
+            self.underlay.emulate_hardware(container, device)?;
         }
         for (container, device, _) in ends {
             container.wait_until_running(device, netlink::TIMEOUT, lab.cancel())?;
@@ -274,8 +272,8 @@ impl Fabric {
         Ok(())
     }
 
-    /// A bridge as the wire of many.
-    fn plug(
+    /// Joins the containers by a bridge.
+    fn add_bridge(
         &mut self,
         lab: &Lab,
         name: &str,
@@ -283,32 +281,29 @@ impl Fabric {
         device: &str,
         addresses: &[IpNet],
     ) -> Result<(), Error> {
-        let members: Vec<_> = containers
-            .iter()
-            .zip(addresses.chunks(1))
-            .map(|(container, addresses)| Member { container, device, addresses })
-            .collect();
+        let addresses: Vec<_> = addresses.chunks(1).collect();
+        let members = Member::all(containers.iter().copied(), device, &addresses);
         self.middle =
             Some(bridge::connect(lab, &format!("{name}wire"), self.underlay.mtu, &members)?);
-        containers.iter().try_for_each(|container| self.underlay.dress(container, device))
+        containers
+            .iter()
+            .try_for_each(|container| self.underlay.emulate_hardware(container, device))
     }
 
     fn route(&mut self, lab: &Lab, name: &str, hosts: &[&Container]) -> Result<(), Error> {
         let underlay = self.underlay;
         let routers = std::mem::take(&mut self.routers);
         let addresses: Vec<_> = (0..hosts.len()).map(|number| underlay.core(number)).collect();
-        self.plug(lab, name, &routers.iter().collect::<Vec<_>>(), CORE, &addresses)?;
+        self.add_bridge(lab, name, &routers.iter().collect::<Vec<_>>(), CORE_DEVICE, &addresses)?;
         for (number, (host, router)) in hosts.iter().zip(&routers).enumerate() {
             let gateway = underlay.near(number).addr();
-            host.netlink(|netlink| {
-                let index = index_of(netlink, DEVICE)?;
-                netlink.add_default_route(gateway, index)
-            })?;
-            router.netns().run(forward)??;
+            bridge::add_default_route(host, DEVICE, gateway)?;
+            router.set_sysctl("ipv4/ip_forward", "1")?;
+            router.set_sysctl("ipv6/conf/all/forwarding", "1")?;
             for far in (0..hosts.len()).filter(|&far| far != number) {
                 let (link, via) = (underlay.near(far).trunc(), underlay.core(far).addr());
                 router.netlink(|netlink| {
-                    let index = index_of(netlink, CORE)?;
+                    let index = index_of(netlink, CORE_DEVICE)?;
                     netlink.add_route((link.addr(), link.prefix_len()), Some(via), index)
                 })?;
             }
@@ -316,25 +311,4 @@ impl Fabric {
         self.routers = routers;
         Ok(())
     }
-}
-
-fn set_up(
-    netlink: &mut Netlink,
-    device: &str,
-    address: IpNet,
-    mtu: u32,
-) -> Result<(), netlink::Error> {
-    let index = index_of(netlink, device)?;
-    netlink.set_mtu(index, mtu)?;
-    netlink.set_up(index)?;
-    netlink.add_address(index, (address.addr(), address.prefix_len()))
-}
-
-/// Makes the calling thread's namespace a router.
-fn forward() -> Result<(), Error> {
-    for switch in ["ipv4/ip_forward", "ipv6/conf/all/forwarding"] {
-        let path = std::path::Path::new("/proc/sys/net").join(switch);
-        fs::write(&path, "1").map_err(|e| Error::file("write", &path, e))?;
-    }
-    Ok(())
 }

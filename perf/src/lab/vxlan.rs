@@ -1,9 +1,7 @@
 //! A host whose overlay is kernel VXLAN: containers on a bridge, and a VXLAN device with static FDB
 //! entries. It is the baseline for comparisons and the other end in interoperability tests.
 
-use std::fs;
 use std::net::IpAddr;
-use std::path::Path;
 
 use dataplane::device::netlink;
 use dataplane::ids::{MacAddr, Vni};
@@ -15,34 +13,31 @@ use super::host::{Container, Lab};
 /// The VXLAN device.
 pub const DEVICE: &str = "vxlan0";
 
-/// The network, and where its other hosts and stations are.
+/// The settings of the VXLAN device, and its static FDB entries.
 #[derive(Debug)]
 pub(super) struct Tunnels {
     pub(super) vni: Vni,
-    /// UDP port.
+    /// The VXLAN UDP port.
     pub(super) port: u16,
     /// The host's own address on the underlay.
     pub(super) local: IpAddr,
-    /// Of inner packets, in bytes.
+    /// The inner MTU, in bytes.
     pub(super) mtu: u32,
-    /// The other hosts, each of which gets group frames.
+    /// The other hosts, which each get a copy of flooded frames.
     pub(super) peers: Vec<IpAddr>,
-    /// Stations elsewhere, each with the address of its host.
-    pub(super) stations: Vec<(MacAddr, IpAddr)>,
+    /// The MAC addresses of remote containers, each with its host's address.
+    pub(super) remote_macs: Vec<(MacAddr, IpAddr)>,
 }
 
-/// Makes a host's namespace such a host.
-///
-/// # Errors
-/// [`Error::Netns`], [`Error::Netlink`], [`Error::NotRunning`], [`Error::File`].
+/// Creates the bridge and the VXLAN device in a host's namespace.
 pub(super) fn set_up(
     lab: &Lab,
     host: &Container,
     members: &[Member<'_>],
     tunnels: &Tunnels,
 ) -> Result<(), Error> {
-    host.netns().run(disable_ipv6)??;
-    bridge::plug(lab, host, tunnels.mtu, members)?;
+    host.disable_ipv6()?;
+    bridge::attach(lab, host, tunnels.mtu, members)?;
     host.netlink(|netlink| {
         netlink.add_vxlan(DEVICE, tunnels.vni, tunnels.local, tunnels.port)?;
         let index = index_of(netlink, DEVICE)?;
@@ -52,16 +47,10 @@ pub(super) fn set_up(
         for peer in &tunnels.peers {
             netlink.add_remote_station(index, None, *peer)?;
         }
-        for (station, peer) in &tunnels.stations {
-            netlink.add_remote_station(index, Some(*station), *peer)?;
+        for (mac, peer) in &tunnels.remote_macs {
+            netlink.add_remote_station(index, Some(*mac), *peer)?;
         }
         netlink.set_up(index)
     })?;
     host.wait_until_running(DEVICE, netlink::TIMEOUT, lab.cancel()).map(drop)
-}
-
-/// Disables IPv6 on new devices, so that the bridge itself sends nothing.
-pub(super) fn disable_ipv6() -> Result<(), Error> {
-    let path = Path::new("/proc/sys/net/ipv6/conf/default/disable_ipv6");
-    fs::write(path, "1").map_err(|e| Error::file("write", path, e))
 }

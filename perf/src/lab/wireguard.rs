@@ -20,7 +20,7 @@ use super::underlay::{Fabric, Underlay};
 pub(crate) const PROGRAM: &str = "wireguard-go";
 
 const PORT: u16 = 51_820;
-/// What wg-quick chooses for an underlay of 1,500 bytes.
+/// The MTU that wg-quick chooses for an underlay of 1,500 bytes.
 const MTU: u32 = 1420;
 
 /// Private and public keys: the published ones of RFC 7748, 6.1. The traffic stays on this machine.
@@ -54,7 +54,7 @@ impl Tunnel {
 
     pub(crate) fn pair(&self, v6: bool) -> Pair<'_> {
         let [client, server] = self.hosts.each_ref().map(Container::netns);
-        Pair { client, server, address: NETWORK.hosts_of(1)[usize::from(v6)] }
+        Pair { client, server, address: NETWORK.member_ips(1)[usize::from(v6)] }
     }
 
     fn start_end(&mut self, lab: &Lab, underlay: Underlay, number: u8) -> Result<(), Error> {

@@ -15,7 +15,7 @@ use pipelines::tables::services::{Backend, Listener, Service, Services, Settings
 use super::Error;
 use super::workload;
 
-/// Where the service is reached, and where the backend listens.
+/// The service's address and port, and the backend's port.
 pub(crate) const VIP: (Ipv4Addr, u16) = (Ipv4Addr::new(10, 255, 255, 253), 80);
 pub(crate) const TARGET: u16 = 8080;
 /// The ports of the services that have no clients.
@@ -24,7 +24,7 @@ pub(super) const IDLE_PORTS: [u16; 3] = [80, 5432, 6379];
 /// Connections per client address. Their ports differ in the bits that the table hashes.
 const CONNECTIONS_PER_CLIENT: u32 = 1 << 14;
 
-/// Who has begun a connection.
+/// The client's address and port of a connection.
 #[inline]
 pub(crate) fn client(connection: u32) -> (Ipv4Addr, u16) {
     let port = u16::try_from(CONNECTIONS_PER_CLIENT + connection % CONNECTIONS_PER_CLIENT)
@@ -40,7 +40,7 @@ fn backend() -> Socket {
     socket((workload::ipv4(1), TARGET))
 }
 
-/// What listens in the network.
+/// The network's service table.
 pub(super) fn services() -> Arc<Services> {
     let backend = Backend { socket: backend(), station: workload::mac(1), weight: 1 };
     let service = Service::new(vec![backend], Settings::of(protocol::TCP));
@@ -48,17 +48,13 @@ pub(super) fn services() -> Arc<Services> {
     Arc::new(Services::new([(listener, Arc::new(service))], []))
 }
 
-/// A table with room for `count` connections and half as many more, in which the first `known` are established.
-///
-/// # Errors
-///
-/// [`Error`](enum@Error) when there is no memory.
+/// Creates a conntrack table for 1.5 times `count` connections, with the first `known` established.
 pub(super) fn table(segment: SegmentId, count: u32, known: u32) -> Result<Table, Error> {
     let capacity = usize::try_from(count).unwrap_or(usize::MAX) / 2 * 3;
     let lines = conntrack::lines_for(capacity);
     let lines = SharedLines::create("heddle-perf-connections", conntrack::LAYOUT, lines)?;
     let table = Table::new(lines, workload::SEEDS[0]);
-    // The kernel gives memory as it is touched, which is not what is to be measured.
+    // Touch all pages now, so that page faults are not measured.
     let _ = table.iter(Tick(0)).count();
     table.collapse(usize::MAX);
     for client in (0..known).map(client).map(socket) {
@@ -72,13 +68,13 @@ pub(super) fn table(segment: SegmentId, count: u32, known: u32) -> Result<Table,
             station: workload::mac(1),
             idle: Settings::of(protocol::TCP).idle,
         };
-        // One that has no room is begun by its first packet.
+        // A connection that does not fit is created by its first packet.
         let _ = table.insert(&connection, Tick(0));
-        let way = Target::ToService(connection.service);
-        let question = Lookup { segment, protocol: protocol::TCP, client, way };
-        for turn in [Event::Answered, Event::Spoken] {
-            let found = table.find(&question, Tick(0));
-            found.into_iter().for_each(|found| found.note(turn, Tick(0)));
+        let target = Target::ToService(connection.service);
+        let lookup = Lookup { segment, protocol: protocol::TCP, client, way: target };
+        for event in [Event::Answered, Event::Spoken] {
+            let found = table.find(&lookup, Tick(0));
+            found.into_iter().for_each(|found| found.note(event, Tick(0)));
         }
     }
     Ok(table)

@@ -1,4 +1,4 @@
-//! The configuration file of a workload: its network as people run it, with both IP versions, idle services
+//! Generates the configuration file of a workload: a realistic network with both IP versions, idle services
 //! whose backends are the workload's own endpoints, a published port, and an ACL on another endpoint.
 
 use std::net::Ipv4Addr;
@@ -6,56 +6,33 @@ use std::net::Ipv4Addr;
 use dataplane::ids::PortId;
 
 use super::clients::{IDLE_PORTS, TARGET, VIP};
-use super::overlay::{self, HERE, TUNNEL, VNI};
+use super::overlay::{self, LOCAL_VTEP, TUNNEL, VNI};
 use super::workload::{Frames, GATEWAY, Network, VIDS, Variant, Workload, ipv4, ipv6, mac};
 
-/// The first station number that no frame has. The addresses of these are in the subnets too.
-const SILENT: u32 = 1 << 23;
+/// The first endpoint index that no frame uses. The addresses of these endpoints are in the subnets too.
+const FIRST_IDLE: u32 = 1 << 23;
 
 /// The text of the file.
 pub(super) fn text(workload: &Workload) -> String {
     let Workload { network, frames, .. } = *workload;
-    let mut text = network_table(network);
-    for port in (0..network.ports()).map(PortId) {
-        let Some(station) = station_at(network, port) else { continue };
-        text += &port_table(&format!("p{}", port.0), station);
-        if let Network::Ruled(count) = network {
-            text += &format!("acl = {:?}\n", rules(count));
-        }
-    }
-    text += &peers_and_remotes(network);
-    if let Network::Trunks(_) = network {
-        text += &format!(
-            "[[network]]\nname = \"trunk\"\ndriver = \"vlan\"\nparent = \"eth0\"\ntrunk = [{}]\n\
-             [[port]]\nnetwork = \"trunk\"\nname = \"trunk\"\nkind = \"memory\"\n",
-            VIDS[0]
-        );
-    }
-    if let Network::Clients(_) = network {
-        let (vip, port, backend) = (VIP.0, VIP.1, ipv4(1));
-        text += &format!(
-            "[[service]]\nname = \"busy\"\nnetwork = \"site\"\nvip = \"{vip}\"\nports = [{port}]\n\
-             backends = [{{ address = \"{backend}:{TARGET}\" }}]\n"
-        );
-    }
-    if frames == Frames::Broadcast {
-        // The host and a further endpoint would get copies.
-        text += "[outside]\nmasquerade = false\n";
-    } else {
-        text += &port_table("other", SILENT + 2);
-        text += "acl = [\"deny tcp to any port 25\", \"allow any\"]\n";
-    }
     // A network with a parent cannot have services.
-    if workload.variant() != Variant::NoServices && !matches!(network, Network::Trunks(_)) {
-        text += &idle_services(network);
-    }
-    text
+    let has_idle_services =
+        workload.variant() != Variant::NoServices && !matches!(network, Network::Trunks(_));
+    [
+        network_table(network),
+        endpoint_tables(network),
+        peers_and_remotes(network),
+        trunk_or_service(network),
+        bystander(frames),
+        if has_idle_services { idle_services(network) } else { String::new() },
+    ]
+    .concat()
 }
 
-/// The station of the endpoint at one of a workload's ports, if that is an endpoint of its network.
-pub(super) fn station_at(network: Network, port: PortId) -> Option<u32> {
+/// The index of the endpoint at one of a workload's ports; `None` for a trunk, the underlay or a peer.
+pub(super) fn endpoint_at(network: Network, port: PortId) -> Option<u32> {
     match network {
-        Network::Learned(_) => Some(SILENT + u32::from(port.0)),
+        Network::Learned(_) => Some(FIRST_IDLE + u32::from(port.0)),
         Network::Trunks(_) => None,
         _ => (network.remote().is_none() || port == PortId(0)).then_some(port.0.into()),
     }
@@ -76,17 +53,51 @@ fn network_table(network: Network) -> String {
     )
 }
 
-fn port_table(name: &str, station: u32) -> String {
-    format!("[[port]]\nnetwork = \"site\"\nname = \"{name}\"\nkind = \"memory\"\n")
-        + &addresses(station)
+fn endpoint_tables(network: Network) -> String {
+    let acl = match network {
+        Network::Ruled(count) => format!("acl = {:?}\n", rules(count)),
+        _ => String::new(),
+    };
+    let table =
+        |port| Some(port_table(&format!("p{port}"), endpoint_at(network, PortId(port))?) + &acl);
+    (0..network.ports()).filter_map(table).collect()
 }
 
-fn addresses(station: u32) -> String {
-    let (mac, four, six) = (mac(station), ipv4(station), ipv6(station));
+/// The second trunk of [`Network::Trunks`], or the busy service of [`Network::Clients`].
+fn trunk_or_service(network: Network) -> String {
+    let ((vip, port), backend, vid) = (VIP, ipv4(1), VIDS[0]);
+    match network {
+        Network::Trunks(_) => format!(
+            "[[network]]\nname = \"trunk\"\ndriver = \"vlan\"\nparent = \"eth0\"\ntrunk = [{vid}]\n\
+             [[port]]\nnetwork = \"trunk\"\nname = \"trunk\"\nkind = \"memory\"\n"
+        ),
+        Network::Clients(_) => format!(
+            "[[service]]\nname = \"busy\"\nnetwork = \"site\"\nvip = \"{vip}\"\nports = [{port}]\n\
+             backends = [{{ address = \"{backend}:{TARGET}\" }}]\n"
+        ),
+        _ => String::new(),
+    }
+}
+
+/// An idle endpoint with an ACL. A broadcast workload has neither that nor a host port, which would get copies.
+fn bystander(frames: Frames) -> String {
+    if frames == Frames::Broadcast {
+        return "[outside]\nmasquerade = false\n".to_owned();
+    }
+    port_table("other", FIRST_IDLE + 2) + "acl = [\"deny tcp to any port 25\", \"allow any\"]\n"
+}
+
+fn port_table(name: &str, endpoint: u32) -> String {
+    format!("[[port]]\nnetwork = \"site\"\nname = \"{name}\"\nkind = \"memory\"\n")
+        + &addresses(endpoint)
+}
+
+fn addresses(endpoint: u32) -> String {
+    let (mac, four, six) = (mac(endpoint), ipv4(endpoint), ipv6(endpoint));
     format!("mac = \"{mac}\"\naddress = [\"{four}\", \"{six}\"]\n")
 }
 
-/// Hosts that nobody talks with, and then everybody.
+/// An ACL of `count` rules: denials of unused addresses, followed by one that allows everything.
 fn rules(count: u32) -> Vec<String> {
     let deny = |number| format!("deny any to {}", Ipv4Addr::from((192 << 24) + 2 * number));
     (1..count).map(deny).chain(["allow any".to_owned()]).collect()
@@ -94,7 +105,7 @@ fn rules(count: u32) -> Vec<String> {
 
 fn peers_and_remotes(network: Network) -> String {
     let Some(remotes) = network.remote() else { return String::new() };
-    let mut text = format!("[underlay]\ndevice = \"eth0\"\naddress = \"{HERE}\"\n");
+    let mut text = format!("[underlay]\ndevice = \"eth0\"\naddress = \"{LOCAL_VTEP}\"\n");
     let peers = TUNNEL.0..network.ports();
     for peer in peers.clone() {
         let address = overlay::address(peer);
@@ -102,20 +113,22 @@ fn peers_and_remotes(network: Network) -> String {
             "[[peer]]\nname = \"h{peer}\"\naddress = \"{address}\"\nfingerprint = \"sha256:{peer:064x}\"\n"
         );
     }
-    for (station, peer) in (1..=remotes).zip(peers.cycle()) {
+    for (endpoint, peer) in (1..=remotes).zip(peers.cycle()) {
         text += &format!("[[remote]]\nnetwork = \"site\"\npeer = \"h{peer}\"\n");
-        text += &addresses(station);
+        text += &addresses(endpoint);
     }
     text
 }
 
-/// One for each of [`IDLE_PORTS`], with TCP and UDP. The first is published.
+/// One service for each of [`IDLE_PORTS`], with TCP and UDP. The first is published.
 fn idle_services(network: Network) -> String {
-    let stations = if let Network::Learned(_) = network { [SILENT, SILENT + 1] } else { [0, 1] };
-    let addresses = stations.iter().flat_map(|&own| [ipv4(own).to_string(), ipv6(own).to_string()]);
+    let endpoints =
+        if let Network::Learned(_) = network { [FIRST_IDLE, FIRST_IDLE + 1] } else { [0, 1] };
+    let addresses =
+        endpoints.iter().flat_map(|&own| [ipv4(own).to_string(), ipv6(own).to_string()]);
     let backends: Vec<_> = addresses.map(|own| format!("{{ address = \"{own}\" }}")).collect();
     let service = |(number, port): (u32, u16)| {
-        let (four, six) = (ipv4(SILENT + 3 + number), ipv6(SILENT + 3 + number));
+        let (four, six) = (ipv4(FIRST_IDLE + 3 + number), ipv6(FIRST_IDLE + 3 + number));
         let published = if number == 0 { "8000:" } else { "" };
         format!(
             "[[service]]\nname = \"idle-{port}\"\nnetwork = \"site\"\nvip = [\"{four}\", \"{six}\"]\n\

@@ -15,7 +15,7 @@ const INSTRUCTIONS: &str = "instructions";
 const SCALING: &str = "two workers";
 
 impl Report {
-    /// All figures, for programs, pages and comparisons. `command` are the program's arguments.
+    /// Converts all results to a [`Document`]. `command` is the program's arguments.
     pub fn document<T: Into<String>>(&self, command: impl IntoIterator<Item = T>) -> Document {
         let mut figures: Vec<Figure> = self.rows.iter().flat_map(Row::figures).collect();
         figures.extend(self.instructions.iter().map(Counted::figure));
@@ -39,10 +39,10 @@ impl Report {
             notes.extend(self.steps().map(|steps| note(PIPELINE_TABLE, steps)));
         }
         if self.curves.is_some() {
-            notes.push(note(ports::TABLE, ports::ABOUT));
-            notes.push(note(macs::TABLE, macs::ABOUT));
-            notes.push(note(changes::TABLE, changes::ABOUT));
-            notes.push(note(vteps::TABLE, vteps::ABOUT));
+            notes.push(note(ports::TABLE, ports::DESCRIPTION));
+            notes.push(note(macs::TABLE, macs::DESCRIPTION));
+            notes.push(note(changes::TABLE, changes::DESCRIPTION));
+            notes.push(note(vteps::TABLE, vteps::DESCRIPTION));
         }
         if !self.scaling.is_empty() {
             notes.push(note(SCALING, "Generator and sink are on the workers' own cores."));
@@ -65,8 +65,7 @@ impl Row {
         let clocks = |quantity, clocks: &Repeats| {
             lower(key(quantity), "clocks", clocks).under(self.conditions)
         };
-        let walk = Figure { target: self.target, ..clocks("clocks per packet", &self.clocks) };
-        let mut figures = vec![walk];
+        let mut figures = vec![clocks("clocks per packet", &self.clocks)];
         let with_ends = self.clocks_with_ends.iter();
         figures.extend(with_ends.map(|repeats| clocks("clocks per packet with ends", repeats)));
         figures.push(exact(key("allocations per packet"), "allocations", self.allocations));
@@ -123,7 +122,7 @@ impl ports::Point {
 
 impl macs::Point {
     fn figures(&self) -> [Figure; 4] {
-        // The size that was asked for: how many of them were learned may differ by a few.
+        // Plot the nominal size, because the number of learned addresses may differ slightly.
         let key = |quantity| on_curve(macs::TABLE, "learned FDB", quantity, ("MACs", self.size));
         [
             exact(key("memory per MAC"), "bytes", self.bytes_each),
@@ -170,7 +169,7 @@ fn exact(key: Key, unit: &str, count: f64) -> Figure {
     Figure::new(key, unit, Better::Lower, [count])
 }
 
-/// With what a thread's share of its core, repeat by repeat, says about the figure.
+/// Marks a figure as disturbed if the median CPU share of its thread was too low.
 fn with_share(figure: Figure, share: &Repeats) -> Figure {
     let share = share.spread.median;
     Figure { disturbed: (share < MIN_CPU_SHARE).then(|| disturbance(share)), ..figure }
@@ -199,12 +198,12 @@ mod tests {
             allocations: 0.0,
             conditions: Conditions { share, longest_gap_us: 5.0 },
             vpp: None,
-            target: Some(22.0).filter(|_| batch == 256),
+            target: None,
         }
     }
 
     #[test]
-    fn a_document_has_every_repeat_and_what_to_compare_with() {
+    fn document_has_every_repeat_disturbance_and_note() {
         let rows = vec![row(Cache::Hot, 256, 1.0), row(Cache::Cold, 67, 0.9)];
         let (origin, sweep_bytes, seconds) = (Origin::current(), 64 << 20, 1.5);
         let (instructions, curves, scaling) = (Vec::new(), None, Vec::new());
@@ -220,7 +219,7 @@ mod tests {
             document.figure(&key).unwrap()
         };
         let hot = figure("hot, batch 256", "clocks per packet");
-        assert_eq!((&*hot.values, hot.target), (&[67.0, 65.5, 70.0][..], Some(22.0)));
+        assert_eq!(hot.values, [67.0, 65.5, 70.0]);
         assert!(hot.reference.is_none());
         let with_ends = figure("hot, batch 256", "clocks per packet with ends");
         assert_eq!(with_ends.values, [99.0, 98.0, 97.0]);

@@ -27,17 +27,17 @@ use super::topology::Topology;
 use super::traffic::Traffic;
 use super::workload::{Frames, Network, SEEDS, Variant, Workload};
 
-/// Slots that frames are copied into in turn, so that none is met again while it is in a cache.
+/// The number of buffers that frames cycle through, so that none is reused while it is still cached.
 pub const SLOTS: usize = 16_384;
 
-/// Slots that stay with the pool, for copies and segments.
-const RESERVE: usize = 4096;
+/// Buffers that stay in the pool, for copies and segments.
+const RESERVED_BUFFERS: usize = 4096;
 
-/// Slots for super-packets.
-const RUNS: usize = 512;
+/// Large buffers, for GSO packets.
+const GSO_BUFFERS: usize = 512;
 
-/// The time that passes per packet: a worker at 20 million packets per second.
-const PACKET_TIME: u64 = 50;
+/// Simulated nanoseconds per packet: a worker at 20 Mpps.
+const PACKET_TIME_NS: u64 = 50;
 
 /// One worker's engine, traffic source and packet memory.
 pub struct Harness {
@@ -45,10 +45,10 @@ pub struct Harness {
     traffic: Traffic,
     network: Network,
     topology: Topology,
-    /// How frames come that do so from peers.
-    arriving: Option<PeerEncapsulator>,
-    super_packets: bool,
-    /// Free slots, the one longest free in front.
+    /// Encapsulates the frames, if they come from peers.
+    encapsulator: Option<PeerEncapsulator>,
+    is_gso: bool,
+    /// Free buffers, least recently used first.
     slots: VecDeque<Frame>,
     batch: Vec<Packet>,
     counters: Vec<Arc<PortCounters>>,
@@ -57,16 +57,16 @@ pub struct Harness {
     _publication: Arc<Publication<pipelines::tables::Tables>>,
 }
 
-/// What the ports have counted, all together.
+/// The sum of all ports' counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Totals {
-    /// Frames that came in.
+    /// Frames received.
     pub received: u64,
-    /// Frames that left.
+    /// Frames transmitted.
     pub sent: u64,
-    /// Further frames made: copies of floods, segments of super-packets.
+    /// Additional frames created: flood copies and GSO segments.
     pub made: u64,
-    /// Frames that went no further.
+    /// Frames dropped.
     pub dropped: u64,
 }
 
@@ -80,15 +80,16 @@ pub struct SharedTables {
 }
 
 impl SharedTables {
-    /// The world of a workload, for `workers` workers.
+    /// Builds a workload's tables and packet memory for `workers` workers.
     ///
     /// # Errors
     ///
-    /// [`Error`](enum@Error) when there is no memory.
+    /// If memory cannot be allocated.
     pub fn new(workload: &Workload, workers: u8) -> Result<Self, Error> {
         let (topology, tables) = Topology::build(workload)?;
         let publication = Arc::new(Publication::new(Arc::new(tables), usize::from(workers)));
-        let geometry = Geometry { owners: workers.into(), small: SLOTS + RESERVE, runs: RUNS };
+        let geometry =
+            Geometry { owners: workers.into(), small: SLOTS + RESERVED_BUFFERS, runs: GSO_BUFFERS };
         let mut pools = Arena::create(geometry)?;
         pools.reverse();
         let connections = workload.network.connections_in(topology.segment, workload.frames)?;
@@ -96,11 +97,11 @@ impl SharedTables {
         Ok(Self { publication, fdb, connections, pools, topology })
     }
 
-    /// The rig of the next worker.
+    /// Creates the harness of the next worker.
     ///
     /// # Errors
     ///
-    /// [`Error`](enum@Error) when there are no more.
+    /// [`Error`](enum@Error) if all workers already have one.
     pub fn rig(&mut self, workload: &Workload) -> Result<Harness, Error> {
         let worker = WorkerId(u8::try_from(self.pools.len()).unwrap_or_default());
         let pool = self.pools.pop().ok_or(Error::NoWorker(worker))?;
@@ -120,23 +121,23 @@ impl SharedTables {
             .zip(&self.topology.ports)
             .map(|(number, &port)| {
                 let counters = Arc::new(PortCounters::default());
-                let place = match workload.network.through(PortId(number)) {
+                let placement = match workload.network.through(PortId(number)) {
                     Some(underlay) => Placement::Through(self.topology.ports[underlay.index()]),
                     None => Placement::Here(Box::new(Sink)),
                 };
-                engine.attach(port, place, Arc::clone(&counters));
+                engine.attach(port, placement, Arc::clone(&counters));
                 counters
             })
             .collect();
-        let mut slots = VecDeque::with_capacity(SLOTS + RESERVE);
+        let mut slots = VecDeque::with_capacity(SLOTS + RESERVED_BUFFERS);
         slots.extend((0..SLOTS).map_while(|_| engine.pool().take(Size::Small)));
         Ok(Harness {
             engine,
             traffic: Traffic::new(workload, seed).with_gateway(self.topology.gateway_mac),
             topology: self.topology.clone(),
             network: workload.network,
-            arriving: PeerEncapsulator::new(workload.network, number),
-            super_packets: workload.frames == Frames::Super,
+            encapsulator: PeerEncapsulator::new(workload.network, number),
+            is_gso: workload.frames == Frames::Super,
             slots,
             batch: Vec::with_capacity(dataplane::engine::BATCH),
             counters,
@@ -163,16 +164,16 @@ impl SharedTables {
 }
 
 impl Harness {
-    /// The rig of a workload's only worker.
+    /// Creates the harness for a workload with one worker.
     ///
     /// # Errors
     ///
-    /// [`Error`](enum@Error) when there is no memory.
+    /// If memory cannot be allocated.
     pub fn new(workload: &Workload) -> Result<Self, Error> {
         SharedTables::new(workload, 1)?.rig(workload)
     }
 
-    /// Copies a batch of `size` new frames in; answers the port that they come in by.
+    /// Generates a batch of `size` frames, and returns their ingress port.
     pub fn load(&mut self, size: usize) -> PortId {
         let number = self.traffic.next_port();
         let port = self.topology.ports[number.index()];
@@ -180,22 +181,23 @@ impl Harness {
         for _ in 0..size {
             let Some(frame) = self.free_slot() else { break };
             let mut packet = Packet::new(frame, port);
-            let station = self.traffic.write(number, packet.room());
+            let endpoint = self.traffic.write(number, packet.room());
             let fits = packet.set_len(self.traffic.frame_len());
             debug_assert!(fits, "the slot was chosen so");
             packet.offload = self.traffic.offload();
             let tagged =
                 tag.is_none_or(|tag| dataplane::memory::vlan::push(&mut packet, tag).is_some());
-            let arriving = self.arriving.as_ref();
-            let wrapped = arriving.is_none_or(|from| from.wrap(station, &mut packet).is_some());
+            let encapsulator = self.encapsulator.as_ref();
+            let wrapped =
+                encapsulator.is_none_or(|from| from.wrap(endpoint, &mut packet).is_some());
             debug_assert!(tagged && wrapped, "there is headroom");
             self.batch.push(packet);
         }
-        self.now.0 += PACKET_TIME * self.batch.len() as u64;
+        self.now.0 += PACKET_TIME_NS * self.batch.len() as u64;
         port
     }
 
-    /// Takes the batch through the pipeline: what is measured.
+    /// Runs the batch through the pipeline. This is the measured step.
     #[inline(always)]
     pub fn process(&mut self, port: PortId) {
         heddle_measured_batch(&mut self.engine, port, &mut self.batch, self.now);
@@ -210,24 +212,24 @@ impl Harness {
         }
     }
 
-    /// Empties the transmit arrays into the sink, and takes the slots back.
+    /// Flushes the transmit arrays into the sink, and reclaims the buffers.
     pub fn settle(&mut self) {
         self.engine.flush();
-        if self.super_packets {
+        if self.is_gso {
             return;
         }
-        while self.engine.pool().free().0 > RESERVE
+        while self.engine.pool().free().0 > RESERVED_BUFFERS
             && let Some(frame) = self.engine.pool().take(Size::Small)
         {
             self.slots.push_back(frame);
         }
     }
 
-    /// What the ports have counted.
+    /// Sums the ports' counters.
     pub fn totals(&self) -> Totals {
         let mut totals = Totals::default();
         for (number, port) in (0..).zip(&self.counters) {
-            // What comes or leaves by a tunnel does so by the underlay's port as well.
+            // The underlay's port also counts a tunnel's packets.
             if self.network.through(PortId(number)).is_none() {
                 totals.received += port.rx_packets.read();
                 totals.sent += port.tx_packets.read();
@@ -238,17 +240,17 @@ impl Harness {
         totals
     }
 
-    /// The steps that a packet of the workload takes, as its walk tells them.
+    /// The pipeline steps of one of the workload's packets, from its trace.
     pub fn steps(&mut self) -> Vec<String> {
-        let (producer, mut told) = RingBuffer::new(1024);
+        let (producer, mut events) = RingBuffer::new(1024);
         self.engine.pipeline().follow(Some(Tracer::new(Filter::default(), producer)));
         let port = self.load(1);
         self.process(port);
         self.settle();
         self.engine.pipeline().follow(None);
         let mut steps: Vec<String> = Vec::new();
-        while let Ok(told) = told.pop() {
-            let step = step(told);
+        while let Ok(event) = events.pop() {
+            let step = step(event);
             if steps.last() != Some(&step) {
                 steps.push(step);
             }
@@ -257,15 +259,14 @@ impl Harness {
     }
 
     fn free_slot(&mut self) -> Option<Frame> {
-        if self.super_packets {
+        if self.is_gso {
             return self.engine.pool().take(Size::Run);
         }
         self.slots.pop_front()
     }
 }
 
-/// The bracket: what the clock and callgrind count is what happens in this function. Its name
-/// is what callgrind is told.
+/// The measured function: both the cycle counter and callgrind count only this. Callgrind selects it by name.
 #[inline(never)]
 fn heddle_measured_batch(
     engine: &mut Engine<Switch>,
@@ -276,8 +277,8 @@ fn heddle_measured_batch(
     pipelines::worker::process(engine, port, batch, now);
 }
 
-fn step(told: TraceEvent) -> String {
-    match told {
+fn step(event: TraceEvent) -> String {
+    match event {
         TraceEvent::Entered { .. } => "parse".to_owned(),
         TraceEvent::Vlan { .. } => "vlan".to_owned(),
         TraceEvent::Opened(_) => "decrypt".to_owned(),
@@ -311,7 +312,7 @@ fn step(told: TraceEvent) -> String {
     }
 }
 
-/// A port that takes everything, at once, and gives its slots back.
+/// A port that discards every frame and frees its buffer.
 #[derive(Debug)]
 pub struct Sink;
 
@@ -334,7 +335,7 @@ impl Port for Sink {
         Refused::default()
     }
 
-    /// None: super-packets are to be cut.
+    /// No offloads, so that the pipeline segments GSO packets.
     fn capabilities(&self) -> Capabilities {
         Capabilities::default()
     }
@@ -352,43 +353,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_workload_does_what_it_says_and_loses_nothing() {
+    fn every_workload_forwards_the_expected_frames_without_drops() {
         for workload in Workload::all().filter(|workload| workload.network.stations() < 5000) {
-            let mut rig = Harness::new(workload).unwrap();
+            let mut harness = Harness::new(workload).unwrap();
             for size in [1, 67, 256] {
-                let port = rig.load(size);
-                rig.process(port);
-                rig.settle();
+                let port = harness.load(size);
+                harness.process(port);
+                harness.settle();
             }
-            let totals = rig.totals();
-            let each = match workload.frames {
+            let totals = harness.totals();
+            let copies = match workload.frames {
                 Frames::Broadcast => 8,
                 Frames::Super => super::super::traffic::SEGMENTS as u64,
                 _ => 1,
             };
-            let sent = 324 * each;
+            let sent = 324 * copies;
             let expected = Totals { received: 324, sent, made: sent - 324, dropped: 0 };
             assert_eq!(totals, expected, "{}", workload.name);
         }
     }
 
     #[test]
-    fn records_of_one_packet_follow_each_other_in_a_batch() {
-        let mut rig = Harness::new(Workload::named("bridge-learned-64").unwrap()).unwrap();
-        let (producer, mut told) = RingBuffer::new(1024);
-        rig.engine.pipeline().follow(Some(Tracer::new(Filter::default(), producer)));
-        let port = rig.load(67);
-        rig.process(port);
-        let told: Vec<String> = std::iter::from_fn(|| told.pop().ok()).map(step).collect();
-        assert_eq!(told.len(), 67 * 6);
-        for one in told.chunks(6) {
+    fn trace_events_of_one_packet_are_contiguous_in_a_batch() {
+        let mut harness = Harness::new(Workload::named("bridge-learned-64").unwrap()).unwrap();
+        let (producer, mut events) = RingBuffer::new(1024);
+        harness.engine.pipeline().follow(Some(Tracer::new(Filter::default(), producer)));
+        let port = harness.load(67);
+        harness.process(port);
+        let events: Vec<String> = std::iter::from_fn(|| events.pop().ok()).map(step).collect();
+        assert_eq!(events.len(), 67 * 6);
+        for one in events.chunks(6) {
             assert_eq!(one[0], "parse");
             assert_eq!(one[5], "emit");
         }
     }
 
     #[test]
-    fn steps_are_told_by_the_walk_itself() {
+    fn trace_lists_the_pipeline_steps_of_each_workload() {
         let steps = |name| Harness::new(Workload::named(name).unwrap()).unwrap().steps().join(", ");
         let admitted = steps("bridge-endpoints-2");
         assert_eq!(admitted, "parse, admit, find MAC, forward, emit");
@@ -400,9 +401,9 @@ mod tests {
         let out = steps("vxlan-encap-1k");
         let expected = "parse, admit, find MAC, forward, encapsulate, emit";
         assert_eq!(out, expected);
-        let inwards = steps("vxlan-decap-1k");
+        let inbound = steps("vxlan-decap-1k");
         let expected = "parse, decapsulate, admit, find MAC, forward, emit";
-        assert_eq!(inwards, expected);
+        assert_eq!(inbound, expected);
         assert_eq!(steps("gateway-arp"), "parse, admit, answer arp, reply, emit");
         assert_eq!(steps("flood-8-ports"), "parse, admit, flood, emit");
     }

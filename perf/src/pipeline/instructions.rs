@@ -16,20 +16,20 @@ use super::Error;
 use super::harness::Harness;
 use super::workload::{Frames, Network, Variant, Workload};
 
-/// What is done with the counts.
+/// The options of instruction counting.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Instructions {
-    /// The committed counts.
+    /// The file of committed counts.
     pub baseline: PathBuf,
-    /// Whether they are to be replaced by the new ones.
+    /// Whether the new counts replace the committed ones.
     pub bless: bool,
 }
 
-/// The arguments by which the binary calls itself, before the workload's name:
-/// [`under_callgrind`] is to be called then.
+/// The arguments with which the binary runs itself, followed by the workload's name. It must then call
+/// [`under_callgrind`].
 pub const ARGUMENTS: [&str; 3] = ["perf", "pipeline", "--under-callgrind"];
 
-/// More than this much more than the committed count is a regression.
+/// The relative increase over the committed count above which a result is a regression.
 pub const TOLERANCE: f64 = 0.03;
 
 /// The file of committed counts.
@@ -42,7 +42,7 @@ struct Baseline {
     allocations_per_packet: BTreeMap<String, f64>,
 }
 
-/// One workload's count.
+/// The instruction and allocation counts of one workload.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Counted {
     /// The workload's name.
@@ -51,9 +51,9 @@ pub struct Counted {
     pub instructions: f64,
     /// The committed count; `None` for a new workload.
     pub committed: Option<f64>,
-    /// Memory allocations per packet, once every array has its size.
+    /// Memory allocations per packet, after warm-up.
     pub allocations: f64,
-    /// Those that are committed.
+    /// The committed allocations per packet.
     pub committed_allocations: f64,
     /// Whether the committed counts were replaced.
     pub blessed: bool,
@@ -63,7 +63,7 @@ impl Counted {
     pub(super) const HEADINGS: [&'static str; 5] =
         ["workload", "instructions", "committed", "change", "allocations"];
 
-    /// The sentence of a regression.
+    /// Describes the regression, if there is one.
     pub(super) fn failure(&self) -> Option<String> {
         let Self { workload, allocations, committed_allocations, .. } = self;
         if allocations > committed_allocations && !self.blessed {
@@ -134,51 +134,51 @@ pub fn count(
     Ok(counts)
 }
 
-/// To within a tenth.
+/// Divides a count by the workload's packets, rounded to a tenth.
 fn per_packet(workload: &Workload, count: u64) -> f64 {
     (count as f64 / packets(workload) as f64 * 10.0).round() / 10.0
 }
 
-/// The fixed work of a workload, to be counted by the callgrind around this process.
+/// Runs a fixed number of a workload's packets, for the callgrind that runs this process.
 ///
 /// # Errors
 ///
-/// [`Error`](enum@Error) when there is no such workload, or no memory.
+/// If the workload is unknown, or memory cannot be allocated.
 pub fn under_callgrind(name: &str) -> Result<(), Error> {
     let workload = Workload::named(name)?;
-    let mut rig = Harness::new(workload)?;
+    let mut harness = Harness::new(workload)?;
     if matches!(workload.network, Network::Clients(_) | Network::Ruled(_))
         || workload.variant() == Variant::Mixed
     {
-        rig.warm_up(WARM_UP_BATCHES, BATCH);
+        harness.warm_up(WARM_UP_BATCHES, BATCH);
     }
-    work(&mut rig, workload);
+    process_packets(&mut harness, workload);
     Ok(())
 }
 
-/// Answers how often memory was allocated inside the bracket.
-fn work(rig: &mut Harness, workload: &Workload) -> u64 {
+/// Processes the workload's packets, and returns the number of allocations in the measured function.
+fn process_packets(harness: &mut Harness, workload: &Workload) -> u64 {
     let mut allocations = 0;
     for _ in 0..packets(workload) / BATCH {
-        let port = rig.load(BATCH);
+        let port = harness.load(BATCH);
         let before = alloc::allocations();
-        rig.process(port);
+        harness.process(port);
         allocations += alloc::allocations() - before;
-        rig.settle();
+        harness.settle();
     }
     allocations
 }
 
-/// Allocations of the same work done again, when every array has its size.
+/// The allocations of a second pass, after the first has grown all arrays.
 fn allocations(workload: &'static Workload) -> Result<u64, Error> {
     if !alloc::is_counting() {
         return Err(Error::NotCounting);
     }
-    let mut rig = Harness::new(workload)?;
-    work(&mut rig, workload);
-    let allocations = work(&mut rig, workload);
+    let mut harness = Harness::new(workload)?;
+    process_packets(&mut harness, workload);
+    let allocations = process_packets(&mut harness, workload);
     // A packet that is dropped takes fewer instructions.
-    match rig.totals().dropped {
+    match harness.totals().dropped {
         0 => Ok(allocations),
         dropped => Err(Error::Lossy { workload: workload.name, dropped }),
     }
@@ -192,7 +192,7 @@ fn packets(workload: &Workload) -> usize {
     if workload.frames == Frames::Super { BATCH } else { 8 * BATCH }
 }
 
-/// Runs a workload under callgrind; answers the instructions inside the bracket.
+/// Runs a workload under callgrind, and returns the instructions in the measured function.
 fn run(workload: &'static Workload) -> Result<u64, Error> {
     let failed = |log: String| Error::Callgrind { workload: workload.name, log };
     let binary = env::current_exe().map_err(|error| failed(error.to_string()))?;
@@ -213,7 +213,7 @@ fn run(workload: &'static Workload) -> Result<u64, Error> {
     total.filter(|&total| total > 0).ok_or_else(|| failed(last_lines(&log)))
 }
 
-/// The total in callgrind's output: what its line `totals:` or `summary:` says.
+/// Parses the line `totals:` or `summary:` of callgrind's output.
 fn total(text: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix("totals: "));
     let line = line.or_else(|| text.lines().find_map(|line| line.strip_prefix("summary: ")));
@@ -225,7 +225,7 @@ fn last_lines(log: &str) -> String {
     lines[lines.len().saturating_sub(10)..].join("\n")
 }
 
-/// The committed counts; none where there is no file and they are to be made.
+/// Reads the committed counts. With `bless`, a missing file counts as empty.
 fn read(path: &Path, bless: bool) -> Result<Baseline, Error> {
     match fs::read_to_string(path) {
         Ok(text) => serde_json::from_str(&text)
@@ -246,14 +246,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_total_is_found() {
+    fn callgrind_total_is_parsed() {
         assert_eq!(total("events: Ir\nsummary: 7\n\ntotals: 67257\n"), Some(67257));
         assert_eq!(total("events: Ir\nsummary: 257 1\n"), Some(257));
         assert_eq!(total("events: Ir\n"), None);
     }
 
     #[test]
-    fn three_percent_more_are_a_regression_unless_blessed() {
+    fn increase_above_three_percent_is_a_regression_unless_blessed() {
         let counted = |instructions, blessed| Counted {
             workload: "flood-8-ports",
             instructions,
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_survive_the_file() {
+    fn committed_counts_round_trip_and_bad_files_are_errors() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let mut baseline = Baseline::default();
         baseline.instructions_per_packet.insert("gateway-arp".to_owned(), 67.5);

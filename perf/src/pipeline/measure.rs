@@ -23,9 +23,9 @@ use crate::spread::Repeats;
 pub struct SampleCounts {
     /// Repeats, of which the median and the spread are shown.
     pub repeats: usize,
-    /// Packets of a repeat, hot.
+    /// Packets per repeat with hot caches.
     pub packets: usize,
-    /// Batches of a repeat, cold: each is preceded by a sweep of all caches.
+    /// Batches per repeat with cold caches. All caches are evicted before each batch.
     pub sweeps: usize,
 }
 
@@ -40,7 +40,8 @@ pub fn pin(core: usize) -> Result<(), Error> {
     rustix::thread::sched_setaffinity(None, &cores).map_err(|source| Error::Pin { core, source })
 }
 
-/// Has work done by a thread of its own that is pinned to a core. Whoever it starts is there, too, unless that pins itself.
+/// Runs `work` on a new thread that is pinned to `core`. Threads and processes that it starts inherit the
+/// affinity.
 ///
 /// # Errors
 ///
@@ -56,11 +57,11 @@ pub fn on_core<T: Send>(core: usize, work: impl FnOnce() -> T + Send) -> Result<
     })
 }
 
-/// A core and another one that this thread may use; twice the same where there is only one.
+/// Returns `core` and another core that this thread may use, or `core` twice if there is no other.
 ///
 /// # Errors
 ///
-/// [`Error::Pin`] when the system does not say.
+/// [`Error::Pin`] if the affinity mask cannot be read.
 pub fn pair(core: usize) -> Result<[usize; 2], Error> {
     let allowed =
         rustix::thread::sched_getaffinity(None).map_err(|source| Error::Pin { core, source })?;
@@ -72,37 +73,36 @@ pub fn pair(core: usize) -> Result<[usize; 2], Error> {
 ///
 /// # Errors
 ///
-/// [`Error::Lossy`] when frames were dropped: that would be another workload.
+/// [`Error::Lossy`] if frames were dropped, which would invalidate the measurement.
 #[expect(deprecated, reason = "the released field has to be initialized")]
 pub fn row(
-    rig: &mut Harness,
+    harness: &mut Harness,
     workload: &Workload,
     (batch, cache): (usize, Cache),
-    effort: SampleCounts,
+    counts: SampleCounts,
     sweep: &mut Sweep,
 ) -> Result<Row, Error> {
-    let packets = packets(workload, batch, cache, effort);
-    let before = rig.totals();
-    let mut bench = Bench { rig, batch, packets, empty: empty_bracket(), allocations: 0 };
+    let packets = packets(workload, batch, cache, counts);
+    let before = harness.totals();
+    let mut bench =
+        Bench { harness, batch, packets, timer_overhead: timer_overhead(), allocations: 0 };
     bench.repeat(&mut Sweep::default());
-    let watch = CpuShareMeter::start();
+    let meter = CpuShareMeter::start();
     let mut clocks = Vec::new();
-    let mut ends = Vec::new();
+    let mut with_io = Vec::new();
     let mut longest = 0;
-    for _ in 0..effort.repeats {
+    for _ in 0..counts.repeats {
         let sweep = if cache == Cache::Cold { &mut *sweep } else { &mut Sweep::default() };
-        let (inside, gap) = bench.repeat(sweep);
-        clocks.push(inside);
+        let (cycles, gap) = bench.repeat(sweep);
+        clocks.push(cycles);
         longest = longest.max(gap);
         if cache == Cache::Hot {
-            ends.push(bench.with_ends());
+            with_io.push(bench.cycles_with_io());
         }
     }
-    let conditions = watch.stop(longest);
-    let allocations = bench.allocations as f64 / (packets * (effort.repeats + 1)) as f64;
-    check(workload, before, rig.totals())?;
-    // Targets apply to full batches with hot caches.
-    let has_target = batch == 256 && cache == Cache::Hot;
+    let conditions = meter.stop(longest);
+    let allocations = bench.allocations as f64 / (packets * (counts.repeats + 1)) as f64;
+    check(workload, before, harness.totals())?;
     Ok(Row {
         workload: workload.name,
         steps: Vec::new(),
@@ -110,20 +110,20 @@ pub fn row(
         batch,
         packets,
         clocks: Repeats::of(clocks).ok_or(Error::NoRepeats)?,
-        clocks_with_ends: Repeats::of(ends),
+        clocks_with_ends: Repeats::of(with_io),
         allocations,
         conditions,
         vpp: None,
-        target: workload.target.filter(|_| has_target),
+        target: None,
     })
 }
 
-fn packets(workload: &Workload, batch: usize, cache: Cache, effort: SampleCounts) -> usize {
+fn packets(workload: &Workload, batch: usize, cache: Cache, counts: SampleCounts) -> usize {
     let batches = match cache {
-        Cache::Hot => (effort.packets / batch).max(1),
-        Cache::Cold => effort.sweeps,
+        Cache::Hot => (counts.packets / batch).max(1),
+        Cache::Cold => counts.sweeps,
     };
-    // A super-packet is as much work as its segments, and needs a slot of 64 KiB.
+    // A GSO packet costs as much as all its segments, and needs a buffer of 64 KiB.
     match workload.frames {
         Frames::Super => batch * (batches / 64).clamp(1, 64),
         _ => batch * batches,
@@ -139,47 +139,47 @@ fn check(workload: &Workload, before: Totals, after: Totals) -> Result<(), Error
 }
 
 struct Bench<'a> {
-    rig: &'a mut Harness,
+    harness: &'a mut Harness,
     batch: usize,
     packets: usize,
-    /// Clocks between two looks at the clock.
-    empty: u64,
+    /// The cycles that two consecutive counter reads take.
+    timer_overhead: u64,
     allocations: u64,
 }
 
 impl Bench<'_> {
-    /// Clocks per packet between the batch and the transmit arrays, and the longest batch.
+    /// Measures one repeat. Returns the pipeline's cycles per packet, and the cycles of the slowest batch.
     fn repeat(&mut self, sweep: &mut Sweep) -> (f64, u64) {
-        let (mut inside, mut longest) = (0, 0);
+        let (mut cycles, mut longest) = (0, 0);
         for _ in 0..self.packets / self.batch {
-            let port = self.rig.load(self.batch);
+            let port = self.harness.load(self.batch);
             sweep.run();
             let allocations = alloc::allocations();
             let begin = tsc();
-            self.rig.process(port);
+            self.harness.process(port);
             let spent = tsc() - begin;
             self.allocations += alloc::allocations() - allocations;
-            self.rig.settle();
-            inside += spent.saturating_sub(self.empty);
+            self.harness.settle();
+            cycles += spent.saturating_sub(self.timer_overhead);
             longest = longest.max(spent);
         }
-        (inside as f64 / self.packets as f64, longest)
+        (cycles as f64 / self.packets as f64, longest)
     }
 
-    /// Clocks per packet with the ends: taking a slot, copying the frame in, sending, freeing.
-    fn with_ends(&mut self) -> f64 {
+    /// The cycles per packet including I/O: allocating a buffer, copying the frame, transmitting and freeing.
+    fn cycles_with_io(&mut self) -> f64 {
         let begin = tsc();
         for _ in 0..self.packets / self.batch {
-            let port = self.rig.load(self.batch);
-            self.rig.process(port);
-            self.rig.settle();
+            let port = self.harness.load(self.batch);
+            self.harness.process(port);
+            self.harness.settle();
         }
         (tsc() - begin) as f64 / self.packets as f64
     }
 }
 
-/// What an empty bracket costs: the median of many.
-fn empty_bracket() -> u64 {
+/// The median cycles between two consecutive counter reads.
+fn timer_overhead() -> u64 {
     let mut samples: Vec<u64> = (0..257)
         .map(|_| {
             let begin = tsc();
@@ -190,12 +190,12 @@ fn empty_bracket() -> u64 {
     samples[samples.len() / 2]
 }
 
-/// Memory that is read to push everything else out of the caches.
+/// A buffer that is read to evict everything else from the caches.
 #[derive(Default)]
 pub struct Sweep(Vec<u64>);
 
 impl Sweep {
-    /// Twice the size of the last-level cache, or of 32 MiB where the system does not say.
+    /// Allocates twice the size of the last-level cache, which is assumed to be 32 MiB if sysfs lacks it.
     pub fn of_this_machine() -> Self {
         const PATH: &str = "/sys/devices/system/cpu/cpu0/cache/index3/size";
         let text = std::fs::read_to_string(PATH).unwrap_or_default();
@@ -203,7 +203,7 @@ impl Sweep {
         Self(vec![1; kib * 1024 * 2 / size_of::<u64>()])
     }
 
-    /// Bytes that are read.
+    /// The buffer's size in bytes.
     pub fn bytes(&self) -> usize {
         self.0.len() * size_of::<u64>()
     }
@@ -223,17 +223,17 @@ pub struct CpuShareMeter {
 }
 
 impl CpuShareMeter {
-    /// Begins to watch.
+    /// Starts the measurement.
     pub fn start() -> Self {
         Self { wall: Instant::now(), cpu: thread_time() }
     }
 
-    /// What was seen. `longest` is the longest stretch between two looks at the clock, in clocks.
+    /// Ends the measurement. `longest` is the longest stall that the caller observed, in cycles.
     pub fn stop(self, longest: u64) -> Conditions {
         let wall = self.wall.elapsed().as_secs_f64();
         let cpu = thread_time().saturating_sub(self.cpu).as_secs_f64();
-        let clocks_per_us = dataplane::cpu::tsc_frequency() as f64 / 1e6;
-        Conditions { share: (cpu / wall).min(1.0), longest_gap_us: longest as f64 / clocks_per_us }
+        let cycles_per_us = dataplane::cpu::tsc_frequency() as f64 / 1e6;
+        Conditions { share: (cpu / wall).min(1.0), longest_gap_us: longest as f64 / cycles_per_us }
     }
 }
 
@@ -248,15 +248,15 @@ pub fn thread_time() -> Duration {
 mod tests {
     use super::*;
 
-    const EFFORT: SampleCounts = SampleCounts { repeats: 3, packets: 1024, sweeps: 1 };
+    const COUNTS: SampleCounts = SampleCounts { repeats: 3, packets: 1024, sweeps: 1 };
 
     #[test]
-    fn a_row_measures_its_packets_and_finds_no_allocation() {
+    fn row_has_cycles_for_every_repeat_with_hot_and_cold_caches() {
         let workload = Workload::named("bridge-learned-64").unwrap();
-        let mut rig = Harness::new(workload).unwrap();
+        let mut harness = Harness::new(workload).unwrap();
         let mut sweep = Sweep(vec![0; 67]);
         for cell in [(67, Cache::Hot), (256, Cache::Cold)] {
-            let row = row(&mut rig, workload, cell, EFFORT, &mut sweep).unwrap();
+            let row = row(&mut harness, workload, cell, COUNTS, &mut sweep).unwrap();
             assert!(row.clocks.spread.low > 0.0 && row.clocks.values.len() == 3);
             assert_eq!(row.clocks_with_ends.is_some(), cell.1 == Cache::Hot);
             assert_eq!(row.packets % cell.0, 0);
@@ -265,11 +265,11 @@ mod tests {
     }
 
     #[test]
-    fn a_thread_that_works_has_its_share() {
-        let watch = CpuShareMeter::start();
-        while thread_time().saturating_sub(watch.cpu) < Duration::from_millis(2) {
-            std::hint::black_box(empty_bracket());
+    fn busy_thread_has_a_positive_cpu_share() {
+        let meter = CpuShareMeter::start();
+        while thread_time().saturating_sub(meter.cpu) < Duration::from_millis(2) {
+            std::hint::black_box(timer_overhead());
         }
-        assert!(watch.stop(0).share > 0.0);
+        assert!(meter.stop(0).share > 0.0);
     }
 }

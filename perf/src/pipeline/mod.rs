@@ -43,26 +43,26 @@ use measure::{SampleCounts, Sweep};
 use report::{Cache, Row};
 use workload::Workload;
 
-/// What to measure.
+/// The options of the pipeline benchmark.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Options {
-    /// Names of workloads; none for all.
+    /// The names of the workloads to measure; empty for all.
     pub workloads: Vec<String>,
     /// Batch sizes, at most 256.
     pub batches: Vec<usize>,
-    /// Repeats of each row, at least one; five for figures that are to be shown.
+    /// Repeats of each row: at least one, and five for figures that are published.
     pub repeats: usize,
-    /// Packets of a repeat.
+    /// Packets per repeat with hot caches.
     pub packets: usize,
-    /// Batches of a cold repeat.
+    /// Batches per repeat with cold caches.
     pub sweeps: usize,
     /// The core to pin to.
     pub core: usize,
-    /// Whether clocks are measured.
+    /// Whether cycles are measured.
     pub clocks: bool,
-    /// Whether instructions are counted, and what is done with the counts.
+    /// The options of instruction counting; `None` to skip it.
     pub instructions: Option<Instructions>,
-    /// Whether cost curves are drawn.
+    /// Whether cost curves are measured.
     pub curves: bool,
     /// Whether two workers are measured against one; the second gets another core.
     pub scaling: bool,
@@ -85,10 +85,10 @@ impl Default for Options {
     }
 }
 
-/// Why there is no report. What was measured and is not as it should be is a failure in the [`Report`].
+/// An error that aborts the benchmark. A regression is not an error, but a failure in the [`Report`].
 #[derive(Debug, Error)]
 pub enum Error {
-    /// No workload is called like this.
+    /// The workload name is unknown.
     #[error(
         "`{0}` is not a workload: expected one of {names}",
         names = Workload::all().map(|workload| workload.name).collect::<Vec<_>>().join(", ")
@@ -97,41 +97,41 @@ pub enum Error {
     /// A batch is empty, or larger than a worker's.
     #[error("invalid batch size {0}: expected 1 to 256")]
     BadBatch(usize),
-    /// There is nothing to take a median of.
+    /// The number of repeats is zero.
     #[error("no repeats: at least one is needed")]
     NoRepeats,
     /// The binary counts no allocations.
     #[error("this binary's global allocator is not dataplane::alloc::Counting")]
     NotCounting,
-    /// The core does not exist, or is not ours to use.
+    /// The core does not exist, or is outside the affinity mask.
     #[error("can't pin to core {core}: {source}")]
     Pin {
         /// The core.
         core: usize,
-        /// What the kernel said.
+        /// The underlying error.
         source: rustix::io::Errno,
     },
-    /// Frames were lost that should not be.
+    /// A workload dropped frames.
     #[error("{workload}: {dropped} frames were dropped")]
     Lossy {
         /// The workload.
         workload: &'static str,
-        /// Frames that went no further.
+        /// The number of dropped frames.
         dropped: u64,
     },
     /// More workers were asked for than there is memory for.
     #[error("no packet memory for worker {0}")]
     NoWorker(WorkerId),
-    /// Packet memory failed.
+    /// Packet memory cannot be allocated.
     #[error(transparent)]
     Arena(#[from] ArenaError),
-    /// Shared tables failed.
+    /// Shared memory for a table cannot be allocated.
     #[error(transparent)]
     Shared(#[from] SharedError),
     /// The learned FDB can't have that size.
     #[error(transparent)]
     Fdb(#[from] BadSize),
-    /// Tables can't be had.
+    /// A worker cannot subscribe to the tables.
     #[error(transparent)]
     Subscribe(#[from] SubscribeError),
     /// A worker failed.
@@ -145,15 +145,15 @@ pub enum Error {
     System {
         /// The call.
         call: &'static str,
-        /// What the kernel said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A file failed.
+    /// An I/O error on a file.
     #[error("{}: {source}", path.display())]
     File {
         /// The file.
         path: PathBuf,
-        /// What the kernel said.
+        /// The underlying error.
         source: io::Error,
     },
     /// The committed counts can't be read.
@@ -161,33 +161,29 @@ pub enum Error {
     Counts {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         source: serde_json::Error,
     },
-    /// Callgrind did not end well.
+    /// Callgrind failed.
     #[error("callgrind on {workload} failed:\n{log}")]
     Callgrind {
         /// The workload.
         workload: &'static str,
-        /// What it said last.
+        /// The last lines of its log.
         log: String,
     },
 }
 
-/// Measures what the options name.
-///
-/// # Errors
-///
-/// [`Error`](enum@Error) when something can't be measured.
+/// Runs the benchmarks that the options select.
 pub fn run(options: &Options) -> Result<Report, Error> {
-    let workloads = chosen(options)?;
+    let workloads = selected_workloads(options)?;
     let mut sweep = Sweep::of_this_machine();
     let (origin, begin) = (Origin::current(), Instant::now());
     let instructions = match &options.instructions {
         Some(instructions) => instructions::count(&workloads, instructions)?,
         None => Vec::new(),
     };
-    // Asked before pinning, which leaves only one.
+    // Read the affinity mask before pinning reduces it to one core.
     let cores = measure::pair(options.core)?;
     measure::pin(options.core)?;
     let mut rows = Vec::new();
@@ -208,7 +204,7 @@ pub fn run(options: &Options) -> Result<Report, Error> {
     })
 }
 
-fn chosen(options: &Options) -> Result<Vec<&'static Workload>, Error> {
+fn selected_workloads(options: &Options) -> Result<Vec<&'static Workload>, Error> {
     if let Some(&bad) = options.batches.iter().find(|batch| !(1..=256).contains(*batch)) {
         return Err(Error::BadBatch(bad));
     }
@@ -228,13 +224,13 @@ fn rows_of(
     sweep: &mut Sweep,
 ) -> Result<Vec<Row>, Error> {
     let Options { repeats, packets, sweeps, .. } = *options;
-    let mut rig = Harness::new(workload)?;
-    let steps = rig.steps();
+    let mut harness = Harness::new(workload)?;
+    let steps = harness.steps();
     let mut rows = Vec::new();
     for cache in [Cache::Hot, Cache::Cold].into_iter().filter(|&c| c == Cache::Hot || sweeps > 0) {
         for &batch in &options.batches {
-            let effort = SampleCounts { repeats, packets, sweeps };
-            let row = measure::row(&mut rig, workload, (batch, cache), effort, sweep)?;
+            let counts = SampleCounts { repeats, packets, sweeps };
+            let row = measure::row(&mut harness, workload, (batch, cache), counts, sweep)?;
             rows.push(Row { steps: steps.clone(), ..row });
         }
     }

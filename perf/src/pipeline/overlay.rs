@@ -13,7 +13,7 @@ use pipelines::tables::sa::{Inbound, Outbound, OutboundSet};
 use pipelines::tables::tunnels::{Network, Tunnel, Underlay};
 use pipelines::tables::{Role, Tables, Unknown, fdb};
 
-use super::workload::{self, Network as Shape, SEGMENT};
+use super::workload::{self, Network as WorkloadNetwork, SEGMENT};
 #[doc(hidden)]
 pub use crate::released::pipeline::overlay::*;
 
@@ -23,8 +23,8 @@ pub const UNDERLAY: PortId = PortId(1);
 /// The port of the first peer; those of others follow.
 pub const TUNNEL: PortId = PortId(2);
 
-pub(crate) const HERE: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 255, 254));
-/// What the addresses of peers are counted from, by their ports.
+pub(crate) const LOCAL_VTEP: IpAddr = IpAddr::V4(Ipv4Addr::new(198, 18, 255, 254));
+/// The base of the peers' addresses, to which their port numbers are added.
 const PEERS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 pub(crate) const MACS: [MacAddr; 2] =
     [MacAddr([2, 0x42, 0xfe, 0, 0, 11]), MacAddr([2, 0x42, 0xfe, 0, 0, 12])];
@@ -34,14 +34,14 @@ pub(crate) const VNI: Vni = match Vni::new(4097) {
     None => unreachable!(),
 };
 
-/// What is at a port: the endpoint, the underlay, or the peer.
+/// The role of a port: the endpoint, the underlay or a peer's tunnel.
 pub fn role(port: PortId) -> Role {
     let underlay =
-        Arc::new(Underlay { id: UNDERLAY, address: HERE, port: VXLAN_PORT, checksum: false });
+        Arc::new(Underlay { id: UNDERLAY, address: LOCAL_VTEP, port: VXLAN_PORT, checksum: false });
     match port {
         UNDERLAY => Role::Underlay(underlay),
         PortId(peer) if port >= TUNNEL => {
-            let hops = Vec::from_iter(template(HERE, address(peer), MACS));
+            let hops = Vec::from_iter(template(LOCAL_VTEP, address(peer), MACS));
             Role::Tunnel(Arc::new(Tunnel {
                 underlay,
                 networks: vec![Network { segment: SEGMENT, vni: VNI, sealed: false }],
@@ -59,17 +59,17 @@ pub(crate) fn address(port: u16) -> IpAddr {
     IpAddr::V4(Ipv4Addr::from(u32::from(PEERS) + u32::from(port)))
 }
 
-/// Adds what is known of an overlay network to its ports: where its stations are, station 0 here and
-/// `remote` more at the peers in turn, and who has which address.
+/// Adds an overlay's MAC, neighbour and peer entries. Endpoint 0 is local, and `remote` further ones are spread
+/// over the peers.
 pub fn fill(tables: &mut Tables, remote: u32, peers: u16) {
     let mut tunnels = (TUNNEL.0..TUNNEL.0 + peers).map(PortId).cycle();
-    for station in 0..=remote {
-        let port = if station == 0 { Some(PortId(0)) } else { tunnels.next() };
-        let mac = workload::mac(station);
+    for endpoint in 0..=remote {
+        let port = if endpoint == 0 { Some(PortId(0)) } else { tunnels.next() };
+        let mac = workload::mac(endpoint);
         if let Some((key, port)) = fdb::Key::new(SEGMENT, mac).zip(port) {
             tables.stations.insert(key, port);
         }
-        let address = IpAddr::V4(workload::ipv4(station)).into();
+        let address = IpAddr::V4(workload::ipv4(endpoint)).into();
         tables.neighbors.insert(Neighbor { segment: SEGMENT, address }, mac);
     }
     let tunnels = tunnels.take(peers.into());
@@ -80,13 +80,13 @@ pub fn fill(tables: &mut Tables, remote: u32, peers: u16) {
     (row.guarded, row.unknown_neighbor) = (true, Some(Unknown::Flood));
 }
 
-/// Encrypts it, in both directions and for each of [`WORKERS`].
+/// Enables encryption with every peer, in both directions and for each of [`WORKERS`].
 pub fn seal(tables: &mut Tables, peers: u16) {
-    (TUNNEL.0..TUNNEL.0 + peers).map(PortId).for_each(|port| seal_peer(tables, port, port));
+    (TUNNEL.0..TUNNEL.0 + peers).map(PortId).for_each(|port| encrypt_peer(tables, port, port));
 }
 
-/// The same for the peer at `port`, with the keys of the workload's port `number`.
-pub(super) fn seal_peer(tables: &mut Tables, number: PortId, port: PortId) {
+/// Enables encryption with the peer at `port`, using the keys of the workload's port `number`.
+pub(super) fn encrypt_peer(tables: &mut Tables, number: PortId, port: PortId) {
     if let Role::Tunnel(tunnel) = &mut tables.ports.row_mut(port.index()).role {
         let tunnel = Arc::make_mut(tunnel);
         tunnel.networks.iter_mut().for_each(|network| network.sealed = true);
@@ -98,10 +98,10 @@ pub(super) fn seal_peer(tables: &mut Tables, number: PortId, port: PortId) {
     }
 }
 
-/// Workers at most.
+/// The maximum number of workers.
 pub const WORKERS: u8 = 2;
 
-/// What seals between this host and the peer at a port, in either direction.
+/// A worker's SA for the peer at a port. The same key serves both directions.
 fn outbound(port: PortId, worker: u8) -> Option<Outbound> {
     let (spi, key) = association(port, worker)?;
     Some(Outbound::new(spi, key, 1))
@@ -109,7 +109,7 @@ fn outbound(port: PortId, worker: u8) -> Option<Outbound> {
 
 fn association(port: PortId, worker: u8) -> Option<(Spi, Key)> {
     let spi = spi(port, worker);
-    Some((Spi::new(spi)?, Key::new(Cipher::Aes128Gcm, &secret(spi), SALT).ok()?))
+    Some((Spi::new(spi)?, Key::new(Cipher::Aes128Gcm, &key_of(spi), SALT).ok()?))
 }
 
 pub(crate) fn spi(port: PortId, worker: u8) -> u32 {
@@ -117,7 +117,7 @@ pub(crate) fn spi(port: PortId, worker: u8) -> u32 {
 }
 
 /// The key of an SPI.
-pub(crate) fn secret(spi: u32) -> [u8; 16] {
+pub(crate) fn key_of(spi: u32) -> [u8; 16] {
     zerocopy::transmute!([spi.to_be_bytes(); 4])
 }
 
@@ -126,38 +126,39 @@ pub(crate) const SALT: [u8; 4] = [0x25, 0x70, 0x67, 0x25];
 /// Encapsulates frames as a peer would.
 pub struct PeerEncapsulator {
     headers: Template,
-    /// By peer, if they encrypt.
-    sealing: Vec<Outbound>,
+    /// Each peer's outbound SA; empty without encryption.
+    sas: Vec<Outbound>,
 }
 
 impl PeerEncapsulator {
-    /// To one worker; `None` in a network whose frames don't come from peers.
-    pub fn new(network: Shape, worker: u8) -> Option<Self> {
-        let headers = template(address(TUNNEL.0), HERE, [MACS[1], MACS[0]])?;
+    /// Creates the encapsulator for one worker; `None` if the network's frames do not come from peers.
+    pub fn new(network: WorkloadNetwork, worker: u8) -> Option<Self> {
+        let headers = template(address(TUNNEL.0), LOCAL_VTEP, [MACS[1], MACS[0]])?;
         let ports = (0..network.ports()).map(PortId).filter(|port| *port >= TUNNEL);
-        let sealing = ports.filter_map(|port| outbound(port, worker));
-        let sealing = if network.is_sealed() { sealing.collect() } else { Vec::new() };
-        network.is_from_peer().then_some(Self { headers, sealing })
+        let sas = ports.filter_map(|port| outbound(port, worker));
+        let sas = if network.is_sealed() { sas.collect() } else { Vec::new() };
+        network.is_from_peer().then_some(Self { headers, sas })
     }
 
-    /// The same with 32-bit sequence numbers.
+    /// Switches to 32-bit sequence numbers.
     pub(crate) fn without_esn(self) -> Self {
-        Self { sealing: self.sealing.into_iter().map(Outbound::short).collect(), ..self }
+        Self { sas: self.sas.into_iter().map(Outbound::short).collect(), ..self }
     }
 
-    /// Wraps a frame as the peer that has this station does. `None` if there is no room.
-    pub fn wrap(&self, station: u32, packet: &mut Packet) -> Option<()> {
-        // A flow keeps its source port: here, all frames of a station are one.
-        let source_port = 0xc000 | u16::try_from(station & 0x3fff).ok()?;
+    /// Encapsulates a frame as the peer that has `endpoint` would. `None` if the buffer has no room.
+    pub fn wrap(&self, endpoint: u32, packet: &mut Packet) -> Option<()> {
+        // The source port is per flow, and all frames of an endpoint are one flow here.
+        let source_port = 0xc000 | u16::try_from(endpoint & 0x3fff).ok()?;
         let fill = PerPacket { vni: VNI, class: 0, source_port, checksum: false };
-        if self.sealing.is_empty() {
+        if self.sas.is_empty() {
             return self.headers.write(packet, fill, 0);
         }
-        let sealing = self.sealing.get(usize::try_from(station).ok()?.checked_sub(1)?)?;
-        let underlay = Underlay { id: UNDERLAY, address: HERE, port: VXLAN_PORT, checksum: false };
-        self.headers.write(packet, fill, sealing.gap(&underlay))?;
-        pipelines::ipsec::wrap(sealing, &underlay, packet).ok()?;
-        pipelines::ipsec::encrypt(sealing, &underlay, packet);
+        let sa = self.sas.get(usize::try_from(endpoint).ok()?.checked_sub(1)?)?;
+        let underlay =
+            Underlay { id: UNDERLAY, address: LOCAL_VTEP, port: VXLAN_PORT, checksum: false };
+        self.headers.write(packet, fill, sa.gap(&underlay))?;
+        pipelines::ipsec::wrap(sa, &underlay, packet).ok()?;
+        pipelines::ipsec::encrypt(sa, &underlay, packet);
         Some(())
     }
 }

@@ -10,31 +10,31 @@ use super::scaling::Scaling;
 use crate::document::{Conditions, MIN_CPU_SHARE, Origin};
 use crate::spread::Repeats;
 
-/// Everything that was measured.
+/// The results of the pipeline benchmark.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Report {
-    /// Where, and by which heddle.
+    /// The machine and revision of the run.
     pub origin: Origin,
-    /// Bytes that are read between copying a batch in and walking it, in a cold row.
+    /// The bytes that are read to evict the caches before each batch of a cold row.
     pub sweep_bytes: usize,
-    /// How long all of it took.
+    /// The duration of the run, in seconds.
     pub seconds: f64,
-    /// Clocks per packet.
+    /// Cycles per packet.
     pub rows: Vec<Row>,
     /// Instructions per packet.
     pub instructions: Vec<Counted>,
-    /// How cost grows.
+    /// The cost curves.
     pub curves: Option<Curves>,
     /// Two workers against one.
     pub scaling: Vec<Scaling>,
 }
 
-/// Whether caches were swept.
+/// The state of the CPU caches during a measurement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Cache {
-    /// As the last batch, and the copying in of this one, left them.
+    /// Warm from the previous batch and from generating this one.
     Hot,
-    /// Swept after a batch was copied in and before it was walked.
+    /// Evicted between generating a batch and processing it.
     Cold,
 }
 
@@ -50,26 +50,26 @@ impl fmt::Display for Cache {
 pub struct Row {
     /// The workload's name.
     pub workload: &'static str,
-    /// The steps of a packet, as its walk told them.
+    /// The pipeline steps of a packet, from its trace.
     pub steps: Vec<String>,
-    /// Hot or cold.
+    /// The state of the caches.
     pub cache: Cache,
-    /// Packets of a batch.
+    /// Packets per batch.
     pub batch: usize,
-    /// Packets of a repeat.
+    /// Packets per repeat.
     pub packets: usize,
-    /// Clocks per packet from the batch to the transmit arrays.
+    /// Cycles per packet from the received batch to the transmit arrays.
     pub clocks: Repeats,
-    /// Clocks per packet with taking a slot, copying in, sending and freeing; hot only.
+    /// Cycles per packet including buffer allocation, copying, transmission and freeing; only with hot caches.
     pub clocks_with_ends: Option<Repeats>,
     /// Memory allocations per packet.
     pub allocations: f64,
-    /// How undisturbed the measuring was.
+    /// The scheduling conditions of the measuring thread.
     pub conditions: Conditions,
     /// Always `None`.
     #[deprecated(note = "the constant VPP figures were removed")]
     pub vpp: Option<super::workload::Vpp>,
-    /// The clocks to reach.
+    /// Always `None`: `heddle perf compare vpp` has the targets, as ratios.
     pub target: Option<f64>,
 }
 
@@ -79,14 +79,14 @@ impl Report {
         self.failures().is_empty()
     }
 
-    /// Whether no row was disturbed by others.
+    /// Whether every measuring thread had its core to itself.
     pub fn undisturbed(&self) -> bool {
         self.rows.iter().all(|row| row.conditions.undisturbed())
             && self.curves.as_ref().is_none_or(Curves::undisturbed)
             && self.scaling.iter().all(Scaling::undisturbed)
     }
 
-    /// What a cold row means.
+    /// Describes how caches are evicted for cold rows.
     pub fn cold(&self) -> String {
         format!(
             "{} MiB, twice the last-level cache, are read before each loaded batch is processed",
@@ -94,7 +94,7 @@ impl Report {
         )
     }
 
-    /// A sentence for everything that failed.
+    /// One message per failure.
     pub fn failures(&self) -> Vec<String> {
         let allocating = self.rows.iter().filter(|row| row.allocations > 0.0).map(|row| {
             let Row { workload, batch, allocations, .. } = row;
@@ -131,14 +131,13 @@ impl fmt::Display for Report {
     }
 }
 
-const HEADINGS: [&str; 10] = [
+const HEADINGS: [&str; 9] = [
     "workload",
     "cache",
     "batch",
     "cycles",
     "ns",
     "with I/O",
-    "target",
     "allocations",
     "CPU share",
     "stall µs",
@@ -146,8 +145,8 @@ const HEADINGS: [&str; 10] = [
 
 impl Report {
     fn write_rows(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let clocks_per_ns = self.origin.clocks_per_second as f64 / 1e9;
-        columns::write_compact(f, HEADINGS, self.rows.iter().map(|row| row.cells(clocks_per_ns)))?;
+        let cycles_per_ns = self.origin.clocks_per_second as f64 / 1e9;
+        columns::write_compact(f, HEADINGS, self.rows.iter().map(|row| row.cells(cycles_per_ns)))?;
         writeln!(
             f,
             "Cycles per packet: median (min-max). \"with I/O\" includes the generator and the sink."
@@ -165,21 +164,19 @@ impl Report {
 }
 
 impl Row {
-    fn cells(&self, clocks_per_ns: f64) -> [String; HEADINGS.len()] {
-        let ends = self
+    fn cells(&self, cycles_per_ns: f64) -> [String; HEADINGS.len()] {
+        let with_io = self
             .clocks_with_ends
             .as_ref()
-            .map_or(String::new(), |ends| format!("{:.1}", ends.spread.median));
-        let target = self.target.map_or(String::new(), |target| format!("{target:.0}"));
+            .map_or(String::new(), |with_io| format!("{:.1}", with_io.spread.median));
         let mark = if self.conditions.undisturbed() { "" } else { " DISTURBED" };
         [
             self.workload.to_owned(),
             self.cache.to_string(),
             self.batch.to_string(),
             self.clocks.spread.to_string(),
-            format!("{:.1}", self.clocks.spread.median / clocks_per_ns),
-            ends,
-            target,
+            format!("{:.1}", self.clocks.spread.median / cycles_per_ns),
+            with_io,
             format!("{:.0}", self.allocations),
             format!("{:.3}{mark}", self.conditions.share),
             format!("{:.0}", self.conditions.longest_gap_us),

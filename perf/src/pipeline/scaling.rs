@@ -13,22 +13,22 @@ use super::{Error, Options};
 use crate::document::{Conditions, MIN_CPU_SHARE};
 use crate::spread::Repeats;
 
-/// What a second worker adds.
+/// The throughput gain from a second worker.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Scaling {
     /// The workload.
     pub workload: &'static str,
-    /// Million packets per second of one worker, ends included.
+    /// One worker's rate in Mpps, including the generator and the sink.
     pub one_mpps: Repeats,
-    /// Million packets per second of both together, at the same time.
+    /// The total rate of two concurrent workers, in Mpps.
     pub two_mpps: Repeats,
     /// The ratio, repeat by repeat.
     pub ratio: Repeats,
-    /// How undisturbed the workers were, each repeat's worst.
+    /// The lowest CPU share of any worker, per repeat.
     pub share: Repeats,
 }
 
-/// Of one worker, from one repeat.
+/// One worker's result in one repeat.
 struct Run {
     packets_per_second: f64,
     conditions: Conditions,
@@ -36,7 +36,7 @@ struct Run {
 
 const WORKLOADS: [&str; 3] = ["bridge-learned-1k", "esp-out-64", "esp-in-64"];
 const BATCH: usize = 256;
-/// Long enough that a worker that starts a little later does not count.
+/// Lengthens a run, so that a slightly late start of one worker is negligible.
 const PACKETS_FACTOR: usize = 16;
 
 impl Scaling {
@@ -46,11 +46,11 @@ impl Scaling {
     }
 }
 
-/// Measures one worker, then two, in turn: by bridging, and with encryption in both directions.
+/// Measures one and two workers alternately, for bridging, encryption and decryption.
 ///
 /// # Errors
 ///
-/// [`Error`](enum@Error) when threads or memory can't be had.
+/// [`Error`](enum@Error) if threads or memory cannot be allocated.
 pub fn measure(options: &Options, cores: [usize; 2]) -> Result<Vec<Scaling>, Error> {
     WORKLOADS.iter().map(|name| measure_one(Workload::named(name)?, options, cores)).collect()
 }
@@ -61,12 +61,12 @@ fn measure_one(
     cores: [usize; 2],
 ) -> Result<Scaling, Error> {
     let packets = options.packets * PACKETS_FACTOR;
-    let mut world = SharedTables::new(workload, 2)?;
-    let mut rigs = vec![world.rig(workload)?, world.rig(workload)?];
+    let mut shared = SharedTables::new(workload, 2)?;
+    let mut harnesses = vec![shared.rig(workload)?, shared.rig(workload)?];
     let (mut one, mut two, mut ratio, mut share) = (vec![], vec![], vec![], vec![]);
     for _ in 0..options.repeats {
-        let alone = together(&mut rigs[..1], cores, packets)?;
-        let both = together(&mut rigs, cores, packets)?;
+        let alone = run_concurrently(&mut harnesses[..1], cores, packets)?;
+        let both = run_concurrently(&mut harnesses, cores, packets)?;
         let rate = |runs: &[Run]| runs.iter().map(|run| run.packets_per_second).sum::<f64>();
         one.push(rate(&alone) / 1e6);
         two.push(rate(&both) / 1e6);
@@ -84,19 +84,23 @@ fn measure_one(
     })
 }
 
-/// Runs every rig on a thread of its own, from the same moment on.
-fn together(rigs: &mut [Harness], cores: [usize; 2], packets: usize) -> Result<Vec<Run>, Error> {
-    let start = Arc::new(Barrier::new(rigs.len()));
+/// Runs each harness on its own thread, all starting together.
+fn run_concurrently(
+    harnesses: &mut [Harness],
+    cores: [usize; 2],
+    packets: usize,
+) -> Result<Vec<Run>, Error> {
+    let start = Arc::new(Barrier::new(harnesses.len()));
     thread::scope(|scope| {
-        let threads: Vec<_> = rigs
+        let threads: Vec<_> = harnesses
             .iter_mut()
             .zip(cores)
-            .map(|(rig, core)| {
+            .map(|(harness, core)| {
                 let start = Arc::clone(&start);
                 scope.spawn(move || {
                     let pinned = measure::pin(core);
                     start.wait();
-                    pinned.map(|()| drive(rig, packets))
+                    pinned.map(|()| drive(harness, packets))
                 })
             })
             .collect();
@@ -104,19 +108,19 @@ fn together(rigs: &mut [Harness], cores: [usize; 2], packets: usize) -> Result<V
     })
 }
 
-fn drive(rig: &mut Harness, packets: usize) -> Run {
-    let watch = CpuShareMeter::start();
+fn drive(harness: &mut Harness, packets: usize) -> Run {
+    let meter = CpuShareMeter::start();
     let (begin, mut last, mut longest) = (tsc(), tsc(), 0);
     for _ in 0..packets / BATCH {
-        let port = rig.load(BATCH);
-        rig.process(port);
-        rig.settle();
+        let port = harness.load(BATCH);
+        harness.process(port);
+        harness.settle();
         let now = tsc();
         longest = longest.max(now - last);
         last = now;
     }
     let seconds = (last - begin) as f64 / tsc_frequency() as f64;
-    Run { packets_per_second: packets as f64 / seconds, conditions: watch.stop(longest) }
+    Run { packets_per_second: packets as f64 / seconds, conditions: meter.stop(longest) }
 }
 
 impl fmt::Display for Scaling {

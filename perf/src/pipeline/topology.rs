@@ -15,8 +15,9 @@ pub type Compiler = fn(&str, u64) -> io::Result<Tables>;
 
 static COMPILER: OnceLock<Compiler> = OnceLock::new();
 
-/// Makes this process's benchmarks get their tables from the daemon's compiler, which is in a crate that this one
-/// cannot depend on. Without it they use [`Network::tables`]. Only the first call has an effect.
+/// Makes this process's benchmarks get their tables from the daemon's compiler, which is in a crate that this
+/// one cannot depend on. Without it they use [`Network::tables`]. Only the first call has an effect. It is
+/// global because the released entry points have no parameter for it.
 pub fn set_compiler(compiler: Compiler) {
     COMPILER.get_or_init(|| compiler);
 }
@@ -25,14 +26,14 @@ pub fn set_compiler(compiler: Compiler) {
 pub(super) struct Topology {
     pub(super) segment: SegmentId,
     pub(super) gateway_mac: MacAddr,
-    /// By the numbers that the workload has for them.
+    /// The port IDs in the tables, indexed by the workload's port numbers.
     pub(super) ports: Vec<PortId>,
     /// Whether a VLAN has the same identifier on both trunks.
     pub(super) has_one_vlan: bool,
 }
 
 impl Topology {
-    /// That of [`Network::tables`].
+    /// The topology of [`Network::tables`].
     pub(super) fn of(network: Network) -> Self {
         let ports = (0..network.ports()).map(PortId).collect();
         Self { segment: SEGMENT, gateway_mac: GATEWAY_MAC, ports, has_one_vlan: false }
@@ -52,7 +53,7 @@ impl Topology {
         if network.is_sealed() {
             // Keys are not in the configuration.
             let peers = (0..).map(PortId).zip(&topology.ports).skip(overlay::TUNNEL.index());
-            peers.for_each(|(number, port)| overlay::seal_peer(&mut tables, number, *port));
+            peers.for_each(|(number, port)| overlay::encrypt_peer(&mut tables, number, *port));
         }
         if let Network::Clients(_) = network {
             // The clients are behind a router. A configuration can allow that only for a whole network.
@@ -70,8 +71,8 @@ impl Topology {
         let mut shared = (0..).zip(tables.ports.iter()).filter_map(|(id, row)| {
             matches!(row.role, Role::Trunk(_) | Role::Underlay(_)).then_some(PortId(id))
         });
-        let find = |port: PortId| match configuration::station_at(network, port) {
-            Some(station) => tables.stations.find(Key::new(segment, mac(station))?),
+        let find = |port: PortId| match configuration::endpoint_at(network, port) {
+            Some(endpoint) => tables.stations.find(Key::new(segment, mac(endpoint))?),
             None if port >= overlay::TUNNEL => tables.peers.find(overlay::address(port.0).into()),
             None => shared.next(),
         };

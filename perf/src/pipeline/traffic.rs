@@ -15,35 +15,35 @@ use crate::headers::{at, over_ethernet, over_ipv4, over_ipv6, over_udp};
 /// Bytes of a frame, FCS not included.
 pub const FRAME_LEN: usize = 64;
 
-/// Bytes of a long one.
+/// The length of a long frame.
 const LONG_LEN: usize = 1_434;
 
-/// Segments of a super-packet, and the bytes that each carries.
+/// The number of segments in a GSO packet, and the payload bytes of each.
 pub const SEGMENTS: usize = 45;
 const SEGMENT_BYTES: u16 = 1448;
 
 const L3: usize = ethernet::HEADER_LEN;
 const L4: usize = L3 + ipv4::HEADER_LEN;
-/// [`L4`] as an offload wants it.
+/// [`L4`] in the type of [`Offload::csum_start`].
 const CSUM_START: u16 = 34;
 const _: () = assert!(CSUM_START as usize == L4);
 
-/// Makes one frame after the other.
+/// The frame generator of a workload.
 #[derive(Debug)]
 pub struct Traffic {
     network: Network,
     frames: Frames,
     variant: Variant,
     gateway_mac: MacAddr,
-    /// A frame that is right but for its addresses.
+    /// A frame that is complete except for its addresses.
     template: Vec<u8>,
     random: Random,
-    /// Frames so far.
+    /// The number of frames generated.
     written: u32,
 }
 
 impl Traffic {
-    /// The workload's frames, from the first one on. Another `seed` gives other choices of who sends.
+    /// Creates the generator. `seed` determines the sequence of sources and destinations.
     pub fn new(workload: &Workload, seed: u64) -> Self {
         let (mut template, variant) = (template(workload.frames), workload.variant());
         if variant == Variant::Veths && workload.frames == Frames::Tcp {
@@ -65,12 +65,12 @@ impl Traffic {
         Self { gateway_mac, ..self }
     }
 
-    /// Bytes of each frame.
+    /// The length of each frame in bytes.
     pub fn frame_len(&self) -> usize {
         self.template.len()
     }
 
-    /// What each frame still owes.
+    /// The segmentation and checksum offload request of each frame.
     pub fn offload(&self) -> Offload {
         match self.frames {
             Frames::Super => Offload {
@@ -84,7 +84,7 @@ impl Traffic {
         }
     }
 
-    /// The port by which the next batch comes in.
+    /// Chooses the ingress port of the next batch.
     pub fn next_port(&mut self) -> PortId {
         match self.network {
             _ if self.frames == Frames::Syn => return PortId(0),
@@ -100,12 +100,11 @@ impl Traffic {
         PortId(u16::try_from(port).unwrap_or_default())
     }
 
-    /// Writes the next frame of a batch that comes in by `port` to the front of `room`. Answers which
-    /// station it is of.
+    /// Writes the next frame for ingress `port` to `room`, and returns the index of its source endpoint.
     pub fn write(&mut self, port: PortId, room: &mut [u8]) -> u32 {
         self.written = self.written.wrapping_add(1);
-        let source = self.station_behind(port);
-        let destination = self.station_beyond(port);
+        let source = self.choose_source(port);
+        let destination = self.choose_destination(port);
         let frame = &mut room[..self.template.len()];
         frame.copy_from_slice(&self.template);
         let l2: &mut ethernet::Header = at(frame, 0);
@@ -125,14 +124,14 @@ impl Traffic {
                 l3.destination_address = workload::ipv6(destination).octets();
             }
             Frames::Arp => {
-                let question =
+                let request =
                     arp::Packet::request(workload::mac(source), workload::ipv4(source), GATEWAY);
-                *at(frame, L3) = question;
+                *at(frame, L3) = request;
             }
             Frames::Udp4 | Frames::Long | Frames::Super => {
                 address(frame, workload::ipv4(source), workload::ipv4(destination));
             }
-            Frames::Tcp | Frames::Syn => self.connect(port, frame),
+            Frames::Tcp | Frames::Syn => self.write_connection(port, frame),
             Frames::Echo => address(frame, workload::ipv4(source), GATEWAY),
             Frames::Broadcast => address(frame, workload::ipv4(source), Ipv4Addr::BROADCAST),
         }
@@ -142,8 +141,8 @@ impl Traffic {
         source
     }
 
-    /// Makes a segment one of a connection: of its client, or of the backend.
-    fn connect(&mut self, port: PortId, frame: &mut [u8]) {
+    /// Writes the addresses and ports of a connection, in the client's or the backend's direction.
+    fn write_connection(&mut self, port: PortId, frame: &mut [u8]) {
         let Network::Clients(count) = self.network else { return };
         let is_new = self.frames == Frames::Syn;
         let connection = if is_new { self.written } else { self.random.below(count) };
@@ -157,7 +156,7 @@ impl Traffic {
         (header.source_port, header.destination_port) = (from.1.into(), to.1.into());
     }
 
-    fn station_behind(&mut self, port: PortId) -> u32 {
+    fn choose_source(&mut self, port: PortId) -> u32 {
         match self.network {
             Network::Endpoints(_) | Network::Ruled(_) | Network::Clients(_) => u32::from(port.0),
             Network::Learned(count) | Network::Trunks(count) => {
@@ -169,7 +168,7 @@ impl Traffic {
         }
     }
 
-    fn station_beyond(&mut self, port: PortId) -> u32 {
+    fn choose_destination(&mut self, port: PortId) -> u32 {
         match self.network {
             Network::Endpoints(count) => {
                 let other = self.random.below(u32::from(count) - 1);
@@ -207,14 +206,14 @@ fn template(frames: Frames) -> Vec<u8> {
         Frames::Syn => {
             (ethernet::IPV4, over_ipv4(protocol::TCP, tcp_header(tcp::SYN, 0).as_bytes()))
         }
-        Frames::Super => (ethernet::IPV4, over_ipv4(protocol::TCP, &super_segment())),
+        Frames::Super => (ethernet::IPV4, over_ipv4(protocol::TCP, &gso_segment())),
     };
     let mut frame = over_ethernet([MacAddr::default(); 2], &[], ethertype, &body);
     frame.resize(frame.len().max(FRAME_LEN), 0);
     frame
 }
 
-/// A datagram of `bytes` without a checksum: the walk of a bridge does not look at it.
+/// A UDP datagram of `bytes`. It has no checksum, since a bridge does not verify one.
 fn udp(bytes: usize) -> Vec<u8> {
     over_udp(4097, 53, &vec![0; bytes - udp::HEADER_LEN])
 }
@@ -228,7 +227,7 @@ fn echo() -> Vec<u8> {
     message
 }
 
-/// A TCP header with a partial checksum for the first two stations.
+/// A TCP header with a partial checksum for the first two endpoints.
 fn tcp_header(flags: u8, payload: usize) -> tcp::Header {
     let total = u16::try_from(tcp::HEADER_LEN + payload).unwrap_or(u16::MAX);
     let (source, destination) = (workload::ipv4(0).octets(), workload::ipv4(1).octets());
@@ -245,8 +244,8 @@ fn tcp_header(flags: u8, payload: usize) -> tcp::Header {
     }
 }
 
-/// A super-packet's, and what it carries.
-fn super_segment() -> Vec<u8> {
+/// The TCP header and payload of a GSO packet.
+fn gso_segment() -> Vec<u8> {
     let payload = SEGMENTS * usize::from(SEGMENT_BYTES);
     let mut segment = tcp_header(tcp::ACK, payload).as_bytes().to_vec();
     let mut random = Random(1);
@@ -275,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_have_their_length_and_come_from_behind_their_port() {
+    fn frames_have_the_expected_length_and_a_source_behind_their_port() {
         for workload in &workload::ALL {
             let mut traffic = Traffic::new(workload, 0);
             let mut room = vec![0; traffic.frame_len()];
@@ -291,14 +290,14 @@ mod tests {
                 let l2: &ethernet::Header = at(&mut room, 0);
                 let sender =
                     (0..workload.network.stations()).find(|&s| workload::mac(s) == l2.source);
-                let behind = |station: u32| match workload.network {
+                let behind = |endpoint: u32| match workload.network {
                     Network::Endpoints(_) | Network::Ruled(_) | Network::Clients(_) => {
-                        station == u32::from(port.0)
+                        endpoint == u32::from(port.0)
                     }
-                    Network::Learned(_) | Network::Trunks(_) => station % 2 == u32::from(port.0),
-                    Network::Encap(_) | Network::Seal(_) => station == 0 && port == PortId(0),
+                    Network::Learned(_) | Network::Trunks(_) => endpoint % 2 == u32::from(port.0),
+                    Network::Encap(_) | Network::Seal(_) => endpoint == 0 && port == PortId(0),
                     Network::Decap(_) | Network::Open(_) => {
-                        station != 0 && port == overlay::UNDERLAY
+                        endpoint != 0 && port == overlay::UNDERLAY
                     }
                 };
                 assert!(behind(sender.unwrap()), "{}", workload.name);

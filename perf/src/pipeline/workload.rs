@@ -1,4 +1,4 @@
-//! The pipeline workloads: the network, the frames and the cycle target of each.
+//! The pipeline workloads: the network and the frames of each.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
@@ -16,20 +16,20 @@ use pipelines::tables::{Bars, Identity, Port, Role, Segment, Tables};
 use super::topology::Topology;
 use super::{Error, clients, overlay};
 
-/// One row of the report.
+/// A benchmark workload: a network and the frames that it carries.
 #[derive(Clone, Copy, PartialEq, Debug)]
 #[allow(deprecated, reason = "the released field `vpp` keeps its type, also in derived code")]
 pub struct Workload {
-    /// Its name, as on the command line and in `instructions.json`.
+    /// The name, as on the command line and in `instructions.json`.
     pub name: &'static str,
-    /// Who is on the network.
+    /// The network's endpoints and tables.
     pub network: Network,
-    /// What they send.
+    /// The frames that they send.
     pub frames: Frames,
     /// Always `None`.
     #[deprecated(note = "the constant VPP figures were removed")]
     pub vpp: Option<Vpp>,
-    /// The clocks per packet to reach at a batch of 256, hot.
+    /// Always `None`: `heddle perf compare vpp` has the targets, as ratios.
     pub target: Option<f64>,
 }
 
@@ -37,47 +37,47 @@ pub struct Workload {
 #[deprecated(note = "the constant VPP figures were removed")]
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Vpp {
-    /// Its nodes alone.
+    /// Cycles in the graph nodes alone.
     pub nodes: f64,
-    /// With its generator's ends, where that is known.
+    /// Cycles including the packet generator, if known.
     pub with_ends: Option<f64>,
 }
 
-/// Who is on the network. Its one segment has a gateway, and no storm limits.
+/// The network of a workload. Its one segment has a gateway and no storm limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Network {
-    /// So many configured endpoints, each with a port, a MAC and its addresses, all admitted by
-    /// their identity: the product's default.
+    /// This many configured endpoints, each with a port, a MAC and IP addresses, under anti-spoofing: the
+    /// default setup.
     Endpoints(u16),
-    /// Two configured endpoints with so many access rules each, of which the last allows what they say.
+    /// Two configured endpoints with this many ACL rules each. The last rule allows their traffic.
     Ruled(u32),
-    /// So many MACs behind two ports that may send as anybody, all learned: `anti_spoof` off.
+    /// This many learned MAC addresses behind two ports, with `anti_spoof` off.
     Learned(u32),
-    /// The same behind two trunks, on which their segment has a VLAN each.
+    /// This many learned MAC addresses behind two trunks, each with its own VLAN for the segment.
     Trunks(u32),
-    /// An overlay network: one endpoint here, and so many at one peer, over an IPv4 underlay without
-    /// UDP checksums; all admitted by their identity, as is the default. Frames go to the peer.
+    /// VXLAN encapsulation from one local endpoint to this many on one peer. The underlay is IPv4 without UDP
+    /// checksums, and anti-spoofing is on.
     Encap(u32),
-    /// The same; frames come from the peer.
+    /// As `Encap`, with frames from the peer.
     Decap(u32),
-    /// An encrypted overlay network, by AES-GCM with 128 bits and extended sequence numbers: one endpoint
-    /// here, and one each at so many peers. Frames go to the peers.
+    /// ESP encryption from one local endpoint to one on each of this many peers, with AES-128-GCM and extended
+    /// sequence numbers.
     Seal(u16),
-    /// The same; frames come from the peers.
+    /// As `Seal`, with frames from the peers.
     Open(u16),
-    /// So many connections of clients behind one port to a service whose one backend is behind another; packets go
-    /// both ways.
+    /// This many connections from clients behind one port to a service with one backend behind another. Packets
+    /// flow in both directions.
     Clients(u32),
 }
 
-/// What stations send. 64 bytes, FCS not included, where nothing else is said.
+/// The frames of a workload. Unless noted, they have 64 bytes without FCS.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Frames {
-    /// UDP over IPv4, from station to random station.
+    /// UDP over IPv4, between random endpoints.
     Udp4,
-    /// The same in 1,434 bytes.
+    /// As `Udp4`, with frames of 1,434 bytes.
     Long,
-    /// UDP over IPv6, from station to random station.
+    /// UDP over IPv6, between random endpoints.
     Udp6,
     /// ARP requests for the gateway.
     Arp,
@@ -85,9 +85,9 @@ pub enum Frames {
     Echo,
     /// UDP over IPv4 to the broadcast address.
     Broadcast,
-    /// TCP super-packets of 45 segments.
+    /// TCP GSO packets of 45 segments.
     Super,
-    /// TCP segments of connections that there are, in any order.
+    /// TCP segments of established connections, in random order.
     Tcp,
     /// SYNs, each of a new connection.
     Syn,
@@ -98,43 +98,39 @@ pub(super) const fn row(name: &'static str, network: Network, frames: Frames) ->
     Workload { name, network, frames, vpp: None, target: None }
 }
 
-const fn with_target(workload: Workload, target: f64) -> Workload {
-    Workload { target: Some(target), ..workload }
-}
-
 /// All workloads, in the report's order.
 pub const ALL: [Workload; 32] = {
     use Frames::{Arp, Broadcast, Echo, Long, Super, Syn, Tcp, Udp4, Udp6};
     use Network::{Clients, Decap, Encap, Endpoints, Learned, Open, Ruled, Seal, Trunks};
     [
-        with_target(row("bridge-endpoints-2", Endpoints(2), Udp4), 22.0),
+        row("bridge-endpoints-2", Endpoints(2), Udp4),
         row("bridge-endpoints-64", Endpoints(64), Udp4),
         row("bridge-endpoints-1k", Endpoints(1000), Udp4),
         row("bridge-endpoints-10k", Endpoints(10_000), Udp4),
         row("rules-10", Ruled(10), Udp4),
         row("rules-10k", Ruled(10_000), Udp4),
-        with_target(row("bridge-learned-64", Learned(64), Udp4), 22.0),
-        with_target(row("bridge-learned-1k", Learned(1000), Udp4), 24.0),
-        with_target(row("bridge-learned-10k", Learned(10_000), Udp4), 30.0),
-        with_target(row("bridge-learned-100k", Learned(100_000), Udp4), 50.0),
+        row("bridge-learned-64", Learned(64), Udp4),
+        row("bridge-learned-1k", Learned(1000), Udp4),
+        row("bridge-learned-10k", Learned(10_000), Udp4),
+        row("bridge-learned-100k", Learned(100_000), Udp4),
         row("bridge-ipv6-2", Endpoints(2), Udp6),
         row("trunk-learned-64", Trunks(64), Udp4),
-        with_target(row("vxlan-encap-1", Encap(1), Udp4), 45.0),
-        with_target(row("vxlan-encap-1k", Encap(1000), Udp4), 50.0),
-        with_target(row("vxlan-decap-1", Decap(1), Udp4), 50.0),
-        with_target(row("vxlan-decap-1k", Decap(1000), Udp4), 60.0),
-        with_target(row("esp-out-64", Seal(1), Udp4), 180.0),
-        with_target(row("esp-out-1434", Seal(1), Long), 380.0),
+        row("vxlan-encap-1", Encap(1), Udp4),
+        row("vxlan-encap-1k", Encap(1000), Udp4),
+        row("vxlan-decap-1", Decap(1), Udp4),
+        row("vxlan-decap-1k", Decap(1000), Udp4),
+        row("esp-out-64", Seal(1), Udp4),
+        row("esp-out-1434", Seal(1), Long),
         row("esp-out-64-sas-64", Seal(64), Udp4),
         row("esp-out-64-sas-2k", Seal(2000), Udp4),
-        with_target(row("esp-in-64", Open(1), Udp4), 200.0),
-        with_target(row("esp-in-1434", Open(1), Long), 400.0),
+        row("esp-in-64", Open(1), Udp4),
+        row("esp-in-1434", Open(1), Long),
         row("esp-in-64-sas-64", Open(64), Udp4),
         row("esp-in-64-sas-2k", Open(2000), Udp4),
-        with_target(row("vip-1k", Clients(1000), Tcp), 70.0),
-        with_target(row("vip-100k", Clients(100_000), Tcp), 100.0),
-        with_target(row("vip-1m", Clients(1_000_000), Tcp), 160.0),
-        with_target(row("vip-new-1m", Clients(1_000_000), Syn), 300.0),
+        row("vip-1k", Clients(1000), Tcp),
+        row("vip-100k", Clients(100_000), Tcp),
+        row("vip-1m", Clients(1_000_000), Tcp),
+        row("vip-new-1m", Clients(1_000_000), Syn),
         row("gateway-arp", Endpoints(2), Arp),
         row("gateway-echo", Endpoints(2), Echo),
         row("flood-8-ports", Endpoints(9), Broadcast),
@@ -146,9 +142,9 @@ pub const ALL: [Workload; 32] = {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Variant {
     Usual,
-    /// Its network has no idle services.
+    /// The network has no idle services.
     NoServices,
-    /// Its endpoints have offload programs, which miss all packets: the second endpoint is closed to offload.
+    /// The endpoints have offload programs, which miss all packets: the second endpoint is closed to offload.
     Veths,
     /// Every 16th frame is for the port of a service's backend.
     Mixed,
@@ -172,16 +168,16 @@ static VARIANTS: [(Workload, Variant); 10] = {
     ]
 };
 
-/// The segment that everybody is in.
+/// The segment of all endpoints.
 pub const SEGMENT: SegmentId = SegmentId(1);
 
-/// Lines of the learned FDB, as the product has with its default memory.
+/// The size of the learned FDB in cache lines, as in a daemon with the default memory.
 const FDB_LINES: usize = 1 << 18;
 
-/// As the product's default.
+/// The daemon's default MAC ageing time.
 const AGEING_SECONDS: u32 = 300;
 
-/// Seeds are fixed, so that every run meets the same collisions.
+/// Fixed hash seeds, so that every run has the same collisions.
 pub const SEEDS: [u64; 3] = [0x9e37_79b9_7f4a_7c15, 0xd1b5_4a32_d192_ed03, 0x2545_f491_4f6c_dd1d];
 
 impl Workload {
@@ -207,7 +203,7 @@ impl Workload {
 }
 
 impl Network {
-    /// The number of stations, gateway not included.
+    /// The number of endpoints, without the gateway.
     pub fn stations(self) -> u32 {
         match self {
             Self::Endpoints(count) => u32::from(count),
@@ -217,7 +213,7 @@ impl Network {
         }
     }
 
-    /// The number of stations at peers, if it is an overlay network.
+    /// The number of endpoints on peers, if this is an overlay network.
     pub fn remote(self) -> Option<u32> {
         match self {
             Self::Encap(remote) | Self::Decap(remote) => Some(remote),
@@ -226,7 +222,6 @@ impl Network {
         }
     }
 
-    /// The number of peers.
     fn peers(self) -> u16 {
         match self {
             Self::Encap(_) | Self::Decap(_) => 1,
@@ -240,7 +235,7 @@ impl Network {
         matches!(self, Self::Decap(_) | Self::Open(_))
     }
 
-    /// Whether what passes between hosts is encrypted.
+    /// Whether traffic between hosts is encrypted.
     pub fn is_sealed(self) -> bool {
         matches!(self, Self::Seal(_) | Self::Open(_))
     }
@@ -253,12 +248,12 @@ impl Network {
         }
     }
 
-    /// Where the port that is a tunnel leads through, if the network has one.
+    /// The underlay port that carries `port`, if that is a tunnel.
     pub fn through(self, port: PortId) -> Option<PortId> {
         (self.peers() > 0 && port >= overlay::TUNNEL).then_some(overlay::UNDERLAY)
     }
 
-    /// Its tables, made without a configuration: they have no idle services and no host port.
+    /// Builds the tables without a configuration. They have no idle services and no host port.
     pub fn tables(self) -> Tables {
         let mut tables = Tables::new(SEEDS[0]);
         for number in 0..self.ports() {
@@ -286,11 +281,11 @@ impl Network {
         tables
     }
 
-    /// The connections that there are, if there is a service.
+    /// The conntrack table with the established connections, if the network has a service.
     ///
     /// # Errors
     ///
-    /// [`Error`](enum@Error) when there is no memory.
+    /// If memory cannot be allocated.
     pub fn connections(self, frames: Frames) -> Result<Option<Arc<Table>>, Error> {
         self.connections_in(SEGMENT, frames)
     }
@@ -305,11 +300,11 @@ impl Network {
         clients::table(segment, count, known).map(|table| Some(Arc::new(table)))
     }
 
-    /// A learned FDB in which every station that is to be learned has been.
+    /// An FDB in which all of the workload's dynamic MAC addresses are already learned.
     ///
     /// # Errors
     ///
-    /// [`Error`](enum@Error) when there is no memory.
+    /// If memory cannot be allocated.
     pub fn fdb(self) -> Result<Arc<fdb::Table>, Error> {
         self.fdb_in(&Topology::of(self))
     }
@@ -317,20 +312,19 @@ impl Network {
     pub(super) fn fdb_in(self, topology: &Topology) -> Result<Arc<fdb::Table>, Error> {
         let table = empty_fdb(FDB_LINES)?;
         if let Self::Learned(count) | Self::Trunks(count) = self {
-            learn_in(&table, count, (topology.segment, &topology.ports));
+            learn_in(&table, count, topology.segment, &topology.ports);
             // As the daemon does with a table in use.
             table.collapse(usize::MAX);
         }
         Ok(Arc::new(table))
     }
 
-    /// The tag that frames have when they come in by a port, if they do.
+    /// The VLAN tag of frames that arrive on `port`, if any.
     pub fn tag(self, port: PortId) -> Option<Tag> {
         let vid = VIDS.get(port.index()).filter(|_| matches!(self, Self::Trunks(_)));
         vid.map(|&vid| Tag::new(vid, Marking::NONE))
     }
 
-    /// What is at a port.
     fn role(self, number: u16) -> Role {
         match self {
             Self::Endpoints(_) | Self::Ruled(_) | Self::Learned(_) | Self::Clients(_) => {
@@ -347,18 +341,18 @@ impl Network {
     }
 
     fn port_row(self, number: u16) -> Port {
-        let station = u32::from(number);
-        let addresses = [IpAddr::V4(ipv4(station)), IpAddr::V6(ipv6(station))];
-        // Clients come by a router.
+        let endpoint = u32::from(number);
+        let addresses = [IpAddr::V4(ipv4(endpoint)), IpAddr::V6(ipv6(endpoint))];
+        // The clients are behind a router, so only the backend's port has anti-spoofing.
         let is_backend = matches!(self, Self::Clients(_)) && number == 1;
-        let is_only = self.remote().is_some() && number == 0;
+        let is_local_endpoint = self.remote().is_some() && number == 0;
         let is_configured = matches!(self, Self::Endpoints(_) | Self::Ruled(_));
-        let endpoint = is_configured || is_backend || is_only;
+        let has_identity = is_configured || is_backend || is_local_endpoint;
         let learns = matches!(self, Self::Learned(_) | Self::Trunks(_));
         let tunnel = self.through(PortId(number)).is_some();
         Port {
             role: self.role(number),
-            identity: endpoint.then(|| Arc::new(Identity::new(mac(station), addresses))),
+            identity: has_identity.then(|| Arc::new(Identity::new(mac(endpoint), addresses))),
             learns,
             bars: if tunnel { Bars::PEER } else { Bars::NONE },
             mac_limit: u32::MAX,
@@ -368,7 +362,7 @@ impl Network {
     }
 }
 
-/// So many rules: hosts that nobody is to talk with, and then everybody.
+/// An ACL of `count` rules: denials of unused addresses, followed by one that allows everything.
 fn policy(count: u32) -> Arc<Policy> {
     let any =
         Rule { allows: true, direction: None, protocol: None, from: None, to: None, ports: None };
@@ -382,21 +376,21 @@ fn policy(count: u32) -> Arc<Policy> {
 ///
 /// # Errors
 ///
-/// [`Error`](enum@Error) when there is no memory.
+/// If memory cannot be allocated.
 pub fn empty_fdb(lines: usize) -> Result<fdb::Table, Error> {
     let lines = SharedLines::create("heddle-perf-fdb", fdb::LAYOUT, lines)?;
     Ok(fdb::Table::new(lines, usize::from(u16::MAX), [SEEDS[1], SEEDS[2]])?)
 }
 
-/// Learns stations 0 to `count`, in turn behind the two ports.
+/// Learns the MAC addresses of endpoints 0 to `count`, alternating between the two ports.
 pub fn learn(table: &fdb::Table, count: u32) {
-    learn_in(table, count, (SEGMENT, &[PortId(0), PortId(1)]));
+    learn_in(table, count, SEGMENT, &[PortId(0), PortId(1)]);
 }
 
-fn learn_in(table: &fdb::Table, count: u32, (segment, ports): (SegmentId, &[PortId])) {
-    for (station, &port) in (0..count).zip(ports.iter().cycle()) {
-        if let Some(key) = Key::new(segment, mac(station)) {
-            // Where both buckets are full, frames to the station are flooded, as they would be.
+fn learn_in(table: &fdb::Table, count: u32, segment: SegmentId, ports: &[PortId]) {
+    for (endpoint, &port) in (0..count).zip(ports.iter().cycle()) {
+        if let Some(key) = Key::new(segment, mac(endpoint)) {
+            // If both buckets are full, frames to this address are flooded, as in the daemon.
             let _ = table.learn(key, Entry { port, generation: GENERATION }, Tick(0), u32::MAX);
         }
     }
@@ -410,32 +404,31 @@ pub(super) const VIDS: [Vid; 2] = match (Vid::new(67), Vid::new(257)) {
 
 const GENERATION: PortGeneration = PortGeneration::FIRST;
 
-/// The gateway's station address.
+/// The gateway's MAC address.
 pub const GATEWAY_MAC: MacAddr = MacAddr([0x02, 0x42, 0xff, 0, 0, 1]);
 
 /// The gateway's address.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 255, 255, 254);
 
-/// The address of a station: unicast, locally administered, otherwise as good as random and never
-/// that of another station. Computed, so that making frames reads no table.
+/// The MAC address of an endpoint: unique, unicast, locally administered and otherwise pseudo-random. It is
+/// computed, so that generating a frame reads no table.
 #[inline]
-pub fn mac(station: u32) -> MacAddr {
-    // Multiplication by an odd number permutes the 32 bits below; the upper ones are those of
-    // the gateway's prefix but one.
-    let scrambled = station.wrapping_mul(0x9e37_79b1);
+pub fn mac(endpoint: u32) -> MacAddr {
+    // Multiplication by an odd number permutes the low 32 bits. The upper 16 are a fixed prefix.
+    let scrambled = endpoint.wrapping_mul(0x9e37_79b1);
     MacAddr::from_u64(0x0242_0000_0000 | u64::from(scrambled ^ scrambled >> 15))
 }
 
-/// The IPv4 address of a station, in 10.0.0.0/8.
+/// The IPv4 address of an endpoint, in 10.0.0.0/8.
 #[inline]
-pub fn ipv4(station: u32) -> Ipv4Addr {
-    Ipv4Addr::from((10 << 24) + 1 + station)
+pub fn ipv4(endpoint: u32) -> Ipv4Addr {
+    Ipv4Addr::from((10 << 24) + 1 + endpoint)
 }
 
-/// The IPv6 address of a station, in fd00:9::/64.
+/// The IPv6 address of an endpoint, in fd00:9::/64.
 #[inline]
-pub fn ipv6(station: u32) -> Ipv6Addr {
-    Ipv6Addr::from((0xfd00_0009_u128 << 96) + 1 + u128::from(station))
+pub fn ipv6(endpoint: u32) -> Ipv6Addr {
+    Ipv6Addr::from((0xfd00_0009_u128 << 96) + 1 + u128::from(endpoint))
 }
 
 #[cfg(test)]
@@ -445,21 +438,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stations_have_addresses_of_their_own() {
+    fn endpoint_macs_are_unique_and_unicast() {
         let macs: HashSet<_> = (0..100_003).map(mac).collect();
         assert_eq!(macs.len(), 100_003);
         assert!(macs.iter().all(|mac| !mac.is_group()) && !macs.contains(&GATEWAY_MAC));
     }
 
     #[test]
-    fn names_are_unique() {
+    fn workload_names_are_unique() {
         let names: HashSet<_> = Workload::all().map(|workload| workload.name).collect();
         assert_eq!(names.len(), ALL.len() + VARIANTS.len());
         assert!(matches!(Workload::named("none"), Err(Error::UnknownWorkload(_))));
     }
 
     #[test]
-    fn every_learned_station_is_known() {
+    fn fdb_contains_all_learned_macs() {
         let network = Network::Learned(1003);
         let table = network.fdb().unwrap();
         assert_eq!(table.len(), 1003);

@@ -9,45 +9,46 @@ use std::time::Duration;
 use super::simulated::Simulated;
 use super::{Device, Goal, Search};
 
-/// Says where the package's virtual environment is; `tests/run` sets it.
-const VARIABLE: &str = "HEDDLE_MLRSEARCH";
+/// The environment variable with the path of the package's virtual environment. `tests/run` sets it.
+const VENV_VARIABLE: &str = "HEDDLE_MLRSEARCH";
 
 #[test]
-fn on_a_sharp_capacity() {
-    agree(&Simulated::sharp(1_234_567.0));
+fn matches_mlrsearch_at_a_sharp_capacity() {
+    assert_agreement(&Simulated::sharp(1_234_567.0));
 }
 
 #[test]
-fn on_a_soft_knee_with_rates_eightfold_apart() {
-    let [no_drop, partial] = agree(&Simulated { knee: 1e6, ..Simulated::sharp(8e6) });
+fn matches_mlrsearch_on_a_soft_knee() {
+    let [no_drop, partial] = assert_agreement(&Simulated { knee: 1e6, ..Simulated::sharp(8e6) });
     assert!(partial / no_drop > 7.9, "{no_drop} and {partial}");
 }
 
 #[test]
-fn on_a_noisy_device() {
-    agree(&Simulated { disturbed: 20, ..Simulated::sharp(2_345_678.0) });
+fn matches_mlrsearch_on_a_noisy_device() {
+    assert_agreement(&Simulated { disturbed: 20, ..Simulated::sharp(2_345_678.0) });
 }
 
-/// Holds both to lower bounds within the goals' width of each other, and answers them.
-fn agree(device: &Simulated) -> [f64; 2] {
+/// Asserts that both searches find lower bounds within the goals' width of each other, and returns this
+/// crate's.
+fn assert_agreement(device: &Simulated) -> [f64; 2] {
     let goals = [Goal::no_drop(), Goal::partial_drop()];
     let budget = Duration::from_secs(600);
     let search = Search { goals: goals.to_vec(), min_load: 1e4, max_load: 3e7, budget };
-    let (mut ours, mut theirs) = (device.clone(), device.clone());
-    let found = search.run(&mut ours).unwrap();
+    let (mut own, mut reference) = (device.clone(), device.clone());
+    let found = search.run(&mut own).unwrap();
     let found = [0, 1].map(|goal| found[goal].unwrap().lower_bound);
-    let expected = independent(&search, &mut theirs);
-    println!("{found:?} in {:?}, {expected:?} in {:?}", ours.spent, theirs.spent);
-    for ((goal, ours), theirs) in goals.iter().zip(found).zip(&expected) {
-        let apart = (ours - theirs).abs() / ours.max(*theirs);
-        assert!(apart <= goal.width, "{ours} and {theirs} for {goal:?}");
+    let expected = run_mlrsearch(&search, &mut reference);
+    println!("{found:?} in {:?}, {expected:?} in {:?}", own.spent, reference.spent);
+    for ((goal, own), reference) in goals.iter().zip(found).zip(&expected) {
+        let difference = (own - reference).abs() / own.max(*reference);
+        assert!(difference <= goal.width, "{own} and {reference} for {goal:?}");
     }
     assert_eq!(expected.len(), goals.len());
     found
 }
 
-/// The lower bounds that the package finds.
-fn independent(search: &Search, device: &mut Simulated) -> Vec<f64> {
+/// The lower bounds that the MLRsearch package finds.
+fn run_mlrsearch(search: &Search, device: &mut Simulated) -> Vec<f64> {
     let mut child = Command::new(python())
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("src/search/testdata/mlrsearch.py"))
         .args([search.min_load, search.max_load].map(|load| load.to_string()))
@@ -56,7 +57,7 @@ fn independent(search: &Search, device: &mut Simulated) -> Vec<f64> {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut answers = child.stdin.take().unwrap();
+    let mut stdin = child.stdin.take().unwrap();
     let mut found = vec![];
     for line in BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap) {
         let words: Vec<&str> = line.split(' ').collect();
@@ -64,7 +65,7 @@ fn independent(search: &Search, device: &mut Simulated) -> Vec<f64> {
         if words[0] == "trial" {
             let duration = Duration::from_secs_f64(number(2));
             let trial = device.trial(number(1), duration).unwrap();
-            writeln!(answers, "{} {}", trial.sent, trial.lost).unwrap();
+            writeln!(stdin, "{} {}", trial.sent, trial.lost).unwrap();
         } else {
             found.push(number(1));
         }
@@ -75,7 +76,7 @@ fn independent(search: &Search, device: &mut Simulated) -> Vec<f64> {
 
 fn python() -> PathBuf {
     let default = || Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/tools/mlrsearch");
-    let environment = std::env::var_os(VARIABLE).map_or_else(default, PathBuf::from);
+    let environment = std::env::var_os(VENV_VARIABLE).map_or_else(default, PathBuf::from);
     let python = environment.join("bin/python3");
     assert!(
         python.exists(),

@@ -4,34 +4,34 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-/// A search goal (RFC 9971, section 4.6): which loads are good enough, and how exactly the greatest of
-/// them is to be known.
+/// A search goal (RFC 9971, section 4.6): the acceptable loss, and the precision with which the highest such
+/// load is found.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Goal {
-    /// The part of its packets that a trial may lose, from 0 to below 1.
+    /// The fraction of its packets that a trial may lose, from 0 to below 1.
     pub loss_ratio: f64,
-    /// The part of the time at one load in which trials may lose more than that, from 0 to below 1.
+    /// The fraction of the trial time at one load that may exceed the loss ratio, from 0 to below 1.
     pub exceed_ratio: f64,
-    /// How far the lower bound may be below the upper one, as a part of the upper one. Not less than
-    /// the greatest loss ratio searched for, or a goal that allows more loss may show a lower throughput.
+    /// The maximum gap between the bounds, relative to the upper bound. It should be at least the highest loss
+    /// ratio of all goals, or a goal that allows more loss may report a lower throughput.
     pub width: f64,
-    /// How long the first trials take.
+    /// The duration of the first trials.
     pub initial_trial: Duration,
-    /// How long the trials take that make a lower bound.
+    /// The duration of the trials that establish a lower bound.
     pub final_trial: Duration,
-    /// How long trials at one load take together, unless the rest could not change what they say.
+    /// The total trial time at one load, unless the load is decided earlier.
     pub duration_sum: Duration,
 }
 
 impl Goal {
-    /// How many stages lead to a goal, the last of which is the goal itself.
+    /// The number of stages of a search. The last one uses the goal itself.
     pub(super) const STAGES: usize = 3;
 
     /// The no-drop rate (NDR): trials without any loss.
     ///
-    /// A virtual machine is taken off its cores for moments that no ring can bridge. Short trials often
-    /// fall between two of them, and half of 21 may be hit: a load is decided by 11 that agree, in
-    /// 5.5 seconds.
+    /// A virtual machine is descheduled for periods that no ring can buffer. Short trials often fall between
+    /// two of them, and up to half of 21 trials may be affected: 11 trials that agree decide a load, in 5.5
+    /// seconds.
     pub const fn no_drop() -> Self {
         Self {
             loss_ratio: 0.0,
@@ -48,8 +48,8 @@ impl Goal {
         Self { loss_ratio: 0.005, ..Self::no_drop() }
     }
 
-    /// Whether a search can reach it, and ends.
-    pub(super) fn is_possible(&self) -> bool {
+    /// Whether the parameters are in range, so that a search terminates.
+    pub(super) fn is_valid(&self) -> bool {
         let Self { initial_trial, final_trial, duration_sum, .. } = *self;
         (0.0..1.0).contains(&self.loss_ratio)
             && (0.0..1.0).contains(&self.exceed_ratio)

@@ -29,76 +29,75 @@ use thiserror::Error;
 
 pub use goal::Goal;
 
-use trials::{Bounds, Measured, Trials};
+use trials::{Bounds, TrialResult, Trials};
 
-/// What is searched, for whom, and for how long at most.
+/// The goals, load range and time budget of a search.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Search {
-    /// What to find loads for.
+    /// The goals, each of which gets a result.
     pub goals: Vec<Goal>,
-    /// The least load to try, in packets per second: more than zero, and at least one packet in the
+    /// The minimum load in packets per second. It must be positive, and give at least one packet in the
     /// shortest trial.
     pub min_load: f64,
-    /// The greatest load to try, in packets per second: what the generator can send.
+    /// The maximum load in packets per second: the generator's capacity.
     pub max_load: f64,
-    /// How long all trials together may take. No clock is read: what a device does between trials
-    /// does not count.
+    /// The limit on the sum of all trial durations. Time between trials does not count.
     pub budget: Duration,
 }
 
-/// What is measured, together with the generator that measures it.
+/// The system under test together with its traffic generator.
 pub trait Device {
-    /// Why a trial can't be made.
+    /// The error of a trial that cannot be run.
     type Error: std::error::Error + 'static;
 
     /// Offers `load` packets per second for `duration`, and waits for the last of them.
     ///
     /// # Errors
     ///
-    /// Ends the search.
+    /// An error aborts the search.
     fn trial(&mut self, load: f64, duration: Duration) -> Result<Trial, Self::Error>;
 }
 
-/// What became of one trial's packets.
+/// The packet counts of one trial.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Trial {
-    /// Packets that were to be sent.
+    /// Packets that were scheduled.
     pub sent: u64,
-    /// Those of them that did not arrive. What a generator fell behind with belongs here too (RFC 9971,
-    /// section 4.9.1), so that no load is found that was never there.
+    /// Scheduled packets that did not arrive. This includes those that the generator failed to send (RFC 9971,
+    /// section 4.9.1), so that a load that was never offered cannot pass.
     pub lost: u64,
 }
 
-/// What was found for a goal (RFC 9971, section 4.8), in packets per second.
+/// The result for one goal (RFC 9971, section 4.8), in packets per second.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Throughput {
     /// The relevant lower bound: the greatest load that reached the goal, below all that missed it.
     pub lower_bound: f64,
-    /// The relevant upper bound: the least load that missed the goal. `None` if the greatest load
-    /// reached it, so that the device may forward more than could be tried.
+    /// The relevant upper bound: the lowest load that missed the goal. `None` if the maximum load met it, so
+    /// the device may forward more.
     pub upper_bound: Option<f64>,
     /// The conditional throughput: what was forwarded at the lower bound.
     pub conditional: f64,
 }
 
-/// Why nothing was found.
+/// An error that aborts a search.
 #[derive(Debug, Error)]
 pub enum Error<E> {
-    /// There are no loads to try.
+    /// The load range is empty or invalid.
     #[error("invalid load range: {min_load} to {max_load} packets per second")]
     BadLoads {
-        /// The least.
+        /// The minimum load.
         min_load: f64,
-        /// The greatest.
+        /// The maximum load.
         max_load: f64,
     },
-    /// No search could reach this.
+    /// A goal's parameters are out of range.
     #[error(
         "invalid goal: ratios and width must be below 1, and initial trial <= final trial <= \
          duration sum: {0:?}"
     )]
     BadGoal(Goal),
-    /// The device is too slow to decide, or changes its mind.
+    /// The search did not converge within its time budget.
     #[error("the search did not converge within {0:?} of trials")]
     OverBudget(Duration),
     /// A trial could not be made.
@@ -106,7 +105,7 @@ pub enum Error<E> {
     Device(#[source] E),
 }
 
-/// A search under way.
+/// The state of a running search.
 struct Run<'a, D> {
     search: &'a Search,
     device: &'a mut D,
@@ -114,8 +113,8 @@ struct Run<'a, D> {
     spent: Duration,
 }
 
-/// Steps are this much smaller than the width, so that rounding never asks for one more.
-const STEP: f64 = 0.999;
+/// Scales a step to slightly less than the width, so that rounding never causes an extra step.
+const STEP_FACTOR: f64 = 0.999;
 
 impl Search {
     /// Finds each goal's throughput, in the goals' order; `None` where even the least load misses
@@ -123,8 +122,7 @@ impl Search {
     ///
     /// # Errors
     ///
-    /// [`Error`](enum@Error) for loads or goals that can't be, when the budget is used up, and when a
-    /// trial can't be made.
+    /// [`Error`](enum@Error) for invalid loads or goals, an exhausted budget, or a trial that cannot be run.
     pub fn run<D: Device>(
         &self,
         device: &mut D,
@@ -132,10 +130,10 @@ impl Search {
         self.check()?;
         let mut run =
             Run { search: self, device, trials: Trials::default(), spent: Duration::ZERO };
-        let mut starts = vec![run.forwarded()?; self.goals.len()];
+        let mut starts = vec![run.max_forwarding_rate()?; self.goals.len()];
         for stage in 0..Goal::STAGES {
             let goals: Vec<Goal> = self.goals.iter().map(|goal| goal.stage(stage)).collect();
-            run.reach(&goals, &starts)?;
+            run.run_stage(&goals, &starts)?;
             let lower = goals.iter().map(|goal| run.trials.bounds(goal).lower);
             starts = lower.map(|load| load.unwrap_or(self.min_load)).collect();
         }
@@ -147,18 +145,17 @@ impl Search {
         if !(0.0 < min_load && min_load < max_load && max_load.is_finite()) {
             return Err(Error::BadLoads { min_load, max_load });
         }
-        let bad = self.goals.iter().find(|goal| !goal.is_possible());
+        let bad = self.goals.iter().find(|goal| !goal.is_valid());
         bad.map_or(Ok(()), |goal| Err(Error::BadGoal(*goal)))
     }
 
-    /// The load at which a trial brings the goal nearer; `None` when it is reached, or can't be.
+    /// The load of the goal's next trial; `None` if the goal is finished or unreachable.
     ///
-    /// That is `start` until it is a bound. From there, the other bound is looked for in steps that
-    /// double the way each time, but never beyond the middle of both bounds: where another goal's
-    /// trials left a bound far away, it is as good as missing. Middle and steps are of the load's
-    /// logarithm.
+    /// The load is `start` until that is a bound. The search then moves towards the other bound in doubling
+    /// steps, but never past the midpoint of the bounds. A distant bound from another goal's trials thus costs
+    /// no more than a missing one. Midpoints and steps are logarithmic.
     fn next_load(&self, goal: &Goal, start: f64, bounds: Bounds) -> Option<f64> {
-        let step = 1.0 - STEP * goal.width;
+        let step = 1.0 - STEP_FACTOR * goal.width;
         match (bounds.lower, bounds.upper) {
             (Some(lower), Some(upper)) if lower >= upper * (1.0 - goal.width) => None,
             (Some(lower), None) if lower >= self.max_load => None,
@@ -177,25 +174,24 @@ impl Search {
 }
 
 impl<D: Device> Run<'_, D> {
-    /// What the device forwards of the greatest load, within the limits: the forwarding rate at
-    /// maximum offered load (RFC 2285, section 3.6.2).
-    fn forwarded(&mut self) -> Result<f64, Error<D::Error>> {
+    /// The forwarding rate at maximum offered load (RFC 2285, section 3.6.2), clamped to the load range.
+    fn max_forwarding_rate(&mut self) -> Result<f64, Error<D::Error>> {
         let Search { goals, min_load, max_load, .. } = self.search;
         let duration = goals.iter().map(|goal| goal.initial_trial).max().unwrap_or_default();
         let loss_ratio = self.trial(*max_load, duration)?;
         Ok((max_load * (1.0 - loss_ratio)).clamp(*min_load, *max_load))
     }
 
-    /// Makes trials until none of the goals needs one.
-    fn reach(&mut self, goals: &[Goal], starts: &[f64]) -> Result<(), Error<D::Error>> {
+    /// Runs trials until no goal needs another.
+    fn run_stage(&mut self, goals: &[Goal], starts: &[f64]) -> Result<(), Error<D::Error>> {
         while let Some((load, duration)) = self.next_trial(goals, starts) {
             self.trial(load, duration)?;
         }
         Ok(())
     }
 
-    /// Load and duration of the trial that the first unreached goal needs. Trials for a later goal can
-    /// take a bound from an earlier one, which then comes first again.
+    /// The load and duration of the next trial for the first unfinished goal. A later goal's trials can
+    /// invalidate a bound of an earlier goal, which is then resumed.
     fn next_trial(&self, goals: &[Goal], starts: &[f64]) -> Option<(f64, Duration)> {
         goals.iter().zip(starts).find_map(|(goal, &start)| {
             let load = self.search.next_load(goal, start, self.trials.bounds(goal))?;
@@ -203,7 +199,7 @@ impl<D: Device> Run<'_, D> {
         })
     }
 
-    /// Makes one trial, and answers which part of its packets was lost.
+    /// Runs one trial and returns its loss ratio.
     fn trial(&mut self, load: f64, duration: Duration) -> Result<f64, Error<D::Error>> {
         self.spent += duration;
         if self.spent > self.search.budget {
@@ -211,7 +207,7 @@ impl<D: Device> Run<'_, D> {
         }
         let Trial { sent, lost } = self.device.trial(load, duration).map_err(Error::Device)?;
         let loss_ratio = lost as f64 / sent.max(1) as f64;
-        self.trials.add(Measured { load, duration, loss_ratio });
+        self.trials.add(TrialResult { load, duration, loss_ratio });
         Ok(loss_ratio)
     }
 }

@@ -6,28 +6,28 @@ use std::time::Duration;
 use super::{Device, Trial};
 use crate::pipeline::traffic::Random;
 
-/// Forwards all up to a load, then loses more and more until it is at its capacity.
+/// A device without loss up to `knee`, and with growing loss from there to its capacity.
 #[derive(Clone, Debug)]
 pub(super) struct Simulated {
     /// The greatest load without loss, in packets per second.
     pub knee: f64,
-    /// What is forwarded at most, in packets per second.
+    /// The maximum forwarding rate, in packets per second.
     pub capacity: f64,
-    /// Of 100 trials, how many lose [`NOISE`] more.
+    /// The percentage of trials that lose an additional [`NOISE`].
     pub disturbed: u32,
     pub random: Random,
-    /// How many trials there were, and how long they took.
+    /// The number and total duration of the trials so far.
     pub trials: u32,
     pub spent: Duration,
 }
 
-/// What a device with a soft knee loses at its capacity, as a part of the load.
+/// The loss ratio of a device with a soft knee at its capacity.
 const SOFT_LOSS: f64 = 0.004;
-/// What a disturbed trial loses, as a part of the load.
+/// The additional loss ratio of a disturbed trial.
 const NOISE: f64 = 0.02;
 
 impl Simulated {
-    /// Loses nothing but what is beyond its capacity.
+    /// A device that loses only the load above its capacity.
     pub(super) fn sharp(capacity: f64) -> Self {
         Self {
             knee: capacity,
@@ -58,13 +58,13 @@ impl Device for Simulated {
         self.trials += 1;
         self.spent += duration;
         let seconds = duration.as_secs_f64();
-        let sent = whole(load * seconds);
-        Ok(Trial { sent, lost: whole(self.lost_per_second(load) * seconds).min(sent) })
+        let sent = round_up(load * seconds);
+        Ok(Trial { sent, lost: round_up(self.lost_per_second(load) * seconds).min(sent) })
     }
 }
 
 /// Rounded up, so that any loss shows, however short the trial.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "loads are in range")]
-fn whole(packets: f64) -> u64 {
+fn round_up(packets: f64) -> u64 {
     packets.ceil() as u64
 }

@@ -11,20 +11,20 @@ fn search(goals: &[Goal]) -> Search {
 }
 
 #[test]
-fn more_than_can_be_offered_has_no_upper_bound() {
+fn capacity_above_the_maximum_load_has_no_upper_bound() {
     let found = search(&[Goal::no_drop()]).run(&mut Simulated::sharp(4e7)).unwrap();
     let expected = Throughput { lower_bound: 3e7, upper_bound: None, conditional: 3e7 };
     assert_eq!(found, [Some(expected)]);
 }
 
 #[test]
-fn less_than_the_least_load_is_nothing() {
+fn capacity_below_the_minimum_load_has_no_result() {
     let found = search(&[Goal::no_drop()]).run(&mut Simulated::sharp(999.0)).unwrap();
     assert_eq!(found, [None]);
 }
 
 #[test]
-fn a_device_that_never_decides_ends_with_the_budget() {
+fn search_fails_when_its_time_budget_is_exhausted() {
     let goals = [Goal::no_drop(), Goal::partial_drop()];
     let search = Search { budget: Duration::from_secs(7), ..search(&goals) };
     let mut device = Simulated::sharp(1e6);
@@ -33,17 +33,17 @@ fn a_device_that_never_decides_ends_with_the_budget() {
 }
 
 #[test]
-fn what_no_search_can_reach_is_refused_before_any_trial() {
+fn invalid_goals_and_loads_are_rejected_before_any_trial() {
     let mut device = Simulated::sharp(1e6);
-    let endless = Goal { width: 0.0, ..Goal::no_drop() };
-    assert!(matches!(search(&[endless]).run(&mut device), Err(Error::BadGoal(_))));
-    let upside_down = Search { min_load: 1e8, ..search(&[Goal::no_drop()]) };
-    assert!(matches!(upside_down.run(&mut device), Err(Error::BadLoads { .. })));
+    let zero_width = Goal { width: 0.0, ..Goal::no_drop() };
+    assert!(matches!(search(&[zero_width]).run(&mut device), Err(Error::BadGoal(_))));
+    let inverted = Search { min_load: 1e8, ..search(&[Goal::no_drop()]) };
+    assert!(matches!(inverted.run(&mut device), Err(Error::BadLoads { .. })));
     assert_eq!(device.trials, 0);
 }
 
 proptest! {
-    /// Whatever the capacity, it is between bounds that are as near as was asked for.
+    /// For any capacity, the bounds enclose it and are within the requested width.
     #[test]
     fn bounds_enclose_the_capacity(exponent in 3.01..7.4, width in 0.001..0.3) {
         let capacity = 10_f64.powf(exponent);

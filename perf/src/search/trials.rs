@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::{Goal, Throughput};
 
-/// One trial.
+/// The result of one trial.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub(super) struct Measured {
+pub(super) struct TrialResult {
     /// In packets per second.
     pub load: f64,
     pub duration: Duration,
-    /// The part of the packets that was lost.
+    /// The fraction of the packets that was lost.
     pub loss_ratio: f64,
 }
 
@@ -23,24 +23,24 @@ pub(super) struct Bounds {
     pub upper: Option<f64>,
 }
 
-/// What the trials at one load say about it (RFC 9971, section 4.7.2).
+/// The classification of a load by its trials (RFC 9971, section 4.7.2).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Class {
-    /// It reaches the goal, whatever further trials show.
+    /// The load meets the goal, whatever further trials show.
     LowerBound,
-    /// It misses the goal, whatever further trials show.
+    /// The load misses the goal, whatever further trials show.
     UpperBound,
     Undecided,
 }
 
-/// Trials by load.
+/// All trials, sorted by load.
 #[derive(Default, Debug)]
-pub(super) struct Trials(Vec<Measured>);
+pub(super) struct Trials(Vec<TrialResult>);
 
 impl Trials {
-    pub(super) fn add(&mut self, trial: Measured) {
-        let place = self.0.partition_point(|other| other.load <= trial.load);
-        self.0.insert(place, trial);
+    pub(super) fn add(&mut self, trial: TrialResult) {
+        let index = self.0.partition_point(|other| other.load <= trial.load);
+        self.0.insert(index, trial);
     }
 
     pub(super) fn bounds(&self, goal: &Goal) -> Bounds {
@@ -56,31 +56,31 @@ impl Trials {
         Bounds { lower, upper: None }
     }
 
-    /// What is known of a goal; `None` without a lower bound.
+    /// The result for a goal; `None` without a lower bound.
     pub(super) fn throughput(&self, goal: &Goal) -> Option<Throughput> {
         let Bounds { lower, upper } = self.bounds(goal);
         let lower_bound = lower?;
-        let there = self.0.iter().filter(|trial| trial.load == lower_bound).copied().collect();
-        let conditional = lower_bound * (1.0 - typical_loss(there, goal));
+        let at_bound = self.0.iter().filter(|trial| trial.load == lower_bound).copied().collect();
+        let conditional = lower_bound * (1.0 - typical_loss(at_bound, goal));
         Some(Throughput { lower_bound, upper_bound: upper, conditional })
     }
 }
 
-/// RFC 9971, appendix A: missing time up to the sum is taken for the best, then for the worst. If both
-/// lead to the same, the load is decided.
+/// Classifies a load as in RFC 9971, appendix A. The trial time still missing from the duration sum is assumed
+/// first to pass and then to fail. If both give the same result, the load is decided.
 ///
-/// Short trials make no lower bound, but an upper one: what is lost in a short time is lost in a long
-/// one. Those with little loss only excuse others, as many as the exceed ratio allows.
-fn classify(trials: &[Measured], goal: &Goal) -> Class {
+/// Short trials can establish an upper bound but no lower bound, because loss in a short trial implies loss in
+/// a long one. Short trials with low loss only offset those with high loss, as far as the exceed ratio allows.
+fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
     let sum = |full: bool, high: bool| -> Duration {
-        let counts = |trial: &&Measured| {
+        let counts = |trial: &&TrialResult| {
             (trial.duration >= goal.final_trial) == full
                 && (trial.loss_ratio > goal.loss_ratio) == high
         };
         trials.iter().filter(counts).map(|trial| trial.duration).sum()
     };
-    let excused = sum(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
-    let high = sum(true, true) + sum(false, true).saturating_sub(excused);
+    let offset = sum(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
+    let high = sum(true, true) + sum(false, true).saturating_sub(offset);
     let low = sum(true, false);
     let whole = (high + low).max(goal.duration_sum);
     let tolerated = whole.mul_f64(goal.exceed_ratio);
@@ -93,9 +93,9 @@ fn classify(trials: &[Measured], goal: &Goal) -> Class {
     }
 }
 
-/// The loss ratio that trials of full length stay within but for the part of the time that may exceed;
-/// RFC 9971, appendix B. Missing time up to the sum counts as lost.
-fn typical_loss(mut trials: Vec<Measured>, goal: &Goal) -> f64 {
+/// The loss ratio of the full-length trials at the quantile given by the exceed ratio (RFC 9971, appendix B).
+/// Time missing from the duration sum counts as total loss.
+fn typical_loss(mut trials: Vec<TrialResult>, goal: &Goal) -> f64 {
     trials.retain(|trial| trial.duration >= goal.final_trial);
     trials.sort_by(|one, other| one.loss_ratio.total_cmp(&other.loss_ratio));
     let measured: Duration = trials.iter().map(|trial| trial.duration).sum();
@@ -130,11 +130,11 @@ mod tests {
         ]
     }
 
-    /// The trials of appendix C.2: how many come, of how many seconds, with which loss, and what each
-    /// goal then makes of them in appendix C.3.
+    /// The trials of appendix C.2: count, seconds and loss ratio, and the classification for each goal from
+    /// appendix C.3.
     ///
-    /// That calls the load a lower bound for the last goal at the last two points, where trials exceed
-    /// in 43 % and 27 % of the time and 20 % are allowed. By the code of appendix A it is an upper one.
+    /// The appendix calls the load a lower bound for the last goal at the last two points, where 43 % and 27 %
+    /// of the time exceed the loss ratio and 20 % are allowed. By the code of appendix A it is an upper bound.
     const POINTS: [(usize, u64, f64, [Class; 4]); 6] = [
         (59, 1, 0.0, [Undecided; 4]),
         (1, 1, 0.01, [UpperBound, Undecided, Undecided, Undecided]),
@@ -144,12 +144,12 @@ mod tests {
         (1, 60, 0.0, [UpperBound, LowerBound, LowerBound, UpperBound]),
     ];
 
-    fn measured(load: f64, seconds: u64, loss_ratio: f64) -> Measured {
-        Measured { load, duration: Duration::from_secs(seconds), loss_ratio }
+    fn measured(load: f64, seconds: u64, loss_ratio: f64) -> TrialResult {
+        TrialResult { load, duration: Duration::from_secs(seconds), loss_ratio }
     }
 
     #[test]
-    fn the_example_of_the_rfc() {
+    fn classification_matches_the_example_of_rfc_9971() {
         let mut trials = Trials::default();
         for (count, seconds, loss_ratio, expected) in POINTS {
             (0..count).for_each(|_| trials.add(measured(1e6, seconds, loss_ratio)));

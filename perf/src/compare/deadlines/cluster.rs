@@ -9,12 +9,12 @@ use crate::lab::overlay::{Family, HostKind, Topology};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::http::Server;
 
-/// From the manager's crash until another host reports it dead.
+/// The time from the manager's crash until another host reports it dead.
 pub(super) fn failure(rig: &Rig<'_>) -> Result<Duration, Error> {
     kill_manager(rig, &mut start(rig)?)
 }
 
-/// From the first packet after its restart until another host reports it alive.
+/// The time from the restarted manager's first packet until another host reports it alive.
 pub(super) fn recovery(rig: &Rig<'_>) -> Result<Duration, Error> {
     let mut hosts = start(rig)?;
     kill_manager(rig, &mut hosts)?;
@@ -23,7 +23,7 @@ pub(super) fn recovery(rig: &Rig<'_>) -> Result<Duration, Error> {
     wait_for_manager(rig, &hosts, "alive")
 }
 
-/// From a failed health check on the backend's host until another host knows of it.
+/// The time from a failed health check on the backend's host until another host reports it.
 pub(super) fn health(rig: &Rig<'_>) -> Result<Duration, Error> {
     let hosts = start(rig)?;
     let server = Server::start(hosts.container(1).netns(), 80, "backend")?;
@@ -41,7 +41,7 @@ pub(super) fn health(rig: &Rig<'_>) -> Result<Duration, Error> {
     wait(0, false)
 }
 
-/// Three hosts, of which the first is the manager.
+/// Starts a cluster of three hosts, with the first as its manager.
 fn start(rig: &Rig<'_>) -> Result<Topology, Error> {
     let mut hosts = overlay::start(rig, overlay::plan("udp").host(HostKind::Heddle, 1))?;
     let texts = [0, 1, 2].map(|host| without_peers(&hosts, host));

@@ -1,4 +1,4 @@
-//! The life of a short container on a heddle network and on Docker's bridge, with a private Docker Engine.
+//! Container run time on a heddle network and on Docker's bridge, with a private Docker Engine.
 
 use std::fs;
 use std::path::{Path, PathBuf};

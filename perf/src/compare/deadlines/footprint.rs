@@ -11,13 +11,13 @@ use crate::lab::Error;
 pub(super) struct Memory {
     /// Resident pages outside BPF maps. Those of the executable and its libraries count in full.
     pub(super) resident: f64,
-    /// The part of that which is anonymous.
+    /// The anonymous part of `resident`.
     pub(super) anonymous: f64,
     /// Mapped BPF arrays, which are the kernel's memory.
     pub(super) bpf: f64,
 }
 
-/// The time that the process's present threads have run, which is exact, unlike that in clock ticks.
+/// The CPU time of the process's current threads, from `schedstat`, which is more precise than clock ticks.
 pub(super) fn cpu_time(pid: u32) -> Result<Duration, Error> {
     let path = format!("/proc/{pid}/task");
     let threads = fs::read_dir(&path).map_err(|e| Error::file("list", Path::new(&path), e))?;
@@ -34,7 +34,7 @@ pub(super) fn memory(pid: u32) -> Result<Memory, Error> {
     Ok(parse(&fs::read_to_string(&path).map_err(|e| Error::file("read", Path::new(&path), e))?))
 }
 
-/// proc_pid_smaps(5).
+/// Parses the format of proc_pid_smaps(5).
 fn parse(smaps: &str) -> Memory {
     let (mut memory, mut is_bpf) = (Memory::default(), false);
     for line in smaps.lines() {
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bpf_maps_are_counted_apart_and_in_full() {
+    fn bpf_maps_are_counted_by_size_and_not_as_resident() {
         let smaps = "1000-9000 rw-s 00000000 00:10 67   anon_inode:bpf-map\nSize: 8192 kB\nRss: 1024 kB\n\
                      a000-f000 rw-p 00000000 00:00 0\nSize: 4096 kB\nRss: 3072 kB\nAnonymous: 2048 kB\n";
         assert_eq!(parse(smaps), Memory { resident: 3.0, anonymous: 2.0, bpf: 8.0 });

@@ -27,7 +27,7 @@ pub(super) fn by_packet_socket(rig: &Rig<'_>) -> Result<Duration, Error> {
 /// The time in which 10,007 frames cross the in-memory pipeline.
 pub(super) fn in_memory(rig: &Rig<'_>) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
-    let source = Source::Stream(Box::new(host.site.stream(67)?));
+    let source = Source::Stream(Box::new(host.testbed.stream(67)?));
     time_to_receive(rig, &mut Bench::in_memory(rig.cores[1], source)?, 10_007, 1)
 }
 
@@ -45,13 +45,13 @@ pub(super) fn replay(rig: &Rig<'_>) -> Result<Duration, Error> {
 
 fn through_heddle(rig: &Rig<'_>, backend: SendBackend, burst: u64) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::VethByAfXdp), "")?;
-    let mut tester = host.site.wire(67, backend)?;
+    let mut tester = host.testbed.wire(67, backend)?;
     let time = time_to_receive(rig, &mut tester.bench, 19_000, burst)?;
     tester.close()?;
     Ok(time)
 }
 
-/// Sends at 20 kpps, and returns the time that so many frames take at the rate of arrival.
+/// Sends at 20 kpps, and returns the time that `frames` frames take at the measured receive rate.
 fn time_to_receive(
     rig: &Rig<'_>,
     bench: &mut Bench,

@@ -1,4 +1,4 @@
-//! Times on one host with two containers.
+//! Deadline measurements on one host with two containers.
 
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -7,7 +7,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use super::probe::Probe;
-use super::rig::{ENDS, End, Rig, TIMEOUT, ip, longest, percentile, with_sockets};
+use super::rig::{Rig, SHUTDOWNS, Shutdown, TIMEOUT, ip, longest, percentile, with_sockets};
 use crate::lab::Error;
 use crate::lab::host::Container;
 use crate::lab::network::{self, DEVICE, Kind, Network};
@@ -19,22 +19,22 @@ use crate::lab::traffic::ping::ping;
 /// The device of both containers.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Port {
-    /// One that heddle creates.
+    /// A device that heddle creates.
     Created(Kind),
     /// An existing veth, with this `io`.
     Existing(&'static str),
 }
 
-/// From the start of the process to the first packet: the best of five starts, after a crash or a stop.
+/// The time from process start to the first packet: the best of five starts, after a crash or a stop.
 pub(super) fn restart(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     let mut host = Host::start(rig, port, "")?;
-    let probes = host.probes(NETWORK.hosts_of(1))?;
-    longest(ENDS, |end| {
+    let probes = host.probes(NETWORK.member_ips(1))?;
+    longest(SHUTDOWNS, |shutdown| {
         percentile(0, 5, &mut |_| {
-            host.end(end)?;
+            host.shut_down(shutdown)?;
             // A kernel flushes its neighbours when it notices the loss of the carrier: the worst case.
             rig.wait("the loss of the carrier", &mut || {
-                let link = host.site.containers[0].netlink(|netlink| netlink.link(DEVICE))?;
+                let link = host.testbed.containers[0].netlink(|netlink| netlink.link(DEVICE))?;
                 Ok(port != Port::Created(Kind::Tap) || link.is_some_and(|link| !link.running))
             })?;
             let started = Instant::now();
@@ -47,16 +47,16 @@ pub(super) fn restart(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
 /// The longest pause of three upgrades.
 pub(super) fn upgrade(rig: &Rig<'_>, port: Port) -> Result<Duration, Error> {
     let mut host = Host::start(rig, port, "")?;
-    let _traffic = host.probes(NETWORK.hosts_of(1))?;
+    let _traffic = host.probes(NETWORK.member_ips(1))?;
     longest(&mut host.switch, |switch| longest(0..3, |_| rig.upgrade(&host.api, switch)))
 }
 
-/// From readiness after a crash to the first packet of a multicast stream.
+/// The time from readiness after a crash to the first packet of a multicast stream.
 pub(super) fn multicast_restart(rig: &Rig<'_>) -> Result<Duration, Error> {
     Ok(crash_during_multicast(rig)?.2)
 }
 
-/// The longest gap from then until heddle has learned the group's members again.
+/// The longest gap in that multicast stream until heddle has relearned the group's members.
 pub(super) fn multicast_gap(rig: &Rig<'_>) -> Result<Duration, Error> {
     let (host, probes, _) = crash_during_multicast(rig)?;
     let resumed = Instant::now();
@@ -70,7 +70,7 @@ fn crash_during_multicast<'a>(rig: &'a Rig<'a>) -> Result<(Host<'a>, [Probe; 2],
     let mut host = Host::start(rig, Port::Created(Kind::VethByPacketSockets), "")?;
     let probes =
         host.probes([[239, 67, 67, 67].into(), [0xff05, 0, 0, 0, 0, 0, 0, 0x67].into()])?;
-    host.end(Switch::kill)?;
+    host.shut_down(Switch::kill)?;
     host.launch()?;
     let ready = Instant::now();
     let time = longest(&probes, |probe| probe.first_after(rig, ready))?;
@@ -83,24 +83,24 @@ pub(super) fn shared_parent(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> 
     host.add_veth(1)?;
     let [own, _] = NETWORK.addresses(9);
     ip(&host.host, &format!("address add {own} dev near1"))?;
-    let [container, lan] = &host.site.containers;
+    let [container, lan] = &host.testbed.containers;
     let port = network::port(&NETWORK, Kind::VethByPacketSockets, 0, container);
-    host.text += &format!("{}parent = \"near1\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
+    host.config += &format!("{}parent = \"near1\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
     let inbound = Pair { client: lan.netns(), server: host.host.netns(), address: own.addr() };
-    let outbound = Pair { client: host.host.netns(), ..host.site.pair(false) };
+    let outbound = Pair { client: host.host.netns(), ..host.testbed.pair(false) };
     let probes = [Probe::start(rig, &inbound)?, Probe::start(rig, &outbound)?];
     let started = Instant::now();
-    for end in ENDS {
+    for shutdown in SHUTDOWNS {
         host.launch()?;
-        rig.reach(&host.site.pair(false))?;
+        rig.reach(&host.testbed.pair(false))?;
         rig.run(&host.api, "endpoint create extra --network site --kind memory")?;
         rig.run(&host.api, "endpoint rm extra")?;
-        host.end(end)?;
+        host.shut_down(shutdown)?;
     }
     longest(&probes, |probe| probe.longest_gap(rig, started))
 }
 
-/// How much later than through a Linux bridge a packet arrives after 50 ms of silence.
+/// The extra one-way latency over a Linux bridge, for a packet after 50 ms without traffic.
 pub(super) fn wake_up(rig: &Rig<'_>) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Created(Kind::Tap), "")?;
     let baseline = Testbed::new(&rig.lab, rig.heddle, "bridge", rig.cores[1])?;
@@ -112,15 +112,15 @@ pub(super) fn wake_up(rig: &Rig<'_>) -> Result<Duration, Error> {
             Ok(if trip.lost() == 0 { Duration::from_secs_f64(trip.p50_us / 1e6) } else { TIMEOUT })
         })
     };
-    Ok(round_trip(host.site.pair(false))?.saturating_sub(round_trip(baseline.pair(false))?) / 2)
+    Ok(round_trip(host.testbed.pair(false))?.saturating_sub(round_trip(baseline.pair(false))?) / 2)
 }
 
-/// The time in which a gateway refuses a connection, right after another network has flooded its own.
+/// The time until a gateway resets a connection, right after another network has flooded its own gateway.
 pub(super) fn gateway_reset(rig: &Rig<'_>, settings: &str) -> Result<Duration, Error> {
     let other = Network { name: "other", number: 8, ..NETWORK };
     let flooder = [rig.lab.container("flooder")?];
     let host = Host::start(rig, Port::Created(Kind::Tap), &(other.tables(&flooder) + settings))?;
-    let (pair, flooded) = (host.site.pair(false), SocketAddr::new(other.gateways()[0], 67));
+    let (pair, flooded) = (host.testbed.pair(false), SocketAddr::new(other.gateways()[0], 67));
     rig.reach(&Pair { client: flooder[0].netns(), address: flooded.ip(), ..pair })?;
     longest(NETWORK.gateways(), |address| {
         rig.reach(&Pair { address, ..pair })?;
@@ -141,47 +141,46 @@ pub(super) fn gateway_reset(rig: &Rig<'_>, settings: &str) -> Result<Duration, E
     })
 }
 
-/// From a missing device's return to the first echo reply through it.
+/// The time from a missing device's return to the first echo reply through it.
 pub(super) fn device_reappears(rig: &Rig<'_>, io: &'static str) -> Result<Duration, Error> {
     let host = Host::start(rig, Port::Existing(io), "")?;
     ip(&host.host, "link set near1 name renamed")?;
     rig.wait_until_shown(&host.api, "ports", "there is no device")?;
     ip(&host.host, "link set renamed name near1")?;
-    rig.reach(&host.site.pair(false))
+    rig.reach(&host.testbed.pair(false))
 }
 
 /// A host with two containers on a bridge network.
 pub(super) struct Host<'a> {
     rig: &'a Rig<'a>,
     switch: Option<Switch>,
-    /// The configuration.
-    text: String,
-    pub(super) site: Testbed<'a>,
+    config: String,
+    pub(super) testbed: Testbed<'a>,
     pub(super) host: Container,
     pub(super) api: PathBuf,
 }
 
 impl<'a> Host<'a> {
-    /// Starts heddle with `more` at the end of its configuration, and waits until it forwards.
-    pub(super) fn start(rig: &'a Rig<'a>, port: Port, more: &str) -> Result<Self, Error> {
+    /// Starts heddle with `extra_config` at the end of its configuration, and waits until it forwards.
+    pub(super) fn start(rig: &'a Rig<'a>, port: Port, extra_config: &str) -> Result<Self, Error> {
         let mut host = Self::new(rig)?;
         let ports = [host.port(port, 0)?, host.port(port, 1)?].concat();
-        host.text += &(NETWORK.tables(&[]) + &ports + more);
+        host.config += &(NETWORK.tables(&[]) + &ports + extra_config);
         host.launch()?;
-        rig.reach(&host.site.pair(false))?;
+        rig.reach(&host.testbed.pair(false))?;
         Ok(host)
     }
 
     fn new(rig: &'a Rig<'a>) -> Result<Self, Error> {
-        let site = Testbed::new(&rig.lab, rig.heddle, "site", rig.cores[1])?;
+        let testbed = Testbed::new(&rig.lab, rig.heddle, "site", rig.cores[1])?;
         let host = rig.lab.container("host")?;
-        let text = network::heading(&rig.lab, &host, &[]) + "memory = \"128MiB\"\n";
-        Ok(Self { rig, switch: None, text, site, api: network::api(&rig.lab, &host), host })
+        let config = network::host_table(&rig.lab, &host, &[]) + "memory = \"128MiB\"\n";
+        Ok(Self { rig, switch: None, config, testbed, api: network::api(&rig.lab, &host), host })
     }
 
     /// Prepares a container's device, and returns its table in the configuration.
     fn port(&self, port: Port, member: u8) -> Result<String, Error> {
-        let container = &self.site.containers[usize::from(member)];
+        let container = &self.testbed.containers[usize::from(member)];
         let io = match port {
             Port::Created(kind) => return Ok(network::port(&NETWORK, kind, member, container)),
             Port::Existing(io) => io,
@@ -195,7 +194,7 @@ impl<'a> Host<'a> {
 
     /// Connects a container to the host's device `nearN`, and returns the container's MAC address.
     fn add_veth(&self, member: u8) -> Result<String, Error> {
-        let container = &self.site.containers[usize::from(member)];
+        let container = &self.testbed.containers[usize::from(member)];
         let (mac, netns) = (format!("02:67:00:00:00:{member:02x}"), container.netns_name());
         let peer = format!("peer name {DEVICE} address {mac} netns {netns}");
         ip(&self.host, &format!("link add near{member} up type veth {peer}"))?;
@@ -206,16 +205,17 @@ impl<'a> Host<'a> {
     }
 
     fn launch(&mut self) -> Result<(), Error> {
-        self.switch = Some(Switch::start(&self.rig.lab, &self.host, self.rig.heddle, &self.text)?);
+        self.switch =
+            Some(Switch::start(&self.rig.lab, &self.host, self.rig.heddle, &self.config)?);
         Ok(())
     }
 
-    fn end(&mut self, end: End) -> Result<(), Error> {
-        self.switch.take().map_or(Ok(()), end)
+    fn shut_down(&mut self, shutdown: Shutdown) -> Result<(), Error> {
+        self.switch.take().map_or(Ok(()), shutdown)
     }
 
     fn probes(&self, [four, six]: [IpAddr; 2]) -> Result<[Probe; 2], Error> {
-        let start = |address| Probe::start(self.rig, &Pair { address, ..self.site.pair(false) });
+        let start = |address| Probe::start(self.rig, &Pair { address, ..self.testbed.pair(false) });
         Ok([start(four)?, start(six)?])
     }
 }

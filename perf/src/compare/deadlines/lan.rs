@@ -1,6 +1,5 @@
 //! Many hosts on one bridge.
 
-use std::fmt::Write;
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -20,24 +19,21 @@ pub(super) struct Lan {
 }
 
 impl Lan {
-    /// Hosts with permanent neighbour entries: all namespaces share the kernel's limit on the others.
+    /// Creates hosts with permanent neighbour entries, because all namespaces share the limit on dynamic ones.
     pub(super) fn build(rig: &Rig<'_>, count: usize) -> Result<Self, Error> {
         let hosts = (0..count).map(|host| rig.lab.container(&name(host)));
         let hosts = hosts.collect::<Result<Vec<_>, _>>()?;
         let prefixes: Vec<_> =
-            (0..count).map(|host| IpNet::new_assert(address(host), 24)).collect();
-        let members = hosts.iter().zip(prefixes.chunks(1));
-        let members =
-            members.map(|(container, addresses)| Member { container, device: DEVICE, addresses });
-        let bridge = bridge::connect(&rig.lab, "lan", 1500, &members.collect::<Vec<_>>())?;
+            (0..count).map(|host| [IpNet::new_assert(address(host), 24)]).collect();
+        let bridge =
+            bridge::connect(&rig.lab, "lan", 1500, &Member::all(&hosts, DEVICE, &prefixes))?;
         let mac = |host: usize| format!("02:00:00:00:02:{host:02x}");
         let batch = rig.lab.directory().join("neighbours");
         for (own, host) in hosts.iter().enumerate() {
             let mut commands = format!("link set {DEVICE} address {}\n", mac(own));
             for other in (0..count).filter(|other| *other != own) {
                 let (address, mac) = (address(other), mac(other));
-                // Writing to a string can't fail.
-                let _ = writeln!(commands, "neighbour replace {address} lladdr {mac} dev {DEVICE}");
+                commands += &format!("neighbour replace {address} lladdr {mac} dev {DEVICE}\n");
             }
             fs::write(&batch, commands).map_err(|e| Error::file("write", &batch, e))?;
             ip(host, &format!("-batch {}", batch.display()))?;

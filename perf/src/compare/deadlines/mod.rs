@@ -81,12 +81,12 @@ const ROWS: &[Row] = &[
 
 const QUANTITY: &str = "time";
 
-/// A group whose lab takes minutes to build, and so yields several figures; and its most repeats.
+/// A group with a slow setup and several figures: its name, its maximum number of repeats, and its measurement.
 type Scenario = (&'static str, usize, fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>);
 
 const SCENARIOS: [Scenario; 2] = [("swarm", 3, swarm::measure), ("scale", 1, scale::measure)];
 
-/// Where a scenario adds its figures, for all of which lower is better.
+/// Collects a scenario's figures. Lower is better for all of them.
 struct Figures<'a, 'b> {
     group: &'static str,
     is_quick: bool,
@@ -123,16 +123,16 @@ pub(super) fn groups() -> impl Iterator<Item = &'static str> {
 /// Measures the selected rows, each repeat in a new lab. Returns a line for each row that failed.
 /// A row that needs a missing program is listed as unavailable instead.
 pub(super) fn measure(
-    lineup: &Comparison<'_>,
+    context: &Comparison<'_>,
     table: &mut Table<'_>,
 ) -> Result<Vec<String>, Error> {
     let mut failures = Vec::new();
     for (group, workload, target, measure) in
-        ROWS.iter().filter(|row| lineup.options.selects(row.0))
+        ROWS.iter().filter(|row| context.options.selects(row.0))
     {
-        let figures = &mut Figures { group, is_quick: lineup.options.quick, table };
+        let figures = &mut Figures { group, is_quick: context.options.quick, table };
         failures.extend(repeat(
-            lineup,
+            context,
             &format!("{group}: {workload}"),
             usize::MAX,
             figures,
@@ -142,32 +142,32 @@ pub(super) fn measure(
         )?);
     }
     for (group, repeats, measure) in
-        SCENARIOS.into_iter().filter(|one| lineup.options.selects(one.0))
+        SCENARIOS.into_iter().filter(|one| context.options.selects(one.0))
     {
-        let figures = &mut Figures { group, is_quick: lineup.options.quick, table };
-        failures.extend(repeat(lineup, group, repeats, figures, &measure)?);
+        let figures = &mut Figures { group, is_quick: context.options.quick, table };
+        failures.extend(repeat(context, group, repeats, figures, &measure)?);
     }
     Ok(failures)
 }
 
 /// Repeats one measurement. Returns why it failed, if it did.
 fn repeat(
-    lineup: &Comparison<'_>,
+    context: &Comparison<'_>,
     name: &str,
     max_repeats: usize,
     figures: &mut Figures<'_, '_>,
     measure: &dyn Fn(&Rig<'_>, &mut Figures<'_, '_>) -> Result<(), Error>,
 ) -> Result<Option<String>, Error> {
-    lineup.begin(name);
-    let measured = (0..lineup.effort.repeats.min(max_repeats)).try_for_each(|_| {
-        let lab = Lab::new(lineup.cancel.clone())?;
-        measure(&Rig { lab, heddle: &lineup.options.heddle, cores: lineup.cores }, figures)?;
-        lineup.cancel.check()
+    context.show_progress(name);
+    let measured = (0..context.length.repeats.min(max_repeats)).try_for_each(|_| {
+        let lab = Lab::new(context.cancel.clone())?;
+        measure(&Rig { lab, heddle: &context.options.heddle, cores: context.cores }, figures)?;
+        context.cancel.check()
     });
-    lineup.cancel.check()?;
+    context.cancel.check()?;
     match measured {
         Ok(()) => {}
-        Err(Error::Unavailable(reason)) => figures.table.lacks(name, reason),
+        Err(Error::Unavailable(reason)) => figures.table.add_unavailable(name, reason),
         Err(error) => return Ok(Some(format!("{name}: {error}"))),
     }
     Ok(None)

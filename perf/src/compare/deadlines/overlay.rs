@@ -1,24 +1,24 @@
-//! Times on an overlay network between hosts with a static configuration.
+//! Deadline measurements on an overlay network between statically configured hosts.
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use super::probe::Probe;
-use super::rig::{ENDS, End, Rig, ip, longest, with_sockets};
+use super::rig::{Rig, SHUTDOWNS, Shutdown, ip, longest, with_sockets};
 use crate::lab::Error;
 use crate::lab::overlay::{Encryption, Family, HostKind, Plan, Topology};
 use crate::lab::switch::Switch;
 use crate::lab::traffic::Pair;
 use crate::lab::underlay::{DEVICE, Underlay};
 
-/// From a host's readiness to the first packet: after a crash, a stop, and a crash with a new MAC address.
+/// The time from readiness to the first packet: after a crash, a stop, and a crash with a new MAC address.
 pub(super) fn restart(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut hosts = start(rig, plan(io))?;
     let probes = probes(rig, &hosts)?;
-    let cases: [(End, bool); 3] =
+    let cases: [(Shutdown, bool); 3] =
         [(Switch::kill, false), (Switch::stop, false), (Switch::kill, true)];
-    longest(cases, |(end, has_new_mac)| {
-        hosts.take(1).map_or(Ok(()), end)?;
+    longest(cases, |(shutdown, has_new_mac)| {
+        hosts.take(1).map_or(Ok(()), shutdown)?;
         if has_new_mac {
             ip(hosts.host(1), &format!("link set {DEVICE} address 02:00:00:00:02:67"))?;
         }
@@ -32,8 +32,8 @@ pub(super) fn restart(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
 pub(super) fn shared_underlay(rig: &Rig<'_>) -> Result<Duration, Error> {
     let mut hosts = start(rig, plan("af_xdp"))?;
     let (probe, started) = (Probe::start(rig, &host_pair(&hosts))?, Instant::now());
-    for end in ENDS {
-        hosts.take(1).map_or(Ok(()), end)?;
+    for shutdown in SHUTDOWNS {
+        hosts.take(1).map_or(Ok(()), shutdown)?;
         hosts.launch(&rig.lab, rig.heddle, 1)?;
         reach(rig, &hosts, [0, 1])?;
     }
@@ -62,7 +62,7 @@ pub(super) fn upgrade(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     longest(apis.iter().zip(hosts.switches()), |(api, switch)| rig.upgrade(api, switch))
 }
 
-/// From the reload that moves a container to another host until containers on all hosts reach it.
+/// The time from the reload that moves a container to another host until containers on all hosts reach it.
 pub(super) fn container_moves(rig: &Rig<'_>) -> Result<Duration, Error> {
     let mut hosts = start(rig, plan("udp").host(HostKind::Heddle, 2))?;
     longest([1, 0], |host| {
@@ -71,7 +71,7 @@ pub(super) fn container_moves(rig: &Rig<'_>) -> Result<Duration, Error> {
     })
 }
 
-/// From the reload that changes a host's address until containers reach each other at it.
+/// The time from the reload that changes a host's address until the containers reach each other again.
 pub(super) fn renumber(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut plan = plan(io);
     let mut hosts = start(rig, plan.clone())?;
@@ -84,7 +84,7 @@ pub(super) fn renumber(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     Ok(applied + reach(rig, &hosts, [0, 1])?)
 }
 
-/// From the return of the underlay's address to the first packet, whether or not heddle noticed its absence.
+/// The time from the return of the underlay's address to the first packet, whether or not heddle saw it go.
 pub(super) fn address_restored(rig: &Rig<'_>, io: &str) -> Result<Duration, Error> {
     let mut plan = plan(io);
     plan.settings.finds_address = true;

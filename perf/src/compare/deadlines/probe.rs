@@ -12,7 +12,7 @@ use crate::lab::traffic::Pair;
 /// The time between datagrams, and so the resolution of the arrival times.
 const INTERVAL: Duration = Duration::from_millis(1);
 
-/// The flow ends when this is dropped.
+/// A running UDP flow, which stops on drop.
 pub(super) struct Probe(Arc<Mutex<Vec<Instant>>>);
 
 impl Probe {
@@ -23,7 +23,7 @@ impl Probe {
         let arrivals = Arc::downgrade(&probe.0);
         thread::spawn(move || {
             while let Some(probe) = arrivals.upgrade().map(Self) {
-                // A failure shows as a gap.
+                // A failed send shows as a gap.
                 let _ = client.send_to(&[0], address);
                 thread::sleep(INTERVAL);
                 while server.recv(&mut [0]).is_ok() {

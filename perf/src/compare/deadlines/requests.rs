@@ -15,7 +15,7 @@ const INTERVAL: Duration = Duration::from_millis(20);
 /// Shorter than TCP's first retransmission of a SYN, so that a lost one is a failure.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(900);
 
-/// A completed request. Its times are the wall clock's, as in Docker's events.
+/// A completed request, with wall-clock times as in Docker's events.
 #[derive(Clone)]
 pub(super) struct Request {
     pub(super) server: SocketAddr,
@@ -27,19 +27,19 @@ pub(super) struct Request {
 
 type Log = Mutex<Vec<Request>>;
 
-/// The requests end when this is dropped.
+/// A running request generator, which stops on drop.
 pub(super) struct Requests(Arc<Log>);
 
 impl Requests {
     pub(super) fn start(client: &Netns, servers: Vec<SocketAddr>) -> Result<Self, Error> {
         let log = Arc::default();
-        let own = Arc::downgrade(&log);
+        let weak_log = Arc::downgrade(&log);
         // A thread starts in the namespace of its parent.
-        client.run(|| thread::spawn(move || run(&servers, &own)))?;
+        client.run(|| thread::spawn(move || run(&servers, &weak_log)))?;
         Ok(Self(log))
     }
 
-    /// Those that were completed after a moment.
+    /// The requests that completed at or after `moment`.
     pub(super) fn since(&self, moment: SystemTime) -> Vec<Request> {
         let log = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         log.iter().filter(|request| request.end >= moment).cloned().collect()

@@ -21,13 +21,13 @@ use crate::lab::{Error, process, query};
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A crash, and an orderly stop.
-pub(super) const ENDS: [End; 2] = [Switch::kill, Switch::stop];
-pub(super) type End = fn(Switch) -> Result<(), Error>;
+pub(super) const SHUTDOWNS: [Shutdown; 2] = [Switch::kill, Switch::stop];
+pub(super) type Shutdown = fn(Switch) -> Result<(), Error>;
 
 pub(super) struct Rig<'a> {
     pub(super) lab: Lab,
     pub(super) heddle: &'a Path,
-    /// For the generator and for the worker.
+    /// The cores of the generator and of the worker.
     pub(super) cores: [usize; 2],
 }
 
@@ -41,28 +41,29 @@ impl Rig<'_> {
         query::topic(self.heddle, api, topic)
     }
 
-    /// The time until a condition holds.
+    /// Polls until `holds` returns true, and returns the elapsed time.
     pub(super) fn wait(
         &self,
         what: &str,
         holds: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
-        self.poll(what, (Duration::from_millis(2), TIMEOUT), holds)
+        self.poll(what, Duration::from_millis(2), TIMEOUT, holds)
     }
 
-    /// The same for a slow step or a costly condition.
+    /// As [`Self::wait`], with a longer interval and timeout, for a slow step or a costly condition.
     pub(super) fn wait_long(
         &self,
         what: &str,
         holds: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
-        self.poll(what, (Duration::from_millis(250), 4 * TIMEOUT), holds)
+        self.poll(what, Duration::from_millis(250), 4 * TIMEOUT, holds)
     }
 
     fn poll(
         &self,
         what: &str,
-        (interval, timeout): (Duration, Duration),
+        interval: Duration,
+        timeout: Duration,
         holds: &mut dyn FnMut() -> Result<bool, Error>,
     ) -> Result<Duration, Error> {
         let started = Instant::now();
@@ -126,7 +127,7 @@ pub(super) fn with_sockets<T: Send>(
     Ok(netns.run(work)?.map_err(failed)?)
 }
 
-/// Does the work for all items at once, and returns the results in their order.
+/// Runs `work` on one thread per item, and returns the results in the items' order.
 pub(super) fn concurrently<T: Send, R: Send>(
     items: impl IntoIterator<Item = T>,
     work: impl Fn(T) -> Result<R, Error> + Sync,

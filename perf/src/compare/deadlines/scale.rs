@@ -2,7 +2,7 @@
 //! one encrypted network, which is a backend of a service with a published port.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
@@ -67,15 +67,15 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<()
 impl<'a> Cluster<'a> {
     fn start(rig: &'a Rig<'a>, lan: &Lan) -> Result<Self, Error> {
         let switches = lan.hosts.iter().map(|host| {
-            let heading = network::heading(&rig.lab, host, &[]);
-            let text = format!("{heading}\n[underlay]\ndevice = \"{}\"\n", lan::DEVICE);
+            let host_table = network::host_table(&rig.lab, host, &[]);
+            let text = format!("{host_table}\n[underlay]\ndevice = \"{}\"\n", lan::DEVICE);
             Switch::start(&rig.lab, host, rig.heddle, &text)
         });
         let apis = lan.hosts.iter().map(|host| network::api(&rig.lab, host)).collect();
         Ok(Self { rig, switches: switches.collect::<Result<_, _>>()?, apis })
     }
 
-    /// Ends when every host reports all as alive.
+    /// Forms the cluster, and waits until every host reports all members as alive.
     fn join(&self) -> Result<(), Error> {
         let (first, others) = (&self.apis[0], &self.apis[1..]);
         self.rig.run(first, "cluster init")?;
@@ -106,7 +106,7 @@ impl<'a> Cluster<'a> {
                 let mut is_known =
                     || Ok(self.rig.run(&self.apis[host], "network ls")?.contains("web"));
                 self.rig.wait_long("the network", &mut is_known)?;
-                self.plug(host, &format!("web-{host}"))
+                self.add_container(host, &format!("web-{host}"))
             })?);
             let has_key = |peer: &Value| peer["cipher"].is_string();
             batch.iter().try_for_each(|host| {
@@ -161,7 +161,7 @@ impl<'a> Cluster<'a> {
     /// The time from the command that creates a container until it has had a reply from all others.
     fn change(&self, number: usize, others: &[Endpoint]) -> Result<Duration, Error> {
         let (started, host) = (Instant::now(), number * (others.len() - 1) / (CHANGES - 1));
-        let (socket, _) = self.plug(host, &format!("new-{number}"))?;
+        let (socket, _) = self.add_container(host, &format!("new-{number}"))?;
         let mut waiting: Vec<_> = others.iter().collect();
         self.rig.wait("replies from all containers", &mut || {
             // A datagram that cannot be sent is lost.
@@ -180,14 +180,10 @@ impl<'a> Cluster<'a> {
         Ok(started.elapsed())
     }
 
-    fn plug(&self, host: usize, name: &str) -> Result<Endpoint, Error> {
+    fn add_container(&self, host: usize, name: &str) -> Result<Endpoint, Error> {
         let container = self.rig.lab.container(name)?;
         // As Docker does on a network without IPv6. Router solicitations would be flooded to all hosts.
-        let sysctl = Path::new("/proc/sys/net/ipv6/conf/default/disable_ipv6");
-        container
-            .netns()
-            .run(|| fs::write(sysctl, "1"))?
-            .map_err(|e| Error::file("write", sysctl, e))?;
+        container.disable_ipv6()?;
         let create =
             format!("endpoint create {name} --network web --netns {}", container.netns_name());
         let text = self.rig.run(&self.apis[host], &create)?;
@@ -203,17 +199,17 @@ impl<'a> Cluster<'a> {
         Ok((socket, SocketAddr::new(address, PORT)))
     }
 
-    /// Waits until a list of `heddle show TOPIC` has so many items of a kind.
+    /// Waits until `count` items of a list in `heddle show TOPIC` satisfy `is_match`.
     fn wait_for(
         &self,
         host: usize,
         [topic, list]: [&str; 2],
         count: usize,
-        counts: impl Fn(&Value) -> bool,
+        is_match: impl Fn(&Value) -> bool,
     ) -> Result<(), Error> {
         let mut is_complete = || {
             let shown = self.rig.show(&self.apis[host], topic)?;
-            Ok(shown[list].as_array().into_iter().flatten().filter(|item| counts(item)).count()
+            Ok(shown[list].as_array().into_iter().flatten().filter(|item| is_match(item)).count()
                 >= count)
         };
         self.rig

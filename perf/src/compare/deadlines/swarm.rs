@@ -46,7 +46,7 @@ pub(super) fn measure(rig: &Rig<'_>, figures: &mut Figures<'_, '_>) -> Result<()
             "leader" => leaders[0],
             _ => (0..WORKER).find(|node| !leaders.contains(node)).unwrap_or_default(),
         };
-        let [failures, new_task] = swarm.lose(victim, &requests)?;
+        let [failures, new_task] = swarm.fail_node(victim, &requests)?;
         figures.add_time(&format!("failures after the {role} dies"), failures, Some(5000.0));
         figures.add_time(&format!("new task, {role} down"), new_task, Some(1000.0));
     }
@@ -82,7 +82,7 @@ impl<'a> Swarm<'a> {
 
     /// Cuts a node off, and replaces the tasks of the others. Returns the start of the last failed
     /// request, and the longest time from a task's readiness to its first response through a node.
-    fn lose(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2], Error> {
+    fn fail_node(&self, victim: usize, requests: &Requests) -> Result<[Duration; 2], Error> {
         let others: Vec<_> = (0..NODES).filter(|node| *node != victim).collect();
         let death = SystemTime::now();
         self.lan.isolate(&[victim])?;
@@ -93,8 +93,9 @@ impl<'a> Swarm<'a> {
         let pairs =
             tasks.iter().flat_map(|task| others.iter().map(move |node| (task, port(*node))));
         let new_task = longest(pairs, |((task, ready), server)| {
-            let is_it = |one: &Request| one.server == server && one.response.as_ref() == Some(task);
-            let first = || requests.since(death).into_iter().find(is_it);
+            let is_from_task =
+                |one: &Request| one.server == server && one.response.as_ref() == Some(task);
+            let first = || requests.since(death).into_iter().find(is_from_task);
             self.rig.wait_long("a new task's response", &mut || Ok(first().is_some()))?;
             Ok(first().and_then(|first| first.end.duration_since(*ready).ok()).unwrap_or_default())
         })?;
@@ -145,13 +146,13 @@ impl<'a> Swarm<'a> {
 
     fn wait_for_members(&self) -> Result<(), Error> {
         (0..NODES).try_for_each(|node| {
-            let mut is_whole = || {
+            let mut is_complete = || {
                 let members = self.members(node)?;
                 let alive = members.iter().filter(|member| member["state"] == "alive").count();
                 Ok((alive, members.iter().filter(|one| one["decides"] == true).count())
                     == (NODES, WORKER))
             };
-            self.rig.wait_long("all members and voters", &mut is_whole).map(drop)
+            self.rig.wait_long("all members and voters", &mut is_complete).map(drop)
         })
     }
 
@@ -187,7 +188,7 @@ fn port(node: usize) -> SocketAddr {
     SocketAddr::new(lan::address(node), 8080)
 }
 
-/// What a command line prints once it succeeds.
+/// Repeats a command line until it succeeds, and returns its output.
 fn retry(rig: &Rig<'_>, machine: &Machine, line: &str) -> Result<String, Error> {
     let mut output = None;
     rig.wait_long(line, &mut || {

@@ -42,7 +42,7 @@ const TARGET: f64 = 0.8;
 /// Packets of one repeat, on either side.
 const PACKETS: usize = 1 << 19;
 
-pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
+pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result<(), Error> {
     let installed = process::PROGRAMS.into_iter().try_for_each(daemon::require);
     if table.available(VPP, installed)?.is_none() {
         return Ok(());
@@ -54,32 +54,39 @@ pub(super) fn measure(lineup: &Comparison<'_>, table: &mut Table<'_>) -> Result<
          heddle's gets TCP in both.",
     );
     for name in WORKLOADS {
-        lineup.begin(&format!("{name}: {VPP}"));
-        let compared = compare(lineup, table, Workload::named(name)?);
+        context.show_progress(&format!("{name}: {VPP}"));
+        let compared = compare(context, table, Workload::named(name)?);
         table.available(&format!("{VPP}, {name}"), compared)?;
     }
     Ok(())
 }
 
 fn compare(
-    lineup: &Comparison<'_>,
+    context: &Comparison<'_>,
     table: &mut Table<'_>,
     workload: &Workload,
 ) -> Result<(), Error> {
-    let vpp = Vpp::start(lineup.lab, workload.name, lineup.cores, &Scenario::of(workload)?)?;
+    let vpp = Vpp::start(context.lab, workload.name, context.cores, &Scenario::of(workload)?)?;
     let cycles = |value| Reading::new(CYCLES, "clocks", Better::Lower, value);
     let counts = SampleCounts { repeats: 15, packets: PACKETS / 16, sweeps: 0 };
-    measure::on_core(lineup.cores[1], || {
+    measure::on_core(context.cores[1], || {
         let mut harness = Harness::new(workload)?;
-        for _ in 0..lineup.effort.repeats {
-            let cell = (BATCH, Cache::Hot);
-            let row = measure::row(&mut harness, workload, cell, counts, &mut Sweep::default())?;
+        for _ in 0..context.length.repeats {
+            let batch_and_cache = (BATCH, Cache::Hot);
+            let row = measure::row(
+                &mut harness,
+                workload,
+                batch_and_cache,
+                counts,
+                &mut Sweep::default(),
+            )?;
             // The thread that polls VPP must not share its worker's core.
-            let theirs = measure::on_core(lineup.cores[0], || vpp.cycles_per_packet(PACKETS))??;
-            let ours =
+            let vpp_cycles =
+                measure::on_core(context.cores[0], || vpp.cycles_per_packet(PACKETS))??;
+            let reading =
                 Reading { conditions: Some(row.conditions), ..cycles(row.clocks.spread.median) };
-            table.add(workload.name, HEDDLE, ours);
-            table.add(workload.name, VPP, cycles(theirs));
+            table.add(workload.name, HEDDLE, reading);
+            table.add(workload.name, VPP, cycles(vpp_cycles));
         }
         Ok::<_, Error>(())
     })??;

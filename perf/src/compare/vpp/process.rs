@@ -24,7 +24,7 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 /// VPP gets huge pages if this many are free. heddle's packet memory takes them too.
 const HUGE_PAGES: u64 = 512;
 
-/// A VPP that has its scenario's state. It is stopped between measurements, since its worker polls.
+/// A configured VPP process. It is paused between measurements, because its worker busy-polls.
 pub(super) struct Vpp {
     daemon: Daemon,
     directory: PathBuf,
@@ -112,7 +112,8 @@ impl Vpp {
 
     /// Returns a command's output. `vppctl` exits with 0 after a refused command too.
     fn run(&self, command: &str) -> Result<String, Error> {
-        let failed = |said| Error::Command { command: format!("vppctl {command}"), said };
+        let failed =
+            |message| Error::Command { command: format!("vppctl {command}"), said: message };
         let mut vppctl = Command::new(PROGRAMS[1]);
         vppctl.arg("-s").arg(self.directory.join("cli.sock")).arg(command);
         let output = vppctl.output().map_err(|error| failed(error.to_string()))?;

@@ -1,6 +1,6 @@
 //! Parses the output of VPP's `show runtime`.
 
-/// What the worker has done since `clear runtime`.
+/// The worker's statistics since `clear runtime`.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Runtime {
     /// TSC cycles in all nodes except the packet generator's.

@@ -8,14 +8,14 @@ use dataplane::wire::{ethernet, ipv4, protocol};
 
 use crate::headers::{at, over_ethernet, over_ipv4, over_udp};
 use crate::lab::Error;
-use crate::pipeline::overlay::{self, HERE, MACS, PeerEncapsulator, SALT, TUNNEL, VNI};
+use crate::pipeline::overlay::{self, LOCAL_VTEP, MACS, PeerEncapsulator, SALT, TUNNEL, VNI};
 use crate::pipeline::traffic::{FRAME_LEN, Traffic};
 use crate::pipeline::workload::{self, GATEWAY_MAC, Network, Workload};
 use crate::pipeline::{self, clients};
 
 pub(super) struct Scenario {
     pub(super) plugin: Option<&'static str>,
-    /// One per line.
+    /// CLI commands, one per line.
     pub(super) commands: String,
     /// Each is sent once to create state. The last one is measured.
     pub(super) streams: Vec<Stream>,
@@ -48,7 +48,7 @@ impl Scenario {
                 (Some("vxlan"), tunnel(network.is_sealed()), streams)
             }
             _ => {
-                let streams = [0, 1].map(|port| every_station(workload, port));
+                let streams = [0, 1].map(|port| learning_stream(workload, port));
                 let streams = streams.into_iter().chain([stream(workload, network, 0)]);
                 let commands = format!("{BRIDGE}set interface l2 bridge pg1 1\n");
                 (None, commands, streams.collect::<Result<_, _>>()?)
@@ -68,8 +68,8 @@ impl Scenario {
 fn tunnel(is_encrypted: bool) -> String {
     let (peer, next_hop) = (overlay::address(TUNNEL.0), MACS[1]);
     let vxlan = format!(
-        "{BRIDGE}set interface ip address pg1 {HERE}/15\nset ip neighbor pg1 {peer} {next_hop}\n\
-         create vxlan tunnel src {HERE} dst {peer} vni {VNI}\n\
+        "{BRIDGE}set interface ip address pg1 {LOCAL_VTEP}/15\nset ip neighbor pg1 {peer} {next_hop}\n\
+         create vxlan tunnel src {LOCAL_VTEP} dst {peer} vni {VNI}\n\
          set interface l2 bridge vxlan_tunnel0 1 1\n"
     );
     if !is_encrypted {
@@ -77,9 +77,10 @@ fn tunnel(is_encrypted: bool) -> String {
         return vxlan + "set interface ip vxlan-bypass pg1\n";
     }
     let (spi, salt) = (overlay::spi(TUNNEL, 0), u32::from_be_bytes(SALT));
-    let key = format!("{:032x}", u128::from_be_bytes(overlay::secret(spi)));
+    let key = format!("{:032x}", u128::from_be_bytes(overlay::key_of(spi)));
     let cipher = format!("esp crypto-alg aes-gcm-128 crypto-key {key} salt {salt:#x}");
-    let ranges = format!("local-ip-range {HERE} - {HERE} remote-ip-range {peer} - {peer}");
+    let ranges =
+        format!("local-ip-range {LOCAL_VTEP} - {LOCAL_VTEP} remote-ip-range {peer} - {peer}");
     format!(
         "set crypto handler all both native\n{vxlan}\
          ipsec sa add 10 spi 1000 {cipher}\nipsec sa add 20 spi {spi} {cipher} inbound\n\
@@ -114,27 +115,30 @@ fn stream(workload: &Workload, network: Network, interface: u16) -> Result<Strea
     let mut pool = pools.map_err(pipeline::Error::from)?.remove(0);
     let mut bytes = vec![0; traffic.frame_len()];
     let frame = |_| {
-        let station = traffic.write(port, &mut bytes);
+        let endpoint = traffic.write(port, &mut bytes);
         let mut packet = Packet::holding(&mut pool, port, &bytes).ok()?;
-        let wrapped = peer.as_ref().map_or(Some(()), |peer| peer.wrap(station, &mut packet));
+        let wrapped = peer.as_ref().map_or(Some(()), |peer| peer.wrap(endpoint, &mut packet));
         let frame = wrapped.map(|()| packet.data().to_vec());
         pool.give(packet.into_frame());
         frame
     };
-    Ok(Stream { interface, frames: (0..length(network.stations())).filter_map(frame).collect() })
+    Ok(Stream {
+        interface,
+        frames: (0..stream_length(network.stations())).filter_map(frame).collect(),
+    })
 }
 
-/// Frames from all stations behind a port, for the bridge to learn them.
-fn every_station(workload: &Workload, interface: u16) -> Result<Stream, Error> {
+/// Frames from every MAC address behind a port, so that the bridge learns them.
+fn learning_stream(workload: &Workload, interface: u16) -> Result<Stream, Error> {
     let mut stream = stream(workload, workload.network, interface)?;
-    let stations = (u32::from(interface)..workload.network.stations()).step_by(2);
-    for (frame, station) in stream.frames.iter_mut().zip(stations) {
-        at::<ethernet::Header>(frame, 0).source = workload::mac(station);
+    let endpoints = (u32::from(interface)..workload.network.stations()).step_by(2);
+    for (frame, endpoint) in stream.frames.iter_mut().zip(endpoints) {
+        at::<ethernet::Header>(frame, 0).source = workload::mac(endpoint);
     }
     Ok(stream)
 }
 
-/// Datagrams of so many clients to the service, in a scattered order.
+/// Datagrams from `count` clients to the service, in a scattered order.
 fn datagrams(count: u32) -> Stream {
     let frame = |number: u32| {
         let (address, port) = clients::client((number.wrapping_mul(0x9e37_79b1) >> 8) % count);
@@ -147,10 +151,11 @@ fn datagrams(count: u32) -> Stream {
         ipv4::fill_checksum(&mut frame[ethernet::HEADER_LEN..][..ipv4::HEADER_LEN]);
         frame
     };
-    Stream { interface: 0, frames: (0..length(count)).map(frame).collect() }
+    Stream { interface: 0, frames: (0..stream_length(count)).map(frame).collect() }
 }
 
-/// Frames of a stream: enough for most of a table's entries, and too many for a branch predictor to learn.
-fn length(entries: u32) -> u32 {
+/// The length of a stream: enough frames to hit most table entries, and too many for a branch predictor to
+/// learn.
+fn stream_length(entries: u32) -> u32 {
     (64 * entries).next_power_of_two().clamp(256, 1 << 18)
 }

@@ -1,7 +1,5 @@
 //! Generates the heddle configuration file for each host of a topology.
 
-use std::fmt::Write;
-
 use dataplane::ids::Vni;
 
 use super::{OPEN, OPEN_VNI, Plan, Topology, VNI, WEB, number};
@@ -10,16 +8,15 @@ use crate::lab::network::{self, Network};
 use crate::lab::underlay;
 
 impl Topology {
-    /// What a user would write for a host.
+    /// Generates a host's configuration file.
     pub fn configuration(&self, host: usize) -> String {
         let Plan { port, settings, .. } = &self.plan;
-        let mut text = format!("{}{}", self.sites[host].heading, settings.host);
-        // Writing to a string can't fail.
-        let _ = writeln!(text, "\n[underlay]\ndevice = \"{}\"", underlay::DEVICE);
+        let mut text = format!("{}{}", self.nodes[host].host_table, settings.host);
+        text += &format!("\n[underlay]\ndevice = \"{}\"\n", underlay::DEVICE);
         if !settings.finds_address {
-            let _ = writeln!(text, "address = \"{}\"", self.plan.host_address(host));
+            text += &format!("address = \"{}\"\n", self.plan.host_address(host));
         }
-        let _ = write!(text, "vxlan_port = {port}\n{}", settings.underlay);
+        text += &format!("vxlan_port = {port}\n{}", settings.underlay);
         text.push_str(&overlay(&WEB, VNI));
         text.push_str(&settings.network);
         if self.keys.is_some() || !self.fingerprints.is_empty() {
@@ -41,10 +38,9 @@ impl Topology {
 
     fn write_peer(&self, text: &mut String, host: usize, peer: usize) {
         let (name, address) = (self.plan.host_name(peer), self.plan.host_address(peer));
-        // Writing to a string can't fail.
-        let _ = write!(text, "\n[[peer]]\nname = \"{name}\"\naddress = \"{address}\"\n");
+        *text += &format!("\n[[peer]]\nname = \"{name}\"\naddress = \"{address}\"\n");
         if let Some(fingerprint) = self.fingerprints.get(peer) {
-            let _ = writeln!(text, "fingerprint = \"{fingerprint}\"");
+            *text += &format!("fingerprint = \"{fingerprint}\"\n");
         }
         if let Some(keys) = &self.keys {
             text.push_str(&keys.tables([host, peer], &name));
@@ -52,8 +48,7 @@ impl Topology {
         for (network, _) in self.networks() {
             for member in self.plan.members_of(peer) {
                 let [four, six] = network.addresses(number(member));
-                let _ = write!(
-                    text,
+                *text += &format!(
                     "\n[[remote]]\nnetwork = \"{}\"\npeer = \"{name}\"\naddress = [\"{four}\", \"{six}\"]\n",
                     network.name
                 );
@@ -61,14 +56,14 @@ impl Topology {
         }
     }
 
-    /// The networks that there are, with their containers.
+    /// The topology's networks, with their containers.
     fn networks(&self) -> impl Iterator<Item = (&'static Network, &[Container])> {
         let open = self.plan.has_open.then_some((&OPEN, &*self.open));
         [(&WEB, &*self.containers)].into_iter().chain(open)
     }
 }
 
-/// The table of a network.
+/// The `[[network]]` table of an overlay.
 fn overlay(network: &Network, vni: Vni) -> String {
     let (name, subnets) = (network.name, network.subnets());
     format!(

@@ -25,14 +25,14 @@ pub struct Plan {
     pub places: Vec<usize>,
     /// The port type of containers on heddle hosts.
     pub kind: Kind,
-    /// Hosts that have moved to another address than the underlay's for them.
+    /// The hosts whose address differs from the underlay's default for them.
     pub renumbered: BTreeMap<usize, IpAddr>,
     /// The UDP port of VXLAN.
     pub port: u16,
     /// The source of keys, if traffic between heddle hosts is encrypted.
     pub encryption: Option<Encryption>,
-    /// Whether heddles have a second network, in clear whatever the first is, with a container for each of
-    /// the first: `open-1`, `open-2`.
+    /// Whether heddle hosts have a second, always unencrypted network. It has one container for each of the
+    /// first network's: `open-1`, `open-2`.
     pub has_open: bool,
     /// Further lines of every heddle's configuration.
     pub settings: Settings,
@@ -41,19 +41,19 @@ pub struct Plan {
 /// Lines of the configuration file, each ending in a newline.
 #[derive(Clone, Default, Debug)]
 pub struct Settings {
-    /// Whether heddle is to find its address at the underlay's device.
+    /// Whether `underlay.address` is omitted, so that heddle reads it from the device.
     pub finds_address: bool,
-    /// Of `[host]`.
+    /// Extra keys of `[host]`.
     pub host: String,
-    /// Of `[underlay]`.
+    /// Extra keys of `[underlay]`.
     pub underlay: String,
-    /// Of the network.
+    /// Extra keys of the overlay's `[[network]]` table.
     pub network: String,
-    /// Whole tables at the end.
+    /// Extra tables at the end of the file.
     pub more: String,
 }
 
-/// Where keys come from.
+/// The source of the ESP keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Encryption {
     /// Negotiated between hosts that authenticate by fingerprint.
@@ -62,17 +62,17 @@ pub enum Encryption {
     Given,
 }
 
-/// What implements the overlay on a host.
+/// The implementation of the overlay on a host.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HostKind {
-    /// heddle.
+    /// A heddle daemon.
     Heddle,
     /// The kernel's bridge and VXLAN device, with static entries.
     Kernel,
 }
 
 impl Plan {
-    /// No hosts yet.
+    /// Creates a plan without hosts.
     pub fn new(name: &str, underlay: Underlay) -> Self {
         Self {
             name: name.to_owned(),
@@ -90,14 +90,14 @@ impl Plan {
 
     /// Two hosts with a container each.
     pub fn pair(name: &str, underlay: Underlay, hosts: [HostKind; 2]) -> Self {
-        hosts.into_iter().fold(Self::new(name, underlay), |plan, by| plan.host(by, 1))
+        hosts.into_iter().fold(Self::new(name, underlay), |plan, kind| plan.host(kind, 1))
     }
 
     /// Adds a host with containers.
     #[must_use]
-    pub fn host(mut self, by: HostKind, containers: usize) -> Self {
+    pub fn host(mut self, kind: HostKind, containers: usize) -> Self {
         let number = self.hosts.len();
-        self.hosts.push(by);
+        self.hosts.push(kind);
         self.places.extend(std::iter::repeat_n(number, containers));
         self
     }
@@ -110,7 +110,7 @@ impl Plan {
 
     /// The addresses of a container, by family.
     pub fn addresses(&self, member: usize) -> [IpAddr; 2] {
-        WEB.hosts_of(number(member))
+        WEB.member_ips(number(member))
     }
 
     /// The MAC address of a container's device: heddle's default.

@@ -12,11 +12,11 @@ use crate::lab::{Error, process};
 #[derive(Clone, Copy, Debug)]
 pub struct LinuxBridge;
 
-/// The same with `br_netfilter`, conntrack, and the rules of a Docker bridge network.
+/// A Linux bridge with `br_netfilter`, conntrack, and the rules of a Docker bridge network.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DockerBridge;
 
-/// The plain one with BIG TCP on both ends of its veths.
+/// A Linux bridge with BIG TCP on both ends of its veths.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BigTcpBridge;
 
@@ -29,8 +29,8 @@ impl Subject for BigTcpBridge {
         "Linux bridge, BIG TCP"
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        for container in site.containers.iter().chain([&plug(site)?]) {
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        for container in testbed.containers.iter().chain([&create_bridge(testbed)?]) {
             container.netlink(|netlink| {
                 let links = netlink.links()?;
                 let mut veths = links.iter().filter(|link| link.kind.as_deref() == Some("veth"));
@@ -46,18 +46,19 @@ impl Subject for BareVeth {
         "one veth, no switch"
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let [client, server] = &site.containers;
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        let [client, server] = &testbed.containers;
         client.netlink(|netlink| netlink.add_veth(DEVICE, DEVICE, 1, Some(server.netns())))?;
-        (0..2).try_for_each(|member| configure(site, member))?;
-        site.wait()?;
+        (0..2).try_for_each(|member| configure(testbed, member))?;
+        testbed.wait()?;
         Ok(Box::new(BridgeConnection))
     }
 }
 
 /// Gives a container's device its addresses, and sets it up.
-pub(super) fn configure(site: &Testbed<'_>, member: u8) -> Result<(), Error> {
-    let (container, addresses) = (&site.containers[usize::from(member)], NETWORK.addresses(member));
+pub(super) fn configure(testbed: &Testbed<'_>, member: u8) -> Result<(), Error> {
+    let (container, addresses) =
+        (&testbed.containers[usize::from(member)], NETWORK.addresses(member));
     let member = Member { container, device: DEVICE, addresses: &addresses };
     container.netlink(|netlink| bridge::address(netlink, &member, MTU))
 }
@@ -67,8 +68,8 @@ impl Subject for LinuxBridge {
         "Linux bridge"
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        plug(site)?;
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        create_bridge(testbed)?;
         Ok(Box::new(BridgeConnection))
     }
 }
@@ -84,8 +85,9 @@ impl Subject for DockerBridge {
         module.or_else(|| VirtualIp::Nftables.lacks())
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let (host, [v4, v6]) = (plug(site)?, NETWORK.addresses(0).map(|own| own.trunc()));
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        let (host, [v4, v6]) =
+            (create_bridge(testbed)?, NETWORK.addresses(0).map(|own| own.trunc()));
         bridge::set_netfilter(&host, true)?;
         let rules = format!(
             "table inet docker {{
@@ -106,14 +108,15 @@ impl Subject for DockerBridge {
     }
 }
 
-/// Returns the bridge's namespace.
-fn plug(site: &Testbed<'_>) -> Result<Container, Error> {
+/// Attaches both containers to a new bridge, and returns the bridge's namespace.
+fn create_bridge(testbed: &Testbed<'_>) -> Result<Container, Error> {
     let addresses = [0, 1].map(|member| NETWORK.addresses(member));
-    let members = site.containers.iter().zip(&addresses);
-    let members: Vec<_> = members
-        .map(|(container, addresses)| Member { container, device: DEVICE, addresses })
-        .collect();
-    bridge::connect(site.lab, &site.name, MTU, &members)
+    bridge::connect(
+        testbed.lab,
+        &testbed.name,
+        MTU,
+        &Member::all(&testbed.containers, DEVICE, &addresses),
+    )
 }
 
 /// The bridge is removed with the lab's namespaces.

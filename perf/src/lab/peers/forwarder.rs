@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
-use dataplane::device::netlink::{self, Netlink};
+use dataplane::device::netlink;
 use dataplane::device::xdp::{MOUNT_POINT, Pins};
 use dataplane::forwarder::Forwarder;
 
-use super::{Connection, MTU, NETWORK, Subject, Testbed, Worker};
+use super::bridge::configure;
+use super::{Connection, Subject, Testbed, Worker};
 use crate::lab::Error;
-use crate::lab::bridge::{self, Member};
+use crate::lab::bridge::set_up;
 use crate::lab::host::Container;
 use crate::lab::network::DEVICE;
-use crate::lab::vxlan::disable_ipv6;
 use crate::pipeline::measure;
 
 /// The bare AF_XDP forwarder, on two veths as heddle makes them.
@@ -22,7 +22,7 @@ use crate::pipeline::measure;
 pub struct BareForwarder;
 
 /// The forwarder's ends of its veths.
-const NEAR: [&str; 2] = ["near-1", "near-2"];
+const HOST_VETHS: [&str; 2] = ["near-1", "near-2"];
 
 /// The forwarder's thread.
 const THREAD: &str = "forwarder";
@@ -32,48 +32,36 @@ impl Subject for BareForwarder {
         "bare forwarder"
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let host = site.host()?;
-        // Without IPv6, the new devices send nothing of their own.
-        host.netns().run(disable_ipv6)??;
-        for ((near, far), member) in NEAR.into_iter().zip(&site.containers).zip(0..) {
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        let host = testbed.host()?;
+        host.disable_ipv6()?;
+        for ((near, far), member) in HOST_VETHS.into_iter().zip(&testbed.containers).zip(0..) {
             host.netlink(|netlink| {
                 netlink.add_veth(near, DEVICE, 1, Some(far.netns()))?;
                 set_up(netlink, near)
             })?;
-            let addresses = NETWORK.addresses(member);
-            let member = Member { container: far, device: DEVICE, addresses: &addresses };
-            far.netlink(|netlink| bridge::address(netlink, &member, MTU))?;
-            host.wait_until_running(near, netlink::TIMEOUT, site.cancel())?;
+            configure(testbed, member)?;
+            host.wait_until_running(near, netlink::TIMEOUT, testbed.cancel())?;
         }
         let pins = Pins::open(MOUNT_POINT, host.netns_name())?;
-        let forwarder = host.netns().run(|| Forwarder::open(&pins, NEAR))??;
-        site.wait()?;
-        Ok(Box::new(Running {
-            site: Some((host, pins)),
-            turns: None,
-            idle: Some(forwarder),
-            core: site.core,
-        }))
+        let forwarder = host.netns().run(|| Forwarder::open(&pins, HOST_VETHS))??;
+        testbed.wait()?;
+        let (devices, idle) = (Some((host, pins)), Some(forwarder));
+        Ok(Box::new(Running { devices, running: None, idle, core: testbed.core }))
     }
 }
 
-fn set_up(netlink: &mut Netlink, name: &str) -> Result<(), netlink::Error> {
-    let index = bridge::index_of(netlink, name)?;
-    netlink.set_up(index)
-}
-
-/// It runs only while it is measured, since it never sleeps.
+/// The forwarder busy-polls, so its thread runs only during a measurement.
 struct Running {
-    /// Where its devices are.
-    site: Option<(Container, Pins)>,
-    turns: Option<ForwarderThread>,
+    /// The namespace and XDP pins of its devices.
+    devices: Option<(Container, Pins)>,
+    running: Option<ForwarderThread>,
     idle: Option<Forwarder>,
     core: usize,
 }
 
 struct ForwarderThread {
-    ends: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     thread: JoinHandle<Forwarder>,
 }
 
@@ -82,8 +70,8 @@ impl Connection for Running {
         Some(Worker { pid: std::process::id(), thread: THREAD })
     }
 
-    fn rest(&mut self, rests: bool) -> Result<(), Error> {
-        if rests {
+    fn rest(&mut self, is_paused: bool) -> Result<(), Error> {
+        if is_paused {
             self.stop()
         } else {
             self.start()?
@@ -95,24 +83,24 @@ impl Connection for Running {
 impl Running {
     fn start(&mut self) -> Result<(), Error> {
         let Some(mut forwarder) = self.idle.take() else { return Ok(()) };
-        let ends = Arc::new(AtomicBool::new(false));
-        let (seen, core) = (Arc::clone(&ends), self.core);
-        let turn = move || {
-            // Without a core of its own it is slower, and its share says so.
+        let stop = Arc::new(AtomicBool::new(false));
+        let (should_stop, core) = (Arc::clone(&stop), self.core);
+        let forward = move || {
+            // If pinning fails, the reported CPU share shows it.
             let _ = measure::pin(core);
-            while !seen.load(Ordering::Relaxed) {
+            while !should_stop.load(Ordering::Relaxed) {
                 forwarder.turn();
             }
             forwarder
         };
-        let thread = thread::Builder::new().name(THREAD.to_owned()).spawn(turn);
-        self.turns = Some(ForwarderThread { ends, thread: thread.map_err(Error::Thread)? });
+        let thread = thread::Builder::new().name(THREAD.to_owned()).spawn(forward);
+        self.running = Some(ForwarderThread { stop, thread: thread.map_err(Error::Thread)? });
         Ok(())
     }
 
     fn stop(&mut self) {
-        let Some(ForwarderThread { ends, thread }) = self.turns.take() else { return };
-        ends.store(true, Ordering::Relaxed);
+        let Some(ForwarderThread { stop, thread }) = self.running.take() else { return };
+        stop.store(true, Ordering::Relaxed);
         self.idle = thread.join().ok();
     }
 }
@@ -120,9 +108,9 @@ impl Running {
 impl Drop for Running {
     fn drop(&mut self) {
         self.stop();
-        let Some((host, pins)) = self.site.take() else { return };
+        let Some((host, pins)) = self.devices.take() else { return };
         if let Some(forwarder) = self.idle.take() {
-            // What stays is removed with the lab.
+            // Whatever fails to close is removed with the lab.
             let _ = host.netns().run(|| forwarder.close());
         }
         let _ = pins.close();

@@ -10,9 +10,9 @@ use crate::lab::switch::Switch;
 /// A heddle with one worker.
 #[derive(Clone, Copy, Debug)]
 pub struct Heddle {
-    /// What containers are plugged in by.
+    /// The kind of the containers' ports.
     pub kind: Kind,
-    /// Whether its worker has a core of its own; otherwise the kernel places it, as is the default.
+    /// Whether the worker is pinned to the testbed's core. By default the kernel schedules it.
     pub pinned: bool,
 }
 
@@ -21,8 +21,8 @@ impl Subject for Heddle {
         HEDDLE
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        Ok(Box::new(self.start(site)?))
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        Ok(Box::new(self.start(testbed)?))
     }
 }
 
@@ -45,7 +45,7 @@ impl Variant {
         }
     }
 
-    /// Its line in `[host]`.
+    /// The variant's line in `[host]`.
     pub(crate) const fn setting(self) -> &'static str {
         match self {
             Self::OffloadOff => "offload = \"off\"\n",
@@ -57,21 +57,22 @@ impl Variant {
     /// Starts heddle with these networks and ports.
     pub(super) fn start(
         self,
-        site: &Testbed<'_>,
+        testbed: &Testbed<'_>,
         host: Container,
         tables: &str,
     ) -> Result<Running, Error> {
         let setting = self.setting();
-        let configuration = network::heading(site.lab, &host, &[]) + setting + tables;
-        let switch = Switch::start(site.lab, &host, site.heddle, &configuration)?;
+        let configuration = network::host_table(testbed.lab, &host, &[]) + setting + tables;
+        let switch = Switch::start(testbed.lab, &host, testbed.heddle, &configuration)?;
         Ok(Running { host, configuration, switch })
     }
 
-    /// Connects both containers of a site, with `more` in the configuration.
-    pub(super) fn start_bridge(self, site: &Testbed<'_>, more: &str) -> Result<Running, Error> {
+    /// Connects both containers of a testbed, with `extra` appended to the configuration.
+    pub(super) fn start_bridge(self, testbed: &Testbed<'_>, extra: &str) -> Result<Running, Error> {
         let network = Network { kinds: [self.kind(); 2], ..NETWORK };
-        let running = self.start(site, site.host()?, &(network.tables(&site.containers) + more))?;
-        site.wait()?;
+        let running =
+            self.start(testbed, testbed.host()?, &(network.tables(&testbed.containers) + extra))?;
+        testbed.wait()?;
         Ok(running)
     }
 }
@@ -86,12 +87,12 @@ impl Subject for Variant {
         }
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        Ok(Box::new(self.start_bridge(site, "")?))
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        Ok(Box::new(self.start_bridge(testbed, "")?))
     }
 }
 
-/// A heddle that connects a site.
+/// A running heddle that connects a testbed.
 pub(crate) struct Running {
     pub(crate) host: Container,
     pub(crate) configuration: String,
@@ -100,19 +101,19 @@ pub(crate) struct Running {
 
 impl Heddle {
     /// As [`Subject::connect`].
-    pub(crate) fn start(self, site: &Testbed<'_>) -> Result<Running, Error> {
-        self.start_with(site, "")
+    pub(crate) fn start(self, testbed: &Testbed<'_>) -> Result<Running, Error> {
+        self.start_with(testbed, "")
     }
 
-    /// The same with `more` in the configuration.
-    pub(crate) fn start_with(self, site: &Testbed<'_>, more: &str) -> Result<Running, Error> {
-        let host = site.host()?;
+    /// As [`Self::start`], with `extra` appended to the configuration.
+    pub(crate) fn start_with(self, testbed: &Testbed<'_>, extra: &str) -> Result<Running, Error> {
+        let host = testbed.host()?;
         let network = Network { kinds: [self.kind; 2], ..NETWORK };
-        let cores = if self.pinned { &[site.core][..] } else { &[] };
-        let networks = [(network, &site.containers)];
-        let configuration = network::configuration(site.lab, &host, cores, &networks) + more;
-        let switch = Switch::start(site.lab, &host, site.heddle, &configuration)?;
-        site.wait()?;
+        let cores = if self.pinned { &[testbed.core][..] } else { &[] };
+        let networks = [(network, &testbed.containers)];
+        let configuration = network::configuration(testbed.lab, &host, cores, &networks) + extra;
+        let switch = Switch::start(testbed.lab, &host, testbed.heddle, &configuration)?;
+        testbed.wait()?;
         Ok(Running { host, configuration, switch })
     }
 }

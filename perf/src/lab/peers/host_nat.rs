@@ -6,8 +6,8 @@ use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use super::heddle::{Running, Variant};
-use super::nat::{SERVED, route, set};
+use super::heddle::Variant;
+use super::nat::{BACKEND_PORTS, Translated, route};
 use super::{Connection, MTU, NETWORK, Subject, Testbed, VirtualIp};
 use crate::cancel::CANCEL_POLL_INTERVAL;
 use crate::lab::bridge::{self, BRIDGE, Member};
@@ -47,41 +47,33 @@ impl Subject for HostNat {
         }
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         let (Self::Heddle(_, direction) | Self::Nftables(direction)) = *self;
-        let [client, server] = &site.containers;
+        let [client, server] = &testbed.containers;
         let (inside, outside, address) = match direction {
             Direction::Published => (server, client, OUTSIDE.gateways()[0]),
-            Direction::Egress => (client, server, OUTSIDE.hosts_of(0)[0]),
+            Direction::Egress => (client, server, OUTSIDE.member_ips(0)[0]),
         };
         if direction == Direction::Published {
-            set(server, "ip_local_port_range", &format!("{} {}", SERVED.start(), SERVED.end()))?;
+            server.set_sysctl(
+                "ipv4/ip_local_port_range",
+                &format!("{} {}", BACKEND_PORTS.start(), BACKEND_PORTS.end()),
+            )?;
         }
-        let host = site.host()?;
-        route(&host, outside, (&OUTSIDE, 0))?;
+        let host = testbed.host()?;
+        route(&host, outside, &OUTSIDE, 0)?;
         let running = match self {
             Self::Heddle(variant, _) => {
-                Some(variant.start(site, host, &tables(inside, variant.kind(), direction))?)
+                Some(variant.start(testbed, host, &tables(inside, variant.kind(), direction))?)
             }
             Self::Nftables(_) => {
-                start_bridge(site, &host, inside)?;
+                start_bridge(testbed, &host, inside)?;
                 None
             }
         };
-        site.wait()?;
-        wait_until_reachable(site, address)?;
-        Ok(Box::new(Translated { address, _running: running }))
-    }
-}
-
-struct Translated {
-    address: IpAddr,
-    _running: Option<Running>,
-}
-
-impl Connection for Translated {
-    fn address(&self) -> Option<IpAddr> {
-        Some(self.address)
+        testbed.wait()?;
+        wait_until_reachable(testbed, address)?;
+        Ok(Box::new(Translated { address, _heddle: running }))
     }
 }
 
@@ -92,7 +84,7 @@ fn tables(container: &Container, kind: Kind, direction: Direction) -> String {
     tables += &network.tables(std::slice::from_ref(container));
     if direction == Direction::Published {
         let port = |port| format!("{{ target = {port}, published = {port} }}");
-        let ports = SERVED.map(port).collect::<Vec<_>>().join(", ");
+        let ports = BACKEND_PORTS.map(port).collect::<Vec<_>>().join(", ");
         tables += &format!(
             "\n[[service]]\nname = \"published\"\nnetwork = \"{}\"\nmode = \"dnsrr\"\n\
              ports = [{ports}]\nbackends = [{{ endpoint = \"{}\" }}]\n",
@@ -103,21 +95,22 @@ fn tables(container: &Container, kind: Kind, direction: Direction) -> String {
     tables
 }
 
-fn start_bridge(site: &Testbed<'_>, host: &Container, container: &Container) -> Result<(), Error> {
+fn start_bridge(
+    testbed: &Testbed<'_>,
+    host: &Container,
+    container: &Container,
+) -> Result<(), Error> {
     let ([gateway, _], addresses) = (NETWORK.gateways(), NETWORK.addresses(0));
     let member = Member { container, device: DEVICE, addresses: &addresses };
-    bridge::plug(site.lab, host, MTU, &[member])?;
+    bridge::attach(testbed.lab, host, MTU, &[member])?;
     host.netlink(|netlink| {
         let index = bridge::index_of(netlink, BRIDGE)?;
         netlink.add_address(index, (gateway, addresses[0].prefix_len()))
     })?;
-    container.netlink(|netlink| {
-        let index = bridge::index_of(netlink, DEVICE)?;
-        netlink.add_default_route(gateway, index)
-    })?;
-    set(host, "ip_forward", "1")?;
+    bridge::add_default_route(container, DEVICE, gateway)?;
+    host.set_sysctl("ipv4/ip_forward", "1")?;
     let (backend, subnet) = (addresses[0].addr(), addresses[0].trunc());
-    let (first, last) = (SERVED.start(), SERVED.end());
+    let (first, last) = (BACKEND_PORTS.start(), BACKEND_PORTS.end());
     let rules = format!(
         "table ip nat {{
             chain prerouting {{
@@ -133,10 +126,11 @@ fn start_bridge(site: &Testbed<'_>, host: &Container, container: &Container) -> 
     host.netns().run(|| process::run(Command::new("nft").arg(rules)))?
 }
 
-fn wait_until_reachable(site: &Testbed<'_>, address: IpAddr) -> Result<(), Error> {
-    let (pair, deadline) = (Pair { address, ..site.pair(false) }, Instant::now() + READY_TIMEOUT);
+fn wait_until_reachable(testbed: &Testbed<'_>, address: IpAddr) -> Result<(), Error> {
+    let (pair, deadline) =
+        (Pair { address, ..testbed.pair(false) }, Instant::now() + READY_TIMEOUT);
     while !tcp::reaches(&pair, CONNECT)? {
-        site.cancel().check()?;
+        testbed.cancel().check()?;
         if Instant::now() > deadline {
             let reason = format!("no TCP connection to {address} within {READY_TIMEOUT:?}");
             return Err(Error::Unavailable(reason));

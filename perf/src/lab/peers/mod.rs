@@ -38,74 +38,64 @@ pub use tester::AttachedTester;
 
 /// A system under test: something that connects two containers.
 pub trait Subject {
-    /// What figures call it.
+    /// The subject's name in reports.
     fn name(&self) -> &'static str;
 
-    /// What it needs and this machine lacks, if that is known before it is tried.
+    /// Describes a missing prerequisite, if one can be detected in advance.
     fn lacks(&self) -> Option<String> {
         None
     }
 
-    /// Connects both containers of a site, each by its [`DEVICE`], with the site's addresses.
-    ///
-    /// # Errors
-    /// That of the step that failed.
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error>;
+    /// Connects both containers of a testbed, each by its [`DEVICE`] and with the testbed's addresses.
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error>;
 }
 
-/// What a peer has made. Dropping it ends the peer.
+/// A running system under test. Dropping it stops the system.
 pub trait Connection: Send {
-    /// Who works for it, if it has a thread of its own.
+    /// The forwarding thread, if the system has one.
     fn worker(&self) -> Option<Worker> {
         None
     }
 
-    /// Where clients reach the second container, if not at its own address.
+    /// The address that clients connect to, if it is not the second container's own.
     fn address(&self) -> Option<IpAddr> {
         None
     }
 
-    /// Lets it work, or has it stand still, so that one that never sleeps takes nothing from the others.
-    ///
-    /// # Errors
-    /// That of the step that failed.
-    fn rest(&mut self, _rests: bool) -> Result<(), Error> {
+    /// Pauses or resumes the system, so that a busy-polling one takes no CPU time from the others.
+    fn rest(&mut self, _is_paused: bool) -> Result<(), Error> {
         Ok(())
     }
 }
 
 /// Two containers for a system under test to connect.
 pub struct Testbed<'a> {
-    /// Where everything is made.
+    /// The lab that owns the namespaces.
     pub lab: &'a Lab,
     /// The heddle binary.
     pub heddle: &'a Path,
-    /// Where the names of everything begin that is made.
+    /// The prefix of the testbed's namespace names.
     pub name: String,
-    /// Who is to be connected.
+    /// The client and the server container.
     pub containers: [Container; 2],
-    /// The core for who connects them, if that has threads of its own.
+    /// The core for the system's forwarding thread, if it has one.
     pub core: usize,
 }
 
-/// The same addresses at every site.
+/// The network of every testbed.
 pub(crate) const NETWORK: Network = Network { name: "site", number: 7, kinds: [Kind::Tap; 2] };
 
-/// As the network's.
 const MTU: u32 = 1500;
 
 impl<'a> Testbed<'a> {
-    /// Two containers that nothing connects yet.
-    ///
-    /// # Errors
-    /// [`Error::Netns`].
+    /// Creates two unconnected containers.
     pub fn new(lab: &'a Lab, heddle: &'a Path, name: &str, core: usize) -> Result<Self, Error> {
         let containers =
             [lab.container(&format!("{name}-1"))?, lab.container(&format!("{name}-2"))?];
         Ok(Self { lab, heddle, name: name.to_owned(), containers, core })
     }
 
-    /// One container's kernel that talks to the other's.
+    /// The first container as client and the second as server.
     pub fn pair(&self, v6: bool) -> Pair<'_> {
         let [client, server] = self.containers.each_ref().map(Container::netns);
         Pair { client, server, address: self.address(1, v6) }
@@ -113,13 +103,10 @@ impl<'a> Testbed<'a> {
 
     /// The address of a container.
     pub fn address(&self, member: u8, v6: bool) -> IpAddr {
-        NETWORK.hosts_of(member)[usize::from(v6)]
+        NETWORK.member_ips(member)[usize::from(v6)]
     }
 
-    /// Waits until both containers' devices let packets through.
-    ///
-    /// # Errors
-    /// [`Error::NotRunning`], [`Error::Cancelled`].
+    /// Waits until both containers' devices are running.
     pub fn wait(&self) -> Result<(), Error> {
         for container in &self.containers {
             container.wait_until_running(DEVICE, netlink::TIMEOUT, self.cancel())?;
@@ -137,10 +124,10 @@ impl<'a> Testbed<'a> {
 }
 
 /// Stops or continues a process.
-pub(crate) fn set_paused(pid: u32, still: bool) {
-    let signal = if still { Signal::STOP } else { Signal::CONT };
+pub(crate) fn set_paused(pid: u32, is_paused: bool) {
+    let signal = if is_paused { Signal::STOP } else { Signal::CONT };
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-        // Whoever has ended needs no signal.
+        // The signal fails only if the process has exited.
         let _ = kill_process(pid, signal);
     }
 }

@@ -5,38 +5,35 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::process::Command;
 
-use dataplane::device::netlink::Netlink;
-use ipnet::IpNet;
-
 use super::heddle::{Running, Variant};
 use super::{Connection, MTU, NETWORK, Subject, Testbed};
 use crate::document::HEDDLE;
 use crate::lab::bridge::{self, Member};
 use crate::lab::host::Container;
 use crate::lab::network::{DEVICE, Kind, Network};
-use crate::lab::{Error, process};
+use crate::lab::{Error, daemon, process};
 
-/// Who translates.
+/// An implementation of a virtual IP.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VirtualIp {
-    /// heddle, by a service.
+    /// A heddle service.
     Heddle,
-    /// nftables, by a rule for new connections.
+    /// An nftables DNAT rule.
     Nftables,
     /// IPVS, as Docker's swarm mode uses it.
     Ipvs,
 }
 
-/// The network of who is behind the virtual IP.
-const BEHIND: Network = Network { name: "behind", number: 8, kinds: [Kind::Tap; 2] };
+/// The backend's network.
+const BACKEND_NETWORK: Network = Network { name: "behind", number: 8, kinds: [Kind::Tap; 2] };
 
-/// Where clients connect to: an address that no device has.
-const VIRTUAL: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 51, 100, 1));
+/// The virtual IP, which no device has.
+const VIP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(198, 51, 100, 1));
 
-/// The ports that containers behind heddle's virtual IP listen to: a service names each.
-pub(super) const SERVED: std::ops::RangeInclusive<u16> = 40_000..=40_007;
+/// The backend's possible listening ports. A heddle service has to list each of them.
+pub(super) const BACKEND_PORTS: std::ops::RangeInclusive<u16> = 40_000..=40_007;
 
-/// What IPVS knows the connections by: it serves single ports otherwise.
+/// The firewall mark of the IPVS service, which would otherwise serve only one port.
 const MARK: &str = "257";
 
 impl Subject for VirtualIp {
@@ -49,11 +46,7 @@ impl Subject for VirtualIp {
     }
 
     fn lacks(&self) -> Option<String> {
-        let program = |name: &str| {
-            let places = std::env::var_os("PATH").unwrap_or_default();
-            let found = std::env::split_paths(&places).any(|place| place.join(name).exists());
-            (!found).then(|| format!("the program `{name}` is not installed"))
-        };
+        let program = |name| daemon::require(name).err().map(|error| error.to_string());
         match self {
             Self::Heddle => None,
             Self::Nftables => program("nft"),
@@ -64,18 +57,18 @@ impl Subject for VirtualIp {
         }
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
         if *self == Self::Heddle {
-            return Service(Variant::Default).connect(site);
+            return Service(Variant::Default).connect(testbed);
         }
-        let host = site.host()?;
+        let host = testbed.host()?;
         for (network, (container, member)) in
-            [NETWORK, BEHIND].iter().zip(site.containers.iter().zip(0..))
+            [NETWORK, BACKEND_NETWORK].iter().zip(testbed.containers.iter().zip(0..))
         {
-            route(&host, container, (network, member))?;
+            route(&host, container, network, member)?;
         }
-        set(&host, "ip_forward", "1")?;
-        let server = BEHIND.hosts_of(1)[0];
+        host.set_sysctl("ipv4/ip_forward", "1")?;
+        let server = BACKEND_NETWORK.member_ips(1)[0];
         let run = |program: &str, arguments: &str| {
             let words = arguments.split_whitespace();
             host.netns().run(|| process::run(Command::new(program).args(words)))?
@@ -86,7 +79,7 @@ impl Subject for VirtualIp {
                 "nft",
                 &format!(
                     "add table ip nat ; add chain ip nat before {{ type nat hook prerouting priority dstnat ; }} ; \
-                 add rule ip nat before ip daddr {VIRTUAL} dnat to {server}"
+                 add rule ip nat before ip daddr {VIP} dnat to {server}"
                 ),
             )?,
             Self::Ipvs => {
@@ -94,21 +87,21 @@ impl Subject for VirtualIp {
                     "nft",
                     &format!(
                         "add table ip mark ; add chain ip mark before {{ type filter hook prerouting priority mangle ; }} ; \
-                     add rule ip mark before ip daddr {VIRTUAL} meta mark set {MARK}"
+                     add rule ip mark before ip daddr {VIP} meta mark set {MARK}"
                     ),
                 )?;
-                // Only what is delivered here reaches IPVS.
-                host.netlink(|netlink| netlink.add_address(1, (VIRTUAL, 32)))?;
+                // IPVS sees only packets that are delivered locally.
+                host.netlink(|netlink| netlink.add_address(1, (VIP, 32)))?;
                 run("ipvsadm", &format!("-A -f {MARK} -s rr"))?;
                 run("ipvsadm", &format!("-a -f {MARK} -r {server} -m"))?;
             }
         }
-        site.wait()?;
-        Ok(Box::new(Translating))
+        testbed.wait()?;
+        Ok(Box::new(Translated { address: VIP, _heddle: None }))
     }
 }
 
-/// heddle between the containers, with a service that the second one is the backend of.
+/// heddle with a service whose backend is the second container.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Service(pub(crate) Variant);
 
@@ -117,12 +110,12 @@ impl Subject for Service {
         self.0.name()
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        serve(site, self.0, "")
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        serve(testbed, self.0, "")
     }
 }
 
-/// A service whose clients get no template, so that a worker sees each SYN, as with several backends.
+/// A service with session affinity, so that a worker handles every SYN, as with several backends.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceWithAffinity;
 
@@ -131,39 +124,36 @@ impl Subject for ServiceWithAffinity {
         "heddle, affinity"
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        serve(site, Variant::Default, "affinity = \"client_ip\"\n")
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        serve(testbed, Variant::Default, "affinity = \"client_ip\"\n")
     }
 }
 
 /// Starts heddle with a service that has these further `keys`.
-fn serve(site: &Testbed<'_>, variant: Variant, keys: &str) -> Result<Box<dyn Connection>, Error> {
-    let (first, last) = (SERVED.start(), SERVED.end());
-    set(&site.containers[1], "ip_local_port_range", &format!("{first} {last}"))?;
-    let (address, backend) = (NETWORK.hosts_of(198)[0], site.containers[1].name());
+fn serve(
+    testbed: &Testbed<'_>,
+    variant: Variant,
+    keys: &str,
+) -> Result<Box<dyn Connection>, Error> {
+    let (first, last) = (BACKEND_PORTS.start(), BACKEND_PORTS.end());
+    testbed.containers[1].set_sysctl("ipv4/ip_local_port_range", &format!("{first} {last}"))?;
+    let (address, backend) = (NETWORK.member_ips(198)[0], testbed.containers[1].name());
     let both = |port| format!("{{ target = {port} }}, {{ target = {port}, protocol = \"udp\" }}");
-    let (network, ports) = (NETWORK.name, SERVED.map(both).collect::<Vec<_>>().join(", "));
+    let (network, ports) = (NETWORK.name, BACKEND_PORTS.map(both).collect::<Vec<_>>().join(", "));
     let service = format!(
         "\n[[service]]\nname = \"virtual\"\nnetwork = \"{network}\"\nvip = \"{address}\"\n\
          ports = [{ports}]\nbackends = [{{ endpoint = \"{backend}\" }}]\n{keys}"
     );
-    Ok(Box::new(Serving { address, _running: variant.start_bridge(site, &service)? }))
+    Ok(Box::new(Translated { address, _heddle: Some(variant.start_bridge(testbed, &service)?) }))
 }
 
-/// Changes a setting of a container's IPv4.
-pub(super) fn set(container: &Container, setting: &str, value: &str) -> Result<(), Error> {
-    let path = format!("/proc/sys/net/ipv4/{setting}");
-    let written = container.netns().run(|| std::fs::write(&path, value))?;
-    written.map_err(|error| Error::file("write", path.as_ref(), error))
+/// A server that clients reach at a translated address, through heddle or the kernel.
+pub(super) struct Translated {
+    pub(super) address: IpAddr,
+    pub(super) _heddle: Option<Running>,
 }
 
-/// A heddle with a service at this address.
-struct Serving {
-    address: IpAddr,
-    _running: Running,
-}
-
-impl Connection for Serving {
+impl Connection for Translated {
     fn address(&self) -> Option<IpAddr> {
         Some(self.address)
     }
@@ -173,31 +163,19 @@ impl Connection for Serving {
 pub(super) fn route(
     host: &Container,
     container: &Container,
-    (network, member): (&Network, u8),
+    network: &Network,
+    member: u8,
 ) -> Result<(), Error> {
     let near = format!("near-{member}");
     let [gateway, _] = network.gateways();
     let addresses = network.addresses(member);
     host.netlink(|netlink| {
         netlink.add_veth(&near, DEVICE, 1, Some(container.netns()))?;
-        let member = IpNet::new_assert(gateway, 24);
         let index = bridge::index_of(netlink, &near)?;
         netlink.set_up(index)?;
-        netlink.add_address(index, (member.addr(), member.prefix_len()))
+        netlink.add_address(index, (gateway, 24))
     })?;
     let member = Member { container, device: DEVICE, addresses: &addresses };
-    container.netlink(|netlink: &mut Netlink| {
-        bridge::address(netlink, &member, MTU)?;
-        let index = bridge::index_of(netlink, DEVICE)?;
-        netlink.add_default_route(gateway, index)
-    })
-}
-
-/// Its rules are in a namespace that goes with the lab.
-struct Translating;
-
-impl Connection for Translating {
-    fn address(&self) -> Option<IpAddr> {
-        Some(VIRTUAL)
-    }
+    container.netlink(|netlink| bridge::address(netlink, &member, MTU))?;
+    bridge::add_default_route(container, DEVICE, gateway)
 }

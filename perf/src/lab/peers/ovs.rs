@@ -2,18 +2,17 @@
 
 use std::path::Path;
 
-use super::{Connection, MTU, NETWORK, Subject, Testbed, Worker, set_paused};
+use super::bridge::configure;
+use super::{Connection, Subject, Testbed, Worker, set_paused};
 use crate::lab::Error;
-use crate::lab::bridge::{self, Member};
-use crate::lab::network::DEVICE;
 use crate::lab::ovs::{Ovs, SCHEMA};
 
-/// What its ports are driven by.
+/// The Open vSwitch interface type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Interface {
-    /// Packet sockets, by its main thread.
+    /// Packet sockets, served by the main thread.
     System,
-    /// AF_XDP, by a polling thread.
+    /// AF_XDP, served by a polling thread.
     AfXdp,
 }
 
@@ -30,26 +29,24 @@ impl Subject for OpenVSwitch {
     }
 
     fn lacks(&self) -> Option<String> {
-        let there = Path::new(SCHEMA).exists();
-        (!there).then(|| "the Debian package openvswitch-switch is not installed".to_owned())
+        let is_installed = Path::new(SCHEMA).exists();
+        (!is_installed).then(|| "the Debian package openvswitch-switch is not installed".to_owned())
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let host = site.host()?;
-        let cores = format!("other_config:pmd-cpu-mask={:#x}", 1_u64 << site.core);
-        let ovs = Ovs::start(site.lab, &host, &[&cores])?;
-        for (member, container) in (0..).zip(&site.containers) {
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        let host = testbed.host()?;
+        let cores = format!("other_config:pmd-cpu-mask={:#x}", 1_u64 << testbed.core);
+        let ovs = Ovs::start(testbed.lab, &host, &[&cores])?;
+        for (member, container) in (0..).zip(&testbed.containers) {
             let port = format!("port{member}");
             let columns: &[&str] = match self.0 {
                 Interface::System => &[],
                 Interface::AfXdp => &["--", "set", "interface", &port, "type=afxdp"],
             };
             ovs.connect(&host, container, &port, columns)?;
-            let addresses = NETWORK.addresses(member);
-            let member = Member { container, device: DEVICE, addresses: &addresses };
-            container.netlink(|netlink| bridge::address(netlink, &member, MTU))?;
+            configure(testbed, member)?;
         }
-        site.wait()?;
+        testbed.wait()?;
         Ok(Box::new(Running { ovs, interface: self.0 }))
     }
 }
@@ -68,8 +65,8 @@ impl Connection for Running {
         Some(Worker { pid: self.ovs.pid(), thread })
     }
 
-    fn rest(&mut self, rests: bool) -> Result<(), Error> {
-        set_paused(self.ovs.pid(), rests);
+    fn rest(&mut self, is_paused: bool) -> Result<(), Error> {
+        set_paused(self.ovs.pid(), is_paused);
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use super::{Connection, NETWORK, Subject, Testbed};
 use crate::lab::network::{self, DEVICE};
 use crate::lab::{Error, bridge, process};
 
-/// What attaches the client to the host's device, behind which the server is.
+/// The way in which the client is attached to the host's device. The server is behind that device.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Parent {
     /// heddle with packet sockets on the parent.
@@ -29,14 +29,13 @@ impl Subject for Parent {
         }
     }
 
-    fn connect(&self, site: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
-        let (host, [client, server]) = (site.host()?, &site.containers);
+    fn connect(&self, testbed: &Testbed<'_>) -> Result<Box<dyn Connection>, Error> {
+        let (host, [client, server]) = (testbed.host()?, &testbed.containers);
         host.netlink(|netlink| {
             netlink.add_veth(PARENT, DEVICE, 1, Some(server.netns()))?;
-            let index = bridge::index_of(netlink, PARENT)?;
-            netlink.set_up(index)
+            bridge::set_up(netlink, PARENT)
         })?;
-        configure(site, 1)?;
+        configure(testbed, 1)?;
         let (variant, io) = match *self {
             Self::Sockets(variant) => (variant, "af_packet"),
             Self::AfXdp => (Variant::Taps, "af_xdp"),
@@ -46,15 +45,15 @@ impl Subject for Parent {
                     "link add link {PARENT} name {DEVICE} netns {netns} type macvlan mode bridge"
                 );
                 host.netns().run(|| process::run(Command::new("ip").args(add.split(' '))))??;
-                configure(site, 0)?;
-                site.wait()?;
+                configure(testbed, 0)?;
+                testbed.wait()?;
                 return Ok(Box::new(BridgeConnection));
             }
         };
         let port = network::port(&NETWORK, variant.kind(), 0, client);
         let tables = format!("{}parent = \"{PARENT}\"\nio = \"{io}\"\n{port}", NETWORK.tables(&[]));
-        let running = variant.start(site, host, &tables)?;
-        site.wait()?;
+        let running = variant.start(testbed, host, &tables)?;
+        testbed.wait()?;
         Ok(Box::new(running))
     }
 }

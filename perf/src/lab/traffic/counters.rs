@@ -9,7 +9,7 @@ use serde::Serialize;
 /// Counters of a namespace, from `/proc/net/snmp` (RFC 4022 and RFC 4113 by name).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Counters {
-    /// TCP segments sent again, over IPv4 and IPv6.
+    /// TCP retransmissions, over IPv4 and IPv6.
     pub tcp_retransmissions: u64,
     /// TCP segments received with a wrong checksum, over IPv4 and IPv6.
     pub tcp_checksum_errors: u64,
@@ -21,7 +21,7 @@ impl Counters {
     /// Reads the counters of a namespace.
     ///
     /// # Errors
-    /// If it can't be entered.
+    /// If the namespace cannot be entered.
     pub fn of(netns: &Netns) -> Result<Self, netns::Error> {
         // Not /proc/net: that is the namespace of the process's first thread.
         let read = || fs::read_to_string("/proc/thread-self/net/snmp").unwrap_or_default();
@@ -40,7 +40,7 @@ impl Counters {
 impl Sub for Counters {
     type Output = Self;
 
-    /// What was counted between two readings.
+    /// The difference between two readings.
     fn sub(self, earlier: Self) -> Self {
         let since = u64::saturating_sub;
         Self {
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_found_by_name() {
+    fn snmp_counters_are_parsed_by_name_and_subtracted() {
         let text = "Ip: A B\nIp: 1 2\n\
                     Tcp: RetransSegs InErrs InCsumErrors\nTcp: 5 6 7\n\
                     Udp: InCsumErrors\nUdp: 9\n";

@@ -17,60 +17,57 @@ pub use crate::released::lab::traffic::http::*;
 
 /// The client's timeout for connecting, and again for the response.
 pub const HTTP_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longer than any request or response.
-const BUFFER: usize = 1024;
+/// The size limit of a request, in bytes.
+const MAX_REQUEST_LEN: usize = 1024;
 const STATUS: &str = "HTTP/1.1 200 OK";
 
 /// A server in a container. It closes its port when it is dropped.
 #[derive(Debug)]
 pub struct Server {
-    ends: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Server {
-    /// Listens at a port, over IPv4 and IPv6, as `name`.
-    ///
-    /// # Errors
-    /// [`Error::Socket`], [`Error::Netns`].
+    /// Starts a server on `port`, over IPv4 and IPv6, that identifies itself as `name`.
     pub fn start(netns: &Netns, port: u16, name: &str) -> Result<Self, Error> {
         let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let listener = netns.run(|| TcpListener::bind(address))?;
         let listener =
             listener.and_then(|listener| set_poll_timeouts(&listener).map(|()| listener));
         let listener = listener.map_err(socket_error("listen at", address))?;
-        let (ends, name) = (Arc::new(AtomicBool::new(false)), name.to_owned());
-        let ended = Arc::clone(&ends);
+        let (stop, name) = (Arc::new(AtomicBool::new(false)), name.to_owned());
+        let should_stop = Arc::clone(&stop);
         let serve = move || {
-            while !ended.load(Ordering::Relaxed) {
+            while !should_stop.load(Ordering::Relaxed) {
                 if let Ok((client, address)) = listener.accept() {
-                    // A client that has gone is no matter of the others.
-                    let _ = answer(client, &format!("{name} {}\n", address.ip().to_canonical()));
+                    // A failure on one connection must not stop the server.
+                    let _ = respond(client, &format!("{name} {}\n", address.ip().to_canonical()));
                 }
             }
         };
-        Ok(Self { ends, thread: Some(thread::spawn(serve)) })
+        Ok(Self { stop, thread: Some(thread::spawn(serve)) })
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
-        // A panic in it was printed.
+        self.stop.store(true, Ordering::Relaxed);
+        // The panic hook has already printed a panic of the thread.
         let _ = self.thread.take().map(JoinHandle::join);
     }
 }
 
-fn answer(mut client: TcpStream, body: &str) -> io::Result<()> {
+fn respond(mut client: TcpStream, body: &str) -> io::Result<()> {
     client.set_read_timeout(Some(HTTP_TIMEOUT))?;
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
-        let mut bytes = [0; BUFFER];
+        let mut bytes = [0; MAX_REQUEST_LEN];
         match client.read(&mut bytes)? {
             0 => return Ok(()),
             read => request.extend_from_slice(&bytes[..read]),
         }
-        if request.len() > BUFFER {
+        if request.len() > MAX_REQUEST_LEN {
             return Ok(());
         }
     }
@@ -79,24 +76,24 @@ fn answer(mut client: TcpStream, body: &str) -> io::Result<()> {
     client.write_all(format!("{head}{body}").as_bytes())
 }
 
-/// What came of requests.
+/// The counters of the clients' requests.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Outcome {
-    /// How many each server has answered, by name.
+    /// The number of responses from each server, by name.
     pub served: BTreeMap<String, u64>,
-    /// Answers of servers that took the client for somebody else.
+    /// Responses in which the server saw another source address than the client's.
     pub mistaken: u64,
-    /// Requests without a right answer.
+    /// Requests without a valid response.
     pub failed: u64,
 }
 
 impl Outcome {
-    /// All requests.
+    /// The total number of requests.
     pub fn sent(&self) -> u64 {
         self.served.values().sum::<u64>() + self.failed
     }
 
-    /// What has come since `before`.
+    /// The difference from an earlier reading.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         let served = self.served.iter().map(|(name, count)| {
@@ -110,19 +107,16 @@ impl Outcome {
     }
 }
 
-/// Clients that ask all the time, until they are dropped.
+/// Clients that send requests continuously until they are dropped.
 #[derive(Debug)]
 pub struct Clients {
-    ends: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     outcome: Arc<Mutex<Outcome>>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl Clients {
-    /// Has `count` clients of a container, which has the address `own`, ask `server`.
-    ///
-    /// # Errors
-    /// [`Error::Netns`].
+    /// Starts `count` clients of `server` in a container whose address is `own`.
     pub fn start(
         netns: &Netns,
         own: IpAddr,
@@ -132,33 +126,31 @@ impl Clients {
         Self::paced(netns, own, server, (count, Duration::ZERO))
     }
 
-    /// The same, where each of them asks once in `every` so much time. Who is late asks the sooner.
-    ///
-    /// # Errors
-    /// [`Error::Netns`].
+    /// As [`Self::start`], with one request per client in each `interval`. A client that falls behind catches
+    /// up.
     pub fn paced(
         netns: &Netns,
         own: IpAddr,
         server: SocketAddr,
-        (count, every): (usize, Duration),
+        (count, interval): (usize, Duration),
     ) -> Result<Self, Error> {
-        let (ends, outcome) = <(Arc<AtomicBool>, Arc<Mutex<Outcome>>)>::default();
+        let (stop, outcome) = <(Arc<AtomicBool>, Arc<Mutex<Outcome>>)>::default();
         let client = |_| {
-            let (ended, outcome) = (Arc::clone(&ends), Arc::clone(&outcome));
+            let (should_stop, outcome) = (Arc::clone(&stop), Arc::clone(&outcome));
             let netns = Netns::open(netns.path())?;
             Ok(thread::spawn(move || {
-                // Whoever can't enter has no right answers.
+                // If the thread cannot enter the namespace, all its requests count as failed.
                 let entered = netns.enter();
                 let mut due = Instant::now();
-                while !ended.load(Ordering::Relaxed) {
+                while !should_stop.load(Ordering::Relaxed) {
                     thread::sleep(due.saturating_duration_since(Instant::now()));
-                    due += every;
-                    let answer = entered.as_ref().ok().and_then(|()| ask(server).ok());
+                    due += interval;
+                    let response = entered.as_ref().ok().and_then(|()| fetch(server).ok());
                     let mut outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
-                    match answer {
-                        Some((name, seen)) => {
+                    match response {
+                        Some((name, source)) => {
                             *outcome.served.entry(name).or_default() += 1;
-                            outcome.mistaken += u64::from(seen != own);
+                            outcome.mistaken += u64::from(source != own);
                         }
                         None => outcome.failed += 1,
                     }
@@ -166,10 +158,10 @@ impl Clients {
             }))
         };
         let threads = (0..count).map(client).collect::<Result<_, Error>>()?;
-        Ok(Self { ends, outcome, threads })
+        Ok(Self { stop, outcome, threads })
     }
 
-    /// What has come of their requests so far.
+    /// The counters so far.
     pub fn outcome(&self) -> Outcome {
         self.outcome.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -177,26 +169,26 @@ impl Clients {
 
 impl Drop for Clients {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::Relaxed);
-        // A panic in one of them was printed.
+        self.stop.store(true, Ordering::Relaxed);
+        // The panic hook has already printed a panic of a thread.
         self.threads.drain(..).for_each(|thread| _ = thread.join());
     }
 }
 
-/// One request: who has answered, and whom it sees.
-fn ask(server: SocketAddr) -> io::Result<(String, IpAddr)> {
+/// Sends one request, and returns the server's name and the source address that it saw.
+fn fetch(server: SocketAddr) -> io::Result<(String, IpAddr)> {
     let mut stream = TcpStream::connect_timeout(&server, HTTP_TIMEOUT)?;
     stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
     stream.write_all(format!("GET / HTTP/1.1\r\nHost: {server}\r\n\r\n").as_bytes())?;
     let mut response = String::new();
     stream.read_to_string(&mut response)?;
-    read(&response).ok_or_else(|| ErrorKind::InvalidData.into())
+    parse_response(&response).ok_or_else(|| ErrorKind::InvalidData.into())
 }
 
-fn read(response: &str) -> Option<(String, IpAddr)> {
+fn parse_response(response: &str) -> Option<(String, IpAddr)> {
     let (head, body) = response.split_once("\r\n\r\n")?;
-    let (name, seen) = body.trim_end().split_once(' ').filter(|_| head.starts_with(STATUS))?;
-    Some((name.to_owned(), seen.parse().ok()?))
+    let (name, source) = body.trim_end().split_once(' ').filter(|_| head.starts_with(STATUS))?;
+    Some((name.to_owned(), source.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -208,15 +200,15 @@ mod tests {
     use crate::lab::host::Lab;
 
     #[test]
-    fn clients_count_who_answers() {
+    fn clients_count_responses_per_server_and_failures() {
         let lab = Lab::new(Cancel::new()).unwrap();
         let container = lab.container("http").unwrap();
-        let (here, port) = (container.netns(), 80);
+        let (netns, port) = (container.netns(), 80);
         let own = IpAddr::from(Ipv4Addr::LOCALHOST);
-        let server = Server::start(here, port, "a").unwrap();
-        let clients = Clients::start(here, own, (own, port).into(), 2).unwrap();
-        let wait = |is_it: fn(&Outcome) -> bool| {
-            while !is_it(&clients.outcome()) {
+        let server = Server::start(netns, port, "a").unwrap();
+        let clients = Clients::start(netns, own, (own, port).into(), 2).unwrap();
+        let wait = |condition: fn(&Outcome) -> bool| {
+            while !condition(&clients.outcome()) {
                 thread::sleep(Duration::from_millis(1));
             }
         };

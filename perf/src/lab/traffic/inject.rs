@@ -12,7 +12,7 @@ use zerocopy::IntoBytes;
 use super::super::Error;
 use super::super::bridge::index_of;
 
-/// Sends whole frames by a device.
+/// Sends raw Ethernet frames on a device.
 #[derive(Debug)]
 pub struct Injector {
     socket: Socket,
@@ -20,9 +20,6 @@ pub struct Injector {
 
 impl Injector {
     /// Opens a device of a namespace.
-    ///
-    /// # Errors
-    /// [`Error::Netns`], [`Error::Netlink`], [`Error::Socket`].
     pub fn open(netns: &Netns, device: &str) -> Result<Self, Error> {
         let open = || {
             let index = index_of(&mut Netlink::open()?, device)?;
@@ -33,10 +30,10 @@ impl Injector {
         Ok(Self { socket })
     }
 
-    /// Sends a frame, if the device takes it.
+    /// Sends a frame on a best-effort basis.
     pub fn send(&self, frame: &[u8]) {
         let header = Header::from_offload(Offload::PLAIN, frame);
-        // As on any wire, what becomes of it is for the receiver to say.
+        // A failed send counts as a loss, which the receiver detects.
         let _ = rustix::io::write(self.socket.as_fd(), &[header.as_bytes(), frame].concat());
     }
 }

@@ -9,20 +9,17 @@ use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, eth, recv, 
 
 use super::Error;
 
-/// Longer than any frame, super-packets included.
-const FRAME: usize = 128 << 10;
+/// The receive buffer's size. It fits any frame, including GSO packets.
+const MAX_FRAME_LEN: usize = 128 << 10;
 
-/// A packet socket that hears all devices of a namespace.
+/// A packet socket that captures on all devices of a namespace.
 #[derive(Debug)]
 pub struct Listener {
     socket: OwnedFd,
 }
 
 impl Listener {
-    /// Hears everything from now on. What nobody takes for long is lost.
-    ///
-    /// # Errors
-    /// [`Error::Netns`], [`Error::Listen`].
+    /// Starts capturing. Frames are lost if the socket buffer fills before they are read.
     pub fn open(netns: &Netns) -> Result<Self, Error> {
         let flags = SocketFlags::CLOEXEC;
         let open = || socket_with(AddressFamily::PACKET, SocketType::RAW, flags, Some(eth::ALL));
@@ -31,19 +28,13 @@ impl Listener {
     }
 
     /// Sets how many bytes of frames may wait for [`Listener::frames`].
-    ///
-    /// # Errors
-    /// [`Error::Listen`].
     pub fn set_buffer_size(&self, bytes: usize) -> Result<(), Error> {
         set_socket_recv_buffer_size_force(&self.socket, bytes).map_err(listen_error)
     }
 
-    /// Takes all frames that were heard since the last time.
-    ///
-    /// # Errors
-    /// [`Error::Listen`].
+    /// Returns the frames captured since the last call.
     pub fn frames(&self) -> Result<Vec<Vec<u8>>, Error> {
-        let mut buffer = vec![0; FRAME];
+        let mut buffer = vec![0; MAX_FRAME_LEN];
         let mut frames = Vec::new();
         loop {
             match recv(&self.socket, &mut buffer[..], RecvFlags::DONTWAIT) {

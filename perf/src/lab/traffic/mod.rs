@@ -44,12 +44,12 @@ pub enum Error {
     Socket {
         /// The operation, as a verb.
         operation: &'static str,
-        /// The address in question.
+        /// The local or remote address.
         address: SocketAddr,
-        /// What the kernel said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A namespace's frames can't be heard.
+    /// Frames cannot be captured.
     #[error("cannot capture frames: {0}")]
     Listen(io::Error),
     /// A TCP stream made no progress for its stall timeout, by default [`STALL`].
@@ -59,7 +59,7 @@ pub enum Error {
         stream: usize,
         /// The address that the client connected to.
         address: SocketAddr,
-        /// How far it came.
+        /// The bytes transferred before the stall.
         bytes: u64,
     },
     /// A TCP stream delivered a wrong byte.
@@ -69,49 +69,49 @@ pub enum Error {
         stream: usize,
         /// The address that the client connected to.
         address: SocketAddr,
-        /// Where the first wrong byte is.
+        /// The offset of the first wrong byte.
         offset: u64,
     },
-    /// A TCP stream ended, but not with the last byte that was sent.
+    /// A TCP stream ended before all sent bytes had arrived.
     #[error("stream {stream} to {address} delivered {received} of {sent} bytes")]
     Short {
         /// The stream's number, from zero.
         stream: usize,
         /// The address that the client connected to.
         address: SocketAddr,
-        /// How much was sent.
+        /// The bytes sent.
         sent: u64,
-        /// How much arrived.
+        /// The bytes received.
         received: u64,
     },
-    /// The lab is to end.
+    /// The lab was cancelled.
     #[error("cancelled")]
     Cancelled,
 }
 
-/// Who talks to whom.
+/// The client and the server of a traffic test.
 #[derive(Clone, Copy, Debug)]
 pub struct Pair<'a> {
-    /// Where the connecting side is.
+    /// The client's namespace.
     pub client: &'a Netns,
-    /// Where the listening side is.
+    /// The server's namespace.
     pub server: &'a Netns,
-    /// The server's address, at which the client meets it.
+    /// The address that the client connects to.
     pub address: IpAddr,
 }
 
-/// Requests that were answered, or not, and how long that took.
+/// The loss and round-trip times of a series of requests.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
 pub struct RoundTrips {
     /// Requests sent.
     pub sent: u64,
-    /// Answers received in time.
+    /// Replies received in time.
     pub received: u64,
-    /// The median time to an answer, in microseconds; zero without answers.
+    /// The median round-trip time, in microseconds; zero without replies.
     pub p50_us: f64,
-    /// The time within which 99 % of the answers came, in microseconds.
+    /// The 99th percentile of the round-trip time, in microseconds.
     pub p99_us: f64,
-    /// The time within which 99.9 % of the answers came, in microseconds.
+    /// The 99.9th percentile of the round-trip time, in microseconds.
     pub p999_us: f64,
 }
 
@@ -131,7 +131,7 @@ impl RoundTrips {
         }
     }
 
-    /// Requests without an answer.
+    /// Requests without a reply.
     pub fn lost(&self) -> u64 {
         self.sent - self.received
     }
@@ -144,10 +144,10 @@ fn socket_error(
     move |source| Error::Socket { operation, address, source }
 }
 
-/// Ends the other side's thread when this one is left, however that happens.
-pub(super) struct Stop<'a>(pub(super) &'a AtomicBool);
+/// Sets a stop flag on drop, so that the server thread also exits after an error or a panic.
+pub(super) struct StopOnDrop<'a>(pub(super) &'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -160,7 +160,7 @@ fn set_poll_timeouts<Fd: AsFd>(socket: &Fd) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether an error only says that a socket's timeout passed.
+/// Whether an error is only a socket timeout or an interrupted call.
 fn is_timeout(error: &io::Error) -> bool {
     matches!(
         error.kind(),
@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_ranks() {
+    fn percentiles_use_the_nearest_rank() {
         let times = (1..=67).map(Duration::from_micros).collect();
         let trips = RoundTrips::new(70, times);
         assert_eq!((trips.received, trips.lost()), (67, 3));

@@ -10,9 +10,9 @@ use super::{Error, is_timeout, socket_error};
 #[doc(hidden)]
 pub use crate::released::lab::traffic::multicast::*;
 
-/// Of the block for trials (RFC 5771, 9; RFC 4727).
+/// An administratively scoped group (RFC 5771).
 const GROUP_V4: Ipv4Addr = Ipv4Addr::new(239, 255, 67, 1);
-/// With the scope of the link, and not a well-known one (RFC 4291, 2.7).
+/// A transient link-local group (RFC 4291, 2.7).
 const GROUP_V6: Ipv6Addr = Ipv6Addr::new(0xff12, 0, 0, 0, 0, 0, 0, 0x67);
 
 /// How long to wait for a datagram.
@@ -21,19 +21,18 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_millis(500);
 /// A multicast sender or receiver: its namespace, device and address.
 #[derive(Clone, Copy, Debug)]
 pub struct GroupMember<'a> {
-    /// Where it is.
+    /// The member's namespace.
     pub netns: &'a Netns,
     /// The index of its device.
     pub device: u32,
-    /// Its own address, whose family is the group's.
+    /// The member's address, which also selects the group's family.
     pub address: IpAddr,
 }
 
-/// Sends `count` datagrams to a group that `to` has joined, and says how many of them arrived from
-/// `from`.
+/// Sends `count` datagrams from `from` to a group that `to` has joined, and returns how many arrived.
 ///
 /// # Errors
-/// [`Error::Socket`], [`Error::Netns`]. Losses are no error.
+/// [`Error::Socket`], [`Error::Netns`]. Loss is not an error.
 pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u16, Error> {
     let at = SocketAddr::new(to.address, 0);
     let listener = to.netns.run(|| listen(to))?.map_err(socket_error("join a group at", at))?;
@@ -51,7 +50,7 @@ pub fn flood(from: GroupMember<'_>, to: GroupMember<'_>, count: u16) -> Result<u
     collect(&listener, from.address, count).map_err(socket_error("listen at", at))
 }
 
-/// Sends until something is heard: switches hear of a listener a moment after it has joined.
+/// Sends until a datagram arrives, because a snooping switch learns of a listener shortly after its join.
 fn warm_up(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Result<()> {
     listener.set_read_timeout(Some(RECEIVE_TIMEOUT / 50))?;
     let deadline = Instant::now() + RECEIVE_TIMEOUT;
@@ -59,8 +58,8 @@ fn warm_up(listener: &UdpSocket, send: impl Fn() -> io::Result<usize>) -> io::Re
         send()?;
         match listener.peek(&mut [0; 2]) {
             Err(error) if is_timeout(&error) => {}
-            heard => {
-                heard?;
+            received => {
+                received?;
                 break;
             }
         }

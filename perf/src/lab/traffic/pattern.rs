@@ -8,7 +8,7 @@ pub struct Pattern {
 }
 
 impl Pattern {
-    /// The stream of this seed.
+    /// Creates the pattern for a seed.
     pub fn new(seed: u64) -> Self {
         Self { seed }
     }
@@ -29,19 +29,18 @@ impl Pattern {
         }
     }
 
-    /// Where in `found`, which claims to be the bytes from `offset` on, the first wrong byte is.
-    /// `scratch` is room for the right ones.
+    /// The index of the first wrong byte in `found`, which should be the pattern from `offset` on. `scratch` is
+    /// a reusable buffer.
     pub fn mismatch(&self, offset: u64, found: &[u8], scratch: &mut Vec<u8>) -> Option<usize> {
         scratch.resize(found.len(), 0);
         self.fill(offset, scratch);
         if scratch == found {
             return None;
         }
-        scratch.iter().zip(found).position(|(right, found)| right != found)
+        scratch.iter().zip(found).position(|(expected, found)| expected != found)
     }
 
-    /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014): a counter through a strong mix, so that
-    /// any word can be had without the ones before it.
+    /// SplitMix64 (Steele, Lea and Flood, OOPSLA 2014), which computes any word directly from its index.
     fn word(&self, index: u64) -> u64 {
         let mut z =
             self.seed.wrapping_add(index.wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -56,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_piece_equals_the_whole() {
+    fn any_range_matches_the_same_range_of_a_full_fill() {
         let pattern = Pattern::new(7);
         let mut whole = [0; 257];
         pattern.fill(0, &mut whole);
@@ -70,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn one_wrong_byte_is_found() {
+    fn mismatch_reports_the_first_wrong_byte() {
         let pattern = Pattern::new(1);
         let mut bytes = [0; 67];
         pattern.fill(13, &mut bytes);

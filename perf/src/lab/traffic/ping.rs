@@ -21,12 +21,12 @@ use crate::cancel::{CANCEL_POLL_INTERVAL, Cancel};
 /// How long to wait for a reply. The first request also waits for ARP or ND.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Sends `count` echo requests with `payload` bytes, each after the answer to the one before
-/// or half a second later. An answer counts if all its bytes are right.
+/// Sends `count` echo requests with `payload` bytes, each after the previous reply or a timeout of 0.5 s. Only
+/// a reply with the right payload counts.
 ///
 /// # Errors
-/// [`Error::Socket`], [`Error::Netns`], [`Error::Cancelled`]. Losses are no error, and neither
-/// is an unreachable network, nor a packet that is too big for it.
+/// [`Error::Socket`], [`Error::Netns`], [`Error::Cancelled`]. Loss, an unreachable network and an oversized
+/// packet are not errors.
 pub fn ping(
     client: &Netns,
     address: IpAddr,
@@ -34,8 +34,8 @@ pub fn ping(
     payload: usize,
     cancel: &Cancel,
 ) -> Result<RoundTrips, Error> {
-    let whom = SocketAddr::new(address, 0);
-    let failed = |operation| move |errno: Errno| socket_error(operation, whom)(errno.into());
+    let destination = SocketAddr::new(address, 0);
+    let failed = |operation| move |errno: Errno| socket_error(operation, destination)(errno.into());
     let echo = match client.run(|| Echo::open(address, payload))? {
         Err(Errno::NETUNREACH | Errno::HOSTUNREACH) => {
             return Ok(RoundTrips::new(count.into(), vec![]));
@@ -47,15 +47,13 @@ pub fn ping(
         if cancel.is_cancelled() {
             return Err(Error::Cancelled);
         }
-        times.extend(echo.ask(sequence, REPLY_TIMEOUT).map_err(failed("ping"))?);
+        times.extend(echo.round_trip(sequence, REPLY_TIMEOUT).map_err(failed("ping"))?);
     }
     Ok(RoundTrips::new(count.into(), times))
 }
 
-/// How long it takes until an address answers, which is asked all the time; `None` if it does not `within` this time.
-///
-/// # Errors
-/// As [`ping`].
+/// Pings `address` repeatedly, and returns the time until the first reply; `None` if there is none `within`
+/// that time.
 pub fn until_answered(
     client: &Netns,
     address: IpAddr,
@@ -63,18 +61,18 @@ pub fn until_answered(
     cancel: &Cancel,
 ) -> Result<Option<Duration>, Error> {
     let failed = |errno: Errno| socket_error("ping", SocketAddr::new(address, 0))(errno.into());
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut sequence = 0;
-    while begun.elapsed() < within {
+    while started.elapsed() < within {
         if cancel.is_cancelled() {
             return Err(Error::Cancelled);
         }
-        // A host without a way there may get one.
+        // Open a new socket each time, because a missing route may appear.
         let echo = client.run(|| Echo::open(address, 0))?;
         if let Ok(echo) = echo
-            && echo.ask(sequence, CANCEL_POLL_INTERVAL).map_err(failed)?.is_some()
+            && echo.round_trip(sequence, CANCEL_POLL_INTERVAL).map_err(failed)?.is_some()
         {
-            return Ok(Some(begun.elapsed()));
+            return Ok(Some(started.elapsed()));
         }
         sequence = sequence.wrapping_add(1);
     }
@@ -98,9 +96,9 @@ impl Echo {
         Ok(Self { socket, is_v4: address.is_ipv4(), identifier, payload: contents })
     }
 
-    fn ask(&self, sequence: u16, within: Duration) -> Result<Option<Duration>, Errno> {
+    fn round_trip(&self, sequence: u16, within: Duration) -> Result<Option<Duration>, Errno> {
         let request = self.message(if self.is_v4 { 8 } else { 128 }, sequence);
-        let answer = self.message(if self.is_v4 { 0 } else { 129 }, sequence);
+        let reply = self.message(if self.is_v4 { 0 } else { 129 }, sequence);
         let started = Instant::now();
         match send(&self.socket, &request, SendFlags::empty()) {
             Err(error) if is_unreachable(error) => return Ok(None),
@@ -109,7 +107,7 @@ impl Echo {
         let mut buffer = [0; 64 << 10];
         while started.elapsed() < within {
             match recv(&self.socket, &mut buffer[..], RecvFlags::empty()) {
-                Ok((_, length)) if self.is_answer(&buffer[..length], &answer) => {
+                Ok((_, length)) if self.is_reply(&buffer[..length], &reply) => {
                     return Ok(Some(started.elapsed()));
                 }
                 Err(error) if is_unreachable(error) => return Ok(None),
@@ -120,7 +118,8 @@ impl Echo {
         Ok(None)
     }
 
-    /// Type, code, checksum, identifier, sequence number (RFC 792; RFC 4443, 4.1), contents.
+    /// Builds an echo message: type, code, checksum, identifier, sequence number and payload (RFC 792; RFC
+    /// 4443, 4.1).
     fn message(&self, kind: u8, sequence: u16) -> Vec<u8> {
         let mut message = vec![kind, 0, 0, 0];
         message.extend(self.identifier.to_be_bytes());
@@ -135,7 +134,7 @@ impl Echo {
 
     /// Raw IPv4 sockets receive the IP header too; raw ICMPv6 sockets have their checksum
     /// made and verified by the kernel (RFC 3542, 3.1), so it is not compared.
-    fn is_answer(&self, received: &[u8], expected: &[u8]) -> bool {
+    fn is_reply(&self, received: &[u8], expected: &[u8]) -> bool {
         if !self.is_v4 {
             return received.len() == expected.len()
                 && received[..2] == expected[..2]

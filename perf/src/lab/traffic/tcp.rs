@@ -12,41 +12,41 @@ use serde::Serialize;
 
 use super::counters::Counters;
 use super::pattern::Pattern;
-use super::{CONNECT, Error, Pair, STALL, Stop, is_timeout, set_poll_timeouts, socket_error};
+use super::{CONNECT, Error, Pair, STALL, StopOnDrop, is_timeout, set_poll_timeouts, socket_error};
 use crate::cancel::Cancel;
 
 /// Bytes per read and write.
-const CHUNK: usize = 128 << 10;
+const CHUNK_LEN: usize = 128 << 10;
 
-/// How long or how much to send.
+/// The duration or size of a bulk transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Amount {
-    /// As much as goes in this time.
+    /// Send as much as possible for this duration.
     Time(Duration),
-    /// This many bytes on each stream, however long it takes while it makes progress.
+    /// Send this many bytes on each stream, with no time limit while it makes progress.
     BytesPerStream(u64),
 }
 
-/// Who sends.
+/// The direction of a bulk transfer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Direction {
-    /// The side that connects.
+    /// From the connecting side to the listening side.
     ClientSends,
-    /// The side that listens.
+    /// From the listening side to the connecting side.
     ServerSends,
 }
 
-/// A bulk transfer to be made.
+/// The parameters of a bulk transfer.
 #[derive(Clone, Copy, Debug)]
 pub struct Bulk {
     /// Parallel connections.
     pub streams: usize,
-    /// How long or how much.
+    /// The duration or size of the transfer.
     pub amount: Amount,
-    /// Who sends.
+    /// The sending side.
     pub direction: Direction,
-    /// Send contents that follow from this seed, and check every byte of them. Without a seed
-    /// the contents cost nothing and are not looked at: for throughput.
+    /// The seed of a payload pattern whose every byte is verified. `None` sends a constant payload without
+    /// verification, for throughput.
     pub verify: Option<u64>,
 }
 
@@ -58,24 +58,24 @@ impl Bulk {
     }
 }
 
-/// A bulk transfer that was made.
+/// The result of a bulk transfer.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Transfer {
     /// Bytes received, all streams together.
     pub bytes: u64,
-    /// From the first byte sent to the last received.
+    /// The time from the first byte sent to the last byte received.
     pub seconds: f64,
-    /// What both kernels counted meanwhile.
+    /// The client's and the server's kernel counters during the transfer.
     pub counters: [Counters; 2],
 }
 
 impl Transfer {
-    /// The rate of the contents, in bits per second.
+    /// The payload rate, in bits per second.
     pub fn bits_per_second(&self) -> f64 {
         self.bytes as f64 * 8.0 / self.seconds
     }
 
-    /// Segments sent again, by either side.
+    /// TCP retransmissions on both sides.
     pub fn retransmissions(&self) -> u64 {
         self.counters.iter().map(|side| side.tcp_retransmissions).sum()
     }
@@ -86,20 +86,13 @@ impl Transfer {
     }
 }
 
-/// Makes a bulk transfer: all that was sent arrived, or it is an error.
-///
-/// # Errors
-/// [`Error::Stalled`], [`Error::Damaged`], [`Error::Short`], [`Error::Socket`],
-/// [`Error::Cancelled`].
+/// Runs a bulk transfer, which fails unless all sent data arrives.
 pub fn bulk(pair: &Pair<'_>, plan: &Bulk, cancel: &Cancel) -> Result<Transfer, Error> {
     watched_bulk(pair, plan, cancel, &AtomicBool::new(false), &|_, _| {})
 }
 
-/// As [`bulk`], and tells of each stream how many bytes it has received, after every read. Nothing more is sent
-/// once `is_enough` is set.
-///
-/// # Errors
-/// As [`bulk`].
+/// As [`bulk`], and calls `received` after every read with the stream's number and its received bytes. Sending
+/// stops once `is_enough` is set.
 pub fn watched_bulk(
     pair: &Pair<'_>,
     plan: &Bulk,
@@ -129,9 +122,6 @@ impl fmt::Debug for Watch<'_> {
 }
 
 /// As [`watched_bulk`], with the caller's stall timeout.
-///
-/// # Errors
-/// As [`bulk`].
 pub fn bulk_with(
     pair: &Pair<'_>,
     plan: &Bulk,
@@ -161,7 +151,7 @@ pub fn bulk_with(
                 )
             })
             .collect();
-        streams.into_iter().map(|(n, from, to)| settle(n, address, from, to)).sum()
+        streams.into_iter().map(|(n, from, to)| join_stream(n, address, from, to)).sum()
     });
     let (bytes, seconds) = (bytes?, started.elapsed().as_secs_f64());
     let after = read()?;
@@ -169,12 +159,12 @@ pub fn bulk_with(
     Ok(Transfer { bytes, seconds, counters })
 }
 
-/// Connections that were made and closed one after another.
+/// The result of a connection rate test.
 #[derive(Clone, Copy, PartialEq, Debug, Serialize)]
 pub struct Connections {
-    /// How many.
+    /// The number of completed connections.
     pub count: u64,
-    /// In which time.
+    /// The test's duration, in seconds.
     pub seconds: f64,
 }
 
@@ -185,8 +175,8 @@ impl Connections {
     }
 }
 
-/// Opens connections one after another for `time`. Each carries one byte from the server, as
-/// the proof that both directions work, and is then reset, so that none lingers.
+/// Opens connections sequentially for `time`. Each carries one byte from the server, which proves both
+/// directions, and is then reset to avoid TIME_WAIT.
 ///
 /// # Errors
 /// [`Error::Socket`] if one of them fails, [`Error::Cancelled`].
@@ -194,20 +184,20 @@ pub fn connections(pair: &Pair<'_>, time: Duration, cancel: &Cancel) -> Result<C
     let (listener, address) = listen(pair)?;
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let server = scope.spawn(|| greet_all(&listener, &stop));
+        let server = scope.spawn(|| serve_connections(&listener, &stop));
         let client = {
-            let _stop = Stop(&stop);
+            let _stop = StopOnDrop(&stop);
             pair.client.run(|| connect_repeatedly(address, time, cancel))
         };
         let served = join(server);
-        let made = client??;
+        let connections = client??;
         served.map_err(socket_error("accept at", address))?;
-        Ok(made)
+        Ok(connections)
     })
 }
 
-/// Whether a connection from client to server can be established within `time`. Refusals and
-/// unreachable networks are an answer, not an error.
+/// Whether the client can connect to the server within `time`. A refusal or an unreachable network gives
+/// `false`, not an error.
 ///
 /// # Errors
 /// [`Error::Socket`] if the server can't listen; [`Error::Netns`].
@@ -229,9 +219,9 @@ struct Stream<'a> {
 }
 
 impl Stream<'_> {
-    /// Sends, then says that it was all. Gives the number of bytes.
+    /// Sends the data and shuts down the write side. Returns the number of bytes sent.
     fn send(&self, mut socket: &TcpStream) -> Result<u64, Error> {
-        let mut chunk = vec![0x5a; CHUNK];
+        let mut chunk = vec![0x5a; CHUNK_LEN];
         let started = Instant::now();
         let mut progress = Progress::new();
         loop {
@@ -249,9 +239,9 @@ impl Stream<'_> {
         Ok(progress.bytes)
     }
 
-    /// Receives to the end, and checks. Gives the number of bytes.
+    /// Receives and verifies data until end of stream. Returns the number of bytes received.
     fn receive(&self, mut socket: &TcpStream, received: &dyn Fn(u64)) -> Result<u64, Error> {
-        let mut chunk = vec![0; CHUNK];
+        let mut chunk = vec![0; CHUNK_LEN];
         let mut scratch = Vec::new();
         let mut progress = Progress::new();
         loop {
@@ -276,14 +266,14 @@ impl Stream<'_> {
         match self.amount {
             _ if self.is_enough.load(Ordering::Relaxed) => 0,
             Amount::Time(time) if started.elapsed() >= time => 0,
-            Amount::Time(_) => CHUNK,
+            Amount::Time(_) => CHUNK_LEN,
             Amount::BytesPerStream(bytes) => {
-                usize::try_from(bytes - sent).map_or(CHUNK, |left| left.min(CHUNK))
+                usize::try_from(bytes - sent).map_or(CHUNK_LEN, |left| left.min(CHUNK_LEN))
             }
         }
     }
 
-    /// Notes what one system call moved; a call without result is no error until the stall timeout.
+    /// Records the result of one read or write. A socket timeout is an error only after the stall timeout.
     fn advance(
         &self,
         progress: &mut Progress,
@@ -320,9 +310,9 @@ impl Progress {
     }
 }
 
-/// Waits for both ends of a stream and compares what they say. The receiver's complaint comes
-/// first: a sender's broken pipe is only its echo.
-fn settle(
+/// Joins both ends of a stream and compares their byte counts. The receiver's error takes precedence, because
+/// it causes the sender's broken pipe.
+fn join_stream(
     stream: usize,
     address: SocketAddr,
     from: ScopedJoinHandle<'_, Result<u64, Error>>,
@@ -342,8 +332,8 @@ fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
     thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
 }
 
-/// A listener in the server's namespace, on a free port, and where the client meets it: that may be an address that
-/// somebody translates.
+/// Opens a listener on a free port in the server's namespace. Also returns the address for the client, which
+/// may be a NAT address.
 fn listen(pair: &Pair<'_>) -> Result<(TcpListener, SocketAddr), Error> {
     let any = if pair.address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let wanted = SocketAddr::new(pair.address, 0);
@@ -358,7 +348,7 @@ fn listen(pair: &Pair<'_>) -> Result<(TcpListener, SocketAddr), Error> {
 
 type Connection = (TcpStream, TcpStream);
 
-/// Connections between the two, with both ends of each.
+/// Opens `count` connections, and returns the server's address and both sockets of each.
 fn connect_all(pair: &Pair<'_>, count: usize) -> Result<(SocketAddr, Vec<Connection>), Error> {
     let (listener, address) = listen(pair)?;
     let connections = pair
@@ -367,7 +357,7 @@ fn connect_all(pair: &Pair<'_>, count: usize) -> Result<(SocketAddr, Vec<Connect
     Ok((address, connections))
 }
 
-/// One connection: the kernel completes it before it is accepted, so one thread does both.
+/// Opens one connection. The kernel completes the handshake before `accept`, so one thread can do both ends.
 fn connect(listener: &TcpListener, address: SocketAddr) -> Result<Connection, Error> {
     let client = TcpStream::connect_timeout(&address, CONNECT)
         .map_err(socket_error("connect to", address))?;
@@ -384,7 +374,7 @@ fn connect(listener: &TcpListener, address: SocketAddr) -> Result<Connection, Er
     Ok((client, server))
 }
 
-fn greet_all(listener: &TcpListener, stop: &AtomicBool) -> io::Result<()> {
+fn serve_connections(listener: &TcpListener, stop: &AtomicBool) -> io::Result<()> {
     while !stop.load(Ordering::Relaxed) {
         match listener.accept() {
             Ok((mut socket, _)) => socket.write_all(b"!")?,

@@ -7,23 +7,23 @@ use std::{io, panic, thread};
 
 use serde::Serialize;
 
-use super::{Error, Pair, RoundTrips, Stop, is_timeout, set_poll_timeouts, socket_error};
+use super::{Error, Pair, RoundTrips, StopOnDrop, is_timeout, set_poll_timeouts, socket_error};
 use crate::cancel::Cancel;
 
 /// How long to wait for a reply, or for the last datagram of a flow.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Larger than any datagram.
-const BUFFER: usize = 64 << 10;
+const BUFFER_LEN: usize = 64 << 10;
 
-/// Bytes of the sequence number at the start of each datagram.
-const NUMBER: usize = 8;
+/// The length of the sequence number at the start of each datagram.
+const SEQUENCE_LEN: usize = 8;
 
-/// Sends requests of `payload` bytes (at least 8) one after another for `time`, each after the
-/// answer to the one before or 200 ms later.
+/// Sends requests of `payload` bytes (at least 8) for `time`, each after the previous reply or a timeout of 200
+/// ms.
 ///
 /// # Errors
-/// [`Error::Socket`], [`Error::Netns`], [`Error::Cancelled`]. Losses are no error.
+/// [`Error::Socket`], [`Error::Netns`], [`Error::Cancelled`]. Loss is not an error.
 pub fn round_trips(
     pair: &Pair<'_>,
     payload: usize,
@@ -36,17 +36,18 @@ pub fn round_trips(
         |stop| echo(&server, stop),
         || {
             let started = Instant::now();
-            let mut request = vec![0x5a; payload.max(NUMBER)];
+            let mut request = vec![0x5a; payload.max(SEQUENCE_LEN)];
             let mut times = Vec::new();
             let mut sent = 0_u64;
             while started.elapsed() < time {
                 if cancel.is_cancelled() {
                     return Err(Error::Cancelled);
                 }
-                request[..NUMBER].copy_from_slice(&sent.to_be_bytes());
+                request[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
                 sent += 1;
                 times.extend(
-                    ask(&client, &request).map_err(socket_error("send a request to", address))?,
+                    round_trip(&client, &request)
+                        .map_err(socket_error("send a request to", address))?,
                 );
             }
             Ok(RoundTrips::new(sent, times))
@@ -55,25 +56,25 @@ pub fn round_trips(
     .map(|(trips, _)| trips)
 }
 
-/// A flow to be sent.
+/// The parameters of a paced UDP flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Flow {
-    /// The distance between two datagrams.
+    /// The time between two datagrams.
     pub interval: Duration,
-    /// Bytes in each, at least 8.
+    /// Payload bytes per datagram, at least 8.
     pub payload: usize,
-    /// For how long.
+    /// The flow's duration.
     pub time: Duration,
 }
 
-/// What became of a flow.
+/// The result of a paced flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Arrivals {
     /// Datagrams sent.
     pub sent: u64,
     /// Datagrams that arrived, each counted once.
     pub received: u64,
-    /// Arrivals whose number was not above all earlier ones: late, or doubled.
+    /// Reordered or duplicate datagrams.
     pub out_of_order: u64,
     /// The longest time between two arrivals, in microseconds.
     pub longest_gap_us: u64,
@@ -82,7 +83,7 @@ pub struct Arrivals {
 /// Sends a paced flow from client to server.
 ///
 /// # Errors
-/// [`Error::Socket`], [`Error::Netns`], [`Error::Cancelled`]. Losses are no error.
+/// [`Error::Socket`], [`Error::Netns`], [`Error::Cancelled`]. Loss is not an error.
 pub fn flow(pair: &Pair<'_>, flow: &Flow, cancel: &Cancel) -> Result<Arrivals, Error> {
     let (server, client, address) = open(pair)?;
     let (sent, mut arrivals) = with_server(
@@ -110,7 +111,7 @@ fn with_server<C: Send, S: Send>(
     thread::scope(|scope| {
         let thread = scope.spawn(|| server(&stop));
         let outcome = {
-            let _stop = Stop(&stop);
+            let _stop = StopOnDrop(&stop);
             client()
         };
         let served = thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic));
@@ -127,7 +128,7 @@ fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
         Ok(socket)
     };
     let any = SocketAddr::new(if wanted.is_ipv4() { [0; 4].into() } else { [0; 16].into() }, 0);
-    // The server does not have a virtual IP.
+    // Fall back to the wildcard address, because the server does not own a virtual IP.
     let server = pair.server.run(|| bind(wanted).or_else(|_: io::Error| bind(any)))?;
     let server = server.map_err(socket_error("listen at", wanted))?;
     let port = server.local_addr().map_err(socket_error("listen at", wanted))?.port();
@@ -142,21 +143,21 @@ fn open(pair: &Pair<'_>) -> Result<(UdpSocket, UdpSocket, SocketAddr), Error> {
     Ok((server, client, address))
 }
 
-/// Sends a request and waits for its own answer; answers to earlier requests are too late.
-fn ask(client: &UdpSocket, request: &[u8]) -> io::Result<Option<Duration>> {
-    let mut answer = [0; BUFFER];
+/// Sends a request and waits for its reply. Late replies to earlier requests are ignored.
+fn round_trip(client: &UdpSocket, request: &[u8]) -> io::Result<Option<Duration>> {
+    let mut reply = [0; BUFFER_LEN];
     let started = Instant::now();
     match client.send(request) {
-        // What came of the request before shows at the next call.
-        Err(error) if is_refusal(&error) => return Ok(None),
+        // An ICMP error for the previous request is reported by this call.
+        Err(error) if is_icmp_error(&error) => return Ok(None),
         sent => sent?,
     };
     while started.elapsed() < REPLY_TIMEOUT {
-        match client.recv(&mut answer) {
-            Ok(length) if answer[..length] == *request => return Ok(Some(started.elapsed())),
+        match client.recv(&mut reply) {
+            Ok(length) if reply[..length] == *request => return Ok(Some(started.elapsed())),
             Ok(_) => {}
             Err(error) if is_timeout(&error) => {}
-            Err(error) if is_refusal(&error) => return Ok(None),
+            Err(error) if is_icmp_error(&error) => return Ok(None),
             Err(error) => return Err(error),
         }
     }
@@ -164,7 +165,7 @@ fn ask(client: &UdpSocket, request: &[u8]) -> io::Result<Option<Duration>> {
 }
 
 /// Whether an error is an ICMP error about an earlier datagram.
-fn is_refusal(error: &io::Error) -> bool {
+fn is_icmp_error(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::ConnectionRefused
@@ -174,7 +175,7 @@ fn is_refusal(error: &io::Error) -> bool {
 }
 
 fn echo(server: &UdpSocket, stop: &AtomicBool) -> io::Result<()> {
-    let mut buffer = [0; BUFFER];
+    let mut buffer = [0; BUFFER_LEN];
     while !stop.load(Ordering::Relaxed) {
         match server.recv_from(&mut buffer) {
             Ok((length, from)) => drop(server.send_to(&buffer[..length], from)),
@@ -185,10 +186,10 @@ fn echo(server: &UdpSocket, stop: &AtomicBool) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends at the flow's pace, catching up after a delay. A datagram that the own kernel refuses
-/// counts as sent: it is a loss that the flow is to show.
+/// Sends at the flow's rate, catching up after a delay. A datagram that the local kernel rejects counts as
+/// sent, so that it shows as a loss.
 fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u64> {
-    let mut datagram = vec![0x5a; flow.payload.max(NUMBER)];
+    let mut datagram = vec![0x5a; flow.payload.max(SEQUENCE_LEN)];
     let started = Instant::now();
     let mut due = Duration::ZERO;
     let mut sent = 0_u64;
@@ -196,9 +197,9 @@ fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u6
         if let Some(early) = due.checked_sub(started.elapsed()) {
             thread::sleep(early);
         }
-        datagram[..NUMBER].copy_from_slice(&sent.to_be_bytes());
+        datagram[..SEQUENCE_LEN].copy_from_slice(&sent.to_be_bytes());
         match client.send(&datagram) {
-            Err(error) if !is_refusal(&error) && !is_timeout(&error) => return Err(error),
+            Err(error) if !is_icmp_error(&error) && !is_timeout(&error) => return Err(error),
             _ => sent += 1,
         }
         due += flow.interval;
@@ -206,21 +207,21 @@ fn send_paced(client: &UdpSocket, flow: &Flow, cancel: &Cancel) -> io::Result<u6
     Ok(sent)
 }
 
-/// Counts arrivals until nothing more has come for a while after the end.
+/// Counts arrivals until the sender has stopped and [`REPLY_TIMEOUT`] has passed without a datagram.
 fn collect(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals> {
-    let mut buffer = [0; BUFFER];
+    let mut buffer = [0; BUFFER_LEN];
     let mut arrivals = Arrivals::default();
     let mut seen = Vec::new();
     let mut last: Option<Instant> = None;
     let mut quiet_since = Instant::now();
     loop {
         match server.recv(&mut buffer) {
-            Ok(length) if length >= NUMBER => {
+            Ok(length) if length >= SEQUENCE_LEN => {
                 let now = Instant::now();
                 let gap = last.map_or(0, |last| (now - last).as_micros());
                 arrivals.longest_gap_us =
                     arrivals.longest_gap_us.max(u64::try_from(gap).unwrap_or(u64::MAX));
-                arrivals.note(&buffer, &mut seen);
+                arrivals.record(&buffer, &mut seen);
                 (last, quiet_since) = (Some(now), now);
             }
             Ok(_) => {}
@@ -235,8 +236,8 @@ fn collect(server: &UdpSocket, stop: &AtomicBool) -> io::Result<Arrivals> {
 }
 
 impl Arrivals {
-    /// Notes one datagram; `seen` has a bit per number.
-    fn note(&mut self, datagram: &[u8; BUFFER], seen: &mut Vec<bool>) {
+    /// Counts one datagram. `seen` has a flag for each sequence number.
+    fn record(&mut self, datagram: &[u8; BUFFER_LEN], seen: &mut Vec<bool>) {
         let [a, b, c, d, e, f, g, h, ..] = *datagram;
         let Ok(number) = usize::try_from(u64::from_be_bytes([a, b, c, d, e, f, g, h])) else {
             return;

@@ -27,30 +27,30 @@ use super::super::measure::thread_time;
 use super::super::traffic::Traffic;
 use super::super::workload::{Frames, Network};
 
-/// Packets that the busy port gives at a time: few, so that the loop around them shows.
+/// Packets per batch from the busy port. The batch is small, so that the worker loop's overhead is visible.
 pub(super) const BURST: u64 = 32;
 
 /// The running worker. It stops on drop.
 pub(super) struct BusyWorker {
     pub(super) publication: Arc<Publication<Tables>>,
     handle: Handle<Switch>,
-    done: Receiver<Work>,
+    done: Receiver<WorkerCost>,
     counters: Vec<Arc<PortCounters>>,
 }
 
-/// What the worker did from the busy port's first frame to its last.
+/// The worker's cost from the busy port's first frame to its last.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Work {
+pub(super) struct WorkerCost {
     pub(super) packets: u64,
-    /// The worker's CPU time, in clocks.
-    pub(super) clocks: f64,
-    /// CPU time by time that passed.
+    /// The worker's CPU time, in cycles.
+    pub(super) cycles: f64,
+    /// CPU time divided by elapsed time.
     pub(super) share: f64,
 }
 
 impl BusyWorker {
-    /// A worker on `core` that decides by `tables`, with `idle` ports beside the busy port 0 and
-    /// port 1, which takes the `packets` that the busy one sends.
+    /// Starts a worker on `core` with `tables`. Port 0 generates `packets` packets, port 1 is their sink, and
+    /// `idle` further ports receive nothing.
     pub(super) fn start(
         core: usize,
         tables: Tables,
@@ -62,28 +62,28 @@ impl BusyWorker {
         let fdb = Arc::new(super::super::workload::empty_fdb(1024)?);
         let switch = Switch::new(WorkerState::new(fdb), publication.subscribe(WorkerId(0))?);
         let policy = Policy { core: Some(core), ..Policy::default() };
-        let neighbours = Rings::default();
-        let (seat, origin) = (WorkerSlot::new(WorkerId(0))?, Instant::now());
-        let handle = pipelines::worker::start(seat, switch, pool, neighbours, policy, origin)?;
-        let (tell, done) = channel();
+        let rings = Rings::default();
+        let (slot, origin) = (WorkerSlot::new(WorkerId(0))?, Instant::now());
+        let handle = pipelines::worker::start(slot, switch, pool, rings, policy, origin)?;
+        let (results, done) = channel();
         let mut this = Self { publication, handle, done, counters: Vec::new() };
         this.attach(1, Box::new(Sink))?;
         for number in 2..idle + 2 {
-            this.attach(number, Box::new(Idle(event()?)))?;
+            this.attach(number, Box::new(Generator::new(0, results.clone())?))?;
         }
-        this.attach(0, Box::new(Generator::new(packets, tell)?))?;
+        this.attach(0, Box::new(Generator::new(packets, results)?))?;
         Ok(this)
     }
 
     /// Waits until the busy port has sent all its packets.
-    pub(super) fn finish(self) -> Result<Work, Error> {
-        let work = self.done.recv().map_err(|_| Error::ThreadEnded)?;
+    pub(super) fn finish(self) -> Result<WorkerCost, Error> {
+        let cost = self.done.recv().map_err(|_| Error::ThreadEnded)?;
         drop(self.handle);
         let dropped = self.counters.iter().map(|port| port.drops.total()).sum();
         if dropped > 0 {
             return Err(Error::Lossy { workload: "one busy port", dropped });
         }
-        Ok(work)
+        Ok(cost)
     }
 
     fn attach(&mut self, number: u16, port: Box<dyn Port>) -> Result<(), Error> {
@@ -98,61 +98,32 @@ fn event() -> Result<OwnedFd, Error> {
         .map_err(|error| Error::System { call: "eventfd", source: error.into() })
 }
 
-/// A port by which nothing ever comes: an eventfd that is never written.
-struct Idle(OwnedFd);
-
-impl Port for Idle {
-    fn receive(
-        &mut self,
-        _pool: &mut Pool,
-        _batch: &mut Vec<Packet>,
-        _budget: usize,
-        _now: Nanos,
-        _counters: &PortCounters,
-    ) -> ReceiveStatus {
-        ReceiveStatus::Empty
-    }
-
-    fn transmit(&mut self, pool: &mut Pool, packets: &mut Vec<Packet>) -> Refused {
-        Sink.transmit(pool, packets)
-    }
-
-    fn capabilities(&self) -> Capabilities {
-        Capabilities::default()
-    }
-
-    fn readiness(&self) -> Vec<BorrowedFd<'_>> {
-        vec![self.0.as_fd()]
-    }
-
-    fn close(self: Box<Self>, _frames: &mut Vec<Frame>) {}
-}
-
-/// A port by which frames come as fast as they are taken.
+/// A port that generates frames as fast as the worker reads them. With no packets to send, it is idle.
 struct Generator {
     traffic: Traffic,
     event: OwnedFd,
     packets: u64,
-    left: u64,
-    begun: Option<(u64, Duration)>,
-    tell: Sender<Work>,
+    remaining: u64,
+    started: Option<(u64, Duration)>,
+    results: Sender<WorkerCost>,
 }
 
 impl Generator {
-    fn new(packets: u64, tell: Sender<Work>) -> Result<Self, Error> {
+    fn new(packets: u64, results: Sender<WorkerCost>) -> Result<Self, Error> {
         let network = Network::Endpoints(2);
         let workload = super::super::workload::row("busy", network, Frames::Udp4);
         let traffic = Traffic::new(&workload, 0);
-        Ok(Self { traffic, event: event()?, packets, left: packets, begun: None, tell })
+        Ok(Self { traffic, event: event()?, packets, remaining: packets, started: None, results })
     }
 
-    fn tell(&self) {
-        let Some((clock, cpu)) = self.begun else { return };
+    fn send_result(&self) {
+        let Some((clock, cpu)) = self.started else { return };
         let frequency = tsc_frequency() as f64;
-        let clocks = thread_time().saturating_sub(cpu).as_secs_f64() * frequency;
+        let cycles = thread_time().saturating_sub(cpu).as_secs_f64() * frequency;
         let passed = tsc().wrapping_sub(clock) as f64;
-        // Nobody listens any more when the measurement was given up.
-        let _ = self.tell.send(Work { packets: self.packets, clocks, share: clocks / passed });
+        // The receiver is gone if the measurement was abandoned.
+        let _ =
+            self.results.send(WorkerCost { packets: self.packets, cycles, share: cycles / passed });
     }
 }
 
@@ -165,21 +136,21 @@ impl Port for Generator {
         _now: Nanos,
         _counters: &PortCounters,
     ) -> ReceiveStatus {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return ReceiveStatus::Empty;
         }
-        self.begun.get_or_insert_with(|| (tsc(), thread_time()));
-        for _ in 0..BURST.min(self.left) {
+        self.started.get_or_insert_with(|| (tsc(), thread_time()));
+        for _ in 0..BURST.min(self.remaining) {
             let length = self.traffic.frame_len();
             let Ok(mut packet) = Packet::with_room(pool, PortId(0), length) else { break };
             self.traffic.write(PortId(0), packet.room());
             if packet.set_len(length) {
-                self.left -= 1;
+                self.remaining -= 1;
             }
             batch.push(packet);
         }
-        if self.left == 0 {
-            self.tell();
+        if self.remaining == 0 {
+            self.send_result();
         }
         ReceiveStatus::More
     }
@@ -192,7 +163,8 @@ impl Port for Generator {
         Capabilities::default()
     }
 
-    /// Never ready: it is asked when it is attached, and from then on for as long as it has more.
+    /// The descriptor is never ready. The worker polls the port when it is attached, and then while it reports
+    /// more frames.
     fn readiness(&self) -> Vec<BorrowedFd<'_>> {
         vec![self.event.as_fd()]
     }

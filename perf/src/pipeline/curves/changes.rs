@@ -13,23 +13,23 @@ use super::super::workload::{Network, SEGMENT, mac};
 use super::busy::BusyWorker;
 use super::{Repeats, repeated};
 
-/// Tables with so many endpoints, to which one is added.
+/// The cost of adding one endpoint to tables of one size.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Point {
-    /// Configured stations.
+    /// The number of configured endpoints.
     pub endpoints: u32,
-    /// Microseconds to make the tables that have one more.
+    /// Microseconds to build the new tables.
     pub change_us: Repeats,
-    /// Microseconds until the worker forwards by them, from the moment of publication.
+    /// Microseconds from publication until the worker uses the new tables.
     pub in_force_us: Repeats,
 }
 
-/// What a document calls the curve.
+/// The curve's table name in reports.
 pub(in crate::pipeline) const TABLE: &str = "changes";
 
 pub(super) const HEADINGS: [&str; 3] = ["endpoints", "build µs", "publish µs"];
 
-pub(in crate::pipeline) const ABOUT: &str = "\
+pub(in crate::pipeline) const DESCRIPTION: &str = "\
     Adding one endpoint: building its port, MAC and flood list entries, then publishing until a \
     busy worker uses the new tables. Beyond 50,000 endpoints, MACs share ports.";
 
@@ -45,18 +45,18 @@ const MAX_PORTS: u16 = 50_000;
 /// A worker that has not picked up new tables within this time is stuck.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) fn draw(core: usize) -> Result<Vec<Point>, Error> {
+pub(super) fn measure(core: usize) -> Result<Vec<Point>, Error> {
     SIZES.iter().map(|&size| point(core, size)).collect()
 }
 
 fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
-    let busy = BusyWorker::start(core, loaded(endpoints), 0, u64::MAX)?;
+    let busy = BusyWorker::start(core, tables_with(endpoints), 0, u64::MAX)?;
     let mut number = endpoints;
     let mut change = || {
         number += 1;
         let before = busy.publication.current();
         let begin = Instant::now();
-        let tables = Arc::new(with_one_more(&before, number));
+        let tables = Arc::new(with_endpoint_added(&before, number));
         (begin.elapsed(), tables)
     };
     let change_us = repeated(|| Ok(change().0.as_secs_f64() * 1e6))?;
@@ -75,30 +75,34 @@ fn point(core: usize, endpoints: u32) -> Result<Point, Error> {
     Ok(Point { endpoints, change_us, in_force_us })
 }
 
-fn loaded(endpoints: u32) -> Tables {
+fn tables_with(endpoints: u32) -> Tables {
     let ports = u16::try_from(endpoints).unwrap_or(u16::MAX).min(MAX_PORTS);
     let mut tables = Network::Endpoints(ports).tables();
-    for station in u32::from(ports)..endpoints {
-        put(&mut tables, station, PortId(u16::try_from(station % u32::from(ports)).unwrap_or(0)));
+    for endpoint in u32::from(ports)..endpoints {
+        insert_mac(
+            &mut tables,
+            endpoint,
+            PortId(u16::try_from(endpoint % u32::from(ports)).unwrap_or(0)),
+        );
     }
     tables
 }
 
-fn with_one_more(tables: &Tables, station: u32) -> Tables {
+fn with_endpoint_added(tables: &Tables, endpoint: u32) -> Tables {
     let mut tables = tables.clone();
-    let port = PortId(u16::try_from(station).unwrap_or(u16::MAX).min(MAX_PORTS + 67));
+    let port = PortId(u16::try_from(endpoint).unwrap_or(u16::MAX).min(MAX_PORTS + 67));
     *tables.ports.row_mut(port.index()) = Port::default();
-    put(&mut tables, station, port);
+    insert_mac(&mut tables, endpoint, port);
     let segment = tables.segments.row_mut(SEGMENT.index());
     let members = Arc::make_mut(&mut segment.members);
-    if let Err(place) = members.binary_search(&port) {
-        members.insert(place, port);
+    if let Err(index) = members.binary_search(&port) {
+        members.insert(index, port);
     }
     tables
 }
 
-fn put(tables: &mut Tables, station: u32, port: PortId) {
-    if let Some(key) = Key::new(SEGMENT, mac(station)) {
+pub(super) fn insert_mac(tables: &mut Tables, endpoint: u32, port: PortId) {
+    if let Some(key) = Key::new(SEGMENT, mac(endpoint)) {
         tables.stations.insert(key, port);
     }
 }
@@ -108,16 +112,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_is_in_the_new_tables_only() {
-        let before = loaded(257);
-        let after = with_one_more(&before, 300);
+    fn adding_an_endpoint_leaves_the_old_tables_unchanged() {
+        let before = tables_with(257);
+        let after = with_endpoint_added(&before, 300);
         assert_eq!((before.stations.len(), after.stations.len()), (257, 258));
         let members = |tables: &Tables| tables.segment(SEGMENT).unwrap().members.len();
         assert_eq!((members(&before), members(&after)), (257, 258));
     }
 
     #[test]
-    fn a_busy_worker_takes_changes_up() {
+    fn busy_worker_picks_up_published_tables() {
         let point = point(0, 67).unwrap();
         assert!(point.change_us.spread.low > 0.0 && point.in_force_us.spread.low > 0.0);
     }

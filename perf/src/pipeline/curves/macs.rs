@@ -13,29 +13,29 @@ use super::super::traffic::Random;
 use super::super::workload::{SEGMENT, empty_fdb, learn, mac};
 use super::{Repeats, repeated};
 
-/// A table filled with as many addresses as it was made for.
+/// The cost of an FDB that is filled to its nominal size.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Point {
-    /// Addresses that it was made for.
+    /// The nominal number of addresses.
     pub size: u32,
     /// Addresses learned.
     pub macs: usize,
-    /// Bytes of the table's lines per address.
+    /// Bytes of table memory per address.
     pub bytes_each: f64,
     /// Nanoseconds to find a random address, without a prefetch.
     pub lookup_ns: Repeats,
-    /// Nanoseconds to hear a random address again where and when it is known.
+    /// Nanoseconds to relearn a random address whose entry is current.
     pub learn_ns: Repeats,
-    /// Milliseconds to sweep the whole table when nothing is old.
+    /// Milliseconds to sweep the whole table when no entry has expired.
     pub sweep_ms: Repeats,
 }
 
-/// What a document calls the curve.
+/// The curve's table name in reports.
 pub(in crate::pipeline) const TABLE: &str = "learned addresses";
 
 pub(super) const HEADINGS: [&str; 5] = ["MACs", "bytes each", "lookup ns", "learn ns", "sweep ms"];
 
-pub(in crate::pipeline) const ABOUT: &str = "\
+pub(in crate::pipeline) const DESCRIPTION: &str = "\
     A learned FDB of the size recommended for its addresses. Random addresses, looked up one at a \
     time without the pipeline's prefetch.";
 
@@ -54,7 +54,7 @@ impl Point {
 const SIZES: [u32; 4] = [1000, 10_000, 100_000, 1_000_000];
 const LOOKUPS: u32 = 1 << 17;
 
-pub(super) fn draw() -> Result<Vec<Point>, Error> {
+pub(super) fn measure() -> Result<Vec<Point>, Error> {
     SIZES.iter().map(|&size| point(size, LOOKUPS)).collect()
 }
 
@@ -67,20 +67,22 @@ fn point(size: u32, lookups: u32) -> Result<Point, Error> {
         size,
         macs,
         bytes_each: (lines * 64) as f64 / macs.max(1) as f64,
-        lookup_ns: repeated(|| Ok(each(size, lookups, |_, key| find(&table, key))))?,
-        learn_ns: repeated(|| Ok(each(size, lookups, |station, key| hear(&table, station, key))))?,
+        lookup_ns: repeated(|| Ok(time_per_address(size, lookups, |_, key| find(&table, key))))?,
+        learn_ns: repeated(|| {
+            Ok(time_per_address(size, lookups, |endpoint, key| relearn(&table, endpoint, key)))
+        })?,
         sweep_ms: repeated(|| Ok(sweep(&table)))?,
     })
 }
 
-/// Nanoseconds that `act` takes for each of random stations.
-fn each(size: u32, lookups: u32, act: impl Fn(u32, Key) -> bool) -> f64 {
+/// The mean time of `operation` on random addresses, in nanoseconds.
+fn time_per_address(size: u32, lookups: u32, operation: impl Fn(u32, Key) -> bool) -> f64 {
     let mut random = Random(0x5851_f42d_4c95_7f2d);
     let begin = Instant::now();
     for _ in 0..lookups {
-        let station = random.below(size);
-        if let Some(key) = Key::new(SEGMENT, mac(station)) {
-            black_box(act(station, key));
+        let endpoint = random.below(size);
+        if let Some(key) = Key::new(SEGMENT, mac(endpoint)) {
+            black_box(operation(endpoint, key));
         }
     }
     begin.elapsed().as_secs_f64() * 1e9 / f64::from(lookups)
@@ -90,10 +92,10 @@ fn find(table: &Table, key: Key) -> bool {
     table.lookup(key, Tick(0), 300).is_some()
 }
 
-fn hear(table: &Table, station: u32, key: Key) -> bool {
-    let port = if station.is_multiple_of(2) { PortId(0) } else { PortId(1) };
-    let at = Entry { port, generation: PortGeneration::FIRST };
-    table.learn(key, at, Tick(0), u32::MAX) == fdb::Learned::Known
+fn relearn(table: &Table, endpoint: u32, key: Key) -> bool {
+    let port = if endpoint.is_multiple_of(2) { PortId(0) } else { PortId(1) };
+    let entry = Entry { port, generation: PortGeneration::FIRST };
+    table.learn(key, entry, Tick(0), u32::MAX) == fdb::Learned::Known
 }
 
 fn sweep(table: &Arc<Table>) -> f64 {
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_table_finds_what_it_learned() {
+    fn full_fdb_is_measured_within_its_memory_budget() {
         let point = point(257, 67).unwrap();
         assert!(point.macs > 250 && point.bytes_each < 64.0, "{point:?}");
         assert!(point.lookup_ns.spread.low > 0.0 && point.sweep_ms.spread.low > 0.0);

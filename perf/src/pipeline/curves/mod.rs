@@ -16,35 +16,35 @@ use super::{Error, measure};
 use crate::document::MIN_CPU_SHARE;
 use crate::spread::Repeats;
 
-/// The curves.
+/// The results of all cost curves.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Curves {
     /// The worker's loop with one busy port among many.
     pub ports: Vec<ports::Point>,
-    /// The learned FDB, filled to what it was made for.
+    /// The learned FDB, filled to its nominal size.
     pub macs: Vec<macs::Point>,
     /// One change to tables with many endpoints.
     pub changes: Vec<changes::Point>,
-    /// Tables with many other hosts.
+    /// Tables with many VTEPs.
     pub vteps: Vec<vteps::Point>,
 }
 
 const REPEATS: usize = 5;
 
-/// Measures all points, which takes some seconds. Workers are pinned to the first of `cores`, the
-/// calling thread to the second, from where it publishes changes.
+/// Measures all points, which takes a few seconds. Workers are pinned to the first core, and the calling
+/// thread, which publishes changes, to the second.
 ///
 /// # Errors
 ///
-/// [`Error`](enum@Error) when descriptors, threads or memory can't be had.
+/// [`Error`](enum@Error) if descriptors, threads or memory cannot be allocated.
 pub fn draw([core, other]: [usize; 2]) -> Result<Curves, Error> {
-    allow_descriptors()?;
+    raise_descriptor_limit()?;
     measure::pin(other)?;
     Ok(Curves {
-        ports: ports::draw(core)?,
-        macs: macs::draw()?,
-        changes: changes::draw(core)?,
-        vteps: vteps::draw()?,
+        ports: ports::measure(core)?,
+        macs: macs::measure()?,
+        changes: changes::measure(core)?,
+        vteps: vteps::measure()?,
     })
 }
 
@@ -55,14 +55,14 @@ impl Curves {
     }
 }
 
-/// A thousand ports need more descriptors than a process usually may have.
-fn allow_descriptors() -> Result<(), Error> {
+/// Raises the descriptor limit, because a thousand ports exceed the usual soft limit.
+fn raise_descriptor_limit() -> Result<(), Error> {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })
         .map_err(|error| Error::System { call: "setrlimit", source: error.into() })
 }
 
-/// Measures some times.
+/// Runs a measurement [`REPEATS`] times.
 fn repeated(mut measure: impl FnMut() -> Result<f64, Error>) -> Result<Repeats, Error> {
     let values = (0..REPEATS).map(|_| measure()).collect::<Result<Vec<_>, _>>()?;
     Repeats::of(values).ok_or(Error::NoRepeats)
@@ -71,16 +71,16 @@ fn repeated(mut measure: impl FnMut() -> Result<f64, Error>) -> Result<Repeats, 
 impl fmt::Display for Curves {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         columns::write_compact(f, ports::HEADINGS, self.ports.iter().map(ports::Point::cells))?;
-        writeln!(f, "{}\n", ports::ABOUT)?;
+        writeln!(f, "{}\n", ports::DESCRIPTION)?;
         columns::write_compact(f, macs::HEADINGS, self.macs.iter().map(macs::Point::cells))?;
-        writeln!(f, "{}\n", macs::ABOUT)?;
+        writeln!(f, "{}\n", macs::DESCRIPTION)?;
         columns::write_compact(
             f,
             changes::HEADINGS,
             self.changes.iter().map(changes::Point::cells),
         )?;
-        writeln!(f, "{}\n", changes::ABOUT)?;
+        writeln!(f, "{}\n", changes::DESCRIPTION)?;
         columns::write_compact(f, vteps::HEADINGS, self.vteps.iter().map(vteps::Point::cells))?;
-        writeln!(f, "{}", vteps::ABOUT)
+        writeln!(f, "{}", vteps::DESCRIPTION)
     }
 }

@@ -2,27 +2,27 @@
 
 use super::super::Error;
 use super::super::workload::Network;
-use super::busy::{BusyWorker, Work};
+use super::busy::{BusyWorker, WorkerCost};
 use super::{REPEATS, Repeats};
 use crate::document::MIN_CPU_SHARE;
 
-/// A worker with so many ports.
+/// The worker's cost at one number of ports.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Point {
-    /// Ports, one of which is busy.
+    /// The number of ports, of which one is busy.
     pub ports: u16,
-    /// CPU clocks of the whole worker per packet, those of making and taking it included.
+    /// CPU cycles of the whole worker per packet, including the generator and the sink.
     pub clocks: Repeats,
     /// The worker's share of its core.
     pub share: Repeats,
 }
 
-/// What a document calls the curve.
+/// The curve's table name in reports.
 pub(in crate::pipeline) const TABLE: &str = "idle ports";
 
 pub(super) const HEADINGS: [&str; 3] = ["ports", "cycles", "CPU share"];
 
-pub(in crate::pipeline) const ABOUT: &str = "\
+pub(in crate::pipeline) const DESCRIPTION: &str = "\
     CPU cycles per packet of a worker's whole loop, generator and sink included, 32 packets at a \
     time. One port is busy; the idle ones are eventfds that the worker polls.";
 
@@ -38,20 +38,20 @@ impl Point {
 const PORTS: [u16; 6] = [2, 10, 30, 100, 300, 1000];
 const PACKETS: u64 = 1 << 19;
 
-pub(super) fn draw(core: usize) -> Result<Vec<Point>, Error> {
+pub(super) fn measure(core: usize) -> Result<Vec<Point>, Error> {
     PORTS.iter().map(|&ports| point(core, ports, PACKETS)).collect()
 }
 
 fn point(core: usize, ports: u16, packets: u64) -> Result<Point, Error> {
-    let (mut clocks, mut share) = (Vec::new(), Vec::new());
+    let (mut cycles, mut share) = (Vec::new(), Vec::new());
     for _ in 0..REPEATS {
         let tables = Network::Endpoints(ports).tables();
-        let work: Work = BusyWorker::start(core, tables, ports - 2, packets)?.finish()?;
-        clocks.push(work.clocks / work.packets as f64);
-        share.push(work.share);
+        let cost: WorkerCost = BusyWorker::start(core, tables, ports - 2, packets)?.finish()?;
+        cycles.push(cost.cycles / cost.packets as f64);
+        share.push(cost.share);
     }
     let of = |values| Repeats::of(values).ok_or(Error::NoRepeats);
-    Ok(Point { ports, clocks: of(clocks)?, share: of(share)? })
+    Ok(Point { ports, clocks: of(cycles)?, share: of(share)? })
 }
 
 #[cfg(test)]

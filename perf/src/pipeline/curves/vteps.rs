@@ -16,33 +16,32 @@ use super::super::Error;
 use super::super::overlay::{self, TUNNEL};
 use super::super::traffic::Random;
 use super::super::workload::{SEGMENT, ipv4, mac};
+use super::changes::insert_mac;
 use super::{Repeats, repeated};
 
-/// Tables with so many other hosts, each with fifty endpoints.
+/// The cost at one number of VTEPs, each with 50 endpoints.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Point {
-    /// Other hosts.
+    /// The number of VTEPs.
     pub peers: u16,
-    /// Endpoints on all of them.
+    /// The number of endpoints on all VTEPs.
     pub remotes: u32,
-    /// Bytes of the tables of stations, neighbours and peers.
+    /// The size of the MAC, neighbour and peer tables, in bytes.
     pub bytes: usize,
-    /// Nanoseconds to find the peer of an address and where a station is, and who has its IP
-    /// address: at random, without a prefetch.
+    /// Nanoseconds for the peer, MAC and neighbour lookups of one random packet, without a prefetch.
     pub lookup_ns: Repeats,
-    /// Microseconds to make the tables in which one remote is at another peer.
+    /// Microseconds to build the tables after one remote has moved to another peer.
     pub move_us: Repeats,
 }
 
-/// Endpoints of each host.
 const ENDPOINTS_PER_VTEP: u32 = 50;
 
-/// What a document calls the curve.
+/// The curve's table name in reports.
 pub(in crate::pipeline) const TABLE: &str = "other hosts";
 
 pub(super) const HEADINGS: [&str; 5] = ["VTEPs", "remotes", "KiB", "lookup ns", "move µs"];
 
-pub(in crate::pipeline) const ABOUT: &str = "\
+pub(in crate::pipeline) const DESCRIPTION: &str = "\
     VTEPs with 50 endpoints each in one network. Lookup: outer source, inner source MAC and inner \
     source IP of one packet, without the pipeline's prefetch. Move: building the new tables after \
     one endpoint moves.";
@@ -63,19 +62,19 @@ const SIZES: [u16; 4] = [2, 20, 200, 2000];
 const LOOKUPS: u32 = 1 << 17;
 const SEED: u64 = 0x9e37_79b9_7f4a_7c15;
 
-pub(super) fn draw() -> Result<Vec<Point>, Error> {
+pub(super) fn measure() -> Result<Vec<Point>, Error> {
     SIZES.iter().map(|&peers| point(peers, LOOKUPS)).collect()
 }
 
 fn point(peers: u16, lookups: u32) -> Result<Point, Error> {
-    let mut tables = loaded(peers);
+    let mut tables = tables_with(peers);
     let remotes = u32::from(peers) * ENDPOINTS_PER_VTEP;
     let lookup_ns = repeated(|| Ok(lookup(&tables, peers, lookups)))?;
-    let mut station = 0;
+    let mut endpoint = 0;
     let move_us = repeated(|| {
-        station += 67;
+        endpoint += 67;
         let begin = Instant::now();
-        let moved = with_one_moved(&tables, station % remotes, peers);
+        let moved = with_one_moved(&tables, endpoint % remotes, peers);
         let time = begin.elapsed();
         tables = moved;
         Ok(time.as_secs_f64() * 1e6)
@@ -83,44 +82,38 @@ fn point(peers: u16, lookups: u32) -> Result<Point, Error> {
     Ok(Point { peers, remotes, bytes: bytes(&tables), lookup_ns, move_us })
 }
 
-fn loaded(peers: u16) -> Tables {
+fn tables_with(peers: u16) -> Tables {
     let mut tables = Tables::new(SEED);
     for peer in 0..peers {
         let port = Port { role: overlay::role(TUNNEL), ..Port::default() };
-        *tables.ports.row_mut(at(peer).index()) = port;
-        tables.peers.insert(address(peer).into(), at(peer));
+        *tables.ports.row_mut(peer_port(peer).index()) = port;
+        tables.peers.insert(address(peer).into(), peer_port(peer));
     }
-    let members = (0..peers).map(at).collect();
+    let members = (0..peers).map(peer_port).collect();
     tables.segments.row_mut(SEGMENT.index()).members = Arc::new(members);
-    for station in 0..u32::from(peers) * ENDPOINTS_PER_VTEP {
-        put(&mut tables, station, at(home(station, peers)));
-        let address = IpAddr::V4(ipv4(station)).into();
-        tables.neighbors.insert(Neighbor { segment: SEGMENT, address }, mac(station));
+    for endpoint in 0..u32::from(peers) * ENDPOINTS_PER_VTEP {
+        insert_mac(&mut tables, endpoint, peer_port(peer_of(endpoint, peers)));
+        let address = IpAddr::V4(ipv4(endpoint)).into();
+        tables.neighbors.insert(Neighbor { segment: SEGMENT, address }, mac(endpoint));
     }
     tables
 }
 
-fn with_one_moved(tables: &Tables, station: u32, peers: u16) -> Tables {
+fn with_one_moved(tables: &Tables, endpoint: u32, peers: u16) -> Tables {
     let mut tables = tables.clone();
-    put(&mut tables, station, at(home(station + 1, peers)));
+    insert_mac(&mut tables, endpoint, peer_port(peer_of(endpoint + 1, peers)));
     tables
 }
 
-fn put(tables: &mut Tables, station: u32, port: PortId) {
-    if let Some(key) = Key::new(SEGMENT, mac(station)) {
-        tables.stations.insert(key, port);
-    }
-}
-
-/// Nanoseconds for each of random stations.
+/// The mean time of one packet's lookups, in nanoseconds.
 fn lookup(tables: &Tables, peers: u16, lookups: u32) -> f64 {
     let mut random = Random(0x5851_f42d_4c95_7f2d);
     let begin = Instant::now();
     for _ in 0..lookups {
-        let station = random.below(u32::from(peers) * ENDPOINTS_PER_VTEP);
-        let neighbor = Neighbor { segment: SEGMENT, address: IpAddr::V4(ipv4(station)).into() };
-        black_box(tables.peers.find(address(home(station, peers)).into()));
-        black_box(Key::new(SEGMENT, mac(station)).and_then(|key| tables.stations.find(key)));
+        let endpoint = random.below(u32::from(peers) * ENDPOINTS_PER_VTEP);
+        let neighbor = Neighbor { segment: SEGMENT, address: IpAddr::V4(ipv4(endpoint)).into() };
+        black_box(tables.peers.find(address(peer_of(endpoint, peers)).into()));
+        black_box(Key::new(SEGMENT, mac(endpoint)).and_then(|key| tables.stations.find(key)));
         black_box(tables.neighbors.find(neighbor));
     }
     begin.elapsed().as_secs_f64() * 1e9 / f64::from(lookups)
@@ -132,14 +125,13 @@ fn bytes(tables: &Tables) -> usize {
         + (Peers::BUCKET << tables.peers.bits())
 }
 
-/// The port of a peer.
-fn at(peer: u16) -> PortId {
+fn peer_port(peer: u16) -> PortId {
     PortId(TUNNEL.0 + peer)
 }
 
-/// The peer that a station is at.
-fn home(station: u32, peers: u16) -> u16 {
-    u16::try_from(station % u32::from(peers)).unwrap_or(0)
+/// The index of the peer that has an endpoint.
+fn peer_of(endpoint: u32, peers: u16) -> u16 {
+    u16::try_from(endpoint % u32::from(peers)).unwrap_or(0)
 }
 
 fn address(peer: u16) -> IpAddr {
@@ -151,13 +143,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_move_is_in_the_new_tables_only() {
-        let before = loaded(67);
+    fn moving_a_remote_leaves_the_old_tables_unchanged() {
+        let before = tables_with(67);
         let after = with_one_moved(&before, 257, 67);
         let key = Key::new(SEGMENT, mac(257)).unwrap();
         assert_eq!(
             (before.stations.find(key), after.stations.find(key)),
-            (Some(at(56)), Some(at(57)))
+            (Some(peer_port(56)), Some(peer_port(57)))
         );
         assert_eq!(
             (after.stations.len(), after.neighbors.len(), after.peers.len()),
@@ -166,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_point_is_measured() {
+    fn vtep_point_has_positive_times_and_size() {
         let point = point(2, 257).unwrap();
         assert!(
             point.lookup_ns.spread.low > 0.0 && point.move_us.spread.low > 0.0 && point.bytes > 0,

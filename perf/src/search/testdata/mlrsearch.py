@@ -1,7 +1,7 @@
-"""Has FD.io's MLRsearch search a device that whoever starts this simulates.
+"""Runs FD.io's MLRsearch against a device that the parent process simulates.
 
-Arguments are the least and the greatest load, in packets per second, and each goal as JSON. A trial is
-asked for by a line `trial LOAD SECONDS` and answered by a line `SENT LOST`. At the end there is a
+The arguments are the minimum and maximum load, in packets per second, and each goal as JSON. The script
+requests a trial with a line `trial LOAD SECONDS`, and reads a line `SENT LOST`. At the end it prints a
 line `found LOWER_BOUND` for each goal.
 """
 
