@@ -1,6 +1,8 @@
 //! `heddle lab`: runs a scenario of the `perf` crate in network namespaces and prints its report.
 
-use std::path::PathBuf;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use client::Signals;
 use perf::lab::{self, Cancel, Error, Options, Report};
@@ -16,9 +18,24 @@ pub(super) fn run(arguments: Lab) -> Result<(), Failure> {
     let Lab { scenario, plain_underlay, keep, json } = arguments;
     let options = Options { scenario, heddle, plain_underlay, keep };
     let mut shown = Ok(());
-    let report = lab::run(&options, &cancel, |report| shown = show(report, json))?;
+    let report = match lab::run(&options, &cancel, |report| shown = show(report, json)) {
+        Err(Error::NeedsRoot) => return Err(exec_with_sudo(&options.heddle)),
+        result => result?,
+    };
     shown?;
     if report.passed() { Ok(()) } else { Err(Failure::shown()) }
+}
+
+/// Replaces this process with the same command under sudo, and returns only if that fails.
+///
+/// `sudo cargo run` does not find rustup's cargo. A user namespace is no alternative: it cannot load
+/// the BPF programs of flow offload, so the lab would not measure what a host runs.
+fn exec_with_sudo(heddle: &Path) -> Failure {
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let line = format!("{} {}", heddle.display(), arguments.join(" ".as_ref()).display());
+    eprintln!("The lab needs root for network namespaces, devices and BPF. Running: sudo {line}");
+    let error = Command::new("sudo").args(["-u", "root", "--"]).arg(heddle).args(arguments).exec();
+    Failure::failed(format!("cannot run sudo: {error}; run `{line}` as root"))
 }
 
 /// The path of this executable.

@@ -36,6 +36,7 @@ mod iperf3;
 mod ipvlan;
 mod kinds;
 mod lab;
+mod lab_sudo;
 mod limits;
 mod loops;
 mod macvlan;
