@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn the_confidence_interval_has_the_ranks_of_the_sign_test() {
+    fn median_confidence_interval_matches_the_sign_test_ranks() {
         let ranks = |count: u16| median_interval((1..=count).rev().map(f64::from));
         assert_eq!(ranks(0), None);
         assert_eq!(ranks(5), None);
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn repeats_keep_their_order() {
+    fn repeat_values_stay_in_measurement_order() {
         let repeats = Repeats::of([9.0, 1.0, 2.0]).unwrap();
         assert_eq!((repeats.values, repeats.spread.median), (vec![9.0, 1.0, 2.0], 2.0));
         assert_eq!(Repeats::of([]), None);

@@ -42,7 +42,7 @@ pub(super) fn measure(context: &Comparison<'_>, table: &mut Table<'_>) -> Result
         }
     }
     if context.includes(KERNEL_ESP, KERNEL) {
-        let with_esp = start(context, "sealed", (HostKind::Kernel, veth), None)?;
+        let with_esp = start(context, "kernel-esp", (HostKind::Kernel, veth), None)?;
         match esp::enable(&with_esp) {
             Ok(()) => topologies.push((KERNEL_ESP, with_esp)),
             Err(error) => {

@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn only_names_of_labs_are_recognised() {
+    fn only_well_formed_lab_names_are_treated_as_leftovers() {
         for name in ["hdl-1-x-0-a", "hdl-999999-1", "web-1", "hdl", "xhdl-999999999-1-0-a"] {
             assert_eq!(prefix_of_dead(name), None, "{name}");
         }

@@ -15,7 +15,7 @@ pub const DEVICE: &str = "eth0";
 pub(crate) struct Network {
     pub(crate) name: &'static str,
     pub(crate) number: u8,
-    /// The port kinds of its two containers.
+    /// The port kinds of the network's two containers.
     pub(crate) kinds: [Kind; 2],
 }
 

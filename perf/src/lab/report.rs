@@ -190,7 +190,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_aligned_and_failures_counted() {
+    fn lab_report_aligns_columns_and_counts_failures() {
         let value = Spread { median: 15.25, low: 15.0, high: 15.5 };
         let figure = Figure {
             unit: Unit::GigabitsPerSecond,

@@ -177,7 +177,7 @@ fn allocations(workload: &'static Workload) -> Result<u64, Error> {
     let mut harness = Harness::new(workload)?;
     process_packets(&mut harness, workload);
     let allocations = process_packets(&mut harness, workload);
-    // A packet that is dropped takes fewer instructions.
+    // Drops would invalidate the count, because a dropped packet takes fewer instructions.
     match harness.totals().dropped {
         0 => Ok(allocations),
         dropped => Err(Error::Lossy { workload: workload.name, dropped }),

@@ -88,13 +88,13 @@ pub fn row(
         Bench { harness, batch, packets, timer_overhead: timer_overhead(), allocations: 0 };
     bench.repeat(&mut Sweep::default());
     let meter = CpuShareMeter::start();
-    let mut clocks = Vec::new();
+    let mut cycles = Vec::new();
     let mut with_io = Vec::new();
     let mut longest = 0;
     for _ in 0..counts.repeats {
         let sweep = if cache == Cache::Cold { &mut *sweep } else { &mut Sweep::default() };
-        let (cycles, gap) = bench.repeat(sweep);
-        clocks.push(cycles);
+        let (per_packet, gap) = bench.repeat(sweep);
+        cycles.push(per_packet);
         longest = longest.max(gap);
         if cache == Cache::Hot {
             with_io.push(bench.cycles_with_io());
@@ -109,7 +109,7 @@ pub fn row(
         cache,
         batch,
         packets,
-        clocks: Repeats::of(clocks).ok_or(Error::NoRepeats)?,
+        clocks: Repeats::of(cycles).ok_or(Error::NoRepeats)?,
         clocks_with_ends: Repeats::of(with_io),
         allocations,
         conditions,

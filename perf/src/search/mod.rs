@@ -76,7 +76,7 @@ pub struct Throughput {
     /// The relevant upper bound: the lowest load that missed the goal. `None` if the maximum load met it, so
     /// the device may forward more.
     pub upper_bound: Option<f64>,
-    /// The conditional throughput: what was forwarded at the lower bound.
+    /// The conditional throughput: the forwarding rate at the lower bound.
     pub conditional: f64,
 }
 

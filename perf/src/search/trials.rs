@@ -82,11 +82,11 @@ fn classify(trials: &[TrialResult], goal: &Goal) -> Class {
     let offset = sum(false, false).mul_f64(goal.exceed_ratio / (1.0 - goal.exceed_ratio));
     let high = sum(true, true) + sum(false, true).saturating_sub(offset);
     let low = sum(true, false);
-    let whole = (high + low).max(goal.duration_sum);
-    let tolerated = whole.mul_f64(goal.exceed_ratio);
+    let total = (high + low).max(goal.duration_sum);
+    let tolerated = total.mul_f64(goal.exceed_ratio);
     if high > tolerated {
         Class::UpperBound
-    } else if whole - low <= tolerated {
+    } else if total - low <= tolerated {
         Class::LowerBound
     } else {
         Class::Undecided

@@ -75,7 +75,7 @@ pub(super) fn networks(rig: &Rig<'_>) -> Result<Duration, Error> {
     Ok(started.elapsed())
 }
 
-/// The time of the API request that publishes a long range of a container's ports at other numbers.
+/// The time of the API request that publishes 10,000 ports of a container on a different port range.
 pub(super) fn publish(rig: &Rig<'_>) -> Result<Duration, Error> {
     const SERVICE: &str = r#"{"name": "range", "network": "site", "mode": "dnsrr",
         "ports": ["20000-29999:10000-19999"], "backends": [{"endpoint": "p0"}]}"#;

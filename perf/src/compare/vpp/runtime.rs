@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_workers_forwarding_nodes_count() {
+    fn vpp_runtime_sums_only_the_workers_forwarding_nodes() {
         let text = "Thread 0 vpp_main (lcore 0)\n\
                     ethernet-input  active  1  9  0  5.00e3  9.00\n\
                     Thread 1 vpp_wk_0 (lcore 1)\n\
